@@ -1,71 +1,97 @@
-"""An agent's part in saving states: it runs their writers, and asks the control plane for them.
+"""Run the checkpoint writers of this host's trainers, and pass on their requests to the master.
 
-A worker connects once for each save, and sends the descriptor of its memory and then its request
-(`checkpoint/staging.py`). From the agent's first answer on, the save does not need the worker.
+A trainer connects once for each save, and sends the descriptor of its memory and then its order
+(`save_messages.py`). From the agent's first answer on, the save does not need the trainer.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
-import json
 import os
 import socket
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
 from typing import Any
 
 from runtime.agent.idle_writers import IdleWriters, WriterProcess
-from runtime.agent.starting import Ask
+from runtime.agent.messages import AgentEvent, DrainingEvent, MessageEvent
+from runtime.agent.save_messages import (
+    PartDurable,
+    SaveAccepted,
+    SaveEnded,
+    SaveOrder,
+    TrainerRequest,
+    WriterMessage,
+    WriterWarning,
+    pack_line,
+    unpack_line,
+)
 from runtime.base import aio, limits
-from runtime.errors import RuntimeFault
+from runtime.base.messages import encode
+from runtime.control.client import Ask
+from runtime.control.commits.messages import GetSaveOutcome, ReportSaveFailed, WaitForSaves
+from runtime.control.state_machine import ControlRequest
+from runtime.errors import RuntimeFault, WireError
 from runtime.processes import descriptors
 from runtime.processes.jobdir import locate_saves_socket
 from runtime.processes.writers import start_writer
 from runtime.transport.unix_listener import UnixListener, wait_until_readable
 
-_LONGEST_LINE = 64 << 20
-_QUIET_S = 1.0
+_MAX_LINE_BYTES = 64 << 20
+_ANNOUNCE_DRAIN_AFTER_S = 1.0
+"""How long `drain` waits before it tells the user why the job has not ended."""
 
 
 class Saves(aio.Service):
-    """`ask` must raise where the control plane is out of reach. `notify` gets events for the launcher."""
+    """The service that takes the saves of this host's trainers.
+
+    `ask` must raise if the control plane is out of reach. `notify` gets events for the launcher.
+    """
 
     def __init__(self, job_dir: str, ask: Ask, notify: Callable[[dict[str, Any]], None]) -> None:
         super().__init__("saves")
         self._ask = ask
-        self._notify = notify
+        self._notify: Callable[[AgentEvent], None] = lambda event: notify(encode(event))
         self._listener = UnixListener(locate_saves_socket(job_dir), self._on_connection)
         self._idle_writers = IdleWriters()
         self._abandoned = asyncio.Event()
 
     async def drain(self, limit_s: float, *, of_all: bool) -> None:
-        """Wait for the saves of this host, or `of_all` hosts."""
-        own = set(self._tasks)
+        """Wait up to `limit_s` for the saves of this host, or with `of_all` for those of all."""
+        own_saves = set(self._tasks)
 
-        async def finish() -> None:
-            if own:
-                await asyncio.wait(own)
+        async def wait_for_saves() -> None:
+            if own_saves:
+                await asyncio.wait(own_saves)
             if of_all:
-                await self._commits({"op": "settled"})
+                await self._ask(WaitForSaves(), quiet=True)
 
-        ends = {self.spawn(finish(), "drain"), self.spawn(self._abandoned.wait(), "abandoned")}
+        ends = {
+            self.spawn(wait_for_saves(), "drain"),
+            self.spawn(self._abandoned.wait(), "abandoned"),
+        }
 
-        async def ended_within(seconds: float) -> bool:
+        async def ends_within(seconds: float) -> bool:
             done, _ = await asyncio.wait(ends, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
             return bool(done)
 
-        if await ended_within(min(_QUIET_S, limit_s)):
+        if await ends_within(min(_ANNOUNCE_DRAIN_AFTER_S, limit_s)):
             return
+        # Only the agent that waits for all hosts reports, so that the user sees each line once.
         if of_all:
             text = f"a checkpoint is still being written: waiting up to {limit_s:g} s"
-            self._notify({"event": "draining", "text": text})
-        if not await ended_within(limit_s - _QUIET_S) and of_all:
-            text = f"a checkpoint was not written within {limit_s:g} s (--drain-timeout) and is given up"
-            self._notify({"event": "message", "text": text})
+            self._notify(DrainingEvent(text))
+        has_ended = await ends_within(limit_s - _ANNOUNCE_DRAIN_AFTER_S)
+        if of_all and not has_ended:
+            text = (
+                f"a checkpoint was not written within {limit_s:g} s (--drain-timeout) "
+                "and is given up"
+            )
+            self._notify(MessageEvent(text))
 
     def abandon(self) -> None:
-        """`drain` waits for nothing."""
+        """Make `drain` return at once, now and from now on."""
         self._abandoned.set()
 
     async def _on_start(self) -> None:
@@ -84,104 +110,122 @@ class Saves(aio.Service):
         task.add_done_callback(lambda _: connection.close())
 
     async def _serve(self, connection: socket.socket) -> None:
-        # An error of the connection means that the worker has died before its save began.
-        with suppress(OSError), ExitStack() as held:
+        """Serve the one request of a trainer's connection, and send it any error."""
+        # An error of the connection means that the trainer has died before its save began.
+        with suppress(OSError), ExitStack() as resources:
             # A stream would drop the descriptor, so that is received first.
             await wait_until_readable(connection)
-            memory = descriptors.receive(connection)
-            if memory is not None:
-                held.callback(os.close, memory)
-            # The stream takes the descriptor over: there may be no room for a duplicate.
-            own = socket.socket(fileno=connection.detach())
-            reader, worker = await asyncio.open_unix_connection(sock=own, limit=_LONGEST_LINE)
-            held.callback(worker.close)
+            memory_fd = descriptors.receive(connection)
+            if memory_fd is not None:
+                resources.callback(os.close, memory_fd)
+
+            # The stream takes the socket over, since there may be no descriptor for a duplicate.
+            stream_socket = socket.socket(fileno=connection.detach())
+            from_trainer, to_trainer = await asyncio.open_unix_connection(
+                sock=stream_socket, limit=_MAX_LINE_BYTES
+            )
+            resources.callback(to_trainer.close)
             try:
-                await self._answer(reader, worker, memory)
+                await self._handle_request(from_trainer, to_trainer, memory_fd)
             except OSError as error:
-                _say(worker, {"error": f"in its agent: {limits.explain(error)}"})
+                _send(to_trainer, SaveEnded(f"in its agent: {limits.explain(error)}"))
             except (ValueError, RuntimeFault) as error:
-                _say(worker, {"error": str(error)})
+                _send(to_trainer, SaveEnded(str(error)))
 
-    async def _answer(
-        self, reader: asyncio.StreamReader, worker: asyncio.StreamWriter, memory: int | None
+    async def _handle_request(
+        self,
+        from_trainer: asyncio.StreamReader,
+        to_trainer: asyncio.StreamWriter,
+        memory_fd: int | None,
     ) -> None:
-        request = json.loads(await reader.readline())
-        if "settled" in request:
-            await self._commits({"op": "settled", **request["settled"]})
+        """Read a trainer's request, and return when it is done."""
+        request: TrainerRequest = unpack_line(await from_trainer.readline(), TrainerRequest)
+        if isinstance(request, WaitForSaves):
+            await self._ask(request, quiet=True)
             return
-        outcome = await self._save(request, self._get_writer(request, memory), worker)
-        _say(worker, outcome)
-        if outcome["error"] and reader.at_eof():  # nobody else will tell
-            step = request["begin"]["step"]
-            text = f"step {step} of {request['name']} is not saved: {outcome['error']}"
-            self._notify({"event": "message", "text": text})
 
-    def _get_writer(self, request: Mapping[str, Any], memory: int | None) -> WriterProcess:
+        writer = self._hand_to_writer(request, memory_fd)
+        ended = await self._run_save(request, writer, to_trainer)
+        _send(to_trainer, ended)
+        # A trainer that has died cannot report the failure.
+        if ended.error and from_trainer.at_eof():
+            step = request.begin.step
+            text = f"step {step} of {request.trainer_name} is not saved: {ended.error}"
+            self._notify(MessageEvent(text))
+
+    def _hand_to_writer(self, order: SaveOrder, memory_fd: int | None) -> WriterProcess:
         """Hand the memory to the writer of the trainer's last save, or to a new one."""
-        if memory is None:
+        if memory_fd is None:
+            # The kernel drops a descriptor that the receiver has no room for.
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
-        path = request["begin"]["path"]
-        trainer = request["pid"]
-        writer = self._idle_writers.take(memory, path, trainer)
+        path = order.begin.path
+        writer = self._idle_writers.take(memory_fd, path, order.trainer_pid)
         if writer is None:
-            pid, link = start_writer(memory, path, trainer)
-            writer = WriterProcess(pid, link, path, trainer)
+            pid, link = start_writer(memory_fd, path, order.trainer_pid)
+            writer = WriterProcess(pid, link, path, order.trainer_pid)
         return writer
 
-    async def _save(
-        self, request: dict[str, Any], writer: WriterProcess, worker: asyncio.StreamWriter
-    ) -> Mapping[str, Any]:
-        begin = request["begin"]
-        with ExitStack() as held:
-            held.enter_context(writer.link)
-            # The control plane hears of the save before it can hear of the worker's death: both go
-            # the same way.
-            asyncio.get_running_loop().call_soon(_say, worker, {})
-            begin["token"] = await self._commits({"op": "begin", **begin})
-            who = {"token": begin["token"], "rank": begin["rank"]}
-            error = f"the writer of {request['name']} (process {writer.pid}) has died"
+    async def _run_save(
+        self, order: SaveOrder, writer: WriterProcess, to_trainer: asyncio.StreamWriter
+    ) -> SaveEnded:
+        """Begin a save at the master, see it through, and then keep or reap its writer."""
+        begin = order.begin
+        with ExitStack() as resources:
+            resources.enter_context(writer.link)
+            # The trainer goes on only after `begin` is sent. So the master learns of the save
+            # before it can learn of the trainer's death, which travels the same way.
+            asyncio.get_running_loop().call_soon(_send, to_trainer, SaveAccepted())
+            # All ranks use the token of the rank that began first.
+            begin.token = await self._ask(begin, quiet=True)
+
+            error = f"the writer of {order.trainer_name} (process {writer.pid}) has died"
             try:
-                outcome = await self._relay(request, who, writer.link, worker)
-            except OSError as cause:  # The other ranks would wait for this one.
-                outcome = None
-                error = f"in the agent of {request['name']}: {limits.explain(cause)}"
-            if outcome is not None and outcome.pop("stays") and self._idle_writers.running:
-                held.pop_all()
+                ended = await self._relay(order, writer.link, to_trainer)
+            except OSError as cause:
+                ended = None
+                error = f"in the agent of {order.trainer_name}: {limits.explain(cause)}"
+            if ended is not None and ended.writer_stays and self._idle_writers.running:
+                resources.pop_all()
                 self._idle_writers.keep(writer)
-                return dict(outcome)
-        if outcome is None:
-            await self._commits({"op": "failed", **who, "error": error})
-            outcome = await self._commits({"op": "outcome", **who})
+                return ended
+
+        if ended is None:
+            # The other ranks would wait for this one.
+            await self._ask(ReportSaveFailed(begin.token, begin.rank, error), quiet=True)
+            outcome = await self._ask(GetSaveOutcome(begin.token, begin.rank), quiet=True)
+            ended = SaveEnded(outcome.error)
         await writer.wait()
-        return dict(outcome)
+        return ended
 
     async def _relay(
-        self,
-        request: Mapping[str, Any],
-        who: Mapping[str, Any],
-        link: socket.socket,
-        worker: asyncio.StreamWriter,
-    ) -> Any:
-        """The writer's outcome; None if it dies."""
-        lines, writer = await asyncio.open_unix_connection(sock=link.dup(), limit=_LONGEST_LINE)
-        with closing(writer):
-            _say(writer, request)
-            while (said := await _heard(lines)) is not None and "error" not in said:
-                if "ask" in said:
-                    _say(writer, await self._commits({**said["ask"], **who}))
-                else:
-                    _say(worker, said)
-        return said
-
-    async def _commits(self, message: Mapping[str, Any]) -> Any:
-        return await self._ask("commits", {**message, "quiet": True})
-
-
-async def _heard(lines: asyncio.StreamReader) -> Any:
-    with suppress(OSError, ValueError):
-        return json.loads(await lines.readline())
+        self, order: SaveOrder, link: socket.socket, to_trainer: asyncio.StreamWriter
+    ) -> SaveEnded | None:
+        """Give a writer its order and pass on its messages. Return its last, or None if it dies."""
+        from_writer, to_writer = await asyncio.open_unix_connection(
+            sock=link.dup(), limit=_MAX_LINE_BYTES
+        )
+        with closing(to_writer):
+            _send(to_writer, order)
+            while True:
+                message = await _receive(from_writer)
+                match message:
+                    case None | SaveEnded():
+                        return message
+                    case WriterWarning() | PartDurable():
+                        _send(to_trainer, message)
+                    case _:
+                        request: ControlRequest[Any] = message
+                        _send(to_writer, await self._ask(request, quiet=True))
 
 
-def _say(to: asyncio.StreamWriter, message: Mapping[str, Any]) -> None:
-    if not to.is_closing():
-        to.write(json.dumps(message).encode() + b"\n")
+async def _receive(from_writer: asyncio.StreamReader) -> WriterMessage | None:
+    """Return a writer's next message, or None if no whole one will come."""
+    with suppress(OSError, ValueError, WireError):
+        message: WriterMessage = unpack_line(await from_writer.readline(), WriterMessage)
+        return message
+    return None
+
+
+def _send(stream: asyncio.StreamWriter, message: object) -> None:
+    if not stream.is_closing():
+        stream.write(pack_line(message))

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from runtime.check import workers
-from runtime.check.records import CheckStep, JobRecord, StepResult
+from runtime.check.records import CheckJobRecord, CheckStep, StepResult
 from runtime.config import GROUP_LIMIT_VARIABLE
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
@@ -102,7 +102,7 @@ class CheckJob:
         step_timeout_s: float,
     ) -> None:
         ranks = {host.name: host.slots or 1 for host in hosts}
-        self.record = JobRecord(task.steps, ranks)
+        self.record = CheckJobRecord(task.steps, ranks)
         options = make_job_options(options, task, step_timeout_s, sum(ranks.values()), len(hosts))
         self._options = replace(options, chosen_hosts=tuple(hosts))
         facts = replace(facts, job_id=f"{facts.job_id}-{os.urandom(3).hex()}")

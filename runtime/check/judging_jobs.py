@@ -10,10 +10,10 @@ from functools import partial
 
 from runtime.check.records import (
     Check,
+    CheckJobRecord,
     CheckStep,
     Finding,
     HostRecord,
-    JobRecord,
     Status,
     StepResult,
     Survey,
@@ -110,7 +110,7 @@ def compute_bus_bandwidth(size: int, seconds: float, ranks: int) -> float:
     return algorithm_bandwidth * 2 * (ranks - 1) / ranks
 
 
-def _judge_inspection(job: JobRecord, host: str) -> Iterator[Finding]:
+def _judge_inspection(job: CheckJobRecord, host: str) -> Iterator[Finding]:
     """Judge the steps of the job that inspected one host, up to where it ended."""
     for step in job.steps:
         check = _INSPECTION_CHECKS[step]
@@ -134,7 +134,7 @@ def _judge_inspection(job: JobRecord, host: str) -> Iterator[Finding]:
         yield Finding(Check.OTHERS, host, Status.FAILED, text, advice)
 
 
-def _skip_after(last: CheckStep, job: JobRecord, host: str) -> Iterator[Finding]:
+def _skip_after(last: CheckStep, job: CheckJobRecord, host: str) -> Iterator[Finding]:
     for step in job.steps[job.steps.index(last) + 1 :]:
         yield Finding(_INSPECTION_CHECKS[step], host, Status.SKIPPED, "the job ended before it")
 
@@ -160,7 +160,7 @@ def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
     return finding(texts[check])
 
 
-def _judge_call_between(job: JobRecord | None, host: str) -> Finding:
+def _judge_call_between(job: CheckJobRecord | None, host: str) -> Finding:
     """Judge one host's part in the ring of calls between hosts."""
     finding = partial(Finding, Check.CALL_BETWEEN, host)
     if job is not None and host in job.refused:
@@ -178,7 +178,9 @@ def _judge_call_between(job: JobRecord | None, host: str) -> Finding:
     return _describe_passed(Check.CALL_BETWEEN, results)
 
 
-def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: bool) -> Finding:
+def _judge_all_reduce(
+    check: Check, job: CheckJobRecord | None, host: str, on_gpus: bool
+) -> Finding:
     """Judge one host's part in an all-reduce, and compute its bandwidth."""
     finding = partial(Finding, check, host)
     if job is None and check is Check.ALL_REDUCE:
@@ -202,7 +204,7 @@ def _judge_all_reduce(check: Check, job: JobRecord | None, host: str, on_gpus: b
     return finding(Status.OK, text, value=bandwidth, unit="GB/s bus bandwidth")
 
 
-def _choose_all_reduce_advice(check: Check, job: JobRecord, on_gpus: bool) -> str:
+def _choose_all_reduce_advice(check: Check, job: CheckJobRecord, on_gpus: bool) -> str:
     """Advise on the part that has failed. The ranks meet, and gloo connects, before NCCL does."""
     # These are the words in which `runtime.worker.process_group` names its steps.
     if "meeting the other ranks" in job.failure:
@@ -214,7 +216,7 @@ def _choose_all_reduce_advice(check: Check, job: JobRecord, on_gpus: bool) -> st
     return _ADVICE[check]
 
 
-def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "") -> Finding:
+def _judge_unfinished(check: Check, job: CheckJobRecord, host: str, advice: str = "") -> Finding:
     """Judge a step that the job did not bring to its end."""
     if not job.ended and not job.failure:
         return Finding(check, host, Status.SKIPPED, "interrupted")
@@ -230,7 +232,7 @@ def _judge_unfinished(check: Check, job: JobRecord, host: str, advice: str = "")
     return Finding(check, host, Status.FAILED, text, advice)
 
 
-def _describe_hang(job: JobRecord) -> str:
+def _describe_hang(job: CheckJobRecord) -> str:
     ranks = sum(job.ranks.values())
     if sum(result.step == CheckStep.GROUP for result in job.results) < ranks:
         return "the process group did not form"

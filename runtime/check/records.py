@@ -87,7 +87,7 @@ class Software:
 
 
 @dataclass
-class JobRecord:
+class CheckJobRecord:
     """One job of the check."""
 
     steps: tuple[CheckStep, ...]
@@ -144,8 +144,8 @@ class HostRecord:
     refusal: str = ""
     """Why a launch would not use this host."""
     versions: Versions | None = None
-    inspection: JobRecord | None = None
-    all_reduce: JobRecord | None = None
+    inspection: CheckJobRecord | None = None
+    all_reduce: CheckJobRecord | None = None
 
     @property
     def usable(self) -> bool:
@@ -170,8 +170,8 @@ class Survey:
     """All that a check has seen so far."""
 
     hosts: list[HostRecord]
-    calls_between: JobRecord | None = None
-    all_reduce_between: JobRecord | None = None
+    calls_between: CheckJobRecord | None = None
+    all_reduce_between: CheckJobRecord | None = None
 
 
 class Status(StrEnum):

@@ -47,7 +47,7 @@ from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.role_folders import Roles, open_role_folder
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.staging import Stager, dcp_writers, list_steps_in_progress
+from runtime.checkpoint.staging import dcp_writers, get_stager, list_steps_in_progress
 from runtime.checkpoint.tensors import LocalShard, is_sharded, shard_of
 from runtime.errors import CheckpointError, MisuseError
 from runtime.storage.paths import open_store
@@ -175,7 +175,7 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
     def _copy_to_host(self, snapshot: Snapshot) -> Iterator[memoryview]:
         """Copy this rank's share to the host. Only tensors on a GPU need the manager's memory."""
         if snapshot.gpus:
-            with Stager.of(self._address.path).copy(snapshot) as pinned:
+            with get_stager(self._address.path).copy(snapshot) as pinned:
                 yield pinned
         else:
             memory = memoryview(bytearray(snapshot.size))

@@ -1,22 +1,30 @@
-"""The checkpoint that the job's master has last heard of."""
+"""Tell the job's master of a checkpoint, and ask it for the latest one."""
 
 from __future__ import annotations
 
 import json
 import logging
 import os
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from runtime.base.checks import check_int, encode_metadata
-from runtime.control.client import ControlClient
-from runtime.control.public import run_with_client, run_with_client_async
+from runtime.control.commits.messages import (
+    GetLatestCheckpoint,
+    LatestCheckpoint,
+    NotifyCheckpoint,
+)
+from runtime.control.public import ask_async, ask_sync
 
 log = logging.getLogger(__name__)
 
 
 class RecoveryInfo(NamedTuple):
-    """A checkpoint. `path`: for `CheckpointManager`, or as it was told; `size` in bytes; `worker_id`: who told it."""
+    """The checkpoint from which a job can recover.
+
+    `path` suits `CheckpointManager`, or is what `notify_checkpoint` was given. `size` is in bytes.
+    `worker_id` names the worker that has reported the checkpoint.
+    """
 
     step: int
     path: str
@@ -27,13 +35,16 @@ class RecoveryInfo(NamedTuple):
 
 
 def latest_checkpoint() -> RecoveryInfo | None:
-    """What any role of this job has last committed with `save`, or told with `notify_checkpoint`. None at a job's start."""
-    return make_recovery_info(run_with_client(_asking({"op": "latest"}), "latest_checkpoint_async"))
+    """Return what any role of this job has last committed with `save` or reported with
+    `notify_checkpoint`. Return None at a job's start.
+    """
+    latest = ask_sync(GetLatestCheckpoint(), async_name="latest_checkpoint_async")
+    return make_recovery_info(latest)
 
 
 async def latest_checkpoint_async() -> RecoveryInfo | None:
-    """As `latest_checkpoint`."""
-    return make_recovery_info(await run_with_client_async(_asking({"op": "latest"})))
+    """Do `latest_checkpoint` without blocking."""
+    return make_recovery_info(await ask_async(GetLatestCheckpoint()))
 
 
 def notify_checkpoint(
@@ -43,9 +54,7 @@ def notify_checkpoint(
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
     """Tell the job of a checkpoint that was written in another way than by `save`."""
-    run_with_client(
-        _asking(make_notification(step, path, size, metadata)), "notify_checkpoint_async"
-    )
+    ask_sync(make_notification(step, path, size, metadata), async_name="notify_checkpoint_async")
 
 
 async def notify_checkpoint_async(
@@ -54,28 +63,30 @@ async def notify_checkpoint_async(
     size: int | None = None,
     metadata: Mapping[str, Any] | None = None,
 ) -> None:
-    """As `notify_checkpoint`."""
-    await run_with_client_async(_asking(make_notification(step, path, size, metadata)))
+    """Do `notify_checkpoint` without blocking."""
+    await ask_async(make_notification(step, path, size, metadata))
 
 
-def make_recovery_info(found: dict[str, Any] | None) -> RecoveryInfo | None:
-    return RecoveryInfo(**found | {"metadata": json.loads(found["metadata"])}) if found else None
+def make_recovery_info(latest: LatestCheckpoint | None) -> RecoveryInfo | None:
+    """Convert the master's answer to the form that users get."""
+    if latest is None:
+        return None
+    metadata = json.loads(latest.metadata)
+    return RecoveryInfo(latest.step, latest.path, latest.size, metadata, latest.worker_id)
 
 
 def make_notification(
-    step: int, path: str | os.PathLike[str], size: int | None, metadata: Mapping[str, Any] | None
-) -> dict[str, Any]:
-    if not os.fspath(path):
+    step: int,
+    path: str | os.PathLike[str],
+    size: int | None,
+    metadata: Mapping[str, Any] | None,
+    worker_id: str | None = None,
+) -> NotifyCheckpoint:
+    """Check a user's arguments and make the request. Without `worker_id` it names the caller."""
+    path = os.fspath(path)
+    if not path:
         log.warning("notify_checkpoint has no path: give the folder or address of the checkpoint")
-    size = None if size is None else check_int("size", size, 0)
-    return {
-        "op": "notify",
-        "step": check_int("step", step, 0),
-        "path": os.fspath(path),
-        "size": size,
-        "metadata": encode_metadata(metadata),
-    }
-
-
-def _asking(message: dict[str, Any]) -> Callable[[ControlClient], Coroutine[Any, Any, Any]]:
-    return lambda client: client.ask("commits", message)
+    if size is not None:
+        size = check_int("size", size, 0)
+    step = check_int("step", step, 0)
+    return NotifyCheckpoint(step, path, size, encode_metadata(metadata), worker_id)

@@ -13,7 +13,7 @@ import re
 import sys
 from contextlib import suppress
 
-from runtime import config
+from runtime.base import ranks
 from runtime.checkpoint import manifests
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.index import Path, format_path
@@ -80,7 +80,7 @@ def _list_own_numbers() -> list[int]:
     if distributed is not None and distributed.is_initialized():
         numbers = [distributed.get_rank()]
     else:
-        numbers = [config.own_rank()]
+        numbers = [ranks.get_rank()]
 
     local_rank = os.environ.get("LOCAL_RANK", "")
     if local_rank.isdecimal():

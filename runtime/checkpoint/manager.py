@@ -1,8 +1,8 @@
-"""The public `CheckpointManager`.
+"""Provide the public `CheckpointManager`.
 
-What one manager does with its store runs beside the caller, in the order in which it was asked for (`lane.py`), so a
-`load` sees the saves before it. What a save runs into in the background is logged at once, and raised by the next `wait`
-or found at the worker's end (`background_saves.py`).
+A manager uses its store on a background thread, in the order of the calls, so a `load` sees the
+saves before it. The failure of a background save is logged at once. It is raised by the next
+`wait`, or else it fails the worker at its end (`background_saves.py`).
 """
 
 from __future__ import annotations
@@ -15,18 +15,21 @@ from collections.abc import Callable, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, ClassVar, Literal, ParamSpec, TypeVar
+from typing import Any, ClassVar, Literal, TypeVar
 
 from runtime import config
+from runtime.base import ranks
 from runtime.base.aio import signal_first_done
 from runtime.base.checks import check_int, encode_metadata
 from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.base.serial import SerialExecutor
-from runtime.calls import context
+from runtime.calls import context, peer_loop
 from runtime.checkpoint import background_saves, compress, lone_shards
 from runtime.checkpoint.catalog import Catalog
+from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
+from runtime.checkpoint.identity import identify_saver
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.staging import SaveHandle, Stager, identify_saver, wait_for_earlier_saves
+from runtime.checkpoint.staging import SaveHandle, SaveOptions, SaveResult, get_stager
 from runtime.errors import MisuseError, Timeout
 from runtime.storage.backends import StorageBackend, attach_own_lease
 from runtime.storage.files import FileSystem
@@ -34,24 +37,23 @@ from runtime.storage.paths import locate_series, open_store, resolve_address
 
 log = logging.getLogger(__name__)
 
-P = ParamSpec("P")
 T = TypeVar("T")
 Bytes = bytes | bytearray | memoryview
-_Write = Callable[[], tuple[int, int]]
-"""Does a save; gives the bytes stored and the number of steps expired."""
+_Write = Callable[[], SaveResult]
+"""A function that does one save on the background thread."""
 
-_IN_FLIGHT = 2
-"""Saves that are written or wait to be: one more waits in `save_async`, or memory would fill up."""
+_MAX_SAVES_IN_FLIGHT = 2
+"""How many saves of bytes may be unwritten. Each holds its bytes, so a further one has to wait."""
 
-_SAY_AFTER_S = 10.0
+_LOG_WAIT_AFTER_S = 10.0
 
 
 @dataclass(frozen=True)
 class CheckpointStatistics:
-    """What a manager has done so far. Times in seconds, sizes in bytes.
+    """What a manager has done so far. Times are in seconds, and sizes in bytes.
 
-    `stored_bytes` is what went to disk (less than `saved_bytes` with compression, or where rank 0 had
-    the same bytes); `last_save_s` is how long the last save took in the background.
+    `stored_bytes` went to the store. That is less than `saved_bytes` with compression, or where
+    rank 0 had the same bytes. `last_save_s` is how long the last save took in the background.
     """
 
     saves: int = 0
@@ -66,16 +68,17 @@ class CheckpointStatistics:
 
 
 class CheckpointManager:
-    """Saves states or bytes by step, reads them again, and keeps the last `keep_last_n` (None: all).
+    """Saves states or bytes by step, reads them again, and keeps the last `keep_last_n` steps.
 
-    `storage_path` is a folder, "s3://bucket/prefix", or a `StorageBackend`; with `backend="s3"` a plain path is a prefix in
-    the bucket of `[storage]`. `name` keeps several series on one path. `compression` is for bytes: "none", "gzip", "zstd"
-    or "lz4". `rank` says whose bytes are saved, and whose bytes or state are read. What is left out comes from the settings. Nothing is
-    touched before the first call.
+    `storage_path` is a folder, "s3://bucket/prefix", or a `StorageBackend`. With `backend="s3"` a
+    plain path is a prefix in the bucket of `[storage]`. `name` keeps several series on one path.
+    `keep_last_n=None` keeps all steps. `compression` is for bytes: "none", "gzip", "zstd" or "lz4".
+    `rank` says whose bytes are saved, and whose bytes or state are read. Arguments that are left
+    out come from the settings. The storage is not touched before the first call.
 
-    Every `await`ed method has a plain twin, `…_sync`. Errors: `MisuseError` for arguments, `ConfigError` for a missing
-    package, `FileNotFoundError` for a step that is not there, `CheckpointCorrupt` for bytes that are not those written,
-    `CheckpointError` for what the storage says.
+    The async methods have a blocking form, `…_sync`. The errors are `MisuseError` for arguments,
+    `ConfigError` for a missing package, `FileNotFoundError` for a missing step, `CheckpointCorrupt`
+    for damaged bytes, and `CheckpointError` if the storage fails.
     """
 
     _files: ClassVar[FileSystem] = FileSystem()
@@ -93,34 +96,44 @@ class CheckpointManager:
         endpoint_url: str | None = None,
     ) -> None:
         settings = config.read_config()
-        keep = settings.checkpoint.keep_last_n if keep_last_n == "config" else keep_last_n
-        self._keep = None if keep is None else check_int("keep_last_n", keep, 1)
-        compression = settings.checkpoint.compression if compression is None else compression
-        compression = None if compression == "none" else compression
+        if keep_last_n == "config":
+            keep_last_n = settings.checkpoint.keep_last_n
+        if keep_last_n is not None:
+            keep_last_n = check_int("keep_last_n", keep_last_n, 1)
+        self._keep_last_n = keep_last_n
+
+        if compression is None:
+            compression = settings.checkpoint.compression
+        if compression == "none":
+            compression = None
         compress.check_available(compression)
+
         if not isinstance(storage_path, StorageBackend):
-            storage_path = StorageBackend(
-                resolve_address(storage_path, backend, settings.storage, region, endpoint_url)
-            )
+            address = resolve_address(storage_path, backend, settings.storage, region, endpoint_url)
+            storage_path = StorageBackend(address)
         self._backend = storage_path
         self._address = attach_own_lease(locate_series(storage_path.address, name))
         self._path = self._address.path
+
         self._rank = None if rank is None else check_int("rank", rank, 0)
         self._series = Series(
             open_store(self._address, self._files),
-            rank=config.own_rank() if self._rank is None else self._rank,
+            rank=ranks.get_rank() if self._rank is None else self._rank,
             compression=compression,
-            keep_last_n=self._keep,
-            roles=config.own_role(),
+            keep_last_n=self._keep_last_n,
+            roles=ranks.get_role(),
         )
         self._catalog = Catalog(self._series, self._path)
-        self._handing = Stager.of(self._path)  # its shared memory lasts while a manager holds it
+        # The stager's shared memory lasts as long as a manager holds the stager.
+        self._stager = get_stager(self._path)
         self._executor = SerialExecutor(f"checkpoints in {self._path}")
-        self._counted = CheckpointStatistics()
-        self._saves_lone_shards = False
+        self._statistics = CheckpointStatistics()
+        self._has_checked_lone_shards = False
 
     def __repr__(self) -> str:
         return f"CheckpointManager({self._path!r})"
+
+    # States
 
     def save(
         self,
@@ -130,253 +143,277 @@ class CheckpointManager:
         metadata: Mapping[str, Any] | None = None,
         alone: bool = False,
     ) -> SaveHandle:
-        """Save nested dicts and lists of tensors, DTensors, arrays, plain data, and objects that have `state_dict()`.
+        """Save nested dicts and lists of tensors, DTensors, arrays, plain data, and objects that
+        have `state_dict()`.
 
-        Every rank of the role calls it, unless one saves `alone`. It waits for the save before, copies the state, and
-        returns; another process writes it. What goes wrong there is logged, and raised once, by the handle or by `wait`.
-        `metadata` is JSON, and rank 0's is kept."""
-        from runtime.checkpoint.snapshot import Snapshot  # and numpy
+        Every rank of the role calls this, unless one saves `alone`. It waits for the save before,
+        copies the state, and returns, while another process writes the copy. A failure there is
+        logged, and raised once, by the handle or by `wait`. `metadata` is JSON; rank 0's is kept.
+        """
+        from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
 
-        step, snapshot = check_int("step", step, 0), Snapshot(state)
+        step = check_int("step", step, 0)
+        snapshot = Snapshot(state)
         is_alone = alone or identify_saver().world == 1
-        if is_alone and snapshot.first_partial_tensor is not None and not self._saves_lone_shards:
+        partial_tensor = snapshot.first_partial_tensor
+        if is_alone and partial_tensor is not None and not self._has_checked_lone_shards:
             self._wait_for_states()
-            lone_shards.refuse_or_warn(self._catalog, snapshot.first_partial_tensor)
-            self._saves_lone_shards = True
+            lone_shards.refuse_or_warn(self._catalog, partial_tensor)
+            self._has_checked_lone_shards = True
 
-        settings = {
-            "address": self._address,
-            "roles": config.own_role(),
-            "keep_last_n": self._keep,
-            "metadata": encode_metadata(metadata),
-        }
-        self._handing = Stager.of(self._path)  # another one after a fork
-        return self._handing.save(
-            snapshot, step, settings, alone, partial(self._in_background, step, snapshot.size)
+        options = SaveOptions(
+            self._address, ranks.get_role(), self._keep_last_n, encode_metadata(metadata)
         )
+        # After a fork, this is another stager than the one that `__init__` got.
+        self._stager = get_stager(self._path)
+        run_in_background = partial(self._submit_and_log_failure, step, snapshot.size)
+        return self._stager.save(snapshot, step, options, alone, run_in_background)
 
     def restore(self, state: Any = None, step: int | None = None) -> Any:
-        """Read a step (None: the highest) that any number of ranks saved. Without `state` it gives whole tensors on the CPU.
+        """Read a step that any number of ranks saved, by default the highest.
 
-        With `state` it reads only the keys that this has, and gives it back: tensors and DTensors are filled in place,
-        objects get `load_state_dict()`, and other values are replaced. An object's tensors
-        arrive on the devices of those that its `state_dict()` shows, or else on the CPU."""
+        Without `state`, return it with whole tensors on the CPU. With `state`, read only the keys
+        that this has, and return it: tensors and DTensors are filled in place, objects get
+        `load_state_dict()`, and other values are replaced. An object's tensors arrive on the
+        devices of those that its `state_dict()` shows, or else on the CPU.
+        """
         if isinstance(state, int):
             raise MisuseError(f"restore() takes the state first: write restore(step={state})")
         if isinstance(state, str | os.PathLike):
             raise MisuseError(
-                f"restore() takes a state, not the path {state}: CheckpointManager(folder) says where, and step= which"
+                f"restore() takes a state, not the path {state}: "
+                "CheckpointManager(folder) says where, and step= which"
             )
         self._wait_for_states()
-        state = self._catalog.restore(state, _step_or_none(step), *self._rank_and_world())
-        self._count(loads=1)
+        step = _check_optional_step(step)
+        rank, world = self._get_rank_and_world()
+        state = self._catalog.restore(state, step, rank, world)
+        self._add_to_statistics(loads=1)
         return state
 
     def dcp_writer(self, step: int) -> Any:
-        """A `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`."""
+        """Return a `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`."""
         from runtime.checkpoint.dcp import DcpWriter
 
         self._wait_for_states()
-        return DcpWriter(self._address, check_int("step", step, 0), self._keep, config.own_role())
+        step = check_int("step", step, 0)
+        return DcpWriter(self._address, step, self._keep_last_n, ranks.get_role())
 
     def dcp_reader(self, step: int | None = None) -> Any:
-        """A `storage_reader` for `torch.distributed.checkpoint.load`. None: of the newest step."""
+        """Return a `storage_reader` for `torch.distributed.checkpoint.load`, by default of the
+        newest step.
+        """
         from runtime.checkpoint.dcp import DcpReader
 
         self._wait_for_states()
-        return DcpReader(
-            self._catalog,
-            self._catalog.find_newest_state() if step is None else check_int("step", step, 0),
-            *self._rank_and_world(),
-        )
+        step = _check_optional_step(step)
+        if step is None:
+            step = self._catalog.find_newest_state()
+        rank, world = self._get_rank_and_world()
+        return DcpReader(self._catalog, step, rank, world)
+
+    # Bytes
 
     async def save_async(self, data: Bytes, step: int) -> None:
-        """Save bytes as `step`. Returns once they are safe to change; they are durable soon after.
+        """Save bytes as `step`, and return once they are safe to change. They are durable later.
 
-        Saves are written in the order of the calls; with two still to be written this waits for the
-        first of them. A step that exists is replaced. What goes wrong later, `wait` raises; a worker that ends
-        without having asked has failed.
+        Saves are written in the order of the calls. If two are still to be written, this waits for
+        the first of them. A step that exists is replaced. `wait` raises what goes wrong later, and
+        a worker that ends without having seen the error fails.
         """
-        payload, step = _checked_data(data), check_int("step", step, 0)
-        while (first := self._first_of_too_many()) is not None:
-            await self._until(first, None, f"the save before step {step}")
-        self._in_background(step, *self._commit_of(payload, step))
+        _check_bytes(data)
+        step = check_int("step", step, 0)
+        while (blocking_save := self._find_blocking_save()) is not None:
+            await self._wait_until_done(blocking_save, None, f"the save before step {step}")
+        size, write = self._prepare_write(data, step)
+        self._submit_and_log_failure(step, size, write)
 
     def save_sync(self, data: Bytes, step: int) -> None:
-        """Save bytes as `step`. Returns when it is durable, and raises what went wrong with it."""
-        self._refuse_on_loop("save_async")
-        payload, step = _checked_data(data), check_int("step", step, 0)
-        while (first := self._first_of_too_many()) is not None:
-            wait_for_all([first])
-        written = self._submit(step, *self._commit_of(payload, step))
+        """Save bytes as `step`, and return when they are durable. Raise what goes wrong."""
+        _refuse_on_peer_loop("save_sync", "save_async")
+        _check_bytes(data)
+        step = check_int("step", step, 0)
+        while (blocking_save := self._find_blocking_save()) is not None:
+            wait_for_all([blocking_save])
+        # No name may hold the copy of the bytes, or the traceback of an error would keep it.
+        written = self._submit(step, *self._prepare_write(data, step))
         wait_for_all([written])
         background_saves.forget(written)
         try:
             written.result()
         finally:
-            del written  # it holds the error, which holds this frame and the data
+            del written  # It holds the error, which holds this frame and the data.
 
     async def load(self, step: int | None = None) -> bytes:
-        """The bytes of `step`; None: of the latest good one, as `load_latest`."""
-        return await self._run(self._load, _step_or_none(step))
+        """Return the bytes of `step`. Without a step, do as `load_latest` does."""
+        return await self._run(self._load, _check_optional_step(step))
 
     def load_sync(self, step: int | None = None) -> bytes:
-        return self._run_sync("load", self._load, _step_or_none(step))
+        return self._run_sync("load", self._load, _check_optional_step(step))
 
     async def load_latest(self) -> bytes:
-        """The bytes of the newest step that is whole; damaged ones are passed over and logged."""
+        """Return the bytes of the newest step that is whole. Log and skip damaged steps."""
         return await self._run(self._load, None)
 
     def load_latest_sync(self) -> bytes:
         return self._run_sync("load_latest", self._load, None)
 
     async def load_checkpoint(self, name: str, step: int | None = None) -> bytes:
-        """`load` of the series `name`."""
+        """Do `load` in the series `name`."""
         return await CheckpointManager(self._backend, name=name, rank=self._rank).load(step)
 
+    # Both kinds
+
     async def list_checkpoints(self) -> list[int]:
-        """The complete steps, ascending, also those of earlier processes."""
-        return await self._run(self._steps)
+        """Return the complete steps in ascending order, including those of earlier processes."""
+        return await self._run(self._list_steps)
 
     def list_checkpoints_sync(self) -> list[int]:
-        return self._run_sync("list_checkpoints", self._steps)
+        return self._run_sync("list_checkpoints", self._list_steps)
 
     async def delete(self, step: int) -> None:
-        """Remove `step`. Of bytes, a rank other than 0 removes its own file only."""
+        """Remove `step`. If it holds bytes, a rank other than 0 removes only its own file."""
         await self._run(self._catalog.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
         self._run_sync("delete", self._catalog.delete, check_int("step", step, 0))
 
     async def verify(self, step: int) -> bool:
-        """Read all files of `step` and compare them with their digests: True when they agree (else
-        `CheckpointCorrupt`), False when one was put there by hand and has none."""
+        """Compare all files of `step` with their digests, and raise `CheckpointCorrupt` if one
+        differs. Return False if a file was put there by hand and has no digest, and else True.
+        """
         return await self._run(self._catalog.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
         return self._run_sync("verify", self._catalog.verify, check_int("step", step, 0))
 
     async def wait(self, timeout: float | None = None) -> None:
-        """Return when all saves so far are durable. Raises what went wrong with any in the background, once;
-        `Timeout` after `timeout` seconds."""
-        await self._until(self._executor.submit(_nothing), timeout, "saves to be written")
+        """Wait until all saves so far are durable, or raise `Timeout` after `timeout` seconds.
+
+        If a save has failed in the background, raise its error, once.
+        """
+        all_written = self._executor.submit(_do_nothing)
+        await self._wait_until_done(all_written, timeout, "saves to be written")
         self._raise_failures()
 
     def wait_sync(self, timeout: float | None = None) -> None:
-        self._refuse_on_loop("wait")
-        if not wait_for_all([self._executor.submit(_nothing)], timeout):
-            raise self._timeout(timeout)
+        _refuse_on_peer_loop("wait_sync", "wait")
+        all_written = self._executor.submit(_do_nothing)
+        if not wait_for_all([all_written], timeout):
+            raise self._make_timeout(timeout)
         self._raise_failures()
 
     def statistics(self) -> CheckpointStatistics:
-        """Counts of saves, failures, loads and bytes, and the time of the last save."""
-        return replace(
-            self._counted, in_flight=len(background_saves.find_unfinished(self._executor))
-        )
+        """Return the counts of saves, failures, loads and bytes, and the time of the last save."""
+        unfinished = background_saves.find_unfinished(self._executor)
+        return replace(self._statistics, in_flight=len(unfinished))
 
-    # Saving, in the thread
+    # Saving in the background
 
-    def _commit_of(self, payload: Bytes, step: int) -> tuple[int, _Write]:
-        data = memoryview(payload if isinstance(payload, bytes) else bytes(payload))
-        return len(data), partial(_commit, self._series, step, data)
+    def _prepare_write(self, data: Bytes, step: int) -> tuple[int, _Write]:
+        """Copy `data` if it is mutable. Return its size, and the function that saves it."""
+        frozen = data if isinstance(data, bytes) else bytes(data)
+        return len(frozen), partial(_commit_bytes, self._series, step, memoryview(frozen))
 
     def _submit(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
-        written = self._executor.submit(self._save, step, size, write)
+        written = self._executor.submit(self._write_and_count, step, size, write)
         background_saves.remember(self._executor, step, written)
         return written
 
-    def _in_background(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
+    def _submit_and_log_failure(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
         written = self._submit(step, size, write)
         written.add_done_callback(partial(_log_failure, step))
         return written
 
-    def _first_of_too_many(self) -> SafeFuture[None] | None:
+    def _find_blocking_save(self) -> SafeFuture[None] | None:
+        """Return the oldest unfinished save if too many are in flight, and otherwise None."""
         unfinished = background_saves.find_unfinished(self._executor)
-        return next(iter(unfinished)) if len(unfinished) >= _IN_FLIGHT else None
+        if len(unfinished) < _MAX_SAVES_IN_FLIGHT:
+            return None
+        return next(iter(unfinished))
 
-    def _save(self, step: int, size: int, write: _Write) -> None:
-        begun = time.monotonic()
+    def _write_and_count(self, step: int, size: int, write: _Write) -> None:
+        """Do one save, and add it to the statistics."""
+        started = time.monotonic()
         try:
-            stored, expired = write()
+            stored_bytes, expired = write()
         except Exception:
-            self._count(failed=1)
+            self._add_to_statistics(failed=1)
             raise
-        self._count(saves=1, saved_bytes=size, stored_bytes=stored, expired=expired)
-        took = time.monotonic() - begun
-        self._counted = replace(self._counted, last_step=step, last_save_s=took)
+        self._add_to_statistics(
+            saves=1, saved_bytes=size, stored_bytes=stored_bytes, expired=expired
+        )
+        duration_s = time.monotonic() - started
+        self._statistics = replace(self._statistics, last_step=step, last_save_s=duration_s)
 
     def _raise_failures(self) -> None:
+        """Raise the first failure that the program has not seen, with the later ones as notes."""
         failures = background_saves.take_failures(self._executor)
         if not failures:
             return
-        for other in failures[1:]:
-            failures[0].add_note(f"and then: {other}")
-        raise failures[0]
+        first, *later = failures
+        for failure in later:
+            first.add_note(f"and then: {failure}")
+        raise first
 
-    # Loading
+    def _add_to_statistics(self, **increments: int) -> None:
+        sums = {name: getattr(self._statistics, name) + more for name, more in increments.items()}
+        self._statistics = replace(self._statistics, **sums)
+
+    # Reading
 
     def _load(self, step: int | None) -> bytes:
         data = self._catalog.load(step)
-        self._count(loads=1)
+        self._add_to_statistics(loads=1)
         return data
 
-    def _steps(self) -> list[int]:
+    def _list_steps(self) -> list[int]:
         wait_for_earlier_saves(self._path)
         return self._catalog.list_steps()
 
     def _wait_for_states(self) -> None:
-        """Until this process's last `save` is over, and those that dead trainers have left."""
-        Stager.of(self._path).wait()
+        """Wait for this process's last `save`, and for those that dead trainers have left."""
+        get_stager(self._path).wait()
         wait_for_earlier_saves(self._path)
 
-    def _rank_and_world(self) -> tuple[int, int]:
-        me = identify_saver()
-        return me.rank if self._rank is None else self._rank, me.world
+    def _get_rank_and_world(self) -> tuple[int, int]:
+        saver = identify_saver()
+        rank = saver.rank if self._rank is None else self._rank
+        return rank, saver.world
 
-    # From any thread, with or without a loop
+    # Waiting for the background thread
 
-    async def _run(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
-        return await asyncio.wrap_future(self._executor.submit(function, *args, **kwargs))
+    async def _run(self, function: Callable[..., T], *args: Any) -> T:
+        """Call `function` on the background thread, after the saves so far."""
+        return await asyncio.wrap_future(self._executor.submit(function, *args))
 
-    def _run_sync(
-        self, twin: str, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
-    ) -> T:
-        self._refuse_on_loop(twin)
-        return self._executor.submit(function, *args, **kwargs).result()
+    def _run_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
+        """Do `_run` and block. `async_name` is the method to suggest if blocking is refused."""
+        _refuse_on_peer_loop(f"{async_name}_sync", async_name)
+        return self._executor.submit(function, *args).result()
 
-    async def _until(self, future: SafeFuture[None], timeout: float | None, what: str) -> None:
-        """Wait until `future` is done, well or not; a caller that gives up does not cancel it."""
+    async def _wait_until_done(
+        self, future: SafeFuture[None], timeout: float | None, description: str
+    ) -> None:
+        """Wait until `future` has succeeded or failed. Giving up does not cancel it."""
         done = signal_first_done(future)
-        quiet = _SAY_AFTER_S if timeout is None else min(timeout, _SAY_AFTER_S)
-        if await _is_set(done, quiet):
+        silent_s = _LOG_WAIT_AFTER_S if timeout is None else min(timeout, _LOG_WAIT_AFTER_S)
+        if await _wait_for_event(done, silent_s):
             return
-        if timeout is None or timeout > quiet:
-            log.info("%s: waiting for %s", self._path, what)
-            if await _is_set(done, None if timeout is None else timeout - quiet):
+        if timeout is None or timeout > silent_s:
+            log.info("%s: waiting for %s", self._path, description)
+            remaining_s = None if timeout is None else timeout - silent_s
+            if await _wait_for_event(done, remaining_s):
                 return
-        raise self._timeout(timeout)
+        raise self._make_timeout(timeout)
 
-    def _timeout(self, timeout: float | None) -> Timeout:
-        steps = map(str, background_saves.find_unfinished(self._executor).values())
+    def _make_timeout(self, timeout: float | None) -> Timeout:
+        unfinished = background_saves.find_unfinished(self._executor)
+        steps = ", ".join(map(str, unfinished.values())) or "?"
         return Timeout(
-            f"after {timeout:g} s, step {', '.join(steps) or '?'} is still being written to {self._path}",
+            f"after {timeout:g} s, step {steps} is still being written to {self._path}",
             waited_s=timeout or 0.0,
         )
-
-    def _refuse_on_loop(self, twin: str) -> None:
-        node = context.get_installed()
-        try:
-            running = asyncio.get_running_loop()
-        except RuntimeError:
-            return
-        if node is not None and node.loop is running:
-            raise MisuseError(
-                f"this would block the runtime's own loop: use `await manager.{twin}(...)`"
-            )
-
-    def _count(self, **more: int) -> None:
-        sums = {key: getattr(self._counted, key) + value for key, value in more.items()}
-        self._counted = replace(self._counted, **sums)
 
 
 class CheckpointWriter:
@@ -386,43 +423,51 @@ class CheckpointWriter:
         self._backend = backend
 
     async def write_checkpoint(self, name: str, step: int, data: Bytes) -> None:
-        """Returns when they are durable."""
+        """Save bytes as `step` of the series `name`, and return when they are durable."""
         manager = CheckpointManager(self._backend, name=name)
         await manager.save_async(data, step)
         await manager.wait()
 
 
+def _refuse_on_peer_loop(sync_name: str, async_name: str) -> None:
+    node = context.get_installed()
+    if node is not None:
+        peer_loop.refuse_blocking(node.loop, f"{sync_name}()", f"`await manager.{async_name}(...)`")
+
+
 def _log_failure(step: int, written: Future[None]) -> None:
-    if (error := written.exception()) is not None:
+    error = written.exception()
+    if error is not None:
         log.error("checkpoint of step %d failed: %s", step, error)
 
 
-def _nothing() -> None:
-    """What `wait` queues behind the saves."""
+def _do_nothing() -> None:
+    """Return at once. Queued behind the saves, this shows when they are done."""
 
 
-async def _is_set(event: asyncio.Event, limit: float | None) -> bool:
+async def _wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
+    """Wait until `event` is set. Return False if the timeout comes first."""
     try:
-        async with asyncio.timeout(limit):
+        async with asyncio.timeout(timeout_s):
             await event.wait()
     except TimeoutError:
         return False
     return True
 
 
-def _step_or_none(step: int | None) -> int | None:
+def _commit_bytes(series: Series, step: int, data: memoryview) -> SaveResult:
+    result = series.commit(step, data)
+    return SaveResult(result.stored_bytes, len(result.expired))
+
+
+def _check_optional_step(step: int | None) -> int | None:
     return None if step is None else check_int("step", step, 0)
 
 
-def _commit(series: Series, step: int, data: memoryview) -> tuple[int, int]:
-    stored, expired = series.commit(step, data)
-    return stored, len(expired)
-
-
-def _checked_data(data: Bytes) -> Bytes:
-    if isinstance(data, bytes | bytearray | memoryview):
-        return data
-    raise MisuseError(
-        f"a checkpoint is bytes, bytearray or memoryview, not {type(data).__name__}: "
-        "use save(state, step), or turn it into bytes first, as with `torch.save(state, buffer)` and `buffer.getvalue()`"
-    )
+def _check_bytes(data: object) -> None:
+    if not isinstance(data, bytes | bytearray | memoryview):
+        raise MisuseError(
+            f"a checkpoint is bytes, bytearray or memoryview, not {type(data).__name__}: "
+            "use save(state, step), or turn it into bytes first, "
+            "as with `torch.save(state, buffer)` and `buffer.getvalue()`"
+        )

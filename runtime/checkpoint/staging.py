@@ -1,61 +1,74 @@
-"""The trainer's side of saving a state: one copy into shared memory, which is handed to a writer (`writer.py`).
+"""Stage a state: copy it into shared memory, and hand that to a writer process (`writer.py`).
 
-In a job the agent starts the writer (`agent/saves.py`); elsewhere the trainer does. The memory is used again for the next
-save, since new pages cost several times as much as the copy.
+This is the trainer's side of a save. In a job the agent starts the writer (`agent/saves.py`), and
+elsewhere the trainer does. The memory is used again for the next save, since new pages cost
+several times as much as the copy.
 """
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import secrets
-import select
 import socket
 import threading
-import time
 import weakref
-from collections.abc import Callable, Generator, Iterator, Mapping
-from concurrent.futures import Future
+from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from runtime import config
-from runtime.base import limits
+from runtime.agent.save_messages import (
+    PartDurable,
+    SaveEnded,
+    SaveOrder,
+    SaveReport,
+    WriterWarning,
+    pack_line,
+    unpack_line,
+)
+from runtime.base import limits, waits
 from runtime.base.aio import signal_first_done
 from runtime.base.futures import SafeFuture, wait_for_any
-from runtime.calls import context
 from runtime.checkpoint import background_saves
+from runtime.checkpoint.earlier_saves import AGENT_DID_NOT_ACCEPT
+from runtime.checkpoint.identity import SaverIdentity, count_local_ranks, identify_saver
 from runtime.checkpoint.memory import StagingMemory
+from runtime.checkpoint.role_folders import Roles
+from runtime.control.commits.messages import BeginSave
 from runtime.control.commits.state_machine import EVERY_RANK_ADVICE
-from runtime.errors import CheckpointError, MisuseError, Timeout
+from runtime.errors import CheckpointError, MisuseError, Timeout, WireError
 from runtime.processes import descriptors
-from runtime.processes.jobdir import locate_saves_socket
-from runtime.processes.writers import has_orphaned_writer, start_writer
+from runtime.processes.writers import start_writer
+from runtime.storage.store import StoreAddress
 
 if TYPE_CHECKING:
     from runtime.checkpoint.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
 
-_SLACK = 1 << 20
-"""Spare bytes, so that a state which grows a little does not need new memory."""
-_SAY_EVERY_S = 30.0
-_SETTLE_S = 1800.0
-_SEND_PATIENCE_S = 60.0
-_NOT_ACCEPTED = "its agent has died, or has too many open files: raise `ulimit -n`"
+_SPARE_BYTES = 1 << 20
+"""Extra memory, so that a state which grows a little does not need new memory."""
+_SEND_TIMEOUT_S = 60.0
+"""How long to wait while this user has too many descriptors on their way to other processes."""
 
 
 class Stage:
-    """A point that a save reaches. `await` it, or call `result`; an error that is raised here is not raised by `wait`."""
+    """A point that a save reaches. `await` it, or call `result`.
+
+    An error that is raised here is not raised again by the manager's `wait`.
+    """
 
     def __init__(self, reached: SafeFuture[None], save: SafeFuture[None]) -> None:
-        self._reached, self._save = reached, save
+        self._reached = reached
+        self._save = save
 
     def done(self) -> bool:
+        """Tell whether the save has reached this point, or has ended before it."""
         return self._reached.done() or self._save.done()
 
     def result(self, timeout: float | None = None) -> None:
+        """Wait until the save reaches this point. Raise its error if it fails before."""
         wait_for_any([self._reached, self._save], timeout)
         if not self.done():
             raise Timeout(
@@ -72,10 +85,11 @@ class Stage:
 
 
 class SaveHandle(NamedTuple):
-    """One `save`. Each stage is awaited, or asked with `.result(timeout)` and `.done()`.
+    """The progress of one `save`. Await a stage, or call its `result(timeout)` or `done()`.
 
-    `staged`: the state is copied, which it is when `save` returns. `durable`: this rank's part is written. `committed`:
-    all ranks' parts are, and the step counts."""
+    `staged` is reached when the state is copied, which is before `save` returns. `durable` is
+    reached when this rank's part is written, and `committed` when all parts are and the step counts.
+    """
 
     step: int
     staged: Stage
@@ -83,157 +97,89 @@ class SaveHandle(NamedTuple):
     committed: Stage
 
 
-class SaverIdentity(NamedTuple):
-    """Who this process is among those that save together. `agent`: its socket; "" outside of a job."""
+class SaveOptions(NamedTuple):
+    """Where and how a manager has a state saved. `SaveOrder` describes the fields."""
 
-    name: str
-    role: str
-    rank: int
-    world: int
-    agent: str
-
-
-def identify_saver() -> SaverIdentity:
-    spec = context.get_identity()
-    if spec is None:
-        return SaverIdentity("", "", config.own_rank(), config.own_world_size(), "")
-    me = spec.info
-    if me.role not in spec.job.roles:  # a program that drives the job, and may outlive it
-        return SaverIdentity("", "", 0, 1, "")
-    job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
-    return SaverIdentity(me.name, me.role, me.rank, me.world_size, locate_saves_socket(job_dir))
+    address: StoreAddress
+    roles: Roles | None
+    keep_last_n: int | None
+    metadata: str
 
 
-def _count_local_ranks() -> int:
-    """Return how many ranks of this host may be saving at this moment."""
-    spec = context.get_identity()
-    if spec is not None:
-        return int(spec.info.local_world_size)
-    from_torchrun = os.environ.get("LOCAL_WORLD_SIZE", "")
-    return int(from_torchrun) if from_torchrun.isdecimal() else 1
+class SaveResult(NamedTuple):
+    """What one rank's save has done to the store."""
+
+    stored_bytes: int
+    expired_count: int
 
 
-def wait_for_earlier_saves(path: str) -> None:
-    """Wait for saves that trainers began before they died: else ranks could go on from different steps."""
-    me = identify_saver()
-    if me.agent:
-        has_answered = _ask_agent_to_settle(me, path)
-        if not has_answered:
-            # An agent that has ended meanwhile refuses a second connection, which is an answer.
-            has_answered = _ask_agent_to_settle(me, path)
-        if not has_answered:
-            raise CheckpointError(f"{path}: cannot wait for earlier saves: {_NOT_ACCEPTED}")
-    _wait_while(
-        lambda: has_orphaned_writer(path), path
-    )  # of no job, or of torchrun's attempt before
+class _StartedSave(NamedTuple):
+    """A save that was handed to a writer. `ended` is done when it has succeeded or failed."""
 
-
-def _ask_agent_to_settle(me: SaverIdentity, path: str) -> bool:
-    """Wait for the saves that the agent knows of. Return False if it has not read the question."""
-    with socket.socket(socket.AF_UNIX) as link:
-        try:
-            link.connect(me.agent)
-        except (ConnectionError, FileNotFoundError):  # An agent that has ended has no saves.
-            return True
-        question = json.dumps({"settled": {"path": path, "role": me.role}})
-        try:
-            link.sendall(descriptors.NO_DESCRIPTOR + question.encode() + b"\n")
-            # The agent answers by closing the link.
-            closed = select.poll()
-            closed.register(link, select.POLLIN)
-            _wait_while(lambda: not closed.poll(1000), path)
-            link.recv(1)
-        except ConnectionError:
-            return False
-    return True
-
-
-def _wait_while(busy: Callable[[], bool], path: str) -> None:
-    begun = said = time.monotonic()
-    while busy():
-        if (now := time.monotonic()) > begun + _SETTLE_S:
-            raise CheckpointError(
-                f"{path}: an earlier save is still being written after {_SETTLE_S:g} s"
-            )
-        if now > said + _SAY_EVERY_S:
-            said = now
-            log.warning("%s: waiting for a save of an earlier process", path)
-        time.sleep(0.05)
+    step: int
+    ended: SafeFuture[None]
 
 
 class Stager:
-    """The saves of this process to one path, one at a time. `of` gives it."""
+    """Stages the saves of this process to one path, one at a time. `get_stager` returns it."""
 
     def __init__(self, path: str) -> None:
+        self.last_save: _StartedSave | None = None
         self._path = path
         self._memory: StagingMemory | None = None
-        """None while a writer may read it."""
-        self._last: tuple[int, SafeFuture[None]] | None = None
-        """The step of the last save, and the future that is done when that is over."""
+        """The memory for the next save. It is None while a writer may read it."""
         self._lock = threading.RLock()
 
-    @staticmethod
-    def of(path: str) -> Stager:
-        return _by_path.setdefault((os.getpid(), path), Stager(path))
-
     def wait(self) -> None:
-        """Until the last save is over, well or not."""
-        while self._last and not wait_for_any([self._last[1]], _SAY_EVERY_S):
-            advice = ""
-            if identify_saver().world > 1:
-                advice = f": the storage is slow, or a rank is missing ({EVERY_RANK_ADVICE})"
-            log.warning(
-                "%s: still waiting for step %d to be saved%s", self._path, self._last[0], advice
-            )
+        """Wait until the last save has succeeded or failed."""
+        # Another thread may start a save meanwhile.
+        while self.last_save is not None and not self.last_save.ended.done():
+            self._wait_for(self.last_save)
 
     def save(
         self,
         snapshot: Snapshot,
         step: int,
-        settings: Mapping[str, Any],
+        options: SaveOptions,
         alone: bool,
-        in_background: Callable[[Callable[[], tuple[int, int]]], Future[None]],
+        run_in_background: Callable[[Callable[[], SaveResult]], SafeFuture[None]],
     ) -> SaveHandle:
-        """`settings` go to the writer. `in_background` gets what waits for it, and gives bytes written and steps expired."""
-        me = identify_saver()._replace(rank=0, world=1) if alone else identify_saver()
-        if me.world > 1 and not me.agent:
+        """Wait for the last save, copy a state, and hand it to a writer.
+
+        `run_in_background` gets the function that follows the writer to the end of the save.
+        """
+        saver = identify_saver()
+        if alone:
+            saver = saver._replace(rank=0, world=1)
+        if saver.world > 1 and not saver.agent_socket:
             raise MisuseError(
-                f"{me.world} ranks can save together only in a job: call runtime.init() first, or "
-                "start them with peer-runtime launch. One rank that has the whole state (no shards "
-                "of FSDP2 or tensor parallelism) can save(..., alone=True)"
+                f"{saver.world} ranks can save together only in a job: call runtime.init() first, "
+                "or start them with peer-runtime launch. One rank that has the whole state (no "
+                "shards of FSDP2 or tensor parallelism) can save(..., alone=True)"
             )
-        begin = {
-            "token": secrets.token_hex(6),
-            "path": self._path,
-            "step": step,
-            "role": me.role,
-            "world": me.world,
-            "rank": me.rank if me.agent else 0,
-        }
-        request = {
-            **settings,
-            "begin": begin,
-            "blobs": snapshot.blobs,
-            "env": dict(os.environ),
-        }
+        order = self._make_order(snapshot, step, options, saver)
         staged = SafeFuture[None]()
         durable = SafeFuture[None]()
-        with self._lock, ExitStack() as held:
+
+        with self._lock, ExitStack() as resources:
             self.wait()
-            request["under_way"] = list_steps_in_progress(self._path)
+            order.steps_in_progress = list_steps_in_progress(self._path)
             try:
                 memory = self._take_memory(snapshot.size)
                 memory.fill(snapshot)
-                heard = self._hand_over(request, me, memory, held)
+                receive = _hand_over(order, saver, memory, resources)
             except OSError as error:
-                raise self._failure(step, limits.explain(error)) from error
-            link = held.pop_all()
-            save = in_background(lambda: self._follow(step, heard, link, memory, durable))
-            assert isinstance(save, SafeFuture)  # as all futures of a `SerialExecutor`
-            self._last = step, save
+                raise self._make_error(step, limits.explain(error)) from error
+            # From here on the background thread owns the connection.
+            connection = resources.pop_all()
+            follow = partial(self._follow_writer, step, receive, connection, memory, durable)
+            ended = run_in_background(follow)
+            self.last_save = _StartedSave(step, ended)
+
         staged.set_result(None)
-        committed = Stage(SafeFuture(), save)  # only the end of the save reaches it
-        return SaveHandle(step, Stage(staged, save), Stage(durable, save), committed)
+        # Nothing sets this stage's own future, so only the end of the save reaches it.
+        committed = Stage(SafeFuture(), ended)
+        return SaveHandle(step, Stage(staged, ended), Stage(durable, ended), committed)
 
     @contextmanager
     def copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
@@ -245,93 +191,149 @@ class Stager:
                 memory.fill(snapshot)
                 yield memory.view
             finally:
-                memory.map_pages()
-                self._memory = memory
+                self._keep_memory(memory)
+
+    def _wait_for(self, save: _StartedSave) -> None:
+        subject = f"step {save.step} to be saved to {self._path}"
+        with waits.Wait(lambda: subject) as wait:
+            if wait_for_any([save.ended], waits.WARN_AFTER_S):
+                return
+            if identify_saver().world > 1:
+                wait.warn(
+                    f"{subject}: the storage is slow, or a rank is missing ({EVERY_RANK_ADVICE})"
+                )
+            else:
+                wait.warn()
+            wait_for_any([save.ended], None)
+
+    def _make_order(
+        self, snapshot: Snapshot, step: int, options: SaveOptions, saver: SaverIdentity
+    ) -> SaveOrder:
+        """Describe a save for its writer."""
+        has_agent = bool(saver.agent_socket)
+        begin = BeginSave(
+            token=secrets.token_hex(6),
+            path=self._path,
+            role=saver.role,
+            step=step,
+            world=saver.world,
+            rank=saver.rank if has_agent else 0,
+        )
+        return SaveOrder(
+            begin=begin,
+            address=options.address,
+            roles=options.roles,
+            keep_last_n=options.keep_last_n,
+            metadata=options.metadata,
+            blobs=snapshot.blobs,
+            steps_in_progress=[],
+            env=dict(os.environ),
+            has_agent=has_agent,
+            trainer_name=saver.name,
+            trainer_pid=os.getpid(),
+        )
 
     def _take_memory(self, size: int) -> StagingMemory:
-        """That of the save before, if it is large enough. `_follow` gives it back."""
-        memory, self._memory = self._memory, None
+        """Take the memory of the last save if it is large enough, or else allocate new memory."""
+        memory = self._memory
+        self._memory = None
         if memory is not None and len(memory.view) >= size:
             return memory
-        del memory  # or the old and the new would have to fit side by side
-        return StagingMemory(size + _SLACK, _count_local_ranks())
+        del memory  # Otherwise the old and the new memory would have to fit side by side.
+        return StagingMemory(size + _SPARE_BYTES, count_local_ranks())
 
-    def _hand_over(
-        self, request: dict[str, Any], me: SaverIdentity, memory: StagingMemory, held: ExitStack
-    ) -> Callable[[], dict[str, Any]]:
-        """Gives what reads the writer's next message."""
-        if me.agent:
-            link = held.enter_context(socket.socket(socket.AF_UNIX))
-            link.settimeout(None)  # whatever default the program has set
-            link.connect(me.agent)
-            descriptors.send(link, memory.fd, _SEND_PATIENCE_S)
-        else:
-            pid, link = start_writer(memory.fd, self._path, os.getpid())
-            held.callback(_reap, pid)
-            held.enter_context(link)
-            link.settimeout(None)
-        request |= {
-            "by_agent": bool(me.agent),
-            "name": me.name,
-            "pid": os.getpid(),
-        }
-        link.sendall(json.dumps(request).encode() + b"\n")
-        lines = held.enter_context(link.makefile("rb"))
-
-        def heard() -> dict[str, Any]:
-            try:
-                return dict(json.loads(lines.readline()))
-            except ConnectionResetError:
-                if me.agent:
-                    return {"error": _NOT_ACCEPTED}
-            except (OSError, ValueError):
-                pass
-            return {"error": f"its {'agent' if me.agent else 'writer'} has died"}
-
-        if me.agent and (refusal := heard()):
-            raise OSError(refusal["error"])
-        return heard
-
-    def _follow(
-        self,
-        step: int,
-        heard: Callable[[], dict[str, Any]],
-        link: ExitStack,
-        memory: StagingMemory,
-        durable: SafeFuture[None],
-    ) -> tuple[int, int]:
-        """Listen to the writer up to its last message, whose "error" is "" when the step counts."""
-        written = 0
-        with link:
-            while "error" not in (said := heard()):
-                if "log" in said:
-                    log.warning("%s", said["log"])
-                else:
-                    written = said["durable"]
-                    durable.set_result(None)
+    def _keep_memory(self, memory: StagingMemory) -> None:
         memory.map_pages()
         self._memory = memory
-        if said["error"]:
-            raise self._failure(step, said["error"])
-        return written, said.get("expired", 0)
 
-    def _failure(self, step: int, why: str) -> CheckpointError:
-        return CheckpointError(f"cannot save step {step} in {self._path}: {why}", step)
+    def _follow_writer(
+        self,
+        step: int,
+        receive: Callable[[], SaveReport],
+        connection: ExitStack,
+        memory: StagingMemory,
+        durable: SafeFuture[None],
+    ) -> SaveResult:
+        """Handle the writer's reports until the save has ended, and then take the memory back."""
+        stored_bytes = 0
+        with connection:
+            report = receive()
+            while not isinstance(report, SaveEnded):
+                match report:
+                    case WriterWarning():
+                        log.warning("%s", report.text)
+                    case PartDurable():
+                        stored_bytes = report.size
+                        durable.set_result(None)
+                report = receive()
+        self._keep_memory(memory)
+        if report.error:
+            raise self._make_error(step, report.error)
+        return SaveResult(stored_bytes, report.expired)
+
+    def _make_error(self, step: int, reason: str) -> CheckpointError:
+        return CheckpointError(f"cannot save step {step} in {self._path}: {reason}", step)
 
 
-_by_path = weakref.WeakValueDictionary[tuple[int, str], Stager]()
-"""By process id and path: the child of a fork must not use its parent's memory."""
+_stagers = weakref.WeakValueDictionary[tuple[int, str], Stager]()
+"""The stagers by process id and path. The child of a fork must not use its parent's memory."""
 
 dcp_writers = weakref.WeakKeyDictionary[object, tuple[str, int]]()
-"""Path and step of the writers that `torch.distributed.checkpoint` may be using."""
+"""The path and the step of each writer that `torch.distributed.checkpoint` may be using."""
+
+
+def get_stager(path: str) -> Stager:
+    """Return this process's stager for `path`. It keeps its memory while somebody holds it."""
+    return _stagers.setdefault((os.getpid(), path), Stager(path))
 
 
 def list_steps_in_progress(path: str) -> list[int]:
-    """The steps that this process may be saving there."""
-    steps = [step for at, step in dcp_writers.copy().values() if at == path]
-    if (last := Stager.of(path)._last) is not None and not last[1].done():
-        steps.append(last[0])
+    """Return the steps that this process may be saving to `path`."""
+    steps = [step for step_path, step in dcp_writers.copy().values() if step_path == path]
+    last_save = get_stager(path).last_save
+    if last_save is not None and not last_save.ended.done():
+        steps.append(last_save.step)
     return steps
+
+
+def _hand_over(
+    order: SaveOrder, saver: SaverIdentity, memory: StagingMemory, resources: ExitStack
+) -> Callable[[], SaveReport]:
+    """Send the memory and the order to the agent, or to a new writer. Raise `OSError`.
+
+    Return the function that receives the next report. `resources` gets what has to be closed.
+    """
+    # `settimeout(None)` overrides a default timeout that the program may have set.
+    if order.has_agent:
+        connection = resources.enter_context(socket.socket(socket.AF_UNIX))
+        connection.settimeout(None)
+        connection.connect(saver.agent_socket)
+        descriptors.send(connection, memory.fd, _SEND_TIMEOUT_S)
+    else:
+        pid, connection = start_writer(memory.fd, order.begin.path, os.getpid())
+        resources.callback(_reap, pid)
+        resources.enter_context(connection)
+        connection.settimeout(None)
+    connection.sendall(pack_line(order))
+    lines = resources.enter_context(connection.makefile("rb"))
+
+    def receive() -> SaveReport:
+        try:
+            report: SaveReport = unpack_line(lines.readline(), SaveReport)
+            return report
+        except ConnectionResetError:
+            if order.has_agent:
+                return SaveEnded(AGENT_DID_NOT_ACCEPT)
+        except (OSError, WireError):
+            pass
+        return SaveEnded("its agent has died" if order.has_agent else "its writer has died")
+
+    # The trainer may go on, and die, only once the agent has accepted the save.
+    if order.has_agent:
+        answer = receive()
+        if isinstance(answer, SaveEnded):
+            raise OSError(answer.error)
+    return receive
 
 
 def _reap(pid: int) -> None:

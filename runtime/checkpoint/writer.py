@@ -1,15 +1,7 @@
-"""The process that writes a rank's part of a save, from shared memory. It imports no torch.
+"""Write one rank's part of a save from shared memory, in a process that does not import torch.
 
-It inherits the memory, and talks in lines of JSON on its standard input, a socket. It gets the
-request (`staging.py`), and says:
-
-    {"ask": message}    for the machine "commits"; the agent answers. Outside of a job it has a
-                        machine of its own
-    {"log": text}       a warning
-    {"durable": bytes}  its part is written
-    {"error": text, "stays": bool}  the end; "" when the step counts
-
-A writer that stays gets the descriptor of the next save's memory, and then the next request.
+The process inherits the memory of its first save. Its standard input is a socket to its parent:
+the agent, or outside of a job the trainer. `agent/save_messages.py` declares what they exchange.
 """
 
 from __future__ import annotations
@@ -21,67 +13,103 @@ import mmap
 import os
 import socket
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, Protocol, cast
 
-from runtime.base.messages import encode
+from runtime.agent.save_messages import (
+    PartDurable,
+    SaveEnded,
+    SaveOrder,
+    WriterMessage,
+    WriterWarning,
+    pack_line,
+    unpack_line,
+)
+from runtime.base.messages import AnswerT, find_answer_type
 from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.role_folders import open_role_folder
+from runtime.control.commits.messages import (
+    BeginSave,
+    GetSaveOutcome,
+    GetShare,
+    ListOtherSteps,
+    ManifestDraft,
+    OfferBlobs,
+    OfferedBlob,
+    OtherSteps,
+    ReportCommitted,
+    ReportSaveFailed,
+    ReportWritten,
+    SaveOutcome,
+    SaveRequest,
+    StepRequest,
+    WriteManifest,
+)
 from runtime.control.commits.state_machine import Commits
-from runtime.control.state_machine import CallId, Reply, decode_request
-from runtime.errors import CheckpointError
+from runtime.control.state_machine import CallId, Reply
+from runtime.errors import CheckpointError, WireError
 from runtime.processes import descriptors
 from runtime.storage.paths import open_store
-from runtime.storage.store import Store, StoreAddress, put
+from runtime.storage.store import Store, put
 
-Ask = Callable[..., dict[str, Any]]
+
+class AskCommits(Protocol):
+    """A function that sends a request to the commits (`control/commits`) and returns the answer."""
+
+    def __call__(self, request: SaveRequest[AnswerT], /) -> AnswerT: ...
 
 
 def main() -> None:
-    link = _ParentConnection(socket.socket(fileno=0))
-    logging.getLogger("runtime").addHandler(_LogForwarder(link))
-    memory: int | None = int(sys.argv[1])
-    while memory is not None and (request := link.hear()) is not None:
-        outcome = _save(request, memory, link)
-        # Starting Python and importing boto3 take longer than a small save. Only an agent can end
-        # a writer whose trainer has died. After a failure, a new process may help.
-        stays = request["by_agent"] and not outcome["error"]
-        if stays:
-            gc.collect()  # No cycle may keep the trainer's memory mapped.
-        link.say(**outcome, stays=stays)
-        memory = link.receive_memory() if stays else None
+    """Write saves until one fails or the parent has no more."""
+    parent = _ParentConnection(socket.socket(fileno=0))
+    logging.getLogger("runtime").addHandler(_LogForwarder(parent))
+    memory_fd: int | None = int(sys.argv[1])
+    while memory_fd is not None:
+        order: SaveOrder | None = parent.receive(SaveOrder)
+        if order is None:
+            break
+        ended = _write_save(order, memory_fd, parent)
+        # Starting Python and importing boto3 take longer than a small save, so a writer stays for
+        # the next. But only an agent can end a writer whose trainer has died, and after a failure
+        # a new process may help.
+        ended.writer_stays = order.has_agent and not ended.error
+        if not ended.writer_stays:
+            parent.send(ended)
+            break
+        gc.collect()  # No cycle may keep the trainer's memory mapped.
+        parent.send(ended)
+        memory_fd = parent.receive_memory()
     os._exit(0)
 
 
-def _save(request: Mapping[str, Any], memory_fd: int, link: _ParentConnection) -> dict[str, Any]:
+def _write_save(order: SaveOrder, memory_fd: int, parent: _ParentConnection) -> SaveEnded:
     """Write one save and return its outcome. This closes `memory_fd`."""
     os.environ.clear()
-    os.environ.update(request["env"])  # for boto3
+    os.environ.update(order.env)
     memory = memoryview(mmap.mmap(memory_fd, 0))
     os.close(memory_fd)
-    ask = link.ask_agent if request["by_agent"] else by_itself(request["begin"])
-    store = open_store(StoreAddress(*request["address"]))
-    return PartWriter(request, memory, ask, store).run(link.say)
+    ask = parent.ask if order.has_agent else _LocalCommits(order.begin).ask
+    return PartWriter(order, memory, ask, open_store(order.address)).run(parent.send)
 
 
 class _ParentConnection:
-    """The link to the agent, or to the trainer outside of a job. Either may die at any time."""
+    """The connection to the agent, or to the trainer outside of a job. Either may die any time."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._lines = connection.makefile("rb")
 
-    def say(self, **message: Any) -> None:
+    def send(self, message: WriterMessage | SaveRequest[Any]) -> None:
         with suppress(OSError):
-            self._connection.sendall(json.dumps(message).encode() + b"\n")
+            self._connection.sendall(pack_line(message))
 
-    def hear(self) -> dict[str, Any] | None:
-        """Return the next message, or None if no whole one will come."""
-        with suppress(OSError, ValueError):
-            return dict(json.loads(self._lines.readline()))
+    def receive(self, expected: object) -> Any:
+        """Return the next message as the type `expected`, or None if no whole one will come."""
+        with suppress(OSError, WireError):
+            return unpack_line(self._lines.readline(), expected)
         return None
 
     def receive_memory(self) -> int | None:
@@ -90,125 +118,146 @@ class _ParentConnection:
             return descriptors.receive(self._connection)
         return None
 
-    def ask_agent(self, op: str, **values: Any) -> dict[str, Any]:
-        self.say(ask={"op": op, **values})
-        answer = self.hear()
+    def ask(self, request: SaveRequest[AnswerT]) -> AnswerT:
+        """Ask the commits through the agent. Without an agent, answer that the save has failed."""
+        self.send(request)
+        request_class: type = type(request)
+        answer = self.receive(find_answer_type(request_class))
         if answer is None:
-            return {"error": "its agent has ended", "discard": op in ("offer", "share")}
-        return answer
+            # Until this rank has written its share, no manifest can name the parts.
+            is_before_writing = isinstance(request, OfferBlobs | GetShare)
+            answer = SaveOutcome("its agent has ended", discard=is_before_writing)
+        return cast(AnswerT, answer)
 
 
 class _LogForwarder(logging.Handler):
-    """Sends the log to the trainer."""
+    """Sends the writer's log to the trainer."""
 
-    def __init__(self, link: _ParentConnection) -> None:
+    def __init__(self, parent: _ParentConnection) -> None:
         super().__init__()
-        self._link = link
+        self._parent = parent
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._link.say(log=record.getMessage())
+        self._parent.send(WriterWarning(record.getMessage()))
 
 
-def by_itself(begin: Mapping[str, Any]) -> Ask:
-    """Begin a save of one rank, with a machine of its own. Such a save never has to wait."""
-    machine = Commits()
+class _LocalCommits:
+    """A private copy of the commits, for a save outside of a job. Its one rank never waits."""
 
-    def ask(op: str, **values: Any) -> Any:
-        request = decode_request(machine, {**begin, "op": op, **values})
-        answer = machine.handle(request, CallId("", 0), 0.0)[0]
-        assert isinstance(answer, Reply)
-        return encode(answer.value)
+    def __init__(self, begin: BeginSave) -> None:
+        self._commits = Commits()
+        self._commits.handle(begin, CallId("", 0), 0.0)
 
-    ask("begin")
-    return ask
+    def ask(self, request: SaveRequest[AnswerT]) -> AnswerT:
+        reply = self._commits.handle(cast(StepRequest, request), CallId("", 0), 0.0)[0]
+        assert isinstance(reply, Reply)
+        return cast(AnswerT, reply.value)
 
 
 class PartWriter:
-    """One rank's way through a save (`control/commits/state_machine.py`)."""
+    """Writes one rank's part of one save. If it is the last to finish, it commits the step."""
 
-    def __init__(
-        self, request: Mapping[str, Any], memory: memoryview, ask: Ask, store: Store
-    ) -> None:
-        self._request = request
+    def __init__(self, order: SaveOrder, memory: memoryview, ask: AskCommits, store: Store) -> None:
+        self._order = order
         self._memory = memory
         self._ask = ask
         self._store = store
-        begin = request["begin"]
-        self._rank = begin["rank"]
-        self._folder = name_parts_folder(begin["step"], begin["token"])
+        self._token = order.begin.token
+        self._rank = order.begin.rank
+        self._folder = name_parts_folder(order.begin.step, self._token)
         self._has_written = False
+        self._expired_count = 0
 
-    def run(self, say: Callable[..., None]) -> dict[str, Any]:
-        """Write this rank's part, and return the outcome of the whole save."""
+    def run(self, report: Callable[[PartDurable], object]) -> SaveEnded:
+        """Write this rank's part, `report` that, and return the outcome of the whole save."""
         try:
-            outcome = self._write(say)
+            outcome = self._write(report)
         except OSError as error:
             # After an OSError of the commit, the manifest may be there all the same.
             outcome = self._fail(error.strerror or str(error), discard=False)
         except CheckpointError as error:
             outcome = self._fail(str(error), discard=True)
-        if outcome.get("discard") and self._has_written:
-            with suppress(OSError):  # the next save clears it away
+        if outcome.discard and self._has_written:
+            with suppress(OSError):  # The next save cleans up what is left.
                 self._store.open_subfolder(self._folder).remove_all()
-        return outcome
+        return SaveEnded(outcome.error, self._expired_count)
 
-    def _fail(self, why: str, *, discard: bool) -> dict[str, Any]:
+    def _fail(self, reason: str, *, discard: bool) -> SaveOutcome:
         """End the save for all ranks. `discard` says that no manifest can name its parts."""
-        if self._request["begin"]["world"] > 1:
-            why = f"rank {self._rank} on {socket.gethostname()}: {why}"
-        return self._ask("failed", error=why, discard=discard)
+        if self._order.begin.world > 1:
+            reason = f"rank {self._rank} on {socket.gethostname()}: {reason}"
+        answer = self._ask(ReportSaveFailed(self._token, self._rank, reason, discard))
+        if isinstance(answer, SaveOutcome):
+            return answer
+        # The save needs nothing more from this rank, and may still succeed.
+        return self._ask(GetSaveOutcome(self._token, self._rank))
 
-    def _write(self, say: Callable[..., None]) -> dict[str, Any]:
+    def _write(self, report: Callable[[PartDurable], object]) -> SaveOutcome:
+        """Go through the steps of a save, until the commits answer with its outcome."""
         self._prepare_store()
         blobs = self._offer_blobs()
-        answer = self._ask("share")
-        if "error" in answer:
-            return answer
+        # The commits divide the writing, so that a blob which several ranks have is written once.
+        assignment = self._ask(GetShare(self._token, self._rank))
+        if isinstance(assignment, SaveOutcome):
+            return assignment
 
-        share = [blobs[blob][start : start + length] for blob, start, length in answer["share"]]
+        share = [blobs[blob][start : start + length] for blob, start, length in assignment.share]
         if share:
             self._has_written = True
             parts = self._store.open_subfolder(self._folder)
             parts.create()
             put(parts, name_part(self._rank), share)
-        say(durable=sum(map(len, share)))
+        report(PartDurable(sum(map(len, share))))
 
         # Only the last rank to finish gets the manifest.
-        manifest = self._ask("written").get("manifest")
-        if manifest is None:
-            return self._ask("outcome")
-        return self._commit(manifest)
+        answer = self._ask(ReportWritten(self._token, self._rank))
+        if isinstance(answer, WriteManifest):
+            return self._commit(answer.manifest)
+        return self._ask(GetSaveOutcome(self._token, self._rank))
 
     def _prepare_store(self) -> None:
-        """Go to the role's folder, and clear away what a crash has left: it may fill the disk."""
+        """Go to the role's folder, and remove what a crash has left, which may fill the disk."""
         self._store.create()
-        self._store = open_role_folder(self._store, self._request["roles"], claim=True)
+        self._store = open_role_folder(self._store, self._order.roles, claim=True)
         if self._rank == 0:
-            # A store that does not answer is to fail the save now. Clearing away would only warn.
+            # A store that does not answer is to fail the save now. Cleaning up would only warn.
             manifests.list_steps(self._store)
             manifests.remove_orphaned_parts(self._store, self._is_over)
 
     def _offer_blobs(self) -> dict[str, memoryview]:
-        """Hash this rank's blobs and tell the machine of them. Return their bytes by id."""
-        by_id = {}
-        offer = {}
-        for name, (at, size) in self._request["blobs"].items():
-            stored = self._memory[at : at + size]
-            blob = seal(stored)
-            by_id[blob] = stored
-            offer[name] = [blob, size]
-        self._ask("offer", blobs=offer, metadata=self._request["metadata"])
-        return by_id
+        """Hash this rank's blobs and offer them to the commits. Return their bytes by id."""
+        bytes_by_id = {}
+        offers = {}
+        for name, (offset, size) in self._order.blobs.items():
+            stored = self._memory[offset : offset + size]
+            blob_id = seal(stored)
+            bytes_by_id[blob_id] = stored
+            offers[name] = OfferedBlob(blob_id, size)
+        self._ask(OfferBlobs(self._token, self._rank, offers, self._order.metadata))
+        return bytes_by_id
 
-    def _commit(self, manifest: dict[str, Any]) -> dict[str, Any]:
-        manifest |= {"folder": self._folder, "metadata": json.loads(manifest["metadata"])}
-        expired = manifests.commit(self._store, manifest, self._request["keep_last_n"])
-        size = manifests.compute_part_sizes(manifest).total()
-        name = self._request["name"]
-        outcome = self._ask("committed", path=self._store.path, size=size, name=name)
-        return outcome | {"expired": expired}
+    def _commit(self, draft: ManifestDraft) -> SaveOutcome:
+        """Write the manifest, and report that the step counts."""
+        manifest = {
+            "step": draft.step,
+            "metadata": json.loads(draft.metadata),
+            "ranks": draft.ranks,
+            "blobs": draft.blobs,
+            "folder": self._folder,
+        }
+        self._expired_count = manifests.commit(self._store, manifest, self._order.keep_last_n)
+        committed = ReportCommitted(
+            self._token,
+            self._rank,
+            path=self._store.path,
+            name=self._order.trainer_name,
+            size=manifests.compute_part_sizes(manifest).total(),
+        )
+        return self._ask(committed)
 
     def _is_over(self, step: int) -> bool:
-        """Tell whether nobody else is saving that step. False where the master cannot say."""
-        others = self._ask("others").get("steps")
-        return others is not None and step not in [*others, *self._request["under_way"]]
+        """Tell whether nobody else is saving that step. Return False if the master cannot say."""
+        answer = self._ask(ListOtherSteps(self._token, self._rank))
+        if not isinstance(answer, OtherSteps):
+            return False
+        return step not in answer.steps and step not in self._order.steps_in_progress

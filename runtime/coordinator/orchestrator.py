@@ -13,6 +13,7 @@ from runtime.base.checks import check_int, encode_metadata
 from runtime.base.version import VERSION
 from runtime.calls import context
 from runtime.checkpoint.latest import RecoveryInfo, make_notification, make_recovery_info
+from runtime.control.commits.messages import GetLatestCheckpoint
 from runtime.control.state_machine import Message
 from runtime.coordinator.links import CoordinatorLink, JobLink, share_link
 from runtime.errors import MisuseError
@@ -116,13 +117,13 @@ class TrainingOrchestrator:
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
         """Tell of a checkpoint that is durable."""
-        await self._ask(
-            "commits", make_notification(step, path, size, metadata) | {"name": self.worker_id}
-        )
+        notification = make_notification(step, path, size, metadata, self.worker_id)
+        await asyncio.wrap_future(self._link.submit(notification))
 
     async def latest_checkpoint(self) -> RecoveryInfo | None:
         """The one that was told last, also by an earlier run at this coordinator."""
-        return make_recovery_info(await self._ask("commits", {"op": "latest"}))
+        latest = await asyncio.wrap_future(self._link.submit(GetLatestCheckpoint()))
+        return make_recovery_info(latest)
 
     async def deregister(self) -> None:
         """Leave the coordinator, as the end of the process does."""

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from numbers import Real
 from typing import Any
 
-from runtime import config
+from runtime.base import ranks
 from runtime.base.checks import check_int
 from runtime.datasets.blend_order import TOTAL_PARTS, BlendOrder
 from runtime.datasets.dataset import ShardedDataset
@@ -54,7 +54,7 @@ def blend(
             own_seed = None if seed is None else seed + number
             sources.append(_open_member(dataset, own_seed))
     blended = Blend(sources, [weight for weight in checked_weights if weight > 0], epoch_size)
-    if config.own_rank() == 0:
+    if ranks.get_rank() == 0:
         announce(blended.summarize())
     return blended
 

@@ -10,9 +10,10 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from runtime import config
+from runtime.base import ranks
 from runtime.base.checks import check_int
 from runtime.calls import context
+from runtime.control.shard_leases.messages import ClaimDataset, RegisterDataset
 from runtime.coordinator.links import ControlLink, InProcessLink, get_link
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.ring import stable_hash
@@ -46,7 +47,7 @@ def find_torch_group() -> ReaderGroup | None:
     distributed = _get_distributed()
     if distributed is None or distributed.get_world_size() == 1:
         return None
-    if "RANK" in os.environ or not isinstance(get_link(None), InProcessLink):
+    if ranks.is_rank_set() or not isinstance(get_link(None), InProcessLink):
         return None
     return ReaderGroup(distributed.get_rank(), distributed.get_world_size())
 
@@ -54,7 +55,7 @@ def find_torch_group() -> ReaderGroup | None:
 def count_all_ranks() -> int:
     """Return the number of ranks, including those outside a dataset's group."""
     group = find_torch_group()
-    return group.world if group else config.own_world_size()
+    return group.world if group else ranks.get_world_size()
 
 
 def check_agreement(cursor: OrderedCursor, number: int) -> None:
@@ -114,15 +115,15 @@ def _differs(key: str, value: Any, rank: int) -> bool:
 
 
 def _differs_at_master(link: ControlLink, key: str, digest: str, rank: int) -> bool:
-    """Claim a name as `register` does, since the ledger refuses ranks whose claims differ."""
-    claim = {"dataset": f"{key} of {config.own_role()}", "facts": digest}
+    """Claim a name as `register` does, since the master refuses ranks whose claims differ."""
+    name = f"{key} of {ranks.get_role()}"
     try:
-        turn = link.ask("shard_leases", {"op": "claim", "rank": rank, "round": "", **claim})
+        turn = link.ask(ClaimDataset(name, facts=digest, rank=rank, round=""))
     except MisuseError:
         return True
     if turn == "yours":
         # Without an index nothing is registered. This only ends the turn.
-        link.ask("shard_leases", {"op": "register", **claim})
+        link.ask(RegisterDataset(name, facts=digest))
     return False
 
 

@@ -8,6 +8,13 @@ from concurrent.futures import Future
 from typing import Any, NamedTuple, Self
 
 from runtime.base.checks import check_int
+from runtime.control.shard_leases.messages import (
+    ClearPositions,
+    CommitPosition,
+    GetCommittedPosition,
+    ShardLease,
+    WaitForFreeShard,
+)
 from runtime.datasets.cursors import OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.leases import DynamicCursor
@@ -62,15 +69,15 @@ class ShardIterator:
         self._size = 1 if batch_size is None else check_int("batch_size", batch_size, 1)
         self._slices: Iterator[Shard] | None = None
         self._last: ReadTask | None = None
-        self._leasing: Future[Any] | None = None
-        """Outlives an `async for` that is cancelled, or its shard would be lost."""
+        self._leasing: Future[ShardLease | None] | None = None
+        """The request for a lease. It outlives a cancelled `async for`, or its shard were lost."""
         self._reader: SampleReader | None = None
         self._read_shard: int | None = None
         self._skip_committed()
 
     @property
     def epoch(self) -> int:
-        """The epoch of the loop that is under way, or else of the next."""
+        """Return the epoch of the loop that is under way, or else of the next."""
         return self._cursor.epoch
 
     def __iter__(self) -> Self:
@@ -80,36 +87,39 @@ class ShardIterator:
         return self
 
     def __next__(self) -> Shard:
-        if isinstance(self._cursor, OrderedCursor):
-            self._slices = self._slices or self._slice_steps()
-            if shard := next(self._slices, None):
-                return shard
+        if isinstance(self._cursor, DynamicCursor):
+            shard = self._lease_next(self._cursor)
         else:
-            while True:
-                if answer := self._dataset.link.ask("shard_leases", self._make_request()):
-                    return self._note_lease(answer)
-                if not self._dataset.ask("unleased", epoch=self.epoch):
-                    break
+            self._slices = self._slices or self._slice_steps()
+            shard = next(self._slices, None)
+        if shard is not None:
+            return shard
+
         self._slices = None
         self._cursor.go_to_next_epoch()
         self._skip_committed()
         raise StopIteration
 
     async def __anext__(self) -> Shard:
-        if isinstance(self._cursor, OrderedCursor):
-            if shard := next(self, None):
-                return shard
-            raise StopAsyncIteration
+        if not isinstance(self._cursor, DynamicCursor):
+            shard = next(self, None)
+            if shard is None:
+                raise StopAsyncIteration
+            return shard
+
         while True:
             if self._leasing is None:
-                self._leasing = self._dataset.link.submit("shard_leases", self._make_request())
+                self._leasing = self._dataset.link.submit(self._cursor.make_lease_request())
+            # Unlike awaiting the future, `wait` does not cancel it when this task is cancelled.
             await asyncio.wait({asyncio.wrap_future(self._leasing)})
-            asked = self._leasing
+            leasing = self._leasing
             self._leasing = None
-            if answer := asked.result():
-                return self._note_lease(answer)
-            unleased = self._dataset.message("unleased", epoch=self.epoch)
-            if not await asyncio.wrap_future(self._dataset.link.submit("shard_leases", unleased)):
+            lease = leasing.result()
+            if lease is not None:
+                return self._note_lease(lease)
+
+            has_free_shard = self._dataset.submit(WaitForFreeShard, epoch=self.epoch)
+            if not await asyncio.wrap_future(has_free_shard):
                 self._cursor.go_to_next_epoch()
                 raise StopAsyncIteration
 
@@ -139,7 +149,7 @@ class ShardIterator:
             )
         for task in list(cursor.leases):
             if self._make_leased_shard(task) == shard or (shard is None and task == self._last):
-                self._dataset.ask("ack", consumed=None, **cursor.leases.pop(task))
+                cursor.acknowledge_shard(task)
                 return
         raise LeaseLost(
             "this shard is not leased here: it is acknowledged already, or the dataset was set back"
@@ -161,9 +171,15 @@ class ShardIterator:
             )
         steps_ago = last.first // self._size - step
         # Only the latest step can be an epoch's last one, whose size may be another.
-        position = last.first - (steps_ago - 1) * self._size if steps_ago else last.last
+        position = last.last
+        if steps_ago:
+            position = last.first - (steps_ago - 1) * self._size
         self._dataset.ask(
-            "reach", epoch=last.epoch, rank=cursor.rank, world=cursor.world, position=position
+            CommitPosition,
+            epoch=last.epoch,
+            rank=cursor.rank,
+            world=cursor.world,
+            position=position,
         )
 
     def state_dict(self) -> dict[str, Any]:
@@ -174,7 +190,7 @@ class ShardIterator:
         return self._cursor.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from there. In dynamic mode all ranks call it, and older leases are void."""
+        """Go on from a saved state. In dynamic mode all ranks call it, and older leases are void."""
         self._cursor.load(state)
         self._rewind()
 
@@ -185,25 +201,34 @@ class ShardIterator:
 
     def close(self) -> None:
         """Give back the shards that are not acknowledged, as the end of the process does."""
-        asked = self._leasing
+        leasing = self._leasing
         self._leasing = None
-        if asked and (answer := asked.result()):
-            self._note_lease(answer)
+        if leasing is not None:
+            lease = leasing.result()
+            if lease is not None:
+                self._note_lease(lease)
         self._cursor.release()
 
     def _skip_committed(self) -> None:
+        """Begin an epoch of ordered mode after the steps that all ranks have committed."""
         if isinstance(self._cursor, OrderedCursor):
-            self._cursor.begin = self._dataset.ask("reached", epoch=self.epoch), 0
+            position = self._dataset.ask(GetCommittedPosition, epoch=self.epoch)
+            self._cursor.begin = (position, 0)
 
-    def _make_request(self) -> dict[str, Any]:
-        assert isinstance(self._cursor, DynamicCursor)
-        return self._cursor.request()
+    def _lease_next(self, cursor: DynamicCursor) -> Shard | None:
+        """Lease a shard, waiting while others may give one back. Return None at the epoch's end."""
+        while True:
+            lease = self._dataset.link.ask(cursor.make_lease_request())
+            if lease is not None:
+                return self._note_lease(lease)
+            if not self._dataset.ask(WaitForFreeShard, epoch=self.epoch):
+                return None
 
     def _rewind(self) -> None:
         self._slices = None
         self._leasing = None
         if isinstance(self._cursor, OrderedCursor):
-            self._dataset.ask("rewind")
+            self._dataset.ask(ClearPositions)
 
     def _slice_steps(self) -> Iterator[Shard]:
         order = self._index.make_order(self.epoch)
@@ -213,9 +238,9 @@ class ShardIterator:
                 self._cursor.mark = (task, order.find_start(place) + end)
                 yield self._make_shard(order.shards[place], start, end, task.first // self._size)
 
-    def _note_lease(self, answer: list[int]) -> Shard:
+    def _note_lease(self, lease: ShardLease) -> Shard:
         assert isinstance(self._cursor, DynamicCursor)
-        self._last = self._cursor.note_lease(answer)
+        self._last = self._cursor.note_lease(lease)
         return self._make_leased_shard(self._last)
 
     def _make_leased_shard(self, task: ReadTask) -> Shard:

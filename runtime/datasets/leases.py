@@ -7,6 +7,16 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any
 
+from runtime.control.barrier import ArriveAtBarrier
+from runtime.control.shard_leases.messages import (
+    AckShard,
+    GetLeaseSnapshot,
+    LeaseShard,
+    ReleaseShard,
+    RestoreLeases,
+    ShardLease,
+    WaitForFreeShard,
+)
 from runtime.datasets.cursors import Cursor, ReadTask
 from runtime.datasets.registry import RegisteredDataset
 from runtime.datasets.source import SampleSource
@@ -19,7 +29,7 @@ _DEFAULT_TASK_SIZE = 64
 
 
 class DynamicCursor(Cursor):
-    """Whole shards are leased from the master, whose ledger is the state of all ranks."""
+    """The cursor of dynamic mode. It leases whole shards from the master, which knows all ranks'."""
 
     mode = "dynamic"
 
@@ -31,68 +41,102 @@ class DynamicCursor(Cursor):
         self.rank = dataset.link.rank
         self._alone = alone or dataset.link.world_size == 1
         self.generation: int | None = None
-        """The ledger's generation at the last lease."""
-        self.leases: dict[ReadTask, dict[str, int]] = {}
-        """In the order in which they were taken."""
+        """The generation of the last lease. It changes when the dataset is set back."""
+        self.leases: dict[ReadTask, ShardLease] = {}
+        """The leases that this rank holds, in the order in which it took them."""
 
     def __getstate__(self) -> dict[str, Any]:
         # A link cannot travel to another process.
         return vars(self) | {"dataset": None}
 
-    def request(self) -> dict[str, Any]:
-        """Return the message that asks for the next lease."""
-        return self.dataset.message("lease", epoch=self.epoch, generation=self.generation)
+    def make_lease_request(self) -> LeaseShard:
+        """Return the request for the next lease."""
+        return LeaseShard(
+            self.epoch, self.generation, dataset=self.dataset.name, version=self.dataset.version
+        )
 
-    def note_lease(self, answer: list[int]) -> ReadTask:
-        """Note a lease. The epoch goes back if another process has set the dataset back."""
-        self.epoch, place, consumed, self.generation = answer
+    def note_lease(self, lease: ShardLease) -> ReadTask:
+        """Note a lease, and return the task of reading the rest of its shard."""
+        # The epoch goes back if another process has set the dataset back.
+        self.epoch = lease.epoch
+        self.generation = lease.generation
         order = self.dataset.index.make_order(self.epoch)
-        first = order.find_start(place)
-        last = order.find_start(place + 1)
-        task = ReadTask(self.epoch, first + consumed, last, first, last)
-        self.leases.pop(task, None)  # one that is leased again goes to the end
-        self.leases[task] = {"epoch": self.epoch, "place": place, "generation": self.generation}
+        first = order.find_start(lease.place)
+        last = order.find_start(lease.place + 1)
+        task = ReadTask(self.epoch, first + lease.consumed, last, first, last)
+        self.leases.pop(task, None)  # A shard that is leased again goes to the end.
+        self.leases[task] = lease
         return task
 
     def tasks(self, size: int | None) -> Iterator[ReadTask]:
         step = size or _DEFAULT_TASK_SIZE
-        while answer := self.dataset.link.ask("shard_leases", self.request()):
-            task = self.note_lease(answer)
+        while True:
+            lease = self.dataset.link.ask(self.make_lease_request())
+            if lease is None:
+                return
+            task = self.note_lease(lease)
             for start in range(task.start, task.end, step):
                 yield task._replace(start=start, end=min(task.end, start + step))
 
     def acknowledge(self, *, partly: bool = False) -> None:
+        """Acknowledge the shards before the mark, and with `partly` also the marked one so far."""
         if self.mark is None:
             return
         task, position = self.mark
+        # The shards are read in the order of their leases, so all up to the marked one are begun.
         held = list(self.leases)
-        shards = [(lease.epoch, lease.first) for lease in held]
-        marked = (task.epoch, task.first)
-        begun = held[: shards.index(marked) + 1] if marked in shards else []
-        for lease in begun:
-            with suppress(LeaseLost):  # the dataset was set back: these samples are wanted again
-                if lease is not begun[-1] or position == task.last:
-                    self.dataset.ask("ack", consumed=None, **self.leases.pop(lease))
+        held_shards = [(leased.epoch, leased.first) for leased in held]
+        marked_shard = (task.epoch, task.first)
+        begun = []
+        if marked_shard in held_shards:
+            begun = held[: held_shards.index(marked_shard) + 1]
+
+        for leased in begun:
+            with suppress(LeaseLost):  # The dataset was set back, and wants these samples again.
+                if leased is not begun[-1] or position == task.last:
+                    self.acknowledge_shard(leased)
                 elif partly:
-                    self.dataset.ask("ack", consumed=position - task.first, **self.leases[lease])
+                    self._send_ack(self.leases[leased], consumed=position - task.first)
         if position == task.last:
             self.mark = None
+
+    def acknowledge_shard(self, task: ReadTask) -> None:
+        """Acknowledge the whole shard of a task, which ends its lease. Raise `LeaseLost`."""
+        self._send_ack(self.leases.pop(task), consumed=None)
+
+    def _send_ack(self, lease: ShardLease, consumed: int | None) -> None:
+        self.dataset.ask(
+            AckShard,
+            epoch=lease.epoch,
+            place=lease.place,
+            generation=lease.generation,
+            consumed=consumed,
+        )
 
     def release(self) -> None:
         self.acknowledge(partly=True)
         self.mark = None
         while self.leases:
-            self.dataset.ask("release", **self.leases.popitem()[1])
+            _, lease = self.leases.popitem()
+            self.dataset.ask(
+                ReleaseShard, epoch=lease.epoch, place=lease.place, generation=lease.generation
+            )
 
     def finish(self) -> bool:
-        self.mark = next(((task, task.last) for task in reversed(self.leases)), None)
+        # All that is leased is consumed, so the mark goes to the end of the last lease.
+        self.mark = None
+        if self.leases:
+            last_task = next(reversed(self.leases))
+            self.mark = (last_task, last_task.last)
         self.acknowledge()
-        return not self.dataset.ask("unleased", epoch=self.epoch) and super().finish()
+        if self.dataset.ask(WaitForFreeShard, epoch=self.epoch):
+            return False
+        return super().finish()
 
     def state(self) -> dict[str, Any]:
         self.acknowledge(partly=True)
         with self._pause_all_ranks("state_dict"):
-            return super().state() | {"ledger": self.dataset.ask("snapshot")}
+            return super().state() | {"ledger": self.dataset.ask(GetLeaseSnapshot)}
 
     def load(self, state: Mapping[str, Any]) -> None:
         super().load(state)
@@ -100,7 +144,7 @@ class DynamicCursor(Cursor):
         self.generation = None
         with self._pause_all_ranks("load_state_dict"):
             if self._alone or self.dataset.link.rank == 0:
-                self.dataset.ask("restore", snapshot=state["ledger"])
+                self.dataset.ask(RestoreLeases, snapshot=state["ledger"])
 
     def reset(self) -> None:
         self.load(super().state() | {"epoch": 0, "ledger": []})
@@ -116,7 +160,7 @@ class DynamicCursor(Cursor):
         name = f"{call}() of {self.dataset.name}, which all ranks call unless alone=True"
         with suppress(BarrierBroken):
             if not self._alone:
-                self.dataset.link.ask("barrier", {"op": "arrive", "name": name}, _BARRIER_TIMEOUT_S)
+                self.dataset.link.ask(ArriveAtBarrier(name), _BARRIER_TIMEOUT_S)
 
     def go_to_next_epoch(self) -> None:
         if self.generation is None and self.resumed_epoch is None and self.rank == 0:

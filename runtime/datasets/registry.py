@@ -10,11 +10,25 @@ import sys
 import zlib
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from runtime import config
+from runtime.base import ranks
 from runtime.base.checks import check_int, encode_metadata
+from runtime.control.shard_leases.messages import (
+    AdvanceEpoch,
+    ClaimDataset,
+    DatasetRequest,
+    DescribeDataset,
+    GetLeaseStatistics,
+    ListWeightChanges,
+    RegisterDataset,
+    SetWorkerWeight,
+    WaitForScan,
+)
+from runtime.control.state_machine import ControlRequest
 from runtime.coordinator.links import ControlLink, JobLink, get_link
 from runtime.datasets import storage
 from runtime.datasets.cache.parts import read_ends
@@ -28,14 +42,16 @@ from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 _MAX_COMPARED = 32
-"""Every rank reads the ends of so many files of equal size. More would slow each start from S3."""
+"""The most files of equal size whose ends every rank reads. More would slow each start from S3."""
 _urls_by_dataset: dict[str, str | None] = {}
-"""By dataset, where this process has last registered it."""
+"""The coordinator at which this process has last registered each dataset."""
 _last_facts: dict[str, tuple[str, int]] = {}
-"""By dataset, the facts that this process has last given, and how often they have changed."""
+"""For each dataset, the facts that this process gave last, and how often they have changed."""
 _reported: dict[str, tuple[str, list[str]]] = {}
-"""By dataset, the facts and the warnings that this process has last reported."""
+"""For each dataset, the facts and the warnings that this process has last reported."""
 
 
 class ShardAssignment(NamedTuple):
@@ -62,7 +78,7 @@ class DatasetStatistics(NamedTuple):
 
 @dataclass(frozen=True)
 class RegisteredDataset:
-    """One version of a dataset, at one control plane."""
+    """One version of a dataset, and the link to the control plane that has it."""
 
     name: str
     link: ControlLink
@@ -70,11 +86,13 @@ class RegisteredDataset:
     epoch: int
     index: Index
 
-    def message(self, op: str, **values: Any) -> dict[str, Any]:
-        return {"op": op, "dataset": self.name, "version": self.version, **values}
+    def ask(self, request_class: type[DatasetRequest[T]], **fields: Any) -> T:
+        """Send a request about this version of the dataset, and wait for its answer."""
+        return self.link.ask(request_class(dataset=self.name, version=self.version, **fields))
 
-    def ask(self, op: str, **values: Any) -> Any:
-        return self.link.ask("shard_leases", self.message(op, **values))
+    def submit(self, request_class: type[DatasetRequest[T]], **fields: Any) -> Future[T]:
+        """Send a request as `ask` does, but return the future of its answer."""
+        return self.link.submit(request_class(dataset=self.name, version=self.version, **fields))
 
 
 def look_up(dataset_id: str, registry: DatasetRegistry | None) -> RegisteredDataset:
@@ -129,7 +147,7 @@ class DatasetRegistry:
                 "its own, with its files as the path"
             )
         given = [path] if isinstance(path, str | os.PathLike) else path
-        paths = [os.fspath(one) for one in given] or [""]
+        paths = [os.fspath(given_path) for given_path in given] or [""]
         listed_files = find_files(paths, format, split, needed=not total)
         if dataset_id == "":
             listed_files.warnings.append("it is under an empty id: give it a name, such as 'train'")
@@ -150,44 +168,49 @@ class DatasetRegistry:
             total=total,
         )
         check_shard_count(index.shards)
-        self._enter(dataset_id, index, listed_files)
+        self._register_once(dataset_id, index, listed_files)
         _urls_by_dataset[dataset_id] = self._url
 
-    def _enter(self, name: str, index: Index, listed_files: DatasetFiles) -> None:
-        """Enter a dataset in the ledger, unless another rank does, and report what was found."""
+    def _register_once(self, name: str, index: Index, listed_files: DatasetFiles) -> None:
+        """Register a dataset unless another rank does, and report which files were taken."""
         facts = _digest_facts(index)
-        is_our_turn = self._await_turn(name, facts)
-        # A job has one ledger, and so one rank whose turn it is. Other ledgers outlive a job, or
-        # belong to a single rank.
+        is_our_turn = self._wait_for_turn(name, facts)
+        # A job has one master, and so one rank whose turn it is. Other control planes outlive a
+        # job, or belong to a single rank.
         reports = is_our_turn if isinstance(self._link, JobLink) else self._link.rank == 0
         reports = reports and _reported.get(name) != (facts, listed_files.warnings)
-        entry: dict[str, Any] = {}
+
+        # If the scan fails, this request goes without an index, and only ends our turn.
+        registration = RegisterDataset(name, facts)
         try:
             if reports:
-                # They come before the scan, since they may explain why it fails.
+                # The warnings come before the scan, since they may explain why it fails.
                 for warning in listed_files.warnings:
                     log.warning("dataset %r: %s", name, warning)
             if is_our_turn:
-                index = index if index.total else index.scan()
-                entry = {"index": zlib.compress(_encode(index)), "shards": index.shards}
+                if not index.total:
+                    index = index.scan()
+                compressed_index = zlib.compress(_encode(index))
+                registration = RegisterDataset(name, facts, compressed_index, index.shards)
         finally:
             if is_our_turn:
-                self._ask("register", dataset=name, facts=facts, **entry)
+                self._ask(registration)
+
         if reports:
-            _reported[name] = facts, listed_files.warnings
+            _reported[name] = (facts, listed_files.warnings)
             samples = index.total or self._look_up(name).index.total
             announce(f"dataset {name!r}: {listed_files.summarize(samples)}")
 
-    def _await_turn(self, name: str, facts: str) -> bool:
+    def _wait_for_turn(self, name: str, facts: str) -> bool:
         """Wait while another process reads the files. Return whether this one has to read them."""
         # Of the first two ranks one waits at least, so the others need not log a long wait, too.
-        quiet = {} if self._link.rank < 2 else {"quiet": True}
-        claim = {"dataset": name, "facts": facts, **self._round(name, facts)}
-        turn = self._ask("claim", **claim)
+        quiet = self._link.rank >= 2
+        claim = self._make_claim(name, facts)
+        turn = self._ask(claim)
         while turn == "taken":
-            self._ask("scanned", dataset=name, **quiet)
-            turn = self._ask("claim", **claim)
-        return bool(turn == "yours")
+            self._ask(WaitForScan(name), quiet=quiet)
+            turn = self._ask(claim)
+        return turn == "yours"
 
     def get_shard(self, dataset_id: str, worker_rank: int | str, epoch: int) -> list[str]:
         """Return the whole files of a worker, given by rank or id.
@@ -196,7 +219,7 @@ class DatasetRegistry:
         """
         index = self._look_up(dataset_id).index
         epoch = check_int("epoch", epoch, 0)
-        members = self._members(worker_rank, f"{dataset_id} {epoch}")
+        members = self._list_members(worker_rank, f"{dataset_id} {epoch}")
         order = make_shuffled_order(len(index.files), index.seed, epoch)
         numbers = compute_share(worker_rank, members, order, index.list_weights())
         return [index.files[number] for number in numbers]
@@ -207,7 +230,7 @@ class DatasetRegistry:
         """Return a worker's shards. Each has one owner, and shares differ by one shard at most."""
         index = self._look_up(dataset_id).index
         epoch = check_int("epoch", epoch, 0)
-        members = self._members(worker_rank, f"{dataset_id} {epoch}")
+        members = self._list_members(worker_rank, f"{dataset_id} {epoch}")
         assignments = []
         for shard in compute_share(worker_rank, members, index.make_order(epoch).shards):
             samples = index.find_samples(shard)
@@ -222,13 +245,13 @@ class DatasetRegistry:
                 f"worker_id={worker_id!r}: give a name, such as 'worker-1'. "
                 "A number is the rank of a member that is there already"
             )
-        self._ask("change", worker=worker_id, weight=check_weight(weight))
+        # A message takes no subclass of float, such as numpy.float64.
+        self._ask(SetWorkerWeight(worker_id, float(check_weight(weight))))
 
     def remove_worker(self, worker_id: int | str) -> None:
-        """Give a member's shards to the others. Theirs stay."""
-        self._ask(
-            "change", worker=resolve_worker_id(worker_id, self._members(worker_id, "")), weight=0
-        )
+        """Give a member's shards to the others, which keep their own."""
+        members = self._list_members(worker_id, "")
+        self._ask(SetWorkerWeight(resolve_worker_id(worker_id, members), weight=0))
 
     def current_epoch(self, dataset_id: str) -> int:
         """Return the epoch in which new readers begin that name no epoch."""
@@ -236,47 +259,63 @@ class DatasetRegistry:
 
     def advance_epoch(self, dataset_id: str) -> int:
         """Add one to the current epoch, with each call, and return the new one."""
-        return int(self._ask("advance", dataset=dataset_id))
+        return self._ask(AdvanceEpoch(dataset=dataset_id))
 
     def statistics(self, dataset_id: str, epoch: int | None = None) -> DatasetStatistics:
         """Return `version`, `total_samples`, `total_shards`, `files` and `metadata`, with the
         `leased_shards` and `acked_shards` of `epoch`."""
         index = self._look_up(dataset_id).index
+        if epoch is not None:
+            epoch = check_int("epoch", epoch, 0)
+        leases = self._ask(GetLeaseStatistics(dataset=dataset_id, epoch=epoch))
         return DatasetStatistics(
+            version=leases.version,
             total_samples=index.total,
             total_shards=index.shards,
             files=len(index.files),
             metadata=json.loads(index.metadata),
-            **self._ask("statistics", dataset=dataset_id, epoch=epoch),
+            epoch=leases.epoch,
+            leased_shards=leases.leased_shards,
+            acked_shards=leases.acked_shards,
         )
 
-    def _round(self, name: str, facts: str) -> dict[str, Any]:
-        """Return what tells ranks that disagree from ranks that go on to a new version."""
-        before, changes = _last_facts.get(name, (facts, 0))
-        _last_facts[name] = facts, changes + (before != facts)
+    def _make_claim(self, name: str, facts: str) -> ClaimDataset:
+        """Make the request for the turn to scan.
+
+        Its round counts how often this process has changed the facts. By that the master tells
+        ranks that disagree from ranks that go on to a new version.
+        """
+        earlier_facts, change_count = _last_facts.get(name, (facts, 0))
+        if earlier_facts != facts:
+            change_count += 1
+        _last_facts[name] = (facts, change_count)
         link = get_link(self._url)
         if link.world_size == 1:
-            return {}
-        return {"rank": link.rank, "round": f"{config.own_role()} {_last_facts[name][1]}"}
+            return ClaimDataset(name, facts)
+        return ClaimDataset(name, facts, link.rank, round=f"{ranks.get_role()} {change_count}")
 
     def _look_up(self, name: str) -> RegisteredDataset:
-        listed_files = self._ask("describe", dataset=name, has=self._indexes.get(name, ("",))[0])
-        if listed_files["index"] is not None:
-            index = Index(**json.loads(zlib.decompress(listed_files["index"])))
-            self._indexes[name] = listed_files["facts"], index
-        return RegisteredDataset(
-            name, self._link, listed_files["version"], listed_files["epoch"], self._indexes[name][1]
-        )
+        """Ask for a dataset's current version. Its index travels only if it has changed."""
+        known_facts, _ = self._indexes.get(name, ("", None))
+        description = self._ask(DescribeDataset(dataset=name, has=known_facts))
+        if description.index is not None:
+            fields = json.loads(zlib.decompress(description.index))
+            self._indexes[name] = (description.facts, Index(**fields))
+        _, index = self._indexes[name]
+        return RegisteredDataset(name, self._link, description.version, description.epoch, index)
 
-    def _members(self, worker: int | str, epoch: str) -> WeightChanges:
-        changes = [(name, weight) for name, weight in self._ask("changes")]
-        ranks, absent = self._link.list_members(worker, epoch, bool(changes))
-        return (*((name, 1) for name in ranks), *changes, *((name, 0) for name in absent))
+    def _list_members(self, worker: int | str, epoch: str) -> WeightChanges:
+        """Return the members as changes: first the ranks, then those by hand, then the absent."""
+        manual_changes = self._ask(ListWeightChanges())
+        rank_ids, absent_ids = self._link.list_members(worker, epoch, bool(manual_changes))
+        joined = [(rank_id, 1) for rank_id in rank_ids]
+        removed = [(absent_id, 0) for absent_id in absent_ids]
+        return (*joined, *manual_changes, *removed)
 
-    def _ask(self, op: str, **values: Any) -> Any:
+    def _ask(self, request: ControlRequest[T], *, quiet: bool = False) -> T:
         # Meanwhile this process may have joined a job, or registered as a worker.
         self._link = get_link(self._url)
-        return self._link.ask("shard_leases", {"op": op, **values})
+        return self._link.ask(request, quiet=quiet)
 
 
 def announce(line: str) -> None:

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 import runtime
-from runtime.checkpoint.staging import identify_saver
+from runtime.checkpoint.identity import identify_saver
 
 LARGE = np.ones(2 << 20, np.uint8)
 
@@ -91,7 +91,7 @@ def find_agent():
     """Return the pid of the process that takes this worker's saves."""
     credentials = struct.Struct("3i")
     with socket.socket(socket.AF_UNIX) as link:
-        link.connect(identify_saver().agent)
+        link.connect(identify_saver().agent_socket)
         found = link.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, credentials.size)
     return credentials.unpack(found)[0]
 

@@ -9,10 +9,10 @@ from runtime.check.judging import has_failed, judge
 from runtime.check.judging_jobs import compute_bus_bandwidth
 from runtime.check.records import (
     Check,
+    CheckJobRecord,
     CheckStep,
     HostLimits,
     HostRecord,
-    JobRecord,
     Software,
     Status,
     StepResult,
@@ -48,7 +48,7 @@ SOFTWARE = Software(
 
 
 def finished_job(ranks, values_by_step):
-    job = JobRecord(tuple(values_by_step), ranks, ended=True)
+    job = CheckJobRecord(tuple(values_by_step), ranks, ended=True)
     for step, values in values_by_step.items():
         hosts = [host for host, count in ranks.items() for _ in range(count)]
         job.results += [StepResult(step, host, rank, values) for rank, host in enumerate(hosts)]

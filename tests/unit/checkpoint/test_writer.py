@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
-from runtime.base.messages import encode
+from runtime.agent.save_messages import SaveOrder
 from runtime.checkpoint import blobs, manifests
 from runtime.checkpoint.index import open_node
 from runtime.checkpoint.restoring import StateRestorer
@@ -26,53 +26,53 @@ from runtime.checkpoint.tensors import LocalShard
 from runtime.checkpoint.writer import PartWriter
 from runtime.cli import main
 from runtime.control.commits import state_machine
-from runtime.control.state_machine import CallId, Later, decode_request
+from runtime.control.commits.messages import BeginSave
+from runtime.control.state_machine import CallId, Later
 from runtime.storage import locks
 from runtime.storage.folder import FolderStore
+from runtime.storage.store import StoreAddress
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 
 def save(path, *states, step=1, files=None, keep=None):
-    """Gives the error, "" for none. `path` and `files` may be lists, by rank."""
-    machine, changed = state_machine.Commits(), threading.Condition()
+    """Save one state for each rank, and return the error, or "" for none.
 
-    def one(rank):
-        begin = {
-            "token": secrets.token_hex(6),
-            "path": "",
-            "role": "",
-            "step": step,
-            "rank": rank,
-            "world": len(states),
-        }
+    `path` and `files` may be lists, by rank.
+    """
+    commits = state_machine.Commits()
+    changed = threading.Condition()
 
-        def ask(op, **values):
-            request = decode_request(machine, begin | values | {"op": op})
-            with changed:
-                while isinstance(
-                    answer := machine.handle(request, CallId("", 0), 0)[0],
-                    Later,
-                ):
-                    assert changed.wait(30)
-                changed.notify_all()
-                return encode(answer.value)
+    def ask(request):
+        with changed:
+            while isinstance(answer := commits.handle(request, CallId("", 0), 0)[0], Later):
+                assert changed.wait(30)
+            changed.notify_all()
+            return answer.value
 
-        begin["token"], snapshot = ask("begin"), Snapshot(states[rank])
-        snapshot.copy_into(memory := memoryview(bytearray(random.randbytes(snapshot.size))))
-        request = {
-            "begin": begin,
-            "blobs": snapshot.blobs,
-            "roles": None,
-            "under_way": [],
-            "metadata": "{}",
-            "keep_last_n": keep,
-            "name": "",
-        }
+    def save_rank(rank):
+        begin = BeginSave(secrets.token_hex(6), "", "", step, world=len(states), rank=rank)
+        begin.token = ask(begin)
+        snapshot = Snapshot(states[rank])
+        memory = memoryview(bytearray(random.randbytes(snapshot.size)))
+        snapshot.copy_into(memory)
+        order = SaveOrder(
+            begin=begin,
+            address=StoreAddress(""),
+            roles=None,
+            keep_last_n=keep,
+            metadata="{}",
+            blobs=snapshot.blobs,
+            steps_in_progress=[],
+            env={},
+            has_agent=True,
+            trainer_name="",
+            trainer_pid=0,
+        )
         own = (given[rank] if isinstance(given, list) else given for given in (path, files))
-        return PartWriter(request, memory, ask, FolderStore(*own)).run(dict)["error"]
+        return PartWriter(order, memory, ask, FolderStore(*own)).run(lambda report: None).error
 
     with ThreadPoolExecutor(len(states)) as pool:
-        (error,) = set(pool.map(one, range(len(states))))
+        (error,) = set(pool.map(save_rank, range(len(states))))
     return error
 
 

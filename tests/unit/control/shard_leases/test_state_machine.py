@@ -8,7 +8,7 @@ from itertools import count, islice
 import msgpack
 import pytest
 
-from runtime.base.messages import encode
+from runtime.base.messages import decode_answer, encode
 from runtime.control.shard_leases import state_machine
 from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import CallId, Later, decode_request
@@ -22,6 +22,11 @@ from runtime.datasets.registry import RegisteredDataset
 from runtime.errors import MisuseError
 
 PEERS = count()
+
+
+def ask_ledger(ledger, request, peer):
+    """Return the ledger's first effect for a request, which is checked as if it had travelled."""
+    return ledger.handle(decode_request(ledger, encode(request)), CallId(peer, 0), 0)[0]
 
 
 class Rank:
@@ -38,11 +43,10 @@ class Rank:
         )
         self.tasks, self.ahead = None, deque()
 
-    def ask(self, machine, message):
-        answer = self.run.ledger.handle(
-            decode_request(ShardLeases, message), CallId(self.peer, 0), 0
-        )[0]
-        return isinstance(answer, Later) or encode(answer.value)  # it comes back instead of waiting
+    def ask(self, request):
+        answer = ask_ledger(self.run.ledger, request, self.peer)
+        # A rank that would have to wait comes back later instead.
+        return isinstance(answer, Later) or decode_answer(request, encode(answer.value))
 
     def step(self):
         self.cursor.acknowledge()
@@ -158,9 +162,7 @@ def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path
     def register(peer, seed):
         link = ControlLink()
         link.rank, link.world_size = int(peer[2]), 2
-        link.ask = lambda _, message: encode(
-            ledger.handle(decode_request(ledger, message), CallId(peer, 0), 0)[0].value
-        )
+        link.ask = lambda request, quiet=False: ask_ledger(ledger, request, peer).value
         monkeypatch.setattr(registry, "get_link", lambda _: link)
         monkeypatch.setattr(registry, "_last_facts", memories[peer], raising=False)
         registry.DatasetRegistry().register("d", tmp_path, "text", shuffle=True, seed=seed)

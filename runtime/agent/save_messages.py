@@ -1,0 +1,97 @@
+"""Declare the messages of a save between a trainer, its agent and its checkpoint writer.
+
+They travel over unix sockets as lines of JSON, which blocking code and asyncio can both read:
+
+    trainer -> agent -> writer    SaveOrder, after the descriptor of the memory with the state
+    agent -> trainer              SaveAccepted
+    writer -> agent               requests for the commits, which the agent passes on and answers
+    writer -> agent -> trainer    WriterWarning, PartDurable, and at last SaveEnded
+
+Outside of a job the trainer starts the writer itself, and talks to it directly.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from typing import Any
+
+from runtime.base.messages import Message, decode, encode
+from runtime.control.commits.messages import BeginSave, StepRequest, WaitForSaves
+from runtime.errors import WireError
+from runtime.storage.store import StoreAddress
+
+
+class SaveOrder(Message, tag="save"):
+    """Write one rank's part of a save. The state lies in the memory that was sent before."""
+
+    begin: BeginSave
+    """The request that tells the control plane of this save. It names the step and the rank."""
+    address: StoreAddress
+    roles: tuple[str, Sequence[str]] | None
+    """The trainer's role and all roles of its job, or None outside of a job."""
+    keep_last_n: int | None
+    metadata: str
+    """The user's metadata as JSON."""
+    blobs: dict[str, tuple[int, int]]
+    """The offset in the memory and the stored size of each blob, by its name."""
+    steps_in_progress: list[int]
+    """The other steps that the trainer may be saving. Their parts are not to be cleaned up."""
+    env: dict[str, str]
+    """The trainer's environment variables, in which boto3 looks for credentials."""
+    has_agent: bool
+    """True if an agent runs the writer, and False if the trainer does."""
+    trainer_name: str
+    trainer_pid: int
+
+
+class SaveAccepted(Message, tag="accepted"):
+    """The agent has the state. From here on the save goes on even if the trainer dies."""
+
+
+class WriterWarning(Message, tag="warning"):
+    """The writer has logged a line, which the trainer is to show."""
+
+    text: str
+
+
+class PartDurable(Message, tag="durable"):
+    """This rank's part, of `size` bytes, is durable."""
+
+    size: int
+
+
+class SaveEnded(Message, tag="ended"):
+    """The save is over. This is its last message."""
+
+    error: str
+    """Why the save has failed. It is empty if the step is committed."""
+    expired: int = 0
+    """The number of old steps that this writer has removed because of `keep_last_n`."""
+    writer_stays: bool = False
+    """True if the writer waits for the memory and the order of another save."""
+
+
+TrainerRequest = SaveOrder | WaitForSaves
+"""What a trainer sends to its agent. The agent answers `WaitForSaves` by closing the connection."""
+
+SaveReport = SaveAccepted | WriterWarning | PartDurable | SaveEnded
+"""What a trainer receives."""
+
+WriterMessage = StepRequest | WriterWarning | PartDurable | SaveEnded
+"""What an agent receives from a writer."""
+
+
+def pack_line(message: object) -> bytes:
+    """Encode a message or an answer as one line."""
+    # Unlike msgspec, `json` takes the surrogates of paths and variables that are not UTF-8.
+    return json.dumps(encode(message)).encode() + b"\n"
+
+
+def unpack_line(line: bytes, expected: object) -> Any:
+    """Decode a line to the type `expected`. Raise `WireError` if it is cut off or malformed."""
+    try:
+        data = json.loads(line)
+    except ValueError as error:
+        raise WireError(f"a message about a save is not JSON: {error}") from None
+    return decode(data, expected)

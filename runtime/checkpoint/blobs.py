@@ -37,7 +37,7 @@ T = TypeVar("T")
 CHECKSUMS: dict[int, Callable[[memoryview], bytes]] = {
     2: lambda block: sha256(block).digest(),
     # XXH3 is as fast as memory, where SHA-256 is slower than a disk. Equal digests make ranks write
-    # a blob only once, so 64 bits would be too few. The zeros keep the table as long as in format 2,
+    # a blob only once, so 64 bits would be too few. The zeros keep the table's size of format 2,
     # on which programs rely that read the files without this package.
     3: lambda block: xxh3_128_digest(block) + bytes(16),
 }

@@ -25,7 +25,10 @@ class Conversion:
     def __init__(self, saved: Any, target: Any, path: Path) -> None:
         self._saved_range = _find_range(saved)
         self._target_range = _find_range(target)
-        self.description = f"{format_path(path)} was saved as {_name_dtype(saved)}, but is {_name_dtype(target)} here"
+        self.description = (
+            f"{format_path(path)} was saved as {_name_dtype(saved)}, "
+            f"but is {_name_dtype(target)} here"
+        )
 
     @property
     def may_round(self) -> bool:

@@ -28,7 +28,7 @@ class LiveValue:
     load_plan: ObjectLoadPlan | None = None
 
     def get_child(self, key: Any) -> LiveValue:
-        """Return the live value at a key or a position of this one. It is empty if there is none."""
+        """Return the live value at a key or a position of this one, or an empty one."""
         if isinstance(self.value, Mapping):
             # torch.distributed.checkpoint has tensor text of all keys.
             is_number = isinstance(key, str) and key.removeprefix("-").isdecimal()
@@ -159,7 +159,7 @@ class ObjectLoadPlan:
         return staged
 
     def run(self, load: Callable[[], object]) -> None:
-        """Call `load`, which takes the tensors from the staged ones and gives them to the object."""
+        """Call `load`, which gives the object what the staged tensors hand out."""
         is_small = sum(staged.host.nbytes for staged in self._staged) <= self._memory.spare_bytes
         if is_small or not self._try_in_place(load):
             load()

@@ -136,7 +136,8 @@ class Export:
             if first.is_sharded or (refuse_weights and len(first.shape) > 1):
                 raise CheckpointError(
                     f"step {self._step.number}: ranks {first.ranks[0]} and {second.ranks[0]} have "
-                    f"different tensors at {format_path(first.path)}, as pipeline stages or experts do "
+                    f"different tensors at {format_path(first.path)}, "
+                    "as pipeline stages or experts do "
                     "that number their parts from 0. Save them under their names in the whole "
                     "model, or export another entry with --key",
                     self._step.number,
@@ -150,10 +151,11 @@ class Export:
         return [copies[0] for copies in self._copies.values()]
 
     def _refuse_unless_weight(self, keys: Path, tensor: SavedTensor) -> None:
-        """Refuse what is no flat `state_dict()`: `from_pretrained` would pass over all its names."""
+        """Refuse anything but a flat `state_dict()`, or `from_pretrained` would skip all names."""
         if len(keys) > 1 and not str(keys[0]).endswith("_extra_state"):
             raise MisuseError(
-                f"a folder takes the weights of one model, but {format_path(tensor.path)} lies deeper: "
+                f"a folder takes the weights of one model, "
+                f"but {format_path(tensor.path)} lies deeper: "
                 f"choose the model with --key, as in --key {_join_keys(tensor.path[:-1])}"
             )
 
@@ -166,7 +168,8 @@ class Export:
         for name, tensor in named:
             if name in paths:
                 raise MisuseError(
-                    f"{format_path(paths[name])} and {format_path(tensor.path)} would both be named {name}: "
+                    f"{format_path(paths[name])} and {format_path(tensor.path)} "
+                    f"would both be named {name}: "
                     "export one of them with --key"
                 )
             paths[name] = tensor.path
@@ -231,7 +234,7 @@ class Export:
             log.warning("%s of rank %d is left out", format_path(tensor.path), tensor.ranks[0])
 
     def _rename_and_convert(self, value: Any, path: Path) -> Any:
-        """Give the entries of a value their plain names, and its tensors the dtype of the export."""
+        """Give the entries of a value their plain names, and its tensors the export's dtype."""
         if isinstance(value, torch.Tensor):
             return self._convert(value, path)
         if type(value) in (list, tuple):

@@ -99,7 +99,7 @@ def _unregister(view: memoryview, device: Any, owner_pid: int) -> None:
 
 @contextmanager
 def _use_cudart(device: Any) -> Iterator[Any]:
-    """Yield CUDA's runtime with `device` selected, or a new thread would make a context on GPU 0."""
+    """Yield CUDA's runtime on `device`, since a new thread would make a context on GPU 0."""
     cuda = import_module("torch.cuda")
     with cuda.device(device):
         yield cuda.cudart()

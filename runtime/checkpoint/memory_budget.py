@@ -72,7 +72,8 @@ def _allocate(fd: int, start: int, size: int) -> None:
 def _explain_shortage(
     size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int
 ) -> str:
-    text = f"a copy of the state needs {_format_size(size)} of memory, and {_format_size(free)} are free"
+    text = f"a copy of the state needs {_format_size(size)} of memory"
+    text += f", and {_format_size(free)} are free"
     if limit is not None:
         text += f" within the limit of {_format_size(limit.size)} (cgroup {limit.folder})"
     if local_ranks > 1:

@@ -1,6 +1,6 @@
 """Decide what of an object is read in place, and what its `load_state_dict` gets.
 
-Each `plan_…` function returns an `ObjectPlan`, or raises a `LookupError` that says what does not fit.
+Each `plan_…` function returns an `ObjectPlan`, or raises `LookupError` for what does not fit.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from runtime.errors import join_names
 
 
 class Template(dict[Any, Any]):
-    """The entries of a dict that are read in place. The dict itself is made anew, as it was saved."""
+    """The entries of a dict that are read in place. The dict itself is made anew, as saved."""
 
 
 class ObjectPlan(NamedTuple):

@@ -242,7 +242,8 @@ class StateRestorer:
         description = _describe_kind(kind, saved)
         if kind not in DICTS and objects.needs_dict(owner):
             raise MisfitError(
-                f"{format_path(path)} was saved as {description}, but is a {type(owner).__name__} here: "
+                f"{format_path(path)} was saved as {description}, "
+                f"but is a {type(owner).__name__} here: "
                 "leave it out of the state that you restore"
             )
         pending: list[Callable[[], None]] = []
@@ -321,14 +322,16 @@ def _refuse_other_kind(kind: str, content: Any, target: Any, path: Path) -> None
     if not fits and kind != "deque" and _holds_weights(target):
         own_kind = "dict" if isinstance(target, Template) else type(target).__name__
         raise MisfitError(
-            f"{format_path(path)} was saved as {_describe_kind(kind, content)}, but is a {own_kind} here"
+            f"{format_path(path)} was saved as {_describe_kind(kind, content)}, "
+            f"but is a {own_kind} here"
         )
 
 
 def _refuse_subclass(target: Any, path: Path) -> None:
     if list_parts(target) is not None:
         raise MisfitError(
-            f"{format_path(path)} was saved as a plain tensor, but is a {type(target).__name__} here: "
+            f"{format_path(path)} was saved as a plain tensor, "
+            f"but is a {type(target).__name__} here: "
             "restore first, and convert it afterwards"
         )
 
@@ -342,7 +345,7 @@ def _refuse_missing(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> No
 
 
 def _holds_weights(value: Any) -> bool:
-    """Tell whether a value holds tensors, arrays or objects, which must not silently stay unread."""
+    """Tell whether a value holds tensors, arrays or objects, which must not stay unread."""
     if isinstance(value, Mapping):
         return any(map(_holds_weights, value.values()))
     if isinstance(value, list | tuple) and not isinstance(value, ParameterTarget):

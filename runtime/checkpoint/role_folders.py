@@ -24,7 +24,7 @@ _OWNER_FILE = ".role"
 def open_role_folder(store: Store, roles: Roles | None, *, claim: bool = False) -> Store:
     """Return the folder with this role's checkpoints: `store` itself, or a subfolder of it.
 
-    With `claim`, which precedes a save, take the folder if it is free, or else create the subfolder.
+    With `claim`, as before a save, take the folder if it is free, or else create the subfolder.
     """
     if roles is None:
         return store

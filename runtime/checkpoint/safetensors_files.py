@@ -76,7 +76,7 @@ def write_file(tensors: Mapping[str, LazyTensor], file: IO[bytes]) -> None:
 
 
 def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes: int) -> None:
-    """Write shards and their index in place of the weights that the folder has. Other files stay."""
+    """Write shards and their index in place of the folder's old weights. Other files stay."""
     shards = _split_into_shards(tensors, max_shard_bytes)
     os.makedirs(folder, exist_ok=True)
     # No file gets its name before all are written, so a failure leaves the old weights whole.

@@ -45,7 +45,7 @@ class SavedStep:
         self._digests: dict[tuple[str, int, int], bytes] = {}
 
     def find_fault(self) -> str | None:
-        """Describe a tensor whose chunks do not cover it exactly once, if any. Read only indexes."""
+        """Describe a tensor whose chunks do not cover it exactly once, from the indexes alone."""
         # Ranks with equal indexes hold the same boxes, so one of them stands for all.
         one_of_each = {ids[INDEX]: rank for rank, ids in enumerate(self.ranks)}
         return coverage.find_fault(self._collect_holdings(sorted(one_of_each.values())))

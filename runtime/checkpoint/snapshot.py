@@ -223,7 +223,8 @@ class Snapshot:
         for inner_path, tensor in self._tensors[known_count:]:
             if list_parts(tensor) is not None:
                 raise MisuseError(
-                    f"{format_path(inner_path)} is a {type(tensor).__name__}, which a new optimizer "
+                    f"{format_path(inner_path)} is a {type(tensor).__name__}, "
+                    "which a new optimizer "
                     "could not get back without pickle: save its dequantized form"
                 )
         # An optimizer's own tensors are not among those in which parameters are looked up.

@@ -156,8 +156,10 @@ class ChunkChooser:
         for name, path in self._plain_blobs.items():
             if name.endswith("large") and len({ids.get(name) for ids in saved_by}) > 1:
                 self._warnings[name] = (
-                    f"plain tensors in {format_path(path[:1])} differ between the {len(saved_by)} ranks "
-                    f"that saved them. These are rank {self._index_rank}'s: only DTensors are put together"
+                    f"plain tensors in {format_path(path[:1])} "
+                    f"differ between the {len(saved_by)} ranks "
+                    f"that saved them. These are rank {self._index_rank}'s: "
+                    "only DTensors are put together"
                 )
 
     def _list_own_chunks(self, leaf: Leaf) -> tuple[TensorChunk, ...]:

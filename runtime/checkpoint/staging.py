@@ -88,7 +88,7 @@ class SaveHandle(NamedTuple):
     """The progress of one `save`. Await a stage, or call its `result(timeout)` or `done()`.
 
     `staged` is reached when the state is copied, which is before `save` returns. `durable` is
-    reached when this rank's part is written, and `committed` when all parts are and the step counts.
+    reached when this rank's part is written, and `committed` when the whole step is.
     """
 
     step: int

@@ -137,7 +137,8 @@ def _get_plain(tensor: Any, path: Path) -> Any:
     local = _unwrap(tensor)
     if is_wrapper(local) or hasattr(local, "local_shards"):
         raise MisuseError(
-            f"{format_path(path)} is a {type(local).__name__}, whose parts cannot be placed in a whole "
+            f"{format_path(path)} is a {type(local).__name__}, "
+            "whose parts cannot be placed in a whole "
             "tensor: save its dequantized form, or its parts as plain tensors"
         )
     if local.is_meta:

@@ -32,7 +32,7 @@ def blend(
     shuffle: bool = False,
     seed: int | None = None,
 ) -> Blend:
-    """Return a dataset for `loader` or `ShardedDataset` that takes from `datasets` by `list_weights`.
+    """Return a dataset for `loader` or `ShardedDataset` that takes from `datasets` by `weights`.
 
     Each of them is the id of registered files, a map-style dataset, another blend, or a
     `ShardedDataset` with `map` stages of its own. `shuffle` and `seed` are for the map-style ones.
@@ -60,7 +60,7 @@ def blend(
 
 
 class Blend(SampleSource):
-    """Reads `sources` in the proportions of `list_weights`. See `blend`."""
+    """Reads `sources` in the proportions of `weights`. See `blend`."""
 
     def __init__(
         self, sources: Sequence[SampleSource], weights: Sequence[float], epoch_size: int | str

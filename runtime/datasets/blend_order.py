@@ -37,7 +37,7 @@ class _BlendNode(NamedTuple):
 
 
 class BlendOrder:
-    """Deals positions to sources by `list_weights`, which are above 0. Sources count from 0."""
+    """Deals positions to sources by `weights`, which are above 0. Sources count from 0."""
 
     def __init__(self, weights: Sequence[float]) -> None:
         total = sum(map(Fraction, weights))

@@ -72,7 +72,7 @@ def find_files(
     *,
     needed: bool = True,
 ) -> DatasetFiles:
-    """Find the files of a format that `list_paths` stand for: files, folders and patterns.
+    """Find the files of a format that `paths` stand for: files, folders and patterns.
 
     Raises `DatasetError` for a path that has none, unless they are not `needed` yet.
     """

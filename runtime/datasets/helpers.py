@@ -169,8 +169,13 @@ def _receive_pinned(pipe: Connection, process: Any, future: SafeFuture[Answer | 
         try:
             answer = ("batch", pin_memory.pin_memory(answer[1]))  # type: ignore[no-untyped-call]
         except Exception:  # noqa: BLE001 - it is raised in place of this batch
-            answer = ("error", ExceptionWrapper(where="while pinning a batch"))  # type: ignore[no-untyped-call]
+            answer = ("error", _wrap_current_error("while pinning a batch"))
     future.set_result(answer)
+
+
+def _wrap_current_error(where: str) -> Any:
+    """Wrap the error that is being handled, so that another thread or process can raise it."""
+    return ExceptionWrapper(where=where)  # type: ignore[no-untyped-call]
 
 
 def _prepare_pinning(device: int) -> None:
@@ -298,7 +303,7 @@ def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, 
 
 
 def _pack_failure(number: int) -> bytes:
-    error = ExceptionWrapper(where=f"in DataLoader helper {number}")  # type: ignore[no-untyped-call]
+    error = _wrap_current_error(f"in DataLoader helper {number}")
     if "<locals>" in error.exc_type.__qualname__:
         error.exc_type = RuntimeError
     return pickle.dumps(("error", error))

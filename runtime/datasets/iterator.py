@@ -190,7 +190,7 @@ class ShardIterator:
         return self._cursor.state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Go on from a saved state. In dynamic mode all ranks call it, and older leases are void."""
+        """Go on from a saved state. In dynamic mode all ranks call it, which voids old leases."""
         self._cursor.load(state)
         self._rewind()
 

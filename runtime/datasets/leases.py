@@ -29,7 +29,7 @@ _DEFAULT_TASK_SIZE = 64
 
 
 class DynamicCursor(Cursor):
-    """The cursor of dynamic mode. It leases whole shards from the master, which knows all ranks'."""
+    """The cursor of dynamic mode. It leases whole shards from the master."""
 
     mode = "dynamic"
 

@@ -109,7 +109,7 @@ class FilePart(ABC):
 class WholeFile(FilePart):
     """A file that is indexed, or converted if it has no byte ranges.
 
-    Its entry notes `decoding` it is decoded, the bounds of its `blocks`, and the digest of its `ends`.
+    Its entry notes `how` it is decoded, the bounds of its `blocks`, and the digest of its `ends`.
     With `download`, the entry holds a copy in any case.
     """
 

@@ -141,7 +141,8 @@ def rescan(
 ) -> Iterator[int]:
     """Yield the marks after the mark `start` again, for a file whose scan made no copy.
 
-    `decoding` is what that scan has left. Nothing before `start` is read, and `file` may end at a mark.
+    `decoding` is what that scan has left. Nothing before `start` is read, and `file` may end at a
+    mark.
     """
     find_marks = _FORMATS[format].rescan
     assert find_marks is not None

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import cached_property
 from itertools import islice
+from typing import Any
 
 from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, LineReader
 from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
@@ -93,8 +94,8 @@ def _split_rows(lines: Iterable[str], delimiter: str, quoting: bool) -> Iterator
     """Yield the rows, without the empty ones that spreadsheets leave."""
     if csv.field_size_limit() < LONGEST_ROW:
         csv.field_size_limit(LONGEST_ROW)
-    rule = csv.QUOTE_MINIMAL if quoting else csv.QUOTE_NONE
-    for row in csv.reader(lines, delimiter=delimiter, quoting=rule, strict=True):  # type: ignore[arg-type]
+    rule: Any = csv.QUOTE_MINIMAL if quoting else csv.QUOTE_NONE
+    for row in csv.reader(lines, delimiter=delimiter, quoting=rule, strict=True):
         if "".join(row).strip(BLANK):
             yield row
 

@@ -102,12 +102,36 @@ def bits(value):
 
 
 SPECIAL = [
-    *(torch.arange(6.0).to(kind) for kind in (torch.bfloat16, torch.float8_e4m3fn, torch.bool, torch.int64)),
-    torch.tensor(3.5), torch.zeros(0, 3), torch.rand(4, 5).T[1::2], torch.ones(1).expand(3), torch.tensor([1j]).conj(),
-    torch.rand(2, requires_grad=True), np.arange(6, dtype=">i2").reshape(2, 3).T, np.array(2.0), np.array(["ab", "ü"]),
-    np.array(["2026-01-02"], "M8[D]"), np.zeros((0, 2)), np.float64(1.5), np.bool_(True), torch.float16, torch.device("cpu"),
-    Path("a/b"), deque([1], 2), Counter({30: 2}), OrderedDict(b=1, a=2), {1, "a", (2, 3)}, {"dict": [1]}, {(1, "a"): 2}, 2j, "\udcff", b"x" * 70_000,
-]  # fmt: skip
+    *(
+        torch.arange(6.0).to(kind)
+        for kind in (torch.bfloat16, torch.float8_e4m3fn, torch.bool, torch.int64)
+    ),
+    torch.tensor(3.5),
+    torch.zeros(0, 3),
+    torch.rand(4, 5).T[1::2],
+    torch.ones(1).expand(3),
+    torch.tensor([1j]).conj(),
+    torch.rand(2, requires_grad=True),
+    np.arange(6, dtype=">i2").reshape(2, 3).T,
+    np.array(2.0),
+    np.array(["ab", "ü"]),
+    np.array(["2026-01-02"], "M8[D]"),
+    np.zeros((0, 2)),
+    np.float64(1.5),
+    np.bool_(True),
+    torch.float16,
+    torch.device("cpu"),
+    Path("a/b"),
+    deque([1], 2),
+    Counter({30: 2}),
+    OrderedDict(b=1, a=2),
+    {1, "a", (2, 3)},
+    {"dict": [1]},
+    {(1, "a"): 2},
+    2j,
+    "\udcff",
+    b"x" * 70_000,
+]
 VALUES = st.recursive(
     st.none()
     | st.booleans()

@@ -10,6 +10,7 @@ import pytest
 
 from runtime.base.messages import decode_answer, encode
 from runtime.control.shard_leases import state_machine
+from runtime.control.shard_leases.messages import RegisterDataset
 from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import CallId, Later, decode_request
 from runtime.coordinator.links import ControlLink
@@ -82,7 +83,7 @@ class Run:
             dice.randint(1, 50),
         )
         first = Rank(self, 0, 1)
-        first.dataset.ask("register", facts="", index=b"", shards=self.index.shards)
+        first.ask(RegisterDataset("d", facts="", index=b"", shards=self.index.shards))
         self.ranks, self.saved = [], [(first.cursor.state(), [])]
         self.restart()
 

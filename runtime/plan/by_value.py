@@ -1,7 +1,8 @@
-"""Pickles functions and classes with their code where the receiver cannot import them.
+"""Pickle functions and classes with their code where the receiver cannot import them.
 
-These are the ones of a script, of a notebook, and of a file that was loaded by hand. cloudpickle
-takes them apart. `code.arrivals` says how their globals and attributes meet the receiver's.
+That is the case for those of a script, of a notebook, and of a file that was loaded by hand.
+cloudpickle takes them apart. `code/arrivals.py` merges their globals and attributes with the
+receiver's.
 """
 
 from __future__ import annotations
@@ -48,33 +49,34 @@ _Reduced = tuple[Any, ...]
 _Fingerprints = dict[str, Fingerprint]
 
 _NOT_ATTRIBUTES = ("_abc_impl", "__slotnames__")
-"""In cloudpickle's state of a class: its virtual subclasses, and a cache of pickle's."""
+"""The keys in cloudpickle's state of a class that are no attributes of the user's."""
 
 _edition_numbers = itertools.count(1)
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """Sends code as a copy, which changes nothing that the receiver has."""
+    """A pickler that sends code as a copy, which changes nothing that the receiver has."""
 
     # Most values hold no code, so these are made on first use.
-    _made_arrival: Deferred | None = None
-    _made_fingerprinter: Fingerprinter | None = None
+    _cached_arrival: Deferred | None = None
+    _cached_fingerprinter: Fingerprinter | None = None
     _cells: dict[int, tuple[CellType, CellType]] | None = None
     """By `id`, each cell of a closure, with the empty one that is sent in its place."""
 
     @property
     def _arrival(self) -> Deferred:
-        if self._made_arrival is None:
-            self._made_arrival = Deferred(_begin_arrival, self._find_late_folders())
-        return self._made_arrival
+        if self._cached_arrival is None:
+            self._cached_arrival = Deferred(_begin_arrival, self._find_late_folders())
+        return self._cached_arrival
 
     @property
     def _fingerprinter(self) -> Fingerprinter:
-        if self._made_fingerprinter is None:
-            self._made_fingerprinter = Fingerprinter()
-        return self._made_fingerprinter
+        if self._cached_fingerprinter is None:
+            self._cached_fingerprinter = Fingerprinter()
+        return self._cached_fingerprinter
 
     def reducer_override(self, value: Any) -> Any:
+        """Reduce the values that hold code, or that cloudpickle would copy wrongly."""
         kind: Any = type(value)
         if kind is FunctionType or issubclass(kind, type):
             return self._reduce_definition(value)
@@ -90,6 +92,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return NotImplemented
 
     def _reduce_definition(self, value: Any) -> Any:
+        """Reduce a function or a class: by name if the receiver has it, or else by value."""
         if self._goes_by_name(value):
             return self._reduce_by_name(value.__module__, value.__qualname__)
         module = sys.modules.get(value.__module__)
@@ -104,6 +107,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return self._reduce_class(value, reduced)
 
     def _reduce_function(self, function: FunctionType, reduced: _Reduced) -> _Reduced:
+        """Change cloudpickle's reduction of a function, so that its `Arrival` rebuilds it."""
         make, arguments, state, _, _, fill = reduced
         _, slots = state
         if function.__closure__:
@@ -124,11 +128,13 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             # A library's closure, such as a decorator's wrapper, uses the receiver's own library.
             slots["_cloudpickle_submodules"] = []
             arguments = (arguments[0], Deferred(modules.get_globals, library), *arguments[2:])
-        elif (description := self._describe_function(function, slots["__globals__"])) is not None:
-            header, fingerprints = description
-            making = (self._arrival, header, make, arguments)
-            filling = (Arrival.fill_function, self._arrival, header, fill, state, fingerprints)
-            return Arrival.make_function, making, filling, None, None, _fill
+        else:
+            description = self._describe_function(function, slots["__globals__"])
+            if description is not None:
+                header, fingerprints = description
+                making = (self._arrival, header, make, arguments)
+                filling = (Arrival.fill_function, self._arrival, header, fill, state, fingerprints)
+                return Arrival.make_function, making, filling, None, None, _fill
         return make, arguments, (Arrival.fill_copy, self._arrival, fill, state), None, None, _fill
 
     def _find_empty_cell(self, cell: CellType) -> CellType:
@@ -139,6 +145,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return empty
 
     def _reduce_class(self, cls: type, reduced: _Reduced) -> _Reduced:
+        """Change cloudpickle's reduction of a class, so that its `Arrival` rebuilds it."""
         if tensorclasses.is_tensorclass(cls):
             reduced = tensorclasses.undecorate(cls, reduced)
         elif not issubclass(cls, enum.Enum):
@@ -164,12 +171,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return self._reduce_by_name(module.__name__, "")
 
     def _reduce_by_name(self, module_name: str, qualname: str) -> Any:
+        """Leave an importable object to pickle, unless the receiver's path lacks its folder."""
         folders = self._find_late_folders()
         if folders and modules.is_in_folders(module_name, folders):
             return modules.import_late, (folders, module_name, qualname)
         return NotImplemented
 
     def _reduce_config_node(self, node: Any) -> Any:
+        """Reduce a part of an OmegaConf config together with the resolvers that it calls."""
         sendable = {}
         for name, resolver in resolvers.find_used(node).items():
             try:
@@ -204,7 +213,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 class Pickler(_Pickler):
-    """For a program that drives a job. No other process has its `__main__`, and its values count."""
+    """The pickler of a program that drives a job.
+
+    No other process has its `__main__`, and its changes replace the values that workers have.
+    """
 
     def _goes_by_name(self, value: Any) -> bool:
         return modules.is_importable(value)
@@ -241,7 +253,7 @@ class Pickler(_Pickler):
 
 
 class _ChildPickler(_Pickler):
-    """For a worker's child processes. It passes the program's changes on, with their hashes."""
+    """The pickler for a worker's child processes. It passes the program's changes on to them."""
 
     def _describe_function(
         self, function: FunctionType, used: dict[str, Any]
@@ -267,10 +279,12 @@ def enable(*, program: bool = False) -> None:
         values.PICKLER = Pickler
     elif values.PICKLER is not Pickler:
         values.PICKLER = _Pickler
-        ForkingPickler.reducer_override = staticmethod(_reduce_for_child)  # type: ignore[method-assign,assignment]
+        forking_pickler: Any = ForkingPickler
+        forking_pickler.reducer_override = staticmethod(_reduce_for_child)
 
 
 def _begin_arrival(late_folders: modules.LateFolders) -> Arrival:
+    """Prepare the receiver for a pickle that has code. This runs when it is unpickled."""
     enable()
     modules.add_folders(late_folders)  # For the `import` statements inside of functions.
     return Arrival(_name_process(os.getpid()), is_program=values.PICKLER is Pickler)
@@ -298,10 +312,10 @@ def _find_edition(cls: type, fingerprints: _Fingerprints | None) -> Edition | No
     return Edition(next(_edition_numbers), digests)
 
 
-def _fill(made: Any, filling: tuple[Any, ...]) -> None:
+def _fill(definition: Any, filling: tuple[Any, ...]) -> None:
     """Call a method of the `Arrival`. Pickle gives a state setter only these two arguments."""
     method, arrival, *arguments = filling
-    method(arrival, made, *arguments)
+    method(arrival, definition, *arguments)
 
 
 @functools.cache

@@ -90,7 +90,7 @@ def _choose_preload(role: RoleSpec, actions: set[_Action]) -> tuple[str, ...]:
 
 
 def _inspect_entry(role: RoleSpec, folder: str) -> set[_Action]:
-    """Return what an entry seems to do until torch is loaded. Raise `LookupError` if it is missing."""
+    """Return what an entry seems to do until torch is loaded, or raise `LookupError`."""
     entry = role.entry
     if not os.path.isdir(folder):
         raise LookupError(f"workdir {role.workdir}: no such directory")

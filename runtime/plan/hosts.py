@@ -1,7 +1,7 @@
 """Turn the user's text about hosts into `Host` records.
 
 That text is `--hosts`, a host file in one of three dialects, `--include` or `--exclude`. The caller
-reads the file. A name may be a range as Slurm writes it, an address (IPv6 in brackets) or localhost:
+reads the file. A name may be a range as in Slurm, an address (IPv6 in brackets) or localhost:
 
     worker-0 slots=8  # DeepSpeed, Open MPI       worker-2:8      # MPICH
     user@worker-3 slots=8 port=2222 addr=10.0.0.3 python=/opt/venv/bin/python role=rollout

@@ -37,7 +37,7 @@ class HostCapacity(NamedTuple):
 
     @staticmethod
     def select_for_role(hosts: Sequence[HostCapacity], role: str) -> list[HostCapacity]:
-        """Return the hosts that are kept for a role or, if there are none, those kept for no role."""
+        """Return the hosts that are kept for a role, or else those that are kept for none."""
         kept_for_role = [host for host in hosts if host.role == role]
         return kept_for_role or [host for host in hosts if host.role is None]
 
@@ -55,7 +55,7 @@ class _HostPriority(NamedTuple):
 def place_roles(
     job: JobSpec, hosts: Sequence[HostCapacity], settled: Mapping[str, list[str]] = {}
 ) -> dict[str, list[str]]:
-    """Return, by role, the host of every rank. Raise `ConfigError` if an elastic role does not fit.
+    """Return, by role, the host of every rank. Raise `ConfigError` if a role does not fit.
 
     `settled` has the hosts of the roles that go where their devices are.
     """

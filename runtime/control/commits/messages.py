@@ -84,6 +84,8 @@ class LatestCheckpoint(Payload):
 
 
 class _CommitsRequest(ControlRequest[AnswerT]):
+    """The base of all requests to the commits."""
+
     state_machine = "commits"
 
 

@@ -339,7 +339,7 @@ class Commits(StateMachine):
     # -- the end of a save --------------------------------------------------------------------
 
     def _forget_exit(self, event: MemberChanged) -> None:
-        """Forget the exit of a rank that starts again or is removed, and its role's failed saves."""
+        """Forget the exit of a rank that restarts or is removed, and its role's failed saves."""
         state = self._state
         exits = state.exits.get(event.role)
         if exits is None:

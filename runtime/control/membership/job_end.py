@@ -1,4 +1,4 @@
-"""End the job: when its drivers are done, when it has failed, or when it is stopped from outside."""
+"""End the job when its drivers are done, when it has failed, or when it is stopped."""
 
 from __future__ import annotations
 

@@ -164,10 +164,14 @@ class MembershipStatus(Payload):
 
 
 class _MembershipRequest(ControlRequest[AnswerT]):
+    """The base of all requests to the membership."""
+
     state_machine = "membership"
 
 
 class _MembershipQuery(_MembershipRequest[AnswerT]):
+    """The base of the requests that change nothing."""
+
     read_only = True
 
 

@@ -38,7 +38,7 @@ class _UnitKey(NamedTuple):
 def place_new_roles(
     job: JobState, roles: Sequence[Role], node_num: int | None
 ) -> dict[str, Places]:
-    """Return where these roles would go, by the rules of a plan. Raise `ConfigError` without room."""
+    """Return where a plan would put these roles. Raise `ConfigError` if they do not fit."""
     if all(role.reservation for role in roles):
         return {role.name: _place_on_bundles(job, role) for role in roles}
     usable = sorted(find_usable_nodes(job), key=lambda node: _get_node_order(job.nodes[node]))
@@ -114,6 +114,7 @@ def _make_job_spec(roles: Sequence[Role], node_num: int | None) -> JobSpec:
 
 
 def _make_role_spec(role: Role) -> RoleSpec:
+    """Rebuild the size and the devices of a role's `RoleSpec`. Its entry does not matter here."""
     return RoleSpec(
         role.name,
         role.kind,

@@ -82,8 +82,9 @@ def assign(job: JobState, request: AssignBundles) -> list[TiedBundles]:
         advice = f"max_colocated_worker_groups is {max_roles}"
         if max_roles == 1:
             advice = "enable_colocation=True lets groups share them"
+        holders = join_names(list(reservation.roles))
         raise ResourceInsufficientError(
-            f"{join_names(list(reservation.roles))} has these bundles of {reservation.name}; {advice}"
+            f"{holders} has these bundles of {reservation.name}; {advice}"
         )
     reservation.roles[request.role] = chosen
     return chosen
@@ -183,8 +184,9 @@ def _find_usable_hosts(job: JobState, request: ReserveBundles) -> list[int]:
     unknown = [name for name in request.hosts if name not in numbers]
     if unknown:
         # This is no lack of room, so a request does not wait for it to change.
+        known = join_names(list(numbers), 8)
         raise ResourceInsufficientError(
-            f"{request.name}: the job has {join_names(list(numbers), 8)}, not {join_names(unknown, 8)}. "
+            f"{request.name}: the job has {known}, not {join_names(unknown, 8)}. "
             "Its hosts are those of the cluster that is used first, as far as they can be reached"
         )
     return [numbers[name] for name in request.hosts or numbers]

@@ -111,6 +111,7 @@ def _make_death(job: JobState, actor: Actor, report: ReportExit) -> Death:
 
 
 def _classify_exit(death: Death) -> ExitKind:
+    """Return how a process has ended, as a code that others need not parse."""
     if death.lost:
         return "failed"
     if death.exit_code == 0:

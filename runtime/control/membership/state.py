@@ -359,6 +359,8 @@ class JobState:
         return effects
 
     def _emit_changed_actors(self) -> None:
+        """Emit one event with the final state of each actor that has changed."""
+
         def is_removed(actor: Actor) -> bool:
             return self.find_actor(actor.name) is None
 

@@ -234,7 +234,7 @@ class Membership(StateMachine):
             restart.handle_exit(self._job, actor, requests.ReportExit(actor.peer, cause="left"))
 
     def _mark_serving(self, actor: Actor) -> None:
-        """Note that an actor's role never returns. If it was added, the job does not wait for it."""
+        """Note that an actor's role never returns. If it was added, it is no driver any more."""
         role = self._job.roles[actor.role]
         if not role.serves:
             self._job.wake_agents_of(role)

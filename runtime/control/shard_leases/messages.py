@@ -48,6 +48,8 @@ class ShardLease(NamedTuple):
 
 
 class _ShardLeasesRequest(ControlRequest[AnswerT]):
+    """The base of all requests to the shard leases."""
+
     state_machine = "shard_leases"
 
 

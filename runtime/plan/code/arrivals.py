@@ -1,4 +1,4 @@
-"""Rebuilds functions and classes that arrive by value, and merges their state with this process's.
+"""Rebuild functions and classes that arrive by value, and merge their state with this process's.
 
 One rule covers globals and class attributes. If the program has changed a value since it last sent
 it, the new value is taken. Otherwise this process keeps what it has, with its own changes.
@@ -25,16 +25,17 @@ from runtime.plan.code.fingerprints import Fingerprint
 
 log = logging.getLogger(__name__)
 
-_RECORD = "__runtime_arrival__"
-"""The key, in the globals of a function that has arrived, of their origin and their hashes."""
+_RECORD_KEY = "__runtime_arrival__"
+"""The key under which the globals of a received function keep their origin and their hashes."""
 
-_OF_MODULE = ("__name__", "__file__", "__package__", "__path__")
+_MODULE_IDENTITY = ("__name__", "__file__", "__package__", "__path__")
+"""The globals that say which module a namespace belongs to."""
 
 Origin = tuple[str, str, str | None]
 """The sending program, and the name and file of a module in it."""
 
 Fill = Callable[[Any, Any], Any]
-"""Gives an empty function or class its state."""
+"""A function that gives an empty function or class its state."""
 
 known = weakref.WeakSet[Any]()
 """Classes and functions that have left or arrived by value."""
@@ -49,18 +50,19 @@ outdated_children = weakref.WeakSet[Any]()
 """Processes of `multiprocessing` that were started before the latest change arrived."""
 
 _function_digests = weakref.WeakKeyDictionary[FunctionType, tuple[Origin, bytes]]()
+"""For each function that has arrived in `__main__`, its origin and its hash."""
 
 
 @dataclass
-class _Module:
-    """What this process has of one module of a program."""
+class _ReceivedModule:
+    """The globals that this process has received of one module of a program."""
 
     latest: dict[str, tuple[bytes, Any]] = field(default_factory=dict)
     """The hash and the object of each global, from the last sending that changed it."""
     shared_globals: dict[str, Any] = field(default_factory=dict)
 
 
-_modules = defaultdict[Origin, _Module](_Module)
+_modules = defaultdict[Origin, _ReceivedModule](_ReceivedModule)
 
 
 class Edition(NamedTuple):
@@ -75,17 +77,17 @@ editions = weakref.WeakKeyDictionary[type, Edition]()
 
 
 class FunctionHeader(NamedTuple):
-    """What a receiver needs to find a function's place, before its globals have arrived."""
+    """The facts by which a receiver finds a function's place, before its globals have arrived."""
 
     origin: Origin
     shares_globals: bool
     qualname: str
     digest: bytes | None
-    """Only for a function that the sender has under its name in `__main__`."""
+    """The function's hash, if the sender has the function under its name in `__main__`."""
 
 
 class Arrival:
-    """The unpickling of one value."""
+    """The state of the receiver while it unpickles one value."""
 
     def __init__(self, receiver: str, is_program: bool) -> None:
         self.is_program = is_program
@@ -107,9 +109,11 @@ class Arrival:
         if header.shares_globals:
             shared = _modules[header.origin].shared_globals
             if not shared:
-                shared.update({name: namespace[name] for name in _OF_MODULE if name in namespace})
+                shared.update(
+                    {name: namespace[name] for name in _MODULE_IDENTITY if name in namespace}
+                )
             namespace = shared
-        namespace.setdefault(_RECORD, (header.origin, {}))
+        namespace.setdefault(_RECORD_KEY, (header.origin, {}))
         return make(code, namespace, *rest)
 
     def fill_function(
@@ -120,9 +124,9 @@ class Arrival:
         state: tuple[dict[str, Any], dict[str, Any]],
         fingerprints: dict[str, Fingerprint],
     ) -> None:
-        """Give `function` its globals by the rule, and the rest of its state."""
+        """Merge the sent globals into those of `function`, and give it the rest of its state."""
         _, slots = state
-        if _RECORD in function.__globals__:
+        if _RECORD_KEY in function.__globals__:
             sent = slots["__globals__"]
             slots["__globals__"] = {}
             for name, value in sent.items():
@@ -133,12 +137,12 @@ class Arrival:
         fill(function, state)
         if header.digest is not None:
             _function_digests[function] = (header.origin, header.digest)
-        self._admit(function, is_newest=header.digest is not None)
+        self._enter_in_main(function, is_newest=header.digest is not None)
 
     def fill_copy(self, function: FunctionType, fill: Fill, state: Any) -> None:
         """Fill a function that has no globals to merge."""
         fill(function, state)
-        self._admit(function, is_newest=False)
+        self._enter_in_main(function, is_newest=False)
 
     def fill_class(
         self,
@@ -148,7 +152,10 @@ class Arrival:
         fingerprints: dict[str, Fingerprint] | None,
         edition: Edition | None,
     ) -> None:
-        """Fill a new class, or update one by the rule. One that is passed on has no `fingerprints`."""
+        """Fill a new class, or give a known one the attributes that the program has changed.
+
+        A class that another worker has passed on has no `fingerprints`.
+        """
         attributes, _ = state
         if cls in _own_classes:
             return
@@ -158,12 +165,12 @@ class Arrival:
             class_digests[cls] = {name: digest for name, (digest, _) in sent.items()}
             if edition is not None:
                 editions[cls] = edition
-            self._admit(cls, is_newest=fingerprints is not None)
+            self._enter_in_main(cls, is_newest=fingerprints is not None)
             return
         if cls not in class_digests or edition is None:
             return
         if fingerprints is None:
-            _catch_up(cls, attributes, edition)
+            _update_from_other_worker(cls, attributes, edition)
             return
         editions[cls] = edition
         digests = class_digests[cls]
@@ -178,8 +185,9 @@ class Arrival:
     def _merge_global(
         self, namespace: dict[str, Any], name: str, value: Any, fingerprint: Fingerprint
     ) -> None:
+        """Set a global to the sent `value` if the program has changed it, or else to the kept one."""
         digest, group = fingerprint
-        origin, digests = namespace[_RECORD]
+        origin, digests = namespace[_RECORD_KEY]
         latest = _modules[origin].latest
 
         def replace() -> None:
@@ -211,16 +219,16 @@ class Arrival:
             for replace_earlier in self._kept.pop(group, ()):
                 replace_earlier()
 
-    def _admit(self, made: Any, is_newest: bool) -> None:
-        """Enter `made` in `__main__`, where `torch.save` and `multiprocessing` look for it."""
-        known.add(made)
+    def _enter_in_main(self, definition: Any, is_newest: bool) -> None:
+        """Enter a function or class in `__main__`, where `torch.save` and `multiprocessing` look for it."""
+        known.add(definition)
         main = vars(sys.modules["__main__"])
         # A script's own globals stay as they are.
-        if made.__module__ != "__main__" or self.is_program or "__file__" in main:
+        if definition.__module__ != "__main__" or self.is_program or "__file__" in main:
             return
-        name = made.__qualname__
+        name = definition.__qualname__
         if name.isidentifier() and (name not in main or (is_newest and _has_arrived(main[name]))):
-            main[name] = made
+            main[name] = definition
             _note_change()
 
 
@@ -238,7 +246,7 @@ def make_class_of_file(
 
 def get_record(function: FunctionType) -> tuple[Origin, dict[str, bytes]] | None:
     """Return the origin and the hashes of the globals that `function` has arrived with."""
-    return function.__globals__.get(_RECORD)
+    return function.__globals__.get(_RECORD_KEY)
 
 
 def shares_globals(function: FunctionType, origin: Origin) -> bool:
@@ -246,7 +254,7 @@ def shares_globals(function: FunctionType, origin: Origin) -> bool:
     return function.__globals__ is _modules[origin].shared_globals
 
 
-def _catch_up(cls: type, attributes: dict[str, Any], edition: Edition) -> None:
+def _update_from_other_worker(cls: type, attributes: dict[str, Any], edition: Edition) -> None:
     """Take the program's changes from another worker's `attributes`, if it has a later edition."""
     own = editions.get(cls)
     if own is None or edition.number <= own.number:
@@ -268,6 +276,7 @@ def _catch_up(cls: type, attributes: dict[str, Any], edition: Edition) -> None:
 
 
 def _uses_shared_globals(member: Any) -> bool:
+    """Return whether a class member has a function whose globals are shared with others."""
     for function in variables.unwrap(member):
         record = get_record(function)
         if record is not None and shares_globals(function, record[0]):
@@ -295,10 +304,13 @@ def _set_attribute(cls: type, name: str, value: Any, digest: bytes) -> None:
 
 
 def _note_change() -> None:
+    """Remember that the child processes which run now lack what has just arrived."""
     outdated_children.update(multiprocessing.active_children())
 
 
-def _point_defaults_at_kept(slots: dict[str, Any], sent: dict[str, Any], module: _Module) -> None:
+def _point_defaults_at_kept(
+    slots: dict[str, Any], sent: dict[str, Any], module: _ReceivedModule
+) -> None:
     """Keep `x is DEFAULT` true in `def f(x=DEFAULT)`, where an earlier `DEFAULT` was kept."""
     kept = {id(value): module.latest[name][1] for name, value in sent.items()}
     if slots["__defaults__"]:

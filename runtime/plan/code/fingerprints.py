@@ -1,4 +1,4 @@
-"""Hashes globals and class attributes, so that a receiver can tell which ones the program changed.
+"""Hash globals and class attributes, so that a receiver can tell which ones the program changed.
 
 A value's hash covers its pickle and, for each function in it, that function's code and globals.
 A class counts only by its identity, since its attributes have fingerprints of their own.
@@ -28,13 +28,14 @@ log = logging.getLogger(__name__)
 Fingerprint = tuple[bytes, int | None]
 """A value's hash, and a number that it has in common with the values that share a part with it."""
 
-_LEAVES = frozenset({type(None), bool, int, float, str})
-_MUTABLE = frozenset(
+_SCALAR_TYPES = frozenset({type(None), bool, int, float, str})
+"""The types whose values contain no other objects."""
+_MUTABLE_TYPE_NAMES = frozenset(
     {"list", "dict", "set", "bytearray", "deque", "ndarray", "Tensor", "Parameter"}
 )
 """The types whose sharing matters. Other objects are found by their `__dict__`."""
 
-_OF_A_DATACLASS = frozenset(
+_DATACLASS_ATTRIBUTES = frozenset(
     {"__annotations__", "__dataclass_fields__", "__dataclass_params__", "__match_args__"}
 )
 """Class attributes that stay as they were defined. Hashing them would slow each dataclass down."""
@@ -43,17 +44,18 @@ _LARGEST_CHOSEN_SEED = 2**96
 """NumPy draws 128 bits for a generator that is given no seed."""
 
 _class_tokens = weakref.WeakKeyDictionary[type, bytes]()
+"""For each class that is sent by value, random bytes that stand for it in hashes."""
 
 
 class UnsendableError(pickle.PicklingError):
     """A global or class attribute cannot be pickled. The message names it."""
 
 
-class _Node(NamedTuple):
-    """A value by itself, without the functions in it."""
+class _HashedValue(NamedTuple):
+    """The hash of one value, which leaves out the functions in it."""
 
     value: Any
-    """Held so that its `id` stays its own."""
+    """The value is kept alive, so that no other object gets its `id`."""
     digest: bytes
     children: list[tuple[str, Any]]
     """The values that it leads to, each with the words for it in an error."""
@@ -61,35 +63,37 @@ class _Node(NamedTuple):
 
 
 class Fingerprinter:
-    """Takes the fingerprints of one sending. It reads each value once."""
+    """The maker of all fingerprints of one sending. It hashes each value only once."""
 
     def __init__(self) -> None:
-        self._nodes: dict[int, _Node] = {}
+        self._hashed: dict[int, _HashedValue] = {}
         self._parts: dict[int, tuple[Any, int]] = {}
         """Each mutable part that was seen, with its group, by `id`."""
         self._assigned: dict[int, set[str]] = {}
         """The globals that functions assign, by the `id` of their namespace."""
 
     def take(self, value: Any, place: str) -> Fingerprint:
-        """Return the fingerprint of `value`. Raises `UnsendableError` that names `place`."""
+        """Return the fingerprint of `value`. Raise an `UnsendableError` that names `place`."""
         digest = hashlib.sha256()
         visited = set()
         waiting = [(place, value)]
         while waiting:
             name, reached = waiting.pop()
-            node = self._read(reached, name)
-            digest.update(node.digest)
+            hashed = self._hash_once(reached, name)
+            digest.update(hashed.digest)
             if id(reached) not in visited:
                 visited.add(id(reached))
-                waiting.extend(node.children)
-        return digest.digest()[:16], self._nodes[id(value)].group
+                waiting.extend(hashed.children)
+        return digest.digest()[:16], self._hashed[id(value)].group
 
     def take_attributes(self, cls: type, attributes: dict[str, Any]) -> dict[str, Fingerprint]:
         """Return the fingerprint of each of the `attributes` of `cls`."""
         fingerprints: dict[str, Fingerprint] = {}
         is_simple = _is_simple_dataclass(cls)
         for name, value in attributes.items():
-            if is_simple and (name in _OF_A_DATACLASS or variables.is_made_by_dataclass(value)):
+            if is_simple and (
+                name in _DATACLASS_ATTRIBUTES or variables.is_made_by_dataclass(value)
+            ):
                 fingerprints[name] = (b"", None)
             else:
                 place = f"the class attribute {cls.__qualname__}.{name}"
@@ -108,32 +112,34 @@ class Fingerprinter:
         assigned.update(names.assigned)  # The search misses what a decorator hides.
         return not assigned.isdisjoint(names.used)
 
-    def _read(self, value: Any, place: str) -> _Node:
-        if id(value) not in self._nodes:
+    def _hash_once(self, value: Any, place: str) -> _HashedValue:
+        """Hash a value unless that was done before. An error names `place`."""
+        if id(value) not in self._hashed:
             try:
-                self._nodes[id(value)] = self._make_node(value, place)
+                self._hashed[id(value)] = self._hash_value(value, place)
             except (ShardError, RecursionError):
                 raise
             except Exception as error:
                 kind = values.format_class_name(type(value))
                 raise UnsendableError(f"{place} ({kind}): {error}") from error
-        return self._nodes[id(value)]
+        return self._hashed[id(value)]
 
-    def _make_node(self, value: Any, place: str) -> _Node:
-        if type(value) in _LEAVES:
-            return _Node(value, pickle.dumps(value), [])
+    def _hash_value(self, value: Any, place: str) -> _HashedValue:
+        if type(value) in _SCALAR_TYPES:
+            return _HashedValue(value, pickle.dumps(value), [])
         if type(value) is FunctionType and not modules.is_importable(value):
-            return self._make_function_node(value)
+            return self._hash_function(value)
         _warn_if_unseeded(value, place)
         hasher = _Hasher()
         digest = hasher.hash(value)
-        return _Node(value, digest, hasher.functions, self._find_group(hasher))
+        return _HashedValue(value, digest, hasher.functions, self._find_group(hasher))
 
-    def _make_function_node(self, function: FunctionType) -> _Node:
+    def _hash_function(self, function: FunctionType) -> _HashedValue:
+        """Hash a function's definition. Its globals become its children."""
         hasher = _Hasher()
         if reducers.is_dispatcher(function):
             digest = hasher.hash(reducers.describe_dispatcher(function))
-            return _Node(function, digest, hasher.functions)
+            return _HashedValue(function, digest, hasher.functions)
         used = variables.read_globals(function)
         definition = (
             _hash_code(function.__code__),
@@ -146,23 +152,23 @@ class Fingerprinter:
         )
         digest = hasher.hash(definition)
         children = [(name_global(function, name), value) for name, value in used.items()]
-        return _Node(function, digest, hasher.functions + children)
+        return _HashedValue(function, digest, hasher.functions + children)
 
     def _find_group(self, hasher: _Hasher) -> int | None:
         """Return the group of the first value that shares a part with the one just hashed."""
         pickled = hasher.memo.copy().values()
-        parts = [part for _, part in pickled if type(part).__name__ in _MUTABLE]
+        parts = [part for _, part in pickled if type(part).__name__ in _MUTABLE_TYPE_NAMES]
         if not parts:
             return None
         earlier = (self._parts[id(part)][1] for part in parts if id(part) in self._parts)
-        group = next(earlier, len(self._nodes))
+        group = next(earlier, len(self._hashed))
         for part in parts:
             self._parts.setdefault(id(part), (part, group))
         return group
 
 
 class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
-    """Pickles one value into a hash, and lists the functions in it in place of pickling them."""
+    """A pickler that hashes one value, and lists the functions in it without pickling them."""
 
     def __init__(self) -> None:
         digest = hashlib.sha256()
@@ -176,10 +182,12 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
         self.functions: list[tuple[str, Any]] = []
 
     def hash(self, value: Any) -> bytes:
+        """Return the hash of a value's pickle."""
         self.dump(value)
         return self._digest.digest()
 
     def reducer_override(self, value: Any) -> Any:
+        """Put a stand-in in the place of each class and function that is sent by value."""
         kind: Any = type(value)
         if value is bytes:  # It stands in for the others below.
             return NotImplemented
@@ -207,7 +215,7 @@ def _is_simple_dataclass(cls: type) -> bool:
     for field in fields.values():
         has_factory = field.default_factory not in (dataclasses.MISSING, list, dict, set)
         has_default = field.default is not dataclasses.MISSING
-        if has_factory or (has_default and type(field.default) not in _LEAVES):
+        if has_factory or (has_default and type(field.default) not in _SCALAR_TYPES):
             return False
     return True
 
@@ -224,6 +232,7 @@ def _hash_code(code: CodeType) -> bytes:
 
 
 def _warn_if_unseeded(value: Any, place: str) -> None:
+    """Warn if a value is a NumPy generator that was made without a seed."""
     if values.format_class_name(type(value)) != "numpy.random._generator.Generator":
         return
     entropy = getattr(value.bit_generator.seed_seq, "entropy", None)

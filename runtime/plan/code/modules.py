@@ -1,4 +1,4 @@
-"""Decides what a receiver has by itself: the modules that it can import, and their state."""
+"""Decide what need not be sent: the modules that a receiver can import, and their state."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _PROCESS_STATE = (
 )
 """Objects of which each process has its own, and which scripts import by name."""
 
-_OF_PICKLING = ("builtins", "cloudpickle.", "runtime.plan.")
+_PICKLING_MODULES = ("builtins", "cloudpickle.", "runtime.plan.")
 """Modules that every pickle of code names many times, and that need no closer look."""
 
 _STREAMS = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__")
@@ -51,7 +51,7 @@ LateFolders = tuple[tuple[str, bool], ...]
 
 
 class Deferred:
-    """Arrives as the result of `function(*arguments)`, which the receiver calls."""
+    """An object that is unpickled as the result of `function(*arguments)` in the receiver."""
 
     def __init__(self, function: Callable[..., Any], *arguments: Any) -> None:
         self._call = (function, arguments)
@@ -61,7 +61,7 @@ class Deferred:
 
 
 def has_name(value: Any) -> bool:
-    """Tell whether the module of a function or class has it under its name."""
+    """Tell whether a function or class can be found under its own name in its module."""
     try:
         return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
     except (AttributeError, KeyError):
@@ -72,7 +72,7 @@ def is_importable(value: Any) -> bool:
     """Tell whether a worker can import a function or class by its name."""
     if not has_name(value) or value.__module__ == "__main__":
         return False
-    if value.__module__.startswith(_OF_PICKLING):
+    if value.__module__.startswith(_PICKLING_MODULES):
         return True
     module = sys.modules[value.__module__]
     return not is_loaded_by_hand(module) and not _is_registered(value.__module__)
@@ -111,19 +111,20 @@ def is_loaded_by_hand(module: object) -> bool:
 
 
 def _is_off_the_path(module: ModuleType) -> bool:
+    """Tell whether no worker would get this module by importing its name."""
     name = module.__name__
     has_run_python_code = "__builtins__" in vars(module)
     if name == "__main__" or not has_run_python_code or is_installed(module):
         return False
     file: str | None = vars(module).get("__file__")
-    found = find_module_files(name, sys.path)
-    if len(found) > name.count("."):
+    files_on_path = find_module_files(name, sys.path)
+    if len(files_on_path) > name.count("."):
         # The path may lead to another file of the same name.
-        if file is None or not os.path.isfile(found[-1]):
+        if file is None or not os.path.isfile(files_on_path[-1]):
             return False
-        return os.path.realpath(found[-1]) != os.path.realpath(file)
+        return os.path.realpath(files_on_path[-1]) != os.path.realpath(file)
     # A package may make submodules of its own when it is imported.
-    is_made_by_package = bool(found) and file is None
+    is_made_by_package = bool(files_on_path) and file is None
     # Workers still have a folder that has left this process's path.
     was_on_the_path = len(find_module_files(name, sorted(_FIRST_PATH))) > name.count(".")
     return not is_made_by_package and not was_on_the_path
@@ -177,6 +178,7 @@ def import_late(folders: LateFolders, module_name: str, qualname: str) -> Any:
 
 
 def _import_or_explain(folders: LateFolders, module_name: str, qualname: str) -> ModuleType:
+    """Import a module, or raise an error that names the folders which only the sender has."""
     try:
         return importlib.import_module(module_name)
     except ModuleNotFoundError as error:

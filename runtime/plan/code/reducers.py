@@ -1,4 +1,4 @@
-"""Pickles the objects that scripts have and that cloudpickle refuses or copies wrongly."""
+"""Pickle the objects that scripts have and that cloudpickle refuses or copies wrongly."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def find_reducer(kind: type) -> Reducer | None:
 
 
 def _reduce_cached_property(value: functools.cached_property[Any]) -> Any:
-    """Leave out its lock, which cannot be pickled."""
+    """Reduce a `cached_property` without its lock, which cannot be pickled."""
     return type(value), (value.func,), {"attrname": value.attrname}
 
 
@@ -49,7 +49,7 @@ def _make_lru_cache(function: Callable[..., Any], parameters: dict[str, Any]) ->
 
 
 def _reduce_missing(_: object) -> Any:
-    """Keep the mark by which the fields of a dataclass say that they have no default."""
+    """Reduce `dataclasses.MISSING`, the mark of a field without default, to the receiver's."""
     return modules.get_attribute, ("dataclasses", "MISSING")
 
 

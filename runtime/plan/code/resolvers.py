@@ -1,4 +1,4 @@
-"""Sends a program's OmegaConf resolvers along with the values that use them."""
+"""Send a program's OmegaConf resolvers along with the values that use them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def is_node(kind: type) -> bool:
 
 @functools.cache
 def warn_of_unsendable(name: str, reason: str) -> None:
-    """Say once that a config travels without one of its resolvers."""
+    """Warn once that a config travels without one of its resolvers."""
     log.warning(
         "a config uses the OmegaConf resolver %r, which cannot be sent: %s. Call "
         "OmegaConf.resolve(config) first, or register the resolver in the worker",

@@ -1,4 +1,4 @@
-"""Sends code objects with their file name and, from a notebook's cell, with their source.
+"""Send code objects with their file name and, from a notebook's cell, with their source.
 
 Tracebacks, TorchScript and Triton read both. cloudpickle drops the name, and a cell is no file.
 """
@@ -18,7 +18,7 @@ from runtime.plan.code.arrivals import Arrival
 
 
 def reduce_code(code: CodeType, arrival: Any) -> tuple[Any, ...]:
-    """Reduce `code`. `arrival` is what arrives as the `Arrival`."""
+    """Reduce a code object. `arrival` is the stand-in for the receiver's `Arrival`."""
     return _make_code, (arrival, marshal.dumps(code), _read_cell(code.co_filename, code))
 
 
@@ -33,6 +33,7 @@ def _read_cell(file: str, code: CodeType) -> list[str]:
 
 
 def _make_code(arrival: Arrival, marshalled: bytes, source: list[str]) -> CodeType:
+    """Rebuild a code object, and put its `source` where `linecache` finds it."""
     code: CodeType = marshal.loads(marshalled)
     if source and not arrival.is_program:  # The program has its cells.
         file = code.co_filename

@@ -1,4 +1,4 @@
-"""Sends a script's `@tensorclass` as it was written, and lets the receiver decorate it again.
+"""Send a script's `@tensorclass` as it was written, and let the receiver decorate it again.
 
 The decorator adds hundreds of methods, and registers the class with tensordict and torch. A copy of
 the finished class would be large, and unknown to both libraries.
@@ -29,7 +29,7 @@ _OPTION_ATTRIBUTES = {
 
 
 class _Definition(NamedTuple):
-    """What the decorator reads of a class, and then replaces."""
+    """The parts of a class that the decorator reads and then replaces."""
 
     body: dict[str, Any]
     options: dict[str, Any]
@@ -56,6 +56,7 @@ def undecorate(cls: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
 
 
 def _read_definition(cls: Any) -> _Definition:
+    """Recover from a decorated class the fields and options that it was written with."""
     annotations = inspect.get_annotations(cls)
     body: dict[str, Any] = {"__annotations__": annotations, "__doc__": cls.__doc__}
     for name, field in cls.__dataclass_fields__.items():
@@ -84,6 +85,7 @@ def _is_written_by_user(name: str, value: Any) -> bool:
 
 @functools.cache
 def _list_added_names() -> frozenset[str]:
+    """Return the names of the attributes that the decorator adds to every class."""
     tensordict = importlib.import_module("tensordict")
     empty = tensordict.tensorclass(type("Empty", (), {"__annotations__": {}}))
     return frozenset(vars(empty))
@@ -92,8 +94,8 @@ def _list_added_names() -> frozenset[str]:
 def _make_undecorated(metaclass: type, *arguments: Any) -> type:
     """Make a class without the `__new__` of `TensorClass`'s metaclass, which would decorate it."""
     base: Any = abc.ABCMeta if issubclass(metaclass, abc.ABCMeta) else type
-    made: type = base.__new__(metaclass, *arguments)
-    return made
+    cls: type = base.__new__(metaclass, *arguments)
+    return cls
 
 
 def _fill_and_decorate(fill: Any, definition: _Definition, cls: Any, state: Any) -> None:

@@ -1,4 +1,4 @@
-"""Finds the globals that a function uses, and those that the functions of its module assign."""
+"""Find the globals that a function uses, and those that the functions of its module assign."""
 
 from __future__ import annotations
 
@@ -16,15 +16,15 @@ _ASSIGNING = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _MOST_WRAPPERS = 16
 
 
-class Names(NamedTuple):
-    """The globals in a function's code, with that of the functions inside it."""
+class GlobalNames(NamedTuple):
+    """The globals that a function names, including those of the functions inside it."""
 
     used: tuple[str, ...]
     assigned: frozenset[str]
 
 
 @functools.lru_cache(maxsize=4096)
-def find_names(code: CodeType) -> Names:
+def find_names(code: CodeType) -> GlobalNames:
     """Return the globals that `code` uses, and those among them that it assigns or deletes."""
     used = set()
     assigned = set()
@@ -38,7 +38,7 @@ def find_names(code: CodeType) -> Names:
             inner = find_names(constant)
             used.update(inner.used)
             assigned.update(inner.assigned)
-    return Names(tuple(sorted(used | assigned)), frozenset(assigned))
+    return GlobalNames(tuple(sorted(used | assigned)), frozenset(assigned))
 
 
 def read_globals(function: FunctionType) -> dict[str, Any]:
@@ -60,7 +60,9 @@ def find_assigned(namespace: dict[str, Any]) -> set[str]:
         # Not `isinstance`, which asks a lazy proxy for its class and so runs its code.
         if issubclass(type(value), type) and value.__module__ == namespace.get("__name__"):
             members.extend(vars(value).values())
-    functions = [function for member in members for function in unwrap(member)]
+    functions: list[FunctionType] = []
+    for member in members:
+        functions.extend(unwrap(member))
     own_code = [function.__code__ for function in functions if function.__globals__ is namespace]
     assigning = [code for code in own_code if find_names(code).assigned]
     assigned: set[str] = set()
@@ -77,7 +79,7 @@ def _is_running(code: CodeType) -> bool:
 
 def is_made_by_dataclass(member: Any) -> bool:
     """Tell whether `member` is a method that `dataclasses` has compiled, or a wrapper of one."""
-    return any(one.__code__.co_qualname.startswith("__create_fn__") for one in unwrap(member))
+    return any(part.__code__.co_qualname.startswith("__create_fn__") for part in unwrap(member))
 
 
 def unwrap(member: Any) -> Iterator[FunctionType]:

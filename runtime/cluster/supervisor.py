@@ -35,7 +35,6 @@ from runtime.cluster.multi_future import MultiWorkerFuture
 from runtime.control.directory import ListNames
 from runtime.control.membership.messages import (
     ActorStatus,
-    AddRoles,
     GetExitCause,
     GetMembershipStatus,
     GetUpdate,
@@ -157,7 +156,7 @@ class GroupSupervisor:
                 "give the cluster communication_backend='nccl', which keeps its bundles apart"
             )
         role = self._build_role(memory_limit)
-        request = decode(build_add_request(JobSpec(self.name, {self.name: role})), AddRoles)
+        request = build_add_request(JobSpec(self.name, {self.name: role}))
         request.roles[0].reservation = self.bundles.key
         ask_sync(request)
 

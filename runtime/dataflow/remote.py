@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any
 
 from runtime.api.roles import build_add_request
-from runtime.base.messages import decode
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc
@@ -145,7 +144,7 @@ def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> AddRo
         # Pickling the operator finds out whether workers can import its module.
         shipping.pickle_for_workers(node.operator)
         job = JobSpec(role, {role: spec}, config=(wiring, factory))
-        return decode(build_add_request(job), AddRoles)
+        return build_add_request(job)
     except ValueError as error:
         raise MisuseError(f"{node.name} {error}") from None
 

@@ -185,7 +185,7 @@ class Arrival:
     def _merge_global(
         self, namespace: dict[str, Any], name: str, value: Any, fingerprint: Fingerprint
     ) -> None:
-        """Set a global to the sent `value` if the program has changed it, or else to the kept one."""
+        """Set a global to the sent `value` if that has changed, or else to the kept one."""
         digest, group = fingerprint
         origin, digests = namespace[_RECORD_KEY]
         latest = _modules[origin].latest
@@ -220,7 +220,7 @@ class Arrival:
                 replace_earlier()
 
     def _enter_in_main(self, definition: Any, is_newest: bool) -> None:
-        """Enter a function or class in `__main__`, where `torch.save` and `multiprocessing` look for it."""
+        """Enter a definition in `__main__`, where `torch.save` and `multiprocessing` look."""
         known.add(definition)
         main = vars(sys.modules["__main__"])
         # A script's own globals stay as they are.

@@ -26,7 +26,7 @@ def role(total, each=1, **more):
 
 
 def seen(roles, hosts=None, job=None, **facts):
-    """By role, "host:mask" of each worker. The job goes through its file, which must say the same."""
+    """Return, by role, "host:mask" of each worker. The job's file must give the same."""
     spec = job_from_toml(job_from_table({"roles": roles, **(job or {})}, []).to_toml())
     launches = make_plan(
         spec, hosts or [Host("a")], Facts("j", **{"gpu_count": 4, **facts})
@@ -43,9 +43,21 @@ def seen(roles, hosts=None, job=None, **facts):
 
 @pytest.mark.parametrize(
     ("mask", "devices"),
-    [("", ""), ("none", ""), ("NoDevFiles", ""), ("-1", ""), ("0,-1,1", "0"), ("0,0", ""), ("3, 1", "3 1"), ("0,9,1", "0"),
-     ("0,,1", "0"), ("1gpu,02", "1 2"), ("GPU-a,GPU-b,0", "GPU-a GPU-b"), ("MIG-a,MIG-b", "MIG-a MIG-b")],
-)  # fmt: skip
+    [
+        ("", ""),
+        ("none", ""),
+        ("NoDevFiles", ""),
+        ("-1", ""),
+        ("0,-1,1", "0"),
+        ("0,0", ""),
+        ("3, 1", "3 1"),
+        ("0,9,1", "0"),
+        ("0,,1", "0"),
+        ("1gpu,02", "1 2"),
+        ("GPU-a,GPU-b,0", "GPU-a GPU-b"),
+        ("MIG-a,MIG-b", "MIG-a MIG-b"),
+    ],
+)
 def test_a_mask_is_read_as_cuda_reads_it(mask, devices):
     assert (parse_mask(mask, 4), parse_mask(mask, 0)) == (devices.split(), [])
 

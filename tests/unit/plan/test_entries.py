@@ -1,4 +1,4 @@
-"""What is known of an entry before the start: whether its file is there, and whether it uses torch."""
+"""Test what is known of an entry before the start: its file, and whether it uses torch."""
 
 import pytest
 
@@ -40,8 +40,14 @@ def test_torch_is_preloaded_where_the_entry_leads_to_it(tmp_path, entry, files, 
 
 @pytest.mark.parametrize(
     ("script", "advice"),
-    [("t.py\r", "Windows"), (" ", "' ': .* space after"), ("\u2013-nnodes=2", "dash"), ("python t.py", "word of its own"), ("env", "--no-python")],
-)  # fmt: skip
+    [
+        ("t.py\r", "Windows"),
+        (" ", "' ': .* space after"),
+        ("\u2013-nnodes=2", "dash"),
+        ("python t.py", "word of its own"),
+        ("env", "--no-python"),
+    ],
+)
 def test_slips_in_a_command_line_are_named(tmp_path, script, advice):
     role = RoleSpec("r", "simple", Entry("script", script))
     with pytest.raises(ConfigError, match=advice):

@@ -122,7 +122,10 @@ def test_slots_may_have_a_point_and_a_row_of_other_titles_is_called_that() -> No
 
 
 def test_every_wrong_line_of_a_host_file_is_named() -> None:
-    text = "a slots=0\nb solts=2\n\nc:2 slots=2\na\nd port=99999\ng[1-2] addr=1.2.3.4\na slots=1 # x\nb x"
+    text = (
+        "a slots=0\nb solts=2\n\nc:2 slots=2\na\nd port=99999\n"
+        "g[1-2] addr=1.2.3.4\na slots=1 # x\nb x"
+    )
     text += "\na\ne port=0\ne port=1 port=2\ne python="
     allowed = "allowed are slots=, max_slots=, port=, addr=, python=, role="
     assert file_refused(text) == [
@@ -132,7 +135,8 @@ def test_every_wrong_line_of_a_host_file_is_named() -> None:
         "hosts.txt:6: port must be from 1 to 65535, not '99999' (in 'd port=99999')",
         "hosts.txt:7: addr= cannot be one address for several hosts (in 'g[1-2] addr=1.2.3.4')",
         "hosts.txt:8: a is named twice; first on line 5",
-        "hosts.txt:9: 'x': write one host a line, as: worker-0 slots=8; titles and comments begin with # (in 'b x')",
+        "hosts.txt:9: 'x': write one host a line, as: worker-0 slots=8; titles and comments begin "
+        "with # (in 'b x')",
         "hosts.txt:10: a is named twice; first on line 5; give each host one line, as: a slots=8",
         "hosts.txt:11: port must be from 1 to 65535, not '0' (in 'e port=0')",
         "hosts.txt:12: port is said twice (in 'e port=1 port=2')",
@@ -182,7 +186,7 @@ def test_exclude_drops_hosts_and_slots() -> None:
         (None, "g01:0", "--exclude g01:0: how many slots g01 has is not known; say slots="),
         (None, "h1@h2@g01@[fe80::1]", "--exclude h1@h2@g01@[fe80::1]: no host is left"),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_selection_is_refused(
     include: str | None, exclude: str | None, message: str
 ) -> None:

@@ -1,4 +1,4 @@
-"""Options, hosts and job to a plan: where everybody goes, command lines, environments, and how it is shown."""
+"""Test plans: the workers' places, command lines and environments, and how they are shown."""
 
 from __future__ import annotations
 
@@ -75,7 +75,11 @@ ASKED = {"probed": {"h1": (8, 2), "h2": (16, 0)}}
         ("--dry-run --hosts h1,h2 -n 5 t.py", {}, {"h1": 3, "h2": 2}),
         ("--dry-run --hosts h1,h2,h3 --nnodes 2 --nproc-per-node 2 t.py", {}, {"h1": 2, "h2": 2}),
         ("--dry-run --hosts h1,h2 --nnodes 1:8 --nproc-per-node 2 t.py", {}, {"h1": 2, "h2": 2}),
-        ("--dry-run --hosts localhost,h2:1 --nproc-per-node cpu t.py", {}, {"localhost": 4, "h2": 1}),
+        (
+            "--dry-run --hosts localhost,h2:1 --nproc-per-node cpu t.py",
+            {},
+            {"localhost": 4, "h2": 1},
+        ),
         ("--dry-run --hosts h1:4,h2:4 --include h2:1,3 t.py", {}, {"h2": 2}),
         ("--dry-run --hosts h1:4,h2:4 --exclude h2 t.py", {}, {"h1": 4}),
         ("--hosts h1,h2 t.py", ASKED, {"h1": 2, "h2": 1}),
@@ -84,7 +88,7 @@ ASKED = {"probed": {"h1": (8, 2), "h2": (16, 0)}}
         ("--hosts box,h1 --nproc-per-node auto t.py", ASKED, {"box": 4, "h1": 2}),
         ("--hosts h1,h2:3 t.py", ASKED, {"h1": 2, "h2": 3}),
     ],
-)  # fmt: skip
+)
 def test_the_command_line_says_how_many_go_where(
     line: str, facts: dict[str, Any], counts: dict[str, int]
 ) -> None:
@@ -98,19 +102,41 @@ def test_the_command_line_says_how_many_go_where(
 @pytest.mark.parametrize(
     ("line", "message"),
     [
-        ("--nnodes 2 t.py", "--nnodes 2: found 1 host (localhost); name them with --hosts or --hostfile, or start this command on each with the same --rdzv-endpoint HOST:PORT"),
-        ("--nproc-per-node gpu t.py", "--nproc-per-node gpu: this machine has no GPU (allowed: N, cpu, auto)"),
-        ("--hosts localhost:2 --nproc-per-node 4 t.py", "--nproc-per-node 4: host localhost has 2 slots"),
+        (
+            "--nnodes 2 t.py",
+            "--nnodes 2: found 1 host (localhost); name them with --hosts or --hostfile, or start "
+            "this command on each with the same --rdzv-endpoint HOST:PORT",
+        ),
+        (
+            "--nproc-per-node gpu t.py",
+            "--nproc-per-node gpu: this machine has no GPU (allowed: N, cpu, auto)",
+        ),
+        (
+            "--hosts localhost:2 --nproc-per-node 4 t.py",
+            "--nproc-per-node 4: host localhost has 2 slots",
+        ),
         ("--hosts localhost:2 -n 3 t.py", "-n 3: there is room for 2 workers (localhost 2)"),
         ("-n 3 --nproc-per-node 2 t.py", "-n 3: must be a multiple of --nproc-per-node 2"),
-        ("--dry-run --hosts h1,h2:2 --nproc-per-node gpu t.py", "--nproc-per-node gpu: what host h1 has is not known; say its slots"),
-        ("--hosts h1 --nproc-per-node gpu t.py", "--nproc-per-node gpu: what host h1 has is not known; say its slots"),
-        ("--launcher local --hosts localhost,h2 t.py", "--launcher local: this machine only, and it is not h2"),
+        (
+            "--dry-run --hosts h1,h2:2 --nproc-per-node gpu t.py",
+            "--nproc-per-node gpu: what host h1 has is not known; say its slots",
+        ),
+        (
+            "--hosts h1 --nproc-per-node gpu t.py",
+            "--nproc-per-node gpu: what host h1 has is not known; say its slots",
+        ),
+        (
+            "--launcher local --hosts localhost,h2 t.py",
+            "--launcher local: this machine only, and it is not h2",
+        ),
         ("--dry-run --standalone --hosts h1,h2 t.py", "--standalone: is one host, but 2 are named"),
-        ("--hosts localhost,box t.py", "hosts localhost and box are both this machine: name it once"),
+        (
+            "--hosts localhost,box t.py",
+            "hosts localhost and box are both this machine: name it once",
+        ),
         ("--hosts a,a t.py", "--hosts 'a,a': a is named twice (items 1 and 2)"),
     ],
-)  # fmt: skip
+)
 def test_what_does_not_fit_is_refused_in_words(line: str, message: str) -> None:
     assert refused(line) == message
 
@@ -159,8 +185,10 @@ def dialled(line: str, **facts: Any) -> DialSettings:
 def test_what_the_job_needs_on_other_hosts_is_asked_for_there() -> None:
     settings = dialled("--hosts h1 --ssh-port 23 --connect-timeout 7 sub/t.py")
     assert (settings.python, settings.workdir, settings.paths) == (
-        "/usr/bin/python3", "/work", ("sub/t.py",),
-    )  # fmt: skip
+        "/usr/bin/python3",
+        "/work",
+        ("sub/t.py",),
+    )
     assert settings.ssh_port == 23
     assert (settings.timeout_s, settings.alive_interval_s * settings.alive_count) == (7, 30)
     settings = dialled("--hosts h1 --python /py --workdir /data -m pkg.mod")
@@ -285,7 +313,7 @@ def test_what_only_a_start_decides_is_added_and_nothing_of_an_outer_job_is_left(
         "TORCHELASTIC_RESTART_COUNT": "2",
         "TORCHELASTIC_ERROR_FILE": "/log/error.json",
         "RUNTIME_INCARNATION": "2",
-    }  # fmt: skip
+    }
 
 
 def test_a_master_chosen_by_hand_goes_before_the_rounds() -> None:
@@ -318,8 +346,11 @@ def test_the_command_line_beats_the_job_file() -> None:
     line = "--job j --python /line/python --workdir /line --preload none --start-method spawn"
     role = planned(line, files=files).job.roles["a"]
     assert (role.python, role.workdir, role.preload, role.start_method) == (
-        "/line/python", "/line", (), "spawn",
-    )  # fmt: skip
+        "/line/python",
+        "/line",
+        (),
+        "spawn",
+    )
 
 
 def test_env_files_hold_assignments() -> None:
@@ -417,11 +448,21 @@ def test_hosts_kept_for_a_role_are_used_by_no_other() -> None:
 @pytest.mark.parametrize(
     ("one", "message"),
     [
-        (role("a", kind="elastic", total=5, nnodes=(1, 2)), "role a: total = 5, but the hosts have room for 4 (h1 2, h2 2)"),
-        (role("a", kind="elastic", total=4), "role a: total = 4, but the hosts have room for 2 (h1 2); nnodes = 1 keeps it off the others"),
-        (role("a", kind="elastic", total=6, nnodes=(2, 2), nproc_per_node=3), "role a: 3 workers do not fit on h1, which has 2 of 2 slots free"),
+        (
+            role("a", kind="elastic", total=5, nnodes=(1, 2)),
+            "role a: total = 5, but the hosts have room for 4 (h1 2, h2 2)",
+        ),
+        (
+            role("a", kind="elastic", total=4),
+            "role a: total = 4, but the hosts have room for 2 (h1 2); nnodes = 1 keeps it off the "
+            "others",
+        ),
+        (
+            role("a", kind="elastic", total=6, nnodes=(2, 2), nproc_per_node=3),
+            "role a: 3 workers do not fit on h1, which has 2 of 2 slots free",
+        ),
     ],
-)  # fmt: skip
+)
 def test_an_elastic_role_that_does_not_fit_is_refused(one: RoleSpec, message: str) -> None:
     with pytest.raises(ConfigError) as raised:
         place_roles(job(one), [HostCapacity("h1", 2), HostCapacity("h2", 2)])
@@ -431,10 +472,22 @@ def test_an_elastic_role_that_does_not_fit_is_refused(one: RoleSpec, message: st
 @pytest.mark.parametrize(
     ("found", "hosts", "message"),
     [
-        (job(role("a"), node_num=2), (Host("localhost"),), "the job needs node_num = 2 hosts, found 1: localhost"),
+        (
+            job(role("a"), node_num=2),
+            (Host("localhost"),),
+            "the job needs node_num = 2 hosts, found 1: localhost",
+        ),
         (job(role("a")), (), "no host to start on"),
-        (job(role("a")), (Host("localhost", role="b"),), "host localhost: role=b is no role of the job (a)"),
-        (job(role("a", kind="elastic", total=4, nnodes=(2, 2))), (Host("localhost"),), "role a: needs 2 hosts, found 1"),
+        (
+            job(role("a")),
+            (Host("localhost", role="b"),),
+            "host localhost: role=b is no role of the job (a)",
+        ),
+        (
+            job(role("a", kind="elastic", total=4, nnodes=(2, 2))),
+            (Host("localhost"),),
+            "role a: needs 2 hosts, found 1",
+        ),
         (job(role("a", total=0)), (Host("localhost"),), "roles.a.total = 0: must be at least 1"),
         (
             job(role("a", resource=Resource(accelerator=3)), node_num=1, device_per_node=2),
@@ -442,7 +495,7 @@ def test_an_elastic_role_that_does_not_fit_is_refused(one: RoleSpec, message: st
             "roles ask for 3 devices (a 3), but node_num * device_per_node = 1 * 2 = 2",
         ),
     ],
-)  # fmt: skip
+)
 def test_a_job_that_does_not_fit_its_hosts_is_refused(
     found: JobSpec, hosts: tuple[Host, ...], message: str
 ) -> None:
@@ -454,7 +507,8 @@ def test_a_job_that_does_not_fit_its_hosts_is_refused(
 def test_one_master_port_cannot_serve_two_roles() -> None:
     text = "".join(f'[roles.{name}]\nkind="elastic"\nentry="m:f"\n' for name in "ab")
     assert refused("--job j --master-port 29500", files={"j": text}) == (
-        "--master-port 29500: one port cannot serve the roles a, b; leave it out, and each gets a free one"
+        "--master-port 29500: one port cannot serve the roles a, b; leave it out, and each gets a "
+        "free one"
     )
 
 
@@ -504,8 +558,10 @@ def test_the_json_form_has_exactly_job_hosts_and_launches() -> None:
     assert list(document) == ["job", "hosts", "launches"]
     assert document["job"]["id"] == "j1"
     assert document["job"]["roles"]["default"]["entry"] == {
-        "form": "script", "target": "t.py", "args": ["--x", "1"],
-    }  # fmt: skip
+        "form": "script",
+        "target": "t.py",
+        "args": ["--x", "1"],
+    }
     assert document["hosts"] == [
         {"name": "h1", "slots": 2, "local": False},
         {"name": "h2", "slots": 1, "local": False},
@@ -546,18 +602,23 @@ def test_the_text_form_reads_well() -> None:
         "  all: GLIBC_TUNABLES=glibc.malloc.hugetlb=1 GROUP_RANK=0 GROUP_WORLD_SIZE=1 K='a b' "
         "LOCAL_WORLD_SIZE=2 NODE_RANK=0 OMP_NUM_THREADS=1 "
         "PYTHONFAULTHANDLER=1 ROLE_NAME=train ROLE_WORLD_SIZE=2 RUNTIME_GLOBAL_WORLD_SIZE=3 "
-        "RUNTIME_HOST=localhost RUNTIME_JOB_ID=j1 RUNTIME_ROLE=train RUNTIME_ROLES=train,eval TORCHELASTIC_MAX_RESTARTS=3 "
+        "RUNTIME_HOST=localhost RUNTIME_JOB_ID=j1 RUNTIME_ROLE=train RUNTIME_ROLES=train,eval "
+        "TORCHELASTIC_MAX_RESTARTS=3 "
         "TORCHELASTIC_RUN_ID=j1 TORCHELASTIC_USE_AGENT_STORE=False WORLD_SIZE=2\n"
-        "  train-0 on localhost: LOCAL_RANK=0 RANK=0 ROLE_RANK=0 RUNTIME_ACTOR=train-0 RUNTIME_GLOBAL_RANK=0\n"
-        "  train-1 on localhost: LOCAL_RANK=1 RANK=1 ROLE_RANK=1 RUNTIME_ACTOR=train-1 RUNTIME_GLOBAL_RANK=1\n"
+        "  train-0 on localhost: LOCAL_RANK=0 RANK=0 ROLE_RANK=0 RUNTIME_ACTOR=train-0 "
+        "RUNTIME_GLOBAL_RANK=0\n"
+        "  train-1 on localhost: LOCAL_RANK=1 RANK=1 ROLE_RANK=1 RUNTIME_ACTOR=train-1 "
+        "RUNTIME_GLOBAL_RANK=1\n"
         "\n"
         "role eval: simple, 1 worker, restart one, 3x if killed, no driver\n"
         "  /usr/bin/python3 eval.py --n 1\n"
-        "  eval-0 on localhost: GLIBC_TUNABLES=glibc.malloc.hugetlb=1 GROUP_RANK=0 GROUP_WORLD_SIZE=1 "
+        "  eval-0 on localhost: GLIBC_TUNABLES=glibc.malloc.hugetlb=1 GROUP_RANK=0 "
+        "GROUP_WORLD_SIZE=1 "
         "K='a b' LOCAL_RANK=0 LOCAL_WORLD_SIZE=1 "
         "NODE_RANK=0 OMP_NUM_THREADS=1 PYTHONFAULTHANDLER=1 RANK=0 ROLE_NAME=eval ROLE_RANK=0 "
         "ROLE_WORLD_SIZE=1 RUNTIME_ACTOR=eval-0 RUNTIME_GLOBAL_RANK=2 RUNTIME_GLOBAL_WORLD_SIZE=3 "
-        "RUNTIME_HOST=localhost RUNTIME_JOB_ID=j1 RUNTIME_ROLE=eval RUNTIME_ROLES=train,eval TORCHELASTIC_MAX_RESTARTS=3 "
+        "RUNTIME_HOST=localhost RUNTIME_JOB_ID=j1 RUNTIME_ROLE=eval RUNTIME_ROLES=train,eval "
+        "TORCHELASTIC_MAX_RESTARTS=3 "
         "TORCHELASTIC_RUN_ID=j1 TORCHELASTIC_USE_AGENT_STORE=False WORLD_SIZE=1\n"
     )
 

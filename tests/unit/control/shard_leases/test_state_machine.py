@@ -1,4 +1,4 @@
-"""Seeded schedules of kills, resizes and rollbacks, with the real cursors on the real ledger. SIM_RUNS=n for more."""
+"""Play seeded kills, resizes and rollbacks with the real cursors. SIM_RUNS=n plays more."""
 
 import os
 import random
@@ -88,7 +88,7 @@ class Run:
         self.restart()
 
     def restart(self):
-        """From any checkpoint. Some of the old processes are not missed yet, and acknowledge afterwards."""
+        """Restart from a checkpoint. Old processes that are not missed yet acknowledge later."""
         dice, old = self.dice, self.ranks
         world, (state, used) = dice.randint(1, 4), dice.choice(self.saved[-2:])
         self.size, self.used = dice.randint(world, 9), list(used)

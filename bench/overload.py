@@ -23,7 +23,7 @@ from bench.common import Goal, Side
 from bench.timing import BEAT_P99, MIB
 
 CREDITS_MIB = 16.0
-"""The window of one peer (`calls/flow.py`), and what the queue of the measurement may hold."""
+"""The window of one peer (`calls/routes.py`), and what the queue of the measurement may hold."""
 GROWTH, ALLOWED = "memory after warm-up, growth, MiB", "growth / allowed"
 TOO_MUCH_MIB = 1024.0
 

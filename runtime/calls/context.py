@@ -11,7 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from runtime.calls.directory import Directory as Directory
+from runtime.calls.directory import Directory
 from runtime.calls.directory import PeerAddress as PeerAddress
 from runtime.calls.method import set_export_listener
 from runtime.errors import MisuseError

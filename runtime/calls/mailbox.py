@@ -16,7 +16,6 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Any, cast
 
-from runtime.calls.peer_loop import build_refusal
 from runtime.errors import Closed, MisuseError
 
 logger = logging.getLogger(__name__)
@@ -57,11 +56,6 @@ class Mailbox:
     def is_loop_thread(self) -> bool:
         """Return whether the calling thread is the loop's own."""
         return threading.get_ident() == self._loop_thread_id
-
-    def refuse_blocking(self, what: str, instead: str) -> None:
-        """Raise `MisuseError` on the loop's own thread."""
-        if self.is_loop_thread():
-            raise build_refusal(what, instead)
 
     def count_pending(self) -> int:
         """Count the functions that were posted and have not begun. Any thread may ask."""

@@ -220,3 +220,8 @@ async def test_a_method_that_is_not_there_is_refused_as_ever(hosts: Hosts) -> No
         await RoleGroup("w").broadcast(weights(), "no_such")
     assert len(caught.value.failures) == 7
     assert await RoleGroup("w").call("who") == list(range(7))
+
+
+async def test_a_relay_takes_a_method_name_of_a_subclass_of_str(hosts: Hosts) -> None:
+    results = await RoleGroup("w").broadcast(weights(), np.str_("load_weights"))
+    assert results == [rank * 10 for rank in range(7)]

@@ -101,6 +101,12 @@ async def test_failures_of_a_group_come_together_naming_each(job: World) -> None
         await RoleGroup("w").call("nothing")
 
 
+async def test_the_error_of_a_group_keeps_a_message_whatever_its_words(job: World) -> None:
+    with pytest.raises(CallGroupError) as caught:
+        await RoleGroup("w").call("odd_fails", "a (raised in b)")
+    assert caught.value.failures[0].cause == "KeyError: 'a (raised in b)'"
+
+
 async def test_failures_may_stand_in_the_list(job: World) -> None:
     found = await RoleGroup("w").options(return_exceptions=True).call("odd_fails")
     assert [found[0], found[2]] == [0, 2]

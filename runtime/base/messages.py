@@ -13,11 +13,16 @@ receiver calls `decode` with the union of the messages that it understands, and 
 from __future__ import annotations
 
 import functools
+import operator
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from numbers import Real
 from typing import Any, Generic, TypeVar, cast, get_args, get_origin, overload
 
 import msgspec
 
-from runtime.errors import WireError
+from runtime.errors import ArgumentError, WireError
 
 T = TypeVar("T")
 AnswerT = TypeVar("AnswerT")
@@ -42,8 +47,26 @@ class Request(Message, Generic[AnswerT]):
 
 
 def encode(value: object) -> Any:
-    """Convert a message or an answer to the dicts, lists and scalars that travel."""
-    return msgspec.to_builtins(value, builtin_types=_BINARY_TYPES)
+    """Convert a message or an answer to the dicts, lists and scalars that travel.
+
+    Raise `ArgumentError` if it holds something that is no plain data.
+    """
+    return msgspec.to_builtins(value, builtin_types=_BINARY_TYPES, enc_hook=_convert_lookalike)
+
+
+def _convert_lookalike(value: Any) -> object:
+    """Convert what users pass for plain data, such as NumPy's numbers and strings."""
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, Mapping):
+        return dict(value)
+    if isinstance(value, os.PathLike):
+        return os.fspath(value)
+    with suppress(TypeError):
+        return operator.index(value)
+    if isinstance(value, Real):
+        return float(value)
+    raise ArgumentError(f"a message needs plain data, found {value!r:.80}")
 
 
 @overload

@@ -1,12 +1,15 @@
 """Messages arrive as what was sent, or are refused by name."""
 
+from pathlib import Path
+from types import MappingProxyType
 from typing import Any, ClassVar, NamedTuple, TypeVar
 
 import msgpack
+import numpy as np
 import pytest
 
 from runtime.base.messages import Message, Payload, Request, decode, decode_answer, encode, get_tag
-from runtime.errors import WireError
+from runtime.errors import ArgumentError, WireError
 
 T = TypeVar("T")
 
@@ -84,3 +87,11 @@ def test_an_answer_is_checked_against_what_its_request_declares():
     assert decode_answer(Delete("lr"), None) is None
     with pytest.raises(WireError, match="version"):
         decode_answer(Get("lr"), {"value": b"1"})
+
+
+def test_what_stands_for_plain_data_arrives_as_plain_data():
+    by_rank = MappingProxyType({np.int64(3): np.float32(0.5)})
+    sent = Put(Path("/a"), b"", Where(np.str_("h"), np.int32(1)), by_rank)
+    assert decode(carry(sent), Put) == Put("/a", b"", Where("h", 1), {3: 0.5})
+    with pytest.raises(ArgumentError, match="plain data, found <object"):
+        encode(Get(object()))

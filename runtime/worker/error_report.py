@@ -25,6 +25,7 @@ from runtime.errors import (
     BarrierBroken,
     PeerLostError,
     RemoteError,
+    RendezvousError,
     RuntimeFault,
     WorkerFailureError,
 )
@@ -75,7 +76,7 @@ def report_error(
 
     error_type = type(error)
     timestamp = int(datetime.now(UTC).timestamp())
-    record = {
+    record: dict[str, Any] = {
         # This part has the shape of torchelastic's file, which tools around torchrun read.
         "message": {
             "message": message,
@@ -87,6 +88,8 @@ def report_error(
         "monotonic": failed_at,
         "blames": list_blamed_workers(error),
     }
+    if isinstance(error, RendezvousError) and "details" in vars(error):
+        record["details"] = vars(error)["details"]
     # The disk may hang, so the file is written on a thread if there is one to be had.
     try:
         writer = start_daemon("runtime-error-file", _write_error_file, error_file, record)

@@ -105,6 +105,8 @@ class _GroupFormation:
         self._on_gpu = on_gpu
         self._backend = _GPU_BACKEND if on_gpu else "gloo"
         self._master = f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
+        self._stage = "store"
+        """The current step as code reads it: "store", "gloo" or "nccl"."""
         self._step = f"meeting the other ranks at {self._master}"
         self._advice = (
             "Check that all ranks are running and have come this far, and that no firewall "
@@ -118,7 +120,8 @@ class _GroupFormation:
             self._wait_for(steps)
         except TimeoutError:
             raise self._build_error(
-                f"after {self._limit_s:g} s ({GROUP_LIMIT_VARIABLE}) it is still {self._step}"
+                f"after {self._limit_s:g} s ({GROUP_LIMIT_VARIABLE}) it is still {self._step}",
+                timed_out=True,
             ) from None
         except RuntimeFault:
             raise
@@ -155,6 +158,7 @@ class _GroupFormation:
         store.set_timeout(timeout)
         store = dist.PrefixStore("default_pg", store)  # type: ignore[attr-defined]
 
+        self._stage = "gloo"
         self._step = "connecting to the other ranks with gloo"
         self._advice = (
             "Check that all ranks are running and have come this far, and that the hosts reach "
@@ -167,6 +171,7 @@ class _GroupFormation:
 
     def connect_nccl(self) -> None:
         """Make the group's first collective on the GPU, in which NCCL connects."""
+        self._stage = "nccl"
         self._step = "connecting to the other ranks with NCCL"
         self._advice = (
             "NCCL needs a different GPU for each rank, and open ports between the hosts. "
@@ -175,9 +180,12 @@ class _GroupFormation:
         )
         check_all_reduce(self._rank_name, "cuda", size=1)
 
-    def _build_error(self, what_happened: str) -> RendezvousError:
+    def _build_error(self, what_happened: str, *, timed_out: bool = False) -> RendezvousError:
+        """Build the error. Its `details` reach `peer-runtime check` through the error file."""
         ranks = os.environ.get("WORLD_SIZE")
-        return RendezvousError(
+        error = RendezvousError(
             f"{self._rank_name} could not form the process group ({self._backend}, {ranks} ranks): "
             f"{what_happened}. {self._advice}"
         )
+        vars(error)["details"] = {"stage": self._stage, "timed_out": timed_out}
+        return error

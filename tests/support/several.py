@@ -23,6 +23,6 @@ async def _choose(links, *_) -> addresses.ChosenAddresses:
 if __name__ == "__main__":
     words = [word.partition(":") for word in os.environ["PRETENDED_HOSTS"].split(",")]
     prepare._named_hosts = lambda *_: tuple(Host(name, int(slots)) for name, _, slots in words)
-    dial.handshake.check = lambda *_: []  # they are all one machine
+    dial.handshake.find_mismatches = lambda *_: []  # they are all one machine
     addresses.choose_addresses = _choose
     launch.command(["--hosts=pretended", "--arena=0", *sys.argv[1:]])

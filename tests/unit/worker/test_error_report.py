@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+import json
+import sys
 from pathlib import Path
 
 import pytest
 
 from runtime.base import program
-from runtime.errors import BarrierBroken, Failure, MisuseError, PeerLostError, WorkerFailureError
+from runtime.errors import (
+    BarrierBroken,
+    Failure,
+    MisuseError,
+    PeerLostError,
+    RendezvousError,
+    WorkerFailureError,
+)
 from runtime.job import Entry
-from runtime.worker import error_report, objects
+from runtime.worker import error_report, objects, process_group
 from tests.support.worker_process import write
 
 pytestmark = pytest.mark.usefixtures("restored_process")
@@ -71,3 +80,17 @@ def test_of_an_error_that_we_raise_only_the_programs_frames_are_shown() -> None:
     assert _names(raised.value) == [
         "test_of_an_error_that_we_raise_only_the_programs_frames_are_shown"
     ]
+
+
+def test_the_error_file_says_at_which_stage_a_process_group_has_failed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail() -> None:
+        raise RuntimeError("refused")
+
+    monkeypatch.setattr(sys, "excepthook", lambda *_: None)
+    with pytest.raises(RendezvousError) as raised:
+        process_group._GroupFormation("trainer-0", on_gpu=False).run(fail)
+    error_report.report_error(raised.value, str(tmp_path / "error.json"))
+    record = json.loads((tmp_path / "error.json").read_text())
+    assert record["details"] == {"stage": "store", "timed_out": False}

@@ -14,6 +14,7 @@ from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.master import Master
+from runtime.control.membership.messages import ListActors, ReportExit
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.service import ControlService
 from runtime.errors import Closed, MisuseError, PeerLostError, Timeout
@@ -69,8 +70,8 @@ class Host:
             yield endpoint
 
     async def state_of(self, rank: int) -> str:
-        members = await ask_own(self.agent, "membership", {"op": "members"})
-        return str(members[rank]["state"])
+        members = await ask_own(self.agent, ListActors())
+        return str(members[rank].state)
 
 
 @pytest.fixture(autouse=True)
@@ -158,13 +159,8 @@ async def test_functions_declared_for_export_are_exported_by_a_node_of_ones_own(
 
 async def test_a_lost_peer_is_told_by_name_and_cause(host: Host) -> None:
     async with host.node(0) as node:
-        gone = {
-            "peer": "trainer-1.00000000",
-            "cause": "SIGKILL",
-            "code": 137,
-            "error": {"final": True},
-        }
-        await ask_own(host.agent, "membership", {"op": "exited", **gone})
+        death = ReportExit("trainer-1.00000000", cause="SIGKILL", code=137, error={"final": True})
+        await ask_own(host.agent, death)
         with pytest.raises(PeerLostError, match="SIGKILL"):
             await node.endpoint.call("trainer-1", "anything")
 

@@ -1,14 +1,15 @@
-"""`peer-runtime launch|status|logs|stop|list`, also as `python -m runtime`."""
+"""Runs the command `peer-runtime`, which is also available as `python -m runtime`."""
 
 import sys
 
 
 def main() -> int:
-    """A launch imports nothing of the other commands: its agent is to start at once."""
+    """Run the command that the process's arguments name, and return its exit code."""
+    # A launch must start its agent at once, so it imports nothing of the other commands.
     if sys.argv[1:2] == ["launch"]:
-        from runtime.launch import command
+        from runtime.launch import run_and_exit
 
-        command(sys.argv[2:])
+        run_and_exit(sys.argv[2:])
     from runtime import cli
 
     return cli.main()

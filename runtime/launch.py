@@ -1,7 +1,8 @@
-"""`python -m runtime.launch`: from a command line to an exit code.
+"""Runs `python -m runtime.launch`: it turns a command line into a job, and exits as the job did.
 
-The agent is started first of all: its interpreter starts while this one imports and plans. Everything
-that can be wrong with a launch is found before the agent hears of it. torch is never imported here.
+The local agent is started first, so that its interpreter starts up while this one imports and
+plans. That is why nearly all imports here are inside functions. Every mistake in a launch is found
+before the agent gets the job. torch is never imported here.
 """
 
 from __future__ import annotations
@@ -10,13 +11,18 @@ import os
 import signal
 import sys
 
-_early: list[LocalAgent] = []
-"""The agent that was started in advance, until the job takes it."""
+_early_agents: list[LocalAgent] = []
+"""This holds the agent that was started in advance, until the job takes it."""
 
 
-def _stop_early(number: int, frame: object) -> None:
-    while _early:
-        _early.pop().discard()
+def _discard_early_agent() -> None:
+    while _early_agents:
+        _early_agents.pop().discard()
+
+
+def _exit_on_early_signal(number: int, frame: object) -> None:
+    """Handle Ctrl-C or SIGTERM that comes before the launcher has installed its own handlers."""
+    _discard_early_agent()
     name = "Ctrl-C" if number == signal.SIGINT else "SIGTERM"
     try:
         os.write(2, f"runtime: stopped by {name} before the job had begun\n".encode())
@@ -25,79 +31,85 @@ def _stop_early(number: int, frame: object) -> None:
 
 
 if __name__ == "__main__":
-    # Before any other import: nobody wants to see the traceback of one after Ctrl-C.
-    signal.signal(signal.SIGINT, _stop_early)
+    # This comes before any other import, so that Ctrl-C during an import prints no traceback.
+    signal.signal(signal.SIGINT, _exit_on_early_signal)
 
 from collections.abc import Callable, Sequence  # noqa: E402
 from typing import TYPE_CHECKING, NoReturn  # noqa: E402
 
 if TYPE_CHECKING:
+    from runtime.launcher.options import LaunchOptions
+    from runtime.plan.plan import Facts
     from runtime.processes.spawn import LocalAgent
 
-USAGE = 2
-_NO_AGENT_FOR = frozenset(
+_USAGE_EXIT_CODE = 2
+_FLAGS_WITHOUT_EARLY_AGENT = frozenset(
     ("-h", "--help", "--dry-run", "--dry_run", "--detach", "--hosts", "--hostfile", "-H")
 )
-"""Options with which none is started in advance. Where ssh is waited for, there is time for that later."""
+"""With these, an early agent would be useless, or there is time to start it while ssh connects."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run the launcher with `argv` (default: the process's) and give the exit code."""
+    """Run the launcher, and return its exit code. `argv` defaults to the process's arguments."""
     from runtime.processes import spawn
 
-    argv = sys.argv[1:] if argv is None else argv
-    given = {word.partition("=")[0] for word in argv}
+    if argv is None:
+        argv = sys.argv[1:]
     spawn.fill_standard_streams()
-    stdin = os.dup(0)
+    stdin_fd = os.dup(0)
 
-    def agent() -> LocalAgent:
-        return _early.pop() if _early else spawn.start_agent(pass_fds=[stdin])
+    def start_local_agent() -> LocalAgent:
+        if _early_agents:
+            return _early_agents.pop()
+        return spawn.start_agent(pass_fds=[stdin_fd])
 
-    if not _NO_AGENT_FOR & given and not spawn.explain_unsupported_system():
-        _early.append(agent())
-    from runtime.errors import RuntimeFault  # after the agent has been started
+    flag_names = {word.partition("=")[0] for word in argv}
+    if not flag_names & _FLAGS_WITHOUT_EARLY_AGENT and not spawn.explain_unsupported_system():
+        _early_agents.append(start_local_agent())
+    from runtime.errors import RuntimeFault  # Even this import waits until the agent is started.
 
     try:
-        return _launch(argv, agent, stdin)
-    except KeyboardInterrupt:  # before the job has begun
+        return _launch(argv, start_local_agent, stdin_fd)
+    except KeyboardInterrupt:  # The job has not begun yet.
         return 130
     except RuntimeFault as error:
+        program = _get_command_name().removeprefix("python -m ")
         for line in str(error).splitlines():
-            sys.stderr.write(f"{_name().removeprefix('python -m ')}: error: {line}\n")
-        return getattr(error, "code", USAGE)
+            sys.stderr.write(f"{program}: error: {line}\n")
+        return getattr(error, "code", _USAGE_EXIT_CODE)
     finally:
-        while _early:
-            _early.pop().discard()
-        os.close(stdin)
+        _discard_early_agent()
+        os.close(stdin_fd)
         sys.stderr.flush()
 
 
-def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | None = None) -> int:
+def _launch(
+    argv: Sequence[str], start_local_agent: Callable[[], LocalAgent], stdin_fd: int | None = None
+) -> int:
+    """Parse the command line, do what it asks for, and return the exit code."""
     import asyncio
     from contextlib import closing
     from dataclasses import replace
 
-    from runtime.launcher import per_node, slurm
+    from runtime.launcher import slurm
     from runtime.launcher.facts import gather_facts
     from runtime.launcher.options import format_help, parse_options
-    from runtime.launcher.run import Launcher, plan_launch
+    from runtime.launcher.run import Launcher
     from runtime.launcher.terminal import run_in_terminal
-    from runtime.plan.dry_run import format_as_json, format_as_text
 
     options = parse_options(argv, os.environ)
     if options.help:
-        _print(format_help(command=_name()))
+        _print(format_help(command=_get_command_name()))
         return 0
-    colour = os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ
     facts = gather_facts(options)
-    run = Launcher(replace(options, colour=colour, stdin_fd=stdin), facts, agent)
+    colour = os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ
+    # Creating the launcher checks the settings file, which a dry run must do, too.
+    launcher = Launcher(
+        replace(options, colour=colour, stdin_fd=stdin_fd), facts, start_local_agent
+    )
+
     if slurm.is_follower(options, facts.env):
-        second = facts.env.get("SLURM_PROCID") == "1"  # one of many tasks says it
-        if (options.node_rank or second) and options.verbosity >= 0:
-            sys.stderr.write(
-                "runtime: nothing to do here: the first launcher starts the job on all nodes "
-                "(--standalone gives each launcher a job of its own)\n"
-            )
+        _explain_idle_launcher(options, facts)
         return 0
     if slurm.needs_submission(options, facts.env):
         from runtime.launcher.submit import submit
@@ -105,39 +117,64 @@ def _launch(argv: Sequence[str], agent: Callable[[], LocalAgent], stdin: int | N
         _print(submit(options, argv, facts))
         return 0
     if options.dry_run:
-        plan = plan_launch(options, facts)
-        if waiting := per_node.describe_missing_hosts(options, plan, facts.env):
-            sys.stderr.write(f"runtime: {waiting}; this plan knows nothing of the others\n")
-        _print(format_as_json(plan) + "\n" if options.json else format_as_text(plan))
+        _print_plan(options, facts)
         return 0
-    # Not asyncio.run: it would wait for a thread that sits in a stuck disk.
+    # `asyncio.run` would wait for threads at its end, and one may be stuck on a hanging disk.
     with closing(asyncio.new_event_loop()) as loop:
-        return loop.run_until_complete(run_in_terminal(run))
+        return loop.run_until_complete(run_in_terminal(launcher))
 
 
-def _name() -> str:
-    """This command, spelt as the user has."""
-    installed = sys.argv[0].endswith("peer-runtime")
-    return "peer-runtime launch" if installed else "python -m runtime.launch"
+def _explain_idle_launcher(options: LaunchOptions, facts: Facts) -> None:
+    """Say that another launcher starts the job. Of many Slurm tasks, only the second says so."""
+    is_second_task = facts.env.get("SLURM_PROCID") == "1"
+    if (options.node_rank or is_second_task) and options.verbosity >= 0:
+        sys.stderr.write(
+            "runtime: nothing to do here: the first launcher starts the job on all nodes "
+            "(--standalone gives each launcher a job of its own)\n"
+        )
+
+
+def _print_plan(options: LaunchOptions, facts: Facts) -> None:
+    """Print the plan of a `--dry-run`."""
+    from runtime.launcher import per_node
+    from runtime.launcher.run import plan_launch
+    from runtime.plan.dry_run import format_as_json, format_as_text
+
+    plan = plan_launch(options, facts)
+    missing_hosts = per_node.describe_missing_hosts(options, plan, facts.env)
+    if missing_hosts:
+        sys.stderr.write(f"runtime: {missing_hosts}; this plan knows nothing of the others\n")
+    if options.json:
+        _print(format_as_json(plan) + "\n")
+    else:
+        _print(format_as_text(plan))
+
+
+def _get_command_name() -> str:
+    """Return the name of this command, spelled as the user has typed it."""
+    if sys.argv[0].endswith("peer-runtime"):
+        return "peer-runtime launch"
+    return "python -m runtime.launch"
 
 
 def _print(text: str) -> None:
+    """Write to standard output, escaping what its encoding cannot represent."""
     encoding = sys.stdout.encoding or "utf-8"
     sys.stdout.write(text.encode(encoding, "backslashreplace").decode(encoding))
 
 
-def command(argv: Sequence[str]) -> NoReturn:
-    """`main` as a whole process."""
+def run_and_exit(argv: Sequence[str]) -> NoReturn:
+    """Run `main` as the whole process: handle early signals, and exit with its code."""
     for number in (signal.SIGINT, signal.SIGTERM):
-        signal.signal(number, _stop_early)
+        signal.signal(number, _exit_on_early_signal)
     try:
         code = main(argv)
         sys.stdout.flush()
-    except BrokenPipeError:  # `--dry-run | head`
+    except BrokenPipeError:  # The reader has gone, as in `--dry-run | head`.
         code = 128 + signal.SIGPIPE
-    # The console's thread may sit in a terminal that was stopped: nobody waits for it.
+    # Do not wait for the console's thread, which may be blocked on a stopped terminal.
     os._exit(code)
 
 
 if __name__ == "__main__":
-    command(sys.argv[1:])
+    run_and_exit(sys.argv[1:])

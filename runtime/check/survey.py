@@ -14,8 +14,9 @@ from runtime.check import jobs
 from runtime.check.records import HostRecord, Survey, Versions
 from runtime.config import read_config
 from runtime.launcher.dial import raise_fd_limit, survey_hosts
+from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import build_dial_settings, choose_hosts
+from runtime.launcher.prepare import build_dial_settings
 from runtime.plan.plan import Facts, Host
 
 _FEWEST_RANKS = 2

@@ -1,0 +1,16 @@
+"""Implements the launcher: the process that plans a job, starts its agents, and reports its end.
+
+Begin with `run.py`, whose `Launcher` goes through the steps of a launch. Then read `session.py`,
+which talks to the agents while the job runs.
+
+    the command line         flags, flag_values, options, envfile
+    from options to a plan   facts, host_selection, prepare
+    reaching the hosts       dial, link, ssh, slurm; sync copies files first; submit runs sbatch
+    starting the agents      addresses, assigning
+    while the job runs       session, agent_state; terminal and console show it to the user
+    one launcher per host    per_node, joining
+    a job from outside       commands, job_client, host_search, admin_client
+
+To *dial* a host is to start an agent there and complete the handshake. A *link* is the connection
+to one agent. In a *per-node launch* the user starts a launcher on each host, as with torchrun.
+"""

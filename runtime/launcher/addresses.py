@@ -1,8 +1,8 @@
-"""Chooses the address of each host: the first host listens on all of its own, and the others try them.
+"""Chooses each host's IP address by trying: the first host listens, and the others connect to it.
 
-An interface that is up says nothing about who can reach it (a docker bridge has the same address on every host).
-The first host gets its best address that all reach; each other host the address that it reached that one from.
-The agents' part is `probe.py`.
+That an interface is up says nothing about who can reach it. A docker bridge, for example, has the
+same address on every host. So the first host gets its best address that all others reach, and each
+other host gets the address from which it reached that one. `agent/probe.py` is the agents' side.
 """
 
 from __future__ import annotations
@@ -13,183 +13,258 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from runtime.agent.messages import AnyEvent, ConnectCommand, ListenCommand, ProbedEvent
 from runtime.errors import WireError
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.plan.hosts import HostFailure
 from runtime.processes.channel import FrameKind
 
 MOST_CANDIDATES = 16
-_PATIENCE_S = (0.3, 1.7)
-"""The second try is made only if the first one did not reach the address that the user named, or any."""
-_REPLY_S, _RESOLVE_S = 5.0, 1.0
-
-_Tried = Mapping[str, Mapping[str, "Candidate | str"]]
-"""By host and address of the first host: the address that it was reached from, or why it was not."""
+"""At most this many addresses of a host are tried."""
+_CONNECT_TIMEOUTS_S = (0.3, 1.7)
+"""The second round takes place only if some host has missed the preferred address in the first."""
+_ANSWER_TIMEOUT_S = 5.0
+_RESOLVE_TIMEOUT_S = 1.0
 
 
 class Candidate(NamedTuple):
-    """An address of a host. `preferred`: the user's `addr=`, or what the host's name stands for."""
+    """An address of a host that the job might use."""
 
     address: str
     interface: str = ""
     preferred: bool = False
+    """The user's `addr=`, or else the host's name, resolves to this address."""
+
+
+_Attempts = Mapping[str, Candidate | str]
+"""One host's results by target address: the source address that reached it, or why none did."""
 
 
 @dataclass(frozen=True)
 class ChosenAddresses:
-    """By host name, the address for others and its interface. `accept_from`: where hosts come from.
-    `wished`: the user has said which interfaces are to be used."""
+    """The address and the network interface that each host uses, by the host's name."""
 
     address: Mapping[str, str]
     interface: Mapping[str, str]
     accept_from: tuple[str, ...] = ()
-    wished: bool = False
+    """All addresses from which the job's hosts and its launcher may connect."""
+    is_explicit: bool = False
+    """The user has chosen the interfaces with `--iface`."""
 
-    def variables(self, host: str) -> dict[str, str]:
-        """What tells torch's back-ends of it. Gloo would else go by the host's name; NCCL looks for itself
-        and may use several interfaces, so only a wish goes before that."""
-        name = self.interface[host]
-        exact = {"NCCL_SOCKET_IFNAME": f"={name}"}  # a bare name would be a prefix
-        return {"GLOO_SOCKET_IFNAME": name} | (exact if self.wished else {})
+    def build_env(self, host: str) -> dict[str, str]:
+        """Return the variables that tell torch's backends which interface to use on `host`."""
+        interface = self.interface[host]
+        # Gloo would otherwise go by the host's name.
+        env = {"GLOO_SOCKET_IFNAME": interface}
+        # NCCL searches for itself and may use several interfaces, so only the user overrides it.
+        if self.is_explicit:
+            env["NCCL_SOCKET_IFNAME"] = f"={interface}"  # Without "=", it would be a prefix.
+        return env
 
 
 async def choose_addresses(
     links: Sequence[AgentLink], iface: Sequence[str] = (), port_range: tuple[int, int] | None = None
 ) -> ChosenAddresses:
-    """The addresses of these hosts, among `iface` if that names any. Nothing else may use the links meanwhile.
+    """Choose an address for each host, among `iface` if that is given.
 
-    Raises `HostsFailed`: hosts without such an address, and those that do not reach the first one.
+    Nothing else may use the links meanwhile. Raise `HostsFailed` for hosts that have no fitting
+    address, and for those that cannot reach the first host.
     """
-    found = await asyncio.gather(*(_candidates_of(link, iface) for link in links))
-    known = dict(zip(links, found, strict=True))
-    if lacking := [_no_address(link, iface) for link in links if not known[link]]:
-        raise HostsFailed.from_failures(lacking)
-    chosen = {links[0].host.name: found[0][0]}
-    if len(links) > 1:
-        chosen = await _probe(known, port_range, wished=bool(iface))
+    candidate_lists = await asyncio.gather(*(_find_candidates(link, iface) for link in links))
+    candidates = dict(zip(links, candidate_lists, strict=True))
+    failures = [_explain_no_address(link, iface) for link in links if not candidates[link]]
+    if failures:
+        raise HostsFailed.from_failures(failures)
+
+    is_explicit = bool(iface)
+    if len(links) == 1:
+        chosen = {links[0].host.name: candidates[links[0]][0]}
+    else:
+        chosen = await _probe(candidates, port_range, is_explicit)
     return ChosenAddresses(
-        {host: candidate.address for host, candidate in chosen.items()},
-        {host: candidate.interface for host, candidate in chosen.items()},
-        _sources(links),
-        wished=bool(iface),
+        address={host: candidate.address for host, candidate in chosen.items()},
+        interface={host: candidate.interface for host, candidate in chosen.items()},
+        accept_from=_list_source_addresses(links),
+        is_explicit=is_explicit,
     )
 
 
 def list_candidates(
-    found: Iterable[tuple[str, str]], named: Collection[str] = (), iface: Sequence[str] = ()
+    addresses: Iterable[tuple[str, str]], preferred: Collection[str] = (), iface: Sequence[str] = ()
 ) -> tuple[Candidate, ...]:
-    """What to try of a host that has `found`, pairs of (interface, address).
+    """Select from a host's (interface, address) pairs those that are worth trying, the best first.
 
-    `named` are addresses that its name stands for; of `iface` (`--iface`: names of interfaces, networks,
-    addresses) one must fit, if any is given.
+    If `iface` names any interfaces, networks or addresses, a candidate must match one of them.
     """
-    fitting = [
-        Candidate(address, interface, address in named)
-        for interface, address in found
-        if not iface or any(_fits(interface, address, wanted) for wanted in iface)
-    ]
-    fitting.sort(key=_kind)
-    return tuple(fitting[:MOST_CANDIDATES])
+    candidates = []
+    for interface, address in addresses:
+        if not iface or any(_matches_iface(interface, address, choice) for choice in iface):
+            candidates.append(Candidate(address, interface, address in preferred))
+    candidates.sort(key=_rank_candidate)
+    return tuple(candidates[:MOST_CANDIDATES])
 
 
-def _fits(interface: str, address: str, wanted: str) -> bool:
-    if "/" in wanted:
-        return ip_address(address) in ip_network(wanted, strict=False)
-    return wanted in (interface, address)
+def _matches_iface(interface: str, address: str, choice: str) -> bool:
+    if "/" in choice:
+        return ip_address(address) in ip_network(choice, strict=False)
+    return choice in (interface, address)
 
 
-def _kind(candidate: Candidate) -> tuple[bool, int, int]:
-    """Sorts named before private before public before link-local addresses, and IPv4 before IPv6."""
+def _rank_candidate(candidate: Candidate) -> tuple[bool, bool, bool, int]:
+    """Return the sort key: preferred, then private, public and link-local; IPv4 before IPv6."""
     ip = ip_address(candidate.address)
-    return not candidate.preferred, 2 if ip.is_link_local else int(ip.is_global), ip.version
+    return not candidate.preferred, ip.is_link_local, ip.is_global, ip.version
 
 
-async def _candidates_of(link: AgentLink, iface: Sequence[str]) -> tuple[Candidate, ...]:
+async def _find_candidates(link: AgentLink, iface: Sequence[str]) -> tuple[Candidate, ...]:
+    """Return a host's candidates, preferring the addresses to which its name resolves."""
     assert link.hello is not None
-    named: list[str] = []
-    with suppress(OSError, UnicodeError, TimeoutError):  # an alias of ssh, or a resolver that hangs
-        async with asyncio.timeout(_RESOLVE_S):
-            resolve = asyncio.get_running_loop().getaddrinfo
-            named = [str(at[0]) for *_, at in await resolve(link.host.addr or link.host.name, None)]
-    return list_candidates(link.hello.addresses, named, iface)
+    preferred = await resolve_name(link.host.addr or link.host.name, _RESOLVE_TIMEOUT_S)
+    return list_candidates(link.hello.addresses, preferred, iface)
 
 
-def _no_address(link: AgentLink, iface: Sequence[str]) -> HostFailure:
+async def resolve_name(name: str, timeout_s: float) -> list[str]:
+    """Return the IP addresses of a host name, or none if it cannot be resolved in time."""
+    # The name may be only an alias in ssh's configuration, and the resolver may hang.
+    with suppress(OSError, UnicodeError, TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            entries = await asyncio.get_running_loop().getaddrinfo(name, None)
+        return [str(socket_address[0]) for *_, socket_address in entries]
+    return []
+
+
+def _explain_no_address(link: AgentLink, iface: Sequence[str]) -> HostFailure:
     assert link.hello is not None
-    has = ", ".join(f"{address} ({name})" for name, address in link.hello.addresses)
-    wanted = f" of --iface {','.join(iface)}" if iface else ""
-    return HostFailure(link.host.name, f"no address{wanted}; it has {has or 'none at all'}")
+    problem = "no address"
+    if iface:
+        problem += f" of --iface {','.join(iface)}"
+    available = ", ".join(f"{address} ({interface})" for interface, address in link.hello.addresses)
+    return HostFailure(link.host.name, f"{problem}; it has {available or 'none at all'}")
 
 
-def _sources(links: Iterable[AgentLink]) -> tuple[str, ...]:
-    """Every address that a host of the job, or the launcher, may come from."""
-    found: dict[str, None] = {}
+def _list_source_addresses(links: Iterable[AgentLink]) -> tuple[str, ...]:
+    """Return every address from which a host of the job, or the launcher, may connect."""
+    addresses = []
     for link in links:
-        assert link.hello is not None  # else there was no greeting
-        found |= dict.fromkeys(address for _, address in link.hello.addresses)
-        with suppress(ValueError):  # "", or "UNKNOWN" of an sshd that was reached by a pipe
-            found |= dict.fromkeys(filter(ip_address, [link.hello.ssh_client]))
-    return tuple(found)
+        assert link.hello is not None
+        addresses += [address for _, address in link.hello.addresses]
+        # The launcher's address is "" without ssh, and "UNKNOWN" if sshd was reached by a pipe.
+        with suppress(ValueError):
+            ip_address(link.hello.ssh_client)
+            addresses.append(link.hello.ssh_client)
+    return tuple(dict.fromkeys(addresses))
 
 
 async def _probe(
-    known: Mapping[AgentLink, Sequence[Candidate]], ports: tuple[int, int] | None, *, wished: bool
+    candidates: Mapping[AgentLink, Sequence[Candidate]],
+    port_range: tuple[int, int] | None,
+    is_explicit: bool,
 ) -> dict[str, Candidate]:
-    (first, *others), secret = known, os.urandom(32)
-    listen = {"op": "listen", "addresses": [own.address for own in known[first]], "ports": ports}
-    reply = await _ask(first, {**listen, "secret": secret})
-    targets = [own for own in known[first] if own.address in reply["opened"]]
-    if not targets:
-        why = ", ".join(f"{address}: {why}" for address, why in reply["refused"].items())
-        reason = f"cannot listen on any of its addresses ({why})"
-        raise HostsFailed.from_failures([HostFailure(first.host.name, reason, True)])
+    """Let all hosts connect to the first one, and return the address that each host should use."""
+    first, *others = candidates
+    secret = os.urandom(32)
+    port_by_address = await _start_listening(first, candidates[first], port_range, secret)
+    targets = [target for target in candidates[first] if target.address in port_by_address]
 
-    async def trial(link: AgentLink, patience: float) -> dict[str, Candidate | str]:
-        assert link.hello is not None
-        sources = [own.address for own in known[link] if own.preferred or wished]
-        sources += [] if wished else [""]
-        command = {"op": "try", "targets": reply["opened"], "sources": sources, "secret": secret}
-        met = (await _ask(link, {**command, "patience": patience}))["met"]
-        own = {at.partition("%")[0]: Candidate(at, name) for name, at in link.hello.addresses}
-        return {to: why or own.get(source, known[link][0]) for to, (source, why) in met.items()}
+    for timeout_s in _CONNECT_TIMEOUTS_S:
+        connecting = []
+        for link in others:
+            sources = _choose_sources(candidates[link], is_explicit)
+            command = ConnectCommand(port_by_address, sources, secret, timeout_s)
+            connecting.append(_try_connecting(link, command, candidates[link][0]))
+        results = await asyncio.gather(*connecting)
+        attempts = {link.host.name: result for link, result in zip(others, results, strict=True)}
 
-    for patience in _PATIENCE_S:
-        trials = await asyncio.gather(*(trial(link, patience) for link in others))
-        tried = {link.host.name: met for link, met in zip(others, trials, strict=True)}
-        best = max(targets, key=lambda target: len(_reached(tried, target)))
-        chosen = _reached(tried, best)
-        if len(chosen) == len(others) and best.preferred == targets[0].preferred:
+        # Among the targets that most hosts have reached, `max` returns the first and best one.
+        best = max(targets, key=lambda target: len(_find_successes(attempts, target)))
+        source_by_host = _find_successes(attempts, best)
+        if len(source_by_host) == len(others) and best.preferred == targets[0].preferred:
             break
-    if missing := [host for host in tried if host not in chosen]:
-        raise HostsFailed.from_failures(
-            [_apart(host, first.host.name, targets, tried) for host in missing]
-        )
-    return {first.host.name: best, **chosen}
+
+    failures = [
+        _explain_unreached(host, first.host.name, targets, attempts[host])
+        for host in attempts
+        if host not in source_by_host
+    ]
+    if failures:
+        raise HostsFailed.from_failures(failures)
+    return {first.host.name: best, **source_by_host}
 
 
-def _reached(tried: _Tried, target: Candidate) -> dict[str, Candidate]:
-    met = {host: trials[target.address] for host, trials in tried.items()}
-    return {host: source for host, source in met.items() if isinstance(source, Candidate)}
+async def _start_listening(
+    link: AgentLink,
+    candidates: Sequence[Candidate],
+    port_range: tuple[int, int] | None,
+    secret: bytes,
+) -> dict[str, int]:
+    """Make a host listen on its candidates, and return the port for each address that works."""
+    addresses = [candidate.address for candidate in candidates]
+    answer = await _ask_agent(link, ListenCommand(addresses, port_range, secret))
+    if not answer.opened:
+        errors = ", ".join(f"{address}: {error}" for address, error in answer.refused.items())
+        reason = f"cannot listen on any of its addresses ({errors})"
+        raise HostsFailed.from_failures([HostFailure(link.host.name, reason, unreachable=True)])
+    return answer.opened
 
 
-def _apart(host: str, first: str, targets: Sequence[Candidate], tried: _Tried) -> HostFailure:
-    met = ((target, tried[host][target.address]) for target in targets)
-    words = (f"{to.address} ({to.interface}): {why}" for to, why in met if isinstance(why, str))
-    return HostFailure(host, f"it cannot reach {first} at {', '.join(words)}", True)
+def _choose_sources(candidates: Sequence[Candidate], is_explicit: bool) -> list[str]:
+    """Return the addresses that a host should connect from. "" lets its kernel choose."""
+    if is_explicit:
+        return [candidate.address for candidate in candidates]
+    return [*(candidate.address for candidate in candidates if candidate.preferred), ""]
 
 
-async def _ask(link: AgentLink, command: dict[str, Any]) -> dict[str, Any]:
+async def _try_connecting(
+    link: AgentLink, command: ConnectCommand, fallback: Candidate
+) -> _Attempts:
+    """Make a host connect to each target. `fallback` stands for a source that it did not list."""
+    assert link.hello is not None
+    answer = await _ask_agent(link, command, command.timeout_s)
+    own_addresses = {}
+    for interface, address in link.hello.addresses:
+        without_scope, _, _ = address.partition("%")
+        own_addresses[without_scope] = Candidate(address, interface)
+    return {
+        target: error or own_addresses.get(source, fallback)
+        for target, (source, error) in answer.attempts.items()
+    }
+
+
+def _find_successes(attempts: Mapping[str, _Attempts], target: Candidate) -> dict[str, Candidate]:
+    """Return the source address of each host that has reached `target`."""
+    results = {host: host_attempts[target.address] for host, host_attempts in attempts.items()}
+    return {host: result for host, result in results.items() if isinstance(result, Candidate)}
+
+
+def _explain_unreached(
+    host: str, first_host: str, targets: Sequence[Candidate], attempts: _Attempts
+) -> HostFailure:
+    """Return the failure of a host that lists each address of the first host that it has missed."""
+    errors = []
+    for target in targets:
+        result = attempts[target.address]
+        if isinstance(result, str):
+            errors.append(f"{target.address} ({target.interface}): {result}")
+    reason = f"it cannot reach {first_host} at {', '.join(errors)}"
+    return HostFailure(host, reason, unreachable=True)
+
+
+async def _ask_agent(
+    link: AgentLink, command: ListenCommand | ConnectCommand, duration_s: float = 0.0
+) -> ProbedEvent:
+    """Send a command that may take `duration_s`, and return its result. Raise `HostsFailed`."""
     link.channel.send_message(FrameKind.COMMAND, command)
     try:
-        async with asyncio.timeout(_REPLY_S + command.get("patience", 0)):
+        async with asyncio.timeout(_ANSWER_TIMEOUT_S + duration_s):
             while (frame := await link.channel.receive()) is not None:
-                if (message := frame.unpack()).get("event") == "probed":
-                    return message
+                event = frame.decode(AnyEvent)
+                if isinstance(event, ProbedEvent):
+                    return event
         reason = f"its agent ended: {link.get_last_stderr_line()}"
     except TimeoutError:
-        reason = f"its agent gave no answer within {_REPLY_S:g} s"
+        reason = f"its agent gave no answer within {_ANSWER_TIMEOUT_S:g} s"
     except WireError as error:
         reason = str(error)
-    raise HostsFailed.from_failures([HostFailure(link.host.name, reason, True)])
+    raise HostsFailed.from_failures([HostFailure(link.host.name, reason, unreachable=True)])

@@ -1,4 +1,8 @@
-"""Reaches the door (`status/admin.py`) on a host of a job: directly here, else by the way that its agent was started."""
+"""Connects to the admin endpoint (`status/admin.py`) on one host of a job.
+
+On this machine the endpoint runs in our own process. On another host it is started through the
+same ssh or srun command that started the host's agent.
+"""
 
 from __future__ import annotations
 
@@ -6,9 +10,9 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from functools import partial
 from typing import Any
 
+from runtime.base.messages import AnswerT, Request, decode, decode_answer, encode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.errors import RuntimeFault
 from runtime.launcher import ssh
@@ -19,68 +23,110 @@ from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import FrameKind
 from runtime.status import jobs
 from runtime.status.admin import AdminEndpoint
+from runtime.status.messages import AnswerCheck, ProcessesRequest
 from runtime.status.records import JobHost, RemoteShell
 
 ANSWER_TIMEOUT_S = 10.0
-"""How long a host has to be reached, and then for each answer."""
+"""The time limit for logging in to a host, and then for each answer."""
 
-AdminConnection = Callable[..., Awaitable[dict[str, Any]]]
-"""`ask(op, **values)` gives the door's answer. One question at a time."""
-_Answer = Callable[[dict[str, Any]], Awaitable[dict[str, Any]]]
+_Exchange = Callable[[dict[str, Any]], Awaitable[Any]]
+"""A function that sends an encoded request to an endpoint, and returns the encoded answer."""
+
+
+class AdminConnection:
+    """A connection to the admin endpoint of `host`. It carries one request at a time.
+
+    Its methods raise `RuntimeFault` if the host does not answer, or cannot serve the request.
+    """
+
+    def __init__(self, host: JobHost, exchange: _Exchange) -> None:
+        self.host = host
+        self._exchange = exchange
+
+    async def __call__(self, op: str, **values: Any) -> Any:  # TRANSITIONAL
+        return await self._send({"op": op, **values})  # TRANSITIONAL
+
+    async def ask(self, request: Request[AnswerT]) -> AnswerT:
+        """Send a `HostRequest`, and return the endpoint's answer."""
+        return decode_answer(request, await self._send(request))
+
+    async def ask_agent(self, request: Request[AnswerT]) -> AnswerT | None:
+        """Send an `AgentRequest`, and return the answer, or None if the host has no agent."""
+        data = await self._send(request)
+        if decode(data, AnswerCheck).gone:
+            return None
+        data = {"job": data, **data}  # TRANSITIONAL
+        return decode_answer(request, data)
+
+    async def has_processes(self, wait_s: float = 0.0) -> bool:
+        """Wait up to `wait_s` seconds for the job's processes to exit. Return whether any is left."""
+        answer = await self.ask(ProcessesRequest(wait_s))
+        return bool(answer.processes)
+
+    async def _send(self, request: object) -> Any:
+        """Send a request with its envelope, and return the answer without decoding it."""
+        envelope = {**self.host._asdict(), "version": VERSION}
+        async with _limit_time():
+            data = await self._exchange(envelope | encode(request))
+        problem = decode(data, AnswerCheck).problem
+        if problem is not None:
+            raise RuntimeFault(problem)
+        return data
 
 
 @asynccontextmanager
 async def connect_admin(
-    host: JobHost, gate: asyncio.Semaphore | None = None
+    host: JobHost, login_limit: asyncio.Semaphore | None = None
 ) -> AsyncIterator[AdminConnection]:
-    """Ask one host; `gate` is held during the login. Raises `RuntimeFault` with the reason when the host cannot be
-    reached, does not answer, or cannot do what it was asked."""
+    """Open a connection to a host's admin endpoint. Raise `RuntimeFault` if that fails.
+
+    `login_limit` is held while logging in, to bound the number of concurrent logins.
+    """
     async with AsyncExitStack() as stack:
+        exchange: _Exchange
         if jobs.is_here(host):
-            door = AdminEndpoint()
-            stack.push_async_callback(door.close)
-            answer: _Answer = door.answer
+            endpoint = AdminEndpoint()
+            stack.push_async_callback(endpoint.close)
+            exchange = endpoint.answer
         elif host.way is None:
             raise RuntimeFault("no way there is known")
         else:
-            async with gate or nullcontext(), _in_time():
-                answer = await _log_in(host.name, host.way, stack)
-        yield partial(_ask, host, answer)
+            async with login_limit or nullcontext(), _limit_time():
+                exchange = await _start_remote_endpoint(host.name, host.way, stack)
+        yield AdminConnection(host, exchange)
 
 
-async def _ask(host: JobHost, answer: _Answer, op: str, /, **values: Any) -> dict[str, Any]:
-    async with _in_time():
-        found = await answer({**host._asdict(), "op": op, "version": VERSION, **values})
-    if "problem" in found:
-        raise RuntimeFault(str(found["problem"]))
-    return found
-
-
-async def _log_in(name: str, way: RemoteShell, stack: AsyncExitStack) -> _Answer:
+async def _start_remote_endpoint(name: str, shell: RemoteShell, stack: AsyncExitStack) -> _Exchange:
+    """Log in to the host `name`, and run the admin endpoint there until `stack` is closed."""
     token = secrets.token_hex(8)
-    code = ssh.announce_package(spawn.ROOT, token, spawn.make_bootstrap_code("runtime.status.door"))
-    command = ssh.build_remote_command(way.python, code, token)
-    link = await AgentLink.start_through(Host(name, local=False), [*way.words, command])
+    endpoint_code = spawn.make_bootstrap_code("runtime.status.door")
+    code = ssh.announce_package(spawn.ROOT, token, endpoint_code)
+    command = ssh.build_remote_command(shell.python, code, token)
+    link = await AgentLink.start_through(Host(name, local=False), [*shell.words, command])
     stack.push_async_callback(link.close)
     stack.callback(link.kill)
-    _, noise = await link.read_marker(token)
-    package, _ = await link.read_marker(token)
+    await link.read_marker(token)  # The first marker has Python's version, which may be any.
+    startup_output = link.startup_output
+    package_version = await link.read_marker(token)
 
-    async def answer(question: dict[str, Any]) -> dict[str, Any]:
-        link.channel.send_message(FrameKind.COMMAND, question)
+    async def exchange(request: dict[str, Any]) -> dict[str, Any]:
+        """Send one request. If the endpoint has exited, raise the most likely reason."""
+        link.channel.send_message(FrameKind.COMMAND, request)
         frame = await link.channel.receive()
         if frame is not None:
             return frame.unpack()
-        if package not in (None, ssh.NO_PACKAGE, VERSION):
-            raise RuntimeFault(describe_mismatch(name, str(package)))
-        failure = ssh.explain_failure(name, await link.words(noise), way.python, spawn.ROOT)
+        if package_version not in (None, ssh.NO_PACKAGE, VERSION):
+            raise RuntimeFault(describe_mismatch(name, str(package_version)))
+        shell_exit = await link.wait_for_shell_exit(startup_output)
+        failure = ssh.explain_failure(name, shell_exit, shell.python, spawn.ROOT)
         raise RuntimeFault(failure.reason)
 
-    return answer
+    return exchange
 
 
 @asynccontextmanager
-async def _in_time() -> AsyncIterator[None]:
+async def _limit_time() -> AsyncIterator[None]:
+    """Give the block `ANSWER_TIMEOUT_S`, and raise a timeout or an `OSError` as `RuntimeFault`."""
     try:
         async with timeout_awake(ANSWER_TIMEOUT_S):
             yield

@@ -1,4 +1,4 @@
-"""From a plan and the links to its hosts: what each agent is told, and the record by which the job is found."""
+"""Builds each agent's assignment from the plan, and the record by which the job is found later."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING
+
+import msgspec
 
 from runtime.config import Config
 from runtime.errors import ConfigError, suggest_name
@@ -33,66 +35,69 @@ from runtime.status.records import JobHost, JobRecord
 if TYPE_CHECKING:
     from runtime.launcher.addresses import ChosenAddresses
 
+_OTHER_LOCAL_RANKS = -1
+"""In `OutputSettings.console`, this key stands for all local ranks that have no entry."""
+
 
 def build_assignments(
     options: LaunchOptions,
     plan: Plan,
     settings: Config,
     links: Sequence[AgentLink],
-    chosen: ChosenAddresses | None,
+    addresses: ChosenAddresses | None,
     facts: Facts,
 ) -> list[Assignment]:
-    """What each host is told. `chosen` None: the job has only this machine, and needs neither keys nor TCP."""
-    # Only workers open it: it may hold objects of the user's own classes.
-    config = plan.job.config if options.job else pickle.dumps(plan.job.config, protocol=5)
-    common = replace(
-        _common(options, plan, settings),
-        job=replace(plan.job, config=config),
-        hello=links[0].hello._asdict() if links[0].hello else {},
-        slots=plan.begin["nodes"][0]["slots"],
-    )
-    if chosen is not None:
-        from runtime.transport.zmq_transport import generate_keys  # the first import of zmq
+    """Return the assignment for each host of the plan, whose agents are behind `links`.
 
-        accept_from = () if is_open(options, plan) else chosen.accept_from
+    `addresses` is None for a job that stays on this machine, and needs neither keys nor TCP.
+    """
+    common = _build_common_assignment(options, plan, settings, links[0])
+    if addresses is not None:
+        from runtime.transport.zmq_transport import generate_keys  # This imports zmq.
+
+        accept_from = () if is_open(options, plan) else addresses.accept_from
         common = replace(common, accept_from=accept_from, security=generate_keys())
-    assignments, elsewhere = [], {**select_forwarded_env(common.env), **make_tunables(common.env)}
-    firsts = [
-        w
-        for w in plan.launches
-        if w.info.rank == 0 and plan.job.roles[w.info.role].kind == "elastic"
-    ]
-    for rank, (link, host) in enumerate(zip(links, plan.hosts, strict=True)):
-        name, env = host.name, common.env if link.local else elsewhere
-        own = replace(
-            common, host=name, node_rank=rank, clock_ahead_s=link.ahead_s,
-            mask=compute_host_mask(plan.job, host, facts), stdin=common.stdin if link.local else {},
-            ports=tuple(w.env.get("MASTER_PORT", "") for w in firsts if w.info.host == name),
-        )  # fmt: skip
-        if chosen is not None:
-            own = replace(own, address=chosen.address[name], env={**chosen.variables(name), **env})
-        if link.hello:
-            own = replace(own, job_dir=link.hello.job_dir)
+    remote_env = {**select_forwarded_env(common.env), **make_tunables(common.env)}
+    ports_by_host = _collect_master_ports(plan)
+
+    assignments = []
+    for node_rank, (link, host) in enumerate(zip(links, plan.hosts, strict=True)):
+        assignment = replace(
+            common,
+            host=host.name,
+            node_rank=node_rank,
+            clock_ahead_s=link.clock_ahead_s,
+            mask=compute_host_mask(plan.job, host, facts),
+            stdin=common.stdin if link.local else {},
+            ports=tuple(ports_by_host[host.name]),
+            job_dir=link.hello.job_dir if link.hello else common.job_dir,
+        )
+        if addresses is not None:
+            inherited_env = common.env if link.local else remote_env
+            env = {**addresses.build_env(host.name), **inherited_env}
+            assignment = replace(assignment, address=addresses.address[host.name], env=env)
         if options.traceless and options.log_dir is None:
-            # The job's folder is removed however the job ends.
-            own = replace(own, log_dir=os.path.join(own.job_dir, "logs"))
-        assignments.append(own)
-    with_key = options.rdzv_endpoint and facts.env.get(JOB_KEY_VARIABLE) and is_open(options, plan)
-    endpoint = (
-        per_node.get_endpoint(options)
-        if with_key or per_node.is_selected(options, facts.env)
-        else None
-    )
-    assignments[0] = replace(assignments[0], entry=plan.begin, endpoint=endpoint)
+            # The job's folder is removed however the job ends, and the logs with it.
+            assignment = replace(assignment, log_dir=os.path.join(assignment.job_dir, "logs"))
+        assignments.append(assignment)
+
+    # The first agent begins the job, and serves the rendezvous if there is one.
+    from runtime.base.messages import encode as _te  # TRANSITIONAL
+
+    endpoint = _choose_rendezvous_endpoint(options, plan, facts)
+    assignments[0] = replace(assignments[0], entry=_te(plan.begin), endpoint=endpoint)
     return assignments
 
 
 def is_open(options: LaunchOptions, plan: Plan) -> bool:
-    """Whether hosts may join that were not named. The job's ports then take connections from any address."""
-    roles = plan.begin["roles"]
-    waits = any(part["join_timeout_s"] for part in (plan.begin["settings"], *roles))
-    elastic = any(role["nnodes"] and role["nnodes"][0] < role["nnodes"][1] for role in roles)
-    return bool(waits or elastic or options.spares or options.join_timeout is not None)
+    """Return whether unnamed hosts may join. The job then accepts connections from any address."""
+    if options.spares or options.join_timeout is not None or plan.begin.settings.join_timeout_s:
+        return True
+    for role in plan.begin.roles:
+        fewest_nodes, most_nodes = role.nnodes or (1, 1)
+        if role.join_timeout_s or fewest_nodes < most_nodes:
+            return True
+    return False
 
 
 def build_record(
@@ -101,24 +106,20 @@ def build_record(
     settings: DialSettings,
     launches: Sequence[Launch] = (),
 ) -> JobRecord:
-    """The record by which the job is found. The session adds `peer` and the rest when the first agent listens."""
-    hosts, placed = [], defaultdict[str, list[tuple[str, int]]](list)
+    """Return the job's record. The session completes it once the first agent listens."""
+    ranks_by_host: dict[str, list[tuple[str, int]]] = defaultdict(list)
     for launch in launches:
-        placed[launch.info.host].append((launch.info.role, launch.info.rank))
-    for link, own in zip(links, assignments, strict=True):
-        machine = link.hello.hostname if link.hello else socket.gethostname()
-        process = link.hello.process if link.hello else (0, 0)
-        ranks = tuple(placed[own.host])
-        way = build_remote_shell(
-            Host(machine) if link.local and is_local(own.host, ()) else link.host, settings
-        )
-        hosts.append(JobHost(own.host, own.log_folder, process, ranks, way, machine, own.job_dir))
+        ranks_by_host[launch.info.host].append((launch.info.role, launch.info.rank))
+    hosts = tuple(
+        _build_job_host(link, assignment, ranks_by_host[assignment.host], settings)
+        for link, assignment in zip(links, assignments, strict=True)
+    )
     first = assignments[0]
     return JobRecord(
         job_id=first.job_id,
         name=first.job.name,
         started=datetime.now(UTC).timestamp(),
-        hosts=tuple(hosts),
+        hosts=hosts,
         peer="",
         detached=first.detached,
         shutdown_timeout_s=first.shutdown_timeout_s,
@@ -128,14 +129,44 @@ def build_record(
     )
 
 
-def _common(options: LaunchOptions, plan: Plan, settings: Config) -> Assignment:
-    """What all hosts are told alike."""
+def _build_job_host(
+    link: AgentLink, assignment: Assignment, ranks: list[tuple[str, int]], settings: DialSettings
+) -> JobHost:
+    """Return one host's entry in the job's record."""
+    machine = link.hello.hostname if link.hello else socket.gethostname()
+    process = link.hello.process if link.hello else (0, 0)
+    login_host = link.host
+    if link.local and is_local(assignment.host, ()):
+        # A name such as "localhost" would lead a command on another machine astray.
+        login_host = Host(machine)
+    return JobHost(
+        name=assignment.host,
+        log_dir=assignment.log_folder,
+        process=process,
+        ranks=tuple(ranks),
+        way=build_remote_shell(login_host, settings),
+        machine=machine,
+        job_dir=assignment.job_dir,
+    )
+
+
+def _build_common_assignment(
+    options: LaunchOptions, plan: Plan, settings: Config, first_link: AgentLink
+) -> Assignment:
+    """Return an assignment with everything that is the same for all hosts."""
     env = dict(os.environ)
-    if settings.source:  # workers read the same file, whatever directory they start in
+    if settings.source:  # Workers must read the same file, in whichever directory they start.
         env["RUNTIME_CONFIG"] = os.path.abspath(settings.source)
+
+    # The job's config may hold objects of the user's own classes, so only workers unpickle it. A
+    # job that was built in Python has it pickled already.
+    job = plan.job
+    if not options.job:
+        job = replace(job, config=pickle.dumps(job.config, protocol=5))
+
     return Assignment(
         job_id=plan.job_id,
-        job=plan.job,
+        job=job,
         first_host=plan.hosts[0].name,
         host=plan.hosts[0].name,
         job_dir=choose_job_dir(os.urandom(4).hex(), os.environ),
@@ -143,58 +174,94 @@ def _common(options: LaunchOptions, plan: Plan, settings: Config) -> Assignment:
         workdir=os.getcwd(),
         env=env,
         settings=settings,
-        output=_output_settings(options, plan),
+        output=_build_output_settings(options, plan),
         transport=options.transport,
         arena=options.arena,
         shutdown_timeout_s=options.shutdown_timeout,
         detached=options.detach,
         path=options.path,
-        stdin=_readers(options, plan),
+        stdin=_choose_stdin_readers(options, plan),
         port_range=options.port_range,
         drain_timeout_s=options.drain_timeout,
         notice_s=options.notice,
         traceless=options.traceless,
+        hello=msgspec.structs.asdict(first_link.hello) if first_link.hello else {},
+        slots=plan.begin.nodes[0].slots,
     )
 
 
-def _readers(options: LaunchOptions, plan: Plan) -> dict[str, int]:
-    """Who has the launcher's input: a terminal goes to rank 0 of each role, for `breakpoint()`; data to one worker."""
-    fd, here = options.stdin_fd, {host.name for host in plan.hosts if host.local}
-    workers = {
-        launch.info.name: launch.info for launch in plan.launches if launch.info.host in here
-    }
+def _collect_master_ports(plan: Plan) -> dict[str, list[str]]:
+    """Return by host the `MASTER_PORT` of each elastic role whose rank 0 is there, or else ""."""
+    ports_by_host: dict[str, list[str]] = defaultdict(list)
+    for launch in plan.launches:
+        if launch.info.rank == 0 and plan.job.roles[launch.info.role].kind == "elastic":
+            ports_by_host[launch.info.host].append(launch.env.get("MASTER_PORT", ""))
+    return ports_by_host
+
+
+def _choose_rendezvous_endpoint(
+    options: LaunchOptions, plan: Plan, facts: Facts
+) -> tuple[str, int] | None:
+    """Return where the first agent listens for hosts that join, or None if it does not."""
+    # Outside a per-node launch, the endpoint is opened only if a key protects it.
+    has_protected_endpoint = options.rdzv_endpoint and facts.env.get(JOB_KEY_VARIABLE)
+    if has_protected_endpoint and is_open(options, plan):
+        return per_node.get_endpoint(options)
+    if per_node.is_selected(options, facts.env):
+        return per_node.get_endpoint(options)
+    return None
+
+
+def _choose_stdin_readers(options: LaunchOptions, plan: Plan) -> dict[str, int]:
+    """Return the descriptor of the launcher's input for each worker that may read it.
+
+    A terminal goes to rank 0 of every role, for `breakpoint()`. Other input goes to one worker.
+    """
+    fd = options.stdin_fd
     if fd is None or options.stdin == "none" or options.detach:
         return {}
+    local_hosts = {host.name for host in plan.hosts if host.local}
+    local_workers = [
+        launch.info.name for launch in plan.launches if launch.info.host in local_hosts
+    ]
+    # A job that waits for hosts has not placed its workers yet, so any of them may run here.
+    is_placed = bool(plan.launches)
+
     if options.stdin is not None:
-        if plan.launches and options.stdin not in workers:
+        if is_placed and options.stdin not in local_workers:
             raise ConfigError(
-                f"--stdin {options.stdin}: no such worker runs on this machine{suggest_name(options.stdin, workers)}"
+                f"--stdin {options.stdin}: no such worker runs on this machine"
+                f"{suggest_name(options.stdin, local_workers)}"
             )
         return {options.stdin: fd}
+
     with suppress(OSError):
         if os.tcgetpgrp(fd) != os.getpgrp():
-            return {}  # in the background: what is typed is for the shell
+            return {}  # We run in the background, so what the user types is for the shell.
     roles = sorted(plan.job.roles.values(), key=lambda role: not role.driver)
-    firsts = [f"{role.name}-0" for role in (roles if os.isatty(fd) else roles[:1])]
-    return {name: fd for name in firsts if name in workers or not plan.launches}
+    if not os.isatty(fd):
+        roles = roles[:1]
+    readers = [f"{role.name}-0" for role in roles]
+    return {name: fd for name in readers if name in local_workers or not is_placed}
 
 
-def _output_settings(options: LaunchOptions, plan: Plan) -> OutputSettings:
-    only = frozenset[int]() if options.detach else options.local_ranks_filter
-    named = [
-        rank
-        for streams in (options.redirects, options.tee)
-        if streams
-        for rank in streams.by_local_rank
-    ]
+def _build_output_settings(options: LaunchOptions, plan: Plan) -> OutputSettings:
+    """Return which of the workers' output goes to the console, and with which prefix."""
+    shown_ranks = options.local_ranks_filter
+    if options.detach:
+        shown_ranks = frozenset()
+    local_ranks = [_OTHER_LOCAL_RANKS, *(shown_ranks or ())]
+    for selection in (options.redirects, options.tee):
+        if selection is not None:
+            local_ranks += selection.by_local_rank
     console = {
-        rank: select_console_streams(rank, options.redirects, options.tee, only)
-        for rank in (-1, *(only or ()), *named)
+        rank: select_console_streams(rank, options.redirects, options.tee, shown_ranks)
+        for rank in local_ranks
     }
     return OutputSettings(
         console=console,
         prefix=options.log_prefix if options.tag_output else "",
         timestamp=options.timestamp,
         colour=options.colour,
-        several_hosts=len(plan.hosts) > 1 or bool(plan.begin["settings"]["join_timeout_s"]),
+        several_hosts=len(plan.hosts) > 1 or bool(plan.begin.settings.join_timeout_s),
     )

@@ -1,6 +1,6 @@
-"""Opens the links to all hosts of a job, or says of every host that cannot be used why.
+"""Opens the links to all hosts of a job, or reports for each unusable host why it is unusable.
 
-Each agent is greeted and says what it is; nothing is started before all of them fit.
+Each agent describes its host in a handshake. No worker is started until all hosts fit the job.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from runtime.agent import handshake
+from runtime.agent.messages import GreetCommand, Hello
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.errors import WireError
 from runtime.launcher import slurm, ssh
@@ -26,230 +27,257 @@ from runtime.processes import spawn
 from runtime.processes.channel import FrameKind
 from runtime.status.records import JobHost, RemoteShell
 
-_FDS_PER_HOST, _OTHER_FDS = 4, 512
-_BUSY_S = (1.0, 2.0, 4.0)
-"""Pauses before a host that turned us away is dialled again."""
-_AFTER_DIAL_S = 60.0
-"""An agent that gets no job within this time exits: if its launcher has lost power, TCP would take hours to tell."""
-_SSH_FIRST = 0.9
-"""ssh times out before we do, so that the error is its own."""
-_LATER_CONNECT_S = 4.0
-"""ssh's time to connect for later commands, such as `status`."""
-_ADDRESSES = 2
-"""ssh gives each address of a name the whole ConnectTimeout, so our time must be enough for this many."""
+_FDS_PER_HOST = 4
+_OTHER_FDS = 512
+_RETRY_PAUSES_S = (1.0, 2.0, 4.0)
+"""The pauses before a host that was too busy for a login is dialled again."""
+_JOB_WAIT_S = 60.0
+"""An agent exits if it gets no job this long after the dialling's timeout.
+
+If its launcher has lost power, TCP would take hours to notice.
+"""
+_SSH_TIMEOUT_SHARE = 0.9
+"""ssh gets this share of our timeout. So it gives up first, and we can report its own error."""
+_EXPECTED_ADDRESSES = 2
+"""ssh spends its whole ConnectTimeout on each address of a name. Our timeout covers this many."""
+_ADMIN_CONNECT_S = 4.0
+"""The ConnectTimeout for later commands, such as `status`."""
+
+StartAgent = Callable[[], spawn.LocalAgent]
+"""A function that starts the agent of this machine, or returns one that was started in advance."""
 
 
 async def dial_all(
     hosts: Sequence[Host],
     settings: DialSettings,
-    own: Callable[[], spawn.LocalAgent] = spawn.start_agent,
-    lost: list[HostFailure] | None = None,
+    start_local_agent: StartAgent = spawn.start_agent,
+    unreachable: list[HostFailure] | None = None,
 ) -> list[AgentLink]:
-    """A link to a greeted agent on each of `hosts`, in their order; each fits what the launcher is.
+    """Start an agent on each host, check that it fits the job, and return the links in order.
 
-    `own` gives the agent of this machine. `lost`, if given, takes the hosts that cannot be reached, as long as all
-    others fit. Raises `HostsFailed`; nothing is left open then, nor when this is cancelled.
+    If the list `unreachable` is given, hosts that cannot be reached are appended to it and left
+    out, provided that at least one host answers. Any other failure raises `HostsFailed`. No link
+    stays open after an error or a cancellation.
     """
     raise_fd_limit(len(hosts))
-    dials = _Dials(hosts, settings, own)
+    dialer = _Dialer(hosts, settings, start_local_agent)
     try:
-        await dials.all()
-        dials.check(lost)
+        await dialer.dial_hosts()
+        failures = dialer.list_failures()
+        are_only_unreachable = all(failure.unreachable for failure in failures)
+        if unreachable is not None and dialer.links and are_only_unreachable:
+            unreachable += failures
+        elif failures:
+            raise HostsFailed.from_failures(failures)
     except BaseException:
-        await asyncio.gather(*(link.close() for link in dials.links.values()))
+        await dialer.close_links()
         raise
-    return [dials.links[host.name] for host in hosts if host.name in dials.links]
+    return [dialer.links[host.name] for host in hosts if host.name in dialer.links]
 
 
 async def survey_hosts(
     hosts: Sequence[Host], settings: DialSettings
-) -> tuple[dict[str, handshake.Hello], list[HostFailure]]:
-    """Ask each host what it is, and leave again.
+) -> tuple[dict[str, Hello], list[HostFailure]]:
+    """Do only the handshake with each host, and disconnect again.
 
-    Return the answers by host name, and why a launch would refuse each host that it would refuse.
+    Return the hosts' descriptions by name, and the failures that would stop a real launch.
     """
     raise_fd_limit(len(hosts))
-    dials = _Dials(hosts, settings, spawn.start_agent)
+    dialer = _Dialer(hosts, settings, spawn.start_agent)
     try:
-        await dials.all()
+        await dialer.dial_hosts()
     finally:
-        await asyncio.gather(*(link.close() for link in dials.links.values()))
-    return dials.hellos(), dials.failures()
+        await dialer.close_links()
+    return dialer.collect_hellos(), dialer.list_failures()
 
 
 def build_remote_argv(
     host: Host, settings: DialSettings, command: str, connect_s: float
 ) -> list[str]:
-    """The local command that runs `command` on the host; connecting may take `connect_s` seconds."""
+    """Return the ssh or srun command that runs the shell command `command` on `host`."""
     if settings.carrier == "srun":
         return slurm.build_srun_argv(host, command)
     return ssh.build_ssh_argv(host, settings, command, connect_s)
 
 
 def build_remote_shell(host: Host, settings: DialSettings) -> RemoteShell:
-    """How commands reach the host later, from whichever directory and machine they run."""
-    words = build_remote_argv(host, settings, "", _LATER_CONNECT_S)[:-1]
+    """Return the shell through which later commands reach `host`, from any folder and machine."""
+    *argv, _ = build_remote_argv(host, settings, "", _ADMIN_CONNECT_S)
     if settings.carrier == "srun":
-        words.insert(words.index("srun") + 1, f"--jobid={os.environ.get('SLURM_JOB_ID', '')}")
-    return RemoteShell(
-        host.python or settings.python, ("sh", "-c", 'cd "$0"; exec "$@"', settings.workdir, *words)
-    )
+        # Later commands may run outside the allocation, so they must name it.
+        slurm_id = os.environ.get("SLURM_JOB_ID", "")
+        argv.insert(argv.index("srun") + 1, f"--jobid={slurm_id}")
+    # ssh's options may contain paths that are relative to the launch's working directory.
+    in_workdir = ("sh", "-c", 'cd "$0"; exec "$@"', settings.workdir)
+    return RemoteShell(host.python or settings.python, (*in_workdir, *argv))
 
 
-def derive_remote_shell(first: JobHost, machine: str) -> RemoteShell | None:
-    """To a host that has joined: ssh with the options that lead to the `first` host."""
-    if first.way is None or first.way.words[-2] != "--":
+def derive_remote_shell(known_host: JobHost, machine: str) -> RemoteShell | None:
+    """Return a shell for `machine` with the ssh options of `known_host`, or None if it has none."""
+    shell = known_host.way
+    # An ssh command ends with "--" and the host's name. An srun command does not.
+    if shell is None or shell.words[-2] != "--":
         return None
-    return first.way._replace(words=(*first.way.words[:-1], machine))
+    return shell._replace(words=(*shell.words[:-1], machine))
 
 
-def raise_fd_limit(count: int) -> None:
-    """Raise the soft limit of descriptors if need be: the usual 1,024 is too low for some hundred links."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(
-        resource.RLIMIT_NOFILE, (max(soft, min(_FDS_PER_HOST * count + _OTHER_FDS, hard)), hard)
-    )
+def raise_fd_limit(link_count: int) -> None:
+    """Raise the soft limit of open files if necessary. 1,024 is too few for hundreds of links."""
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = _FDS_PER_HOST * link_count + _OTHER_FDS
+    new_limit = max(soft_limit, min(needed, hard_limit))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
 
 
-class _Dials:
-    """The dials of one launch: what has answered, what has failed."""
+class _Dialer:
+    """Dials a set of hosts concurrently, and collects their links and failures."""
 
     def __init__(
-        self, hosts: Sequence[Host], settings: DialSettings, own: Callable[[], spawn.LocalAgent]
+        self, hosts: Sequence[Host], settings: DialSettings, start_local_agent: StartAgent
     ) -> None:
-        self._hosts, self._settings, self._own = hosts, settings, own
-        self._gate = asyncio.Semaphore(settings.at_once)
-        self._until = asyncio.get_running_loop().time() + settings.timeout_s
-        turns = math.ceil(len(hosts) / settings.at_once)
-        self._connect_s = settings.timeout_s * _SSH_FIRST / max(_ADDRESSES, turns)
+        self._hosts = hosts
+        self._settings = settings
+        self._start_local_agent = start_local_agent
+        self._login_limit = asyncio.Semaphore(settings.at_once)
+        self._deadline = asyncio.get_running_loop().time() + settings.timeout_s
+        # The timeout must suffice even if every round of logins uses up its time to connect.
+        round_count = math.ceil(len(hosts) / settings.at_once)
+        ssh_timeout_s = settings.timeout_s * _SSH_TIMEOUT_SHARE
+        self._connect_s = ssh_timeout_s / max(_EXPECTED_ADDRESSES, round_count)
         self._failures: dict[str, HostFailure] = {}
         self.links: dict[str, AgentLink] = {}
 
-    async def all(self) -> None:
-        """Dial them all; what fails is kept for `check`."""
+    async def dial_hosts(self) -> None:
+        """Dial all hosts. Failures are not raised, but kept for `list_failures`."""
         async with asyncio.TaskGroup() as group:
             for host in self._hosts:
-                group.create_task(self._host(host), name=f"dial {host.name}")
+                group.create_task(self._dial_with_retries(host), name=f"dial {host.name}")
 
-    def hellos(self) -> dict[str, handshake.Hello]:
-        """Return what each host that has answered says of itself."""
+    async def close_links(self) -> None:
+        """Close every link that has been opened."""
+        await asyncio.gather(*(link.close() for link in self.links.values()))
+
+    def collect_hellos(self) -> dict[str, Hello]:
+        """Return the description of each host that has answered."""
         return {name: link.hello for name, link in self.links.items() if link.hello is not None}
 
-    def failures(self) -> list[HostFailure]:
-        """Return why hosts failed or do not fit, in the order of the hosts."""
-        unfit = handshake.find_mismatches(self.hellos(), handshake.describe_host())
-        by_name = {failure.host: failure for failure in (*self._failures.values(), *unfit)}
-        return [by_name[host.name] for host in self._hosts if host.name in by_name]
+    def list_failures(self) -> list[HostFailure]:
+        """Return why hosts have failed or do not fit the job, in the order of the hosts."""
+        failures = dict(self._failures)
+        for mismatch in handshake.find_mismatches(self.collect_hellos(), handshake.describe_host()):
+            failures[mismatch.host] = mismatch
+        return [failures[host.name] for host in self._hosts if host.name in failures]
 
-    def check(self, lost: list[HostFailure] | None) -> None:
-        """Raise `HostsFailed` if any host failed or does not fit."""
-        failures = self.failures()
-        if lost is not None and self.links and all(failure.unreachable for failure in failures):
-            lost += failures
-        elif failures:
-            raise HostsFailed.from_failures(failures)
-
-    async def _host(self, host: Host) -> None:
-        failure = await self._try(host)
-        for pause_s in _BUSY_S:
+    async def _dial_with_retries(self, host: Host) -> None:
+        """Dial one host, and try again while its ssh server is busy."""
+        failure = await self._dial_once(host)
+        for pause_s in _RETRY_PAUSES_S:
             if failure is None or not ssh.is_busy(failure):
                 break
+            # Spread the retries, without touching the random state of the user's program.
             await asyncio.sleep(random.SystemRandom().uniform(0.5, 1) * pause_s)
-            failure = await self._try(host)
+            failure = await self._dial_once(host)
         if failure is not None:
             self._failures[host.name] = failure
 
-    async def _try(self, host: Host) -> HostFailure | None:
-        """One way to reach a host: a link to its greeted agent, or why not."""
-        attempt = _Attempt(host, self._settings)
+    async def _dial_once(self, host: Host) -> HostFailure | None:
+        """Add a link to the host's agent to `links`, or return why that has failed."""
+        attempt = _DialAttempt(host, self._settings)
         try:
-            async with asyncio.timeout_at(self._until), self._gate:
+            async with asyncio.timeout_at(self._deadline), self._login_limit:
                 if host.local:
-                    attempt.link = await AgentLink.from_local_agent(host, self._own())
+                    attempt.link = await AgentLink.from_local_agent(host, self._start_local_agent())
                 else:
-                    await attempt.interpreter(self._connect_s)
-                await attempt.greeted()
+                    await attempt.start_remote_agent(self._connect_s)
+                await attempt.shake_hands()
         except TimeoutError:
-            waited = f"waited for {attempt.stage}{attempt.heard()}"
-            reason = f"no answer within {self._settings.timeout_s:g} s ({waited})"
-            failure = HostFailure(host.name, reason, True)
+            failure = HostFailure(host.name, attempt.describe_timeout(), unreachable=True)
         except HostsFailed as error:
             (failure,) = error.failures
         except (OSError, WireError) as error:
-            failure = HostFailure(host.name, str(error), True)
+            failure = HostFailure(host.name, str(error), unreachable=True)
         except BaseException:
-            await attempt.close()
+            await attempt.abort()
             raise
         else:
             assert attempt.link is not None
             self.links[host.name] = attempt.link
             return None
-        await attempt.close()
+        await attempt.abort()
         return failure
 
 
-class _Attempt:
-    """One attempt to reach one host. Its methods raise `HostsFailed`."""
+class _DialAttempt:
+    """One attempt to reach one host. Its steps raise `HostsFailed`."""
 
     def __init__(self, host: Host, settings: DialSettings) -> None:
-        self._host, self._settings = host, settings
+        self._host = host
+        self._settings = settings
         self._python = host.python or settings.python
+        self._waiting_for = "its turn to be dialled"
         self.link: AgentLink | None = None
-        self.stage = "its turn to be dialled"
 
-    async def interpreter(self, connect_s: float) -> None:
-        """Start the interpreter there. It and its package must have our versions."""
-        host, token = self._host, secrets.token_hex(8)
-        env = self._settings.env
-        agent = spawn.make_agent_code(int(self._settings.timeout_s + _AFTER_DIAL_S))
-        code = ssh.announce_package(spawn.ROOT, token, agent)
-        command = ssh.build_remote_command(self._python, code, token, env)
-        argv = build_remote_argv(host, self._settings, command, connect_s)
-        self.stage = f"{self._settings.carrier} and {self._python}"
-        link = self.link = await AgentLink.start_through(host, argv)
-        version, noise = await link.read_marker(token)
-        if version is None:
-            raise await self._ended(noise)
-        here = handshake.drop_patch_level(sys.version.split()[0])
-        if handshake.drop_patch_level(version) != here:
-            reason = f"python {version} there ({self._python}), but {here} here"
-            raise HostsFailed.from_failures([HostFailure(host.name, reason)])
+    async def start_remote_agent(self, connect_s: float) -> None:
+        """Start the agent through ssh or srun, and check the versions of Python and the package."""
+        token = secrets.token_hex(8)
+        agent_code = spawn.make_agent_code(int(self._settings.timeout_s + _JOB_WAIT_S))
+        code = ssh.announce_package(spawn.ROOT, token, agent_code)
+        command = ssh.build_remote_command(self._python, code, token, self._settings.env)
+        argv = build_remote_argv(self._host, self._settings, command, connect_s)
 
-        self.stage = "the package"
-        package, _ = await link.read_marker(token)
-        if package in (None, ssh.NO_PACKAGE):
-            raise await self._ended("")
-        if package != VERSION:
-            reason = describe_mismatch(self._python + " there", package, "the launcher")
-            raise HostsFailed.from_failures([HostFailure(host.name, reason)])
+        self._waiting_for = f"{self._settings.carrier} and {self._python}"
+        self.link = await AgentLink.start_through(self._host, argv)
+        python_version = await self.link.read_marker(token)
+        if python_version is None:
+            raise await self._explain_exit(self.link.startup_output)
+        own_version = handshake.drop_patch_level(sys.version.split()[0])
+        if handshake.drop_patch_level(python_version) != own_version:
+            reason = f"python {python_version} there ({self._python}), but {own_version} here"
+            raise HostsFailed.from_failures([HostFailure(self._host.name, reason)])
 
-    async def greeted(self) -> None:
-        """Ask the agent what it is."""
+        self._waiting_for = "the package"
+        package_version = await self.link.read_marker(token)
+        if package_version is None or package_version == ssh.NO_PACKAGE:
+            raise await self._explain_exit()
+        if package_version != VERSION:
+            reason = describe_mismatch(f"{self._python} there", package_version, "the launcher")
+            raise HostsFailed.from_failures([HostFailure(self._host.name, reason)])
+
+    async def shake_hands(self) -> None:
+        """Ask the agent to describe its host, and compare its clock with ours."""
         assert self.link is not None
-        self.stage = "its agent"
-        asked = handshake.read_wall_clock()
-        self.link.channel.send_message(FrameKind.COMMAND, self._settings.greeting)
+        self._waiting_for = "its agent"
+        settings = self._settings
+        greeting = GreetCommand(settings.workdir, settings.pythons, settings.paths)
+        sent_at = handshake.read_wall_clock()
+        self.link.channel.send_message(FrameKind.COMMAND, greeting)
         frame = await self.link.channel.receive()
         if frame is None:
-            raise await self._ended("")
-        hello = self.link.hello = handshake.read_hello(frame)
-        self.link.ahead_s = handshake.estimate_clock_offset(
-            hello.clock, asked, handshake.read_wall_clock()
-        )
+            raise await self._explain_exit()
+        hello = handshake.read_hello(frame)
+        received_at = handshake.read_wall_clock()
+        self.link.hello = hello
+        self.link.clock_ahead_s = handshake.estimate_clock_offset(hello.clock, sent_at, received_at)
 
-    def heard(self) -> str:
-        """What may tell why nothing comes: a question that a start-up file asks, what `srun` waits for."""
-        said = (self.link.noise or self.link.get_last_stderr_line()) if self.link else ""
-        return f"; it said {said!r}" if said else ""
+    def describe_timeout(self) -> str:
+        """Describe the step at which the attempt has run out of time."""
+        details = f"waited for {self._waiting_for}"
+        if self.link is not None:
+            # The last output may be a start-up file's prompt, or say what srun waits for.
+            last_output = self.link.startup_output or self.link.get_last_stderr_line()
+            if last_output:
+                details += f"; it said {last_output!r}"
+        return f"no answer within {self._settings.timeout_s:g} s ({details})"
 
-    async def _ended(self, noise: str) -> HostsFailed:
-        assert self.link is not None
-        words = await self.link.words(noise)
-        return HostsFailed.from_failures(
-            [ssh.explain_failure(self._host.name, words, self._python, spawn.ROOT)]
-        )
-
-    async def close(self) -> None:
+    async def abort(self) -> None:
+        """End whatever the attempt has started."""
         if self.link is not None:
             self.link.kill()
             await self.link.close()
+
+    async def _explain_exit(self, startup_output: str = "") -> HostsFailed:
+        """Return the error for a link that has ended before the handshake was complete."""
+        assert self.link is not None
+        shell_exit = await self.link.wait_for_shell_exit(startup_output)
+        failure = ssh.explain_failure(self._host.name, shell_exit, self._python, spawn.ROOT)
+        return HostsFailed.from_failures([failure])

@@ -1,4 +1,4 @@
-"""What the launcher finds around it: the machine, its names and devices, the files that options name."""
+"""Gathers what planning needs from this machine: its names and devices, and the options' files."""
 
 from __future__ import annotations
 
@@ -16,23 +16,26 @@ from runtime.processes import spawn
 
 
 def gather_facts(options: LaunchOptions) -> Facts:
-    """What this machine and its environment are."""
-    if unfit := spawn.explain_unsupported_system():
-        raise ConfigError(unfit)
+    """Inspect this machine, and read the files that `options` name. Raise `ConfigError`."""
+    unsupported = spawn.explain_unsupported_system()
+    if unsupported:
+        raise ConfigError(unsupported)
     try:
         cwd = os.getcwd()
     except FileNotFoundError:
         raise ConfigError(
             'the working directory has been removed; enter it again: cd "$PWD"'
         ) from None
-    stamp = datetime.now().strftime("%Y%m%d-%H%M%S")
-    files = {path: _read(path, path == options.hostfile) for path in list_needed_files(options)}
-    named = " ".join((options.hosts or "", files.get(options.hostfile or "", "")))
+
+    timestamp = datetime.now().strftime("%Y%m%d-%H%M%S")
+    files = {path: _read_file(path, options) for path in list_needed_files(options)}
+    hostfile_text = files.get(options.hostfile or "", "")
+    mentioned_hosts = f"{options.hosts or ''} {hostfile_text}"
     return Facts(
-        job_id=f"{stamp}-{os.urandom(2).hex()}",
+        job_id=f"{timestamp}-{os.urandom(2).hex()}",
         cwd=cwd,
         python=sys.executable,
-        own_names=list_own_names(named),
+        own_names=list_own_names(mentioned_hosts),
         cpu_count=len(os.sched_getaffinity(0)),
         gpu_count=count_gpus(),
         env=dict(os.environ),
@@ -40,9 +43,13 @@ def gather_facts(options: LaunchOptions) -> Facts:
     )
 
 
-def _read(path: str, of_hosts: bool) -> str:
+def _read_file(path: str, options: LaunchOptions) -> str:
+    """Return the text of a file that an option names. Raise `ConfigError`."""
     try:
         return read_text(path)
     except OSError as error:
-        hint = "; hosts themselves go after --hosts" if of_hosts and {",", ":"} & set(path) else ""
-        raise ConfigError(f"cannot read {path}: {error.strerror}{hint}") from error
+        message = f"cannot read {path}: {error.strerror}"
+        looks_like_host_list = "," in path or ":" in path
+        if path == options.hostfile and looks_like_host_list:
+            message += "; hosts themselves go after --hosts"
+        raise ConfigError(message) from error

@@ -10,6 +10,7 @@ import math
 import os
 from collections.abc import Callable
 
+from runtime.base import checks
 from runtime.job import ENV_NAME, IDENTITY_ENV
 
 MAX_PORT = 65535
@@ -17,33 +18,22 @@ PREFIX_FIELDS = "${role} ${rank} ${local_rank} ${host} ${pid} ${time}"
 """The placeholders that a `--log-prefix` may contain."""
 
 _MAX_JOB_ID_LENGTH = 64
-_UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30, "TiB": 1 << 40}
 
 
 def make_int_parser(low: int, high: int | None = None) -> Callable[[str], int]:
     """Return a parser of whole numbers from `low` to `high`, both included."""
-    allowed = f"must be a whole number of at least {low}"
-    if high is not None:
-        allowed += f" and at most {high}"
 
     def parse_int(text: str) -> int:
-        if not (text.isascii() and text.lstrip("-").isdecimal()):
-            raise ValueError(allowed)
-        value = int(text)
-        if value < low or (high is not None and value > high):
-            raise ValueError(allowed)
-        return value
+        return checks.parse_int(text, low, high)
 
     return parse_int
 
 
 def make_choice_parser(*choices: str) -> Callable[[str], str]:
-    """Return a parser that accepts only the given words."""
+    """Return a parser that accepts only the given words, in upper or lower case."""
 
     def parse_choice(text: str) -> str:
-        if text not in choices:
-            raise ValueError(f"must be one of {', '.join(choices)}")
-        return text
+        return checks.parse_choice(text, choices)
 
     return parse_choice
 
@@ -62,15 +52,6 @@ def parse_seconds(text: str) -> float:
     if not 0 <= seconds < math.inf:
         raise ValueError(allowed)
     return seconds
-
-
-def parse_size(text: str) -> int:
-    """Parse a size such as 8GB or 512MiB into bytes."""
-    number = text.rstrip("KMGTiB")
-    unit = text[len(number) :]
-    if not (number.isascii() and number.isdecimal()) or unit not in _UNITS:
-        raise ValueError("must be bytes, as a whole number, or with KiB, MiB, GiB or TiB after it")
-    return int(number) * _UNITS[unit]
 
 
 def parse_text(text: str) -> str:

@@ -10,6 +10,7 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from runtime.base.checks import parse_size
 from runtime.launcher.flag_values import (
     MAX_PORT,
     PREFIX_FIELDS,
@@ -31,7 +32,6 @@ from runtime.launcher.flag_values import (
     parse_positive_int,
     parse_seconds,
     parse_shell_words,
-    parse_size,
     parse_text,
 )
 

@@ -1,8 +1,8 @@
-"""Chooses the host at which a job is asked: any agent can answer, and the first hosts may be gone.
+"""Finds a host at which a job can be asked. Any agent can answer, but the first hosts may be gone.
 
-This machine's record of a job does not hear of hosts that join. Each master keeps a record on its
-own host, though, and that names the hosts which can succeed it. So the search follows these
-records from host to host, and stores what it learns for the next command.
+This machine's record of a job is not updated when hosts join. However, each master keeps a record
+on its own host, and that names the hosts which can succeed it. So the search follows these records
+from host to host, and stores what it learns for the next command.
 """
 
 from __future__ import annotations
@@ -20,213 +20,239 @@ from runtime.launcher.dial import derive_remote_shell
 from runtime.processes.disks import run_on_disk
 from runtime.status import jobs
 from runtime.status.logfiles import LogQuery
+from runtime.status.messages import LogsRequest, OutcomeRequest, RecordRequest
 from runtime.status.records import JobHost, JobRecord, MissingJob
 
 _ENOUGH_ANSWERS = 8
-"""Voters are the first hosts that are up. If so many of those have no agent, the job has ended."""
-_MOST_SILENT = 32
-_APART_S = 1.0
-_FILES_S = 2.0
+"""Voters are the first hosts that are up. If this many of those have no agent, the job is over."""
+_MAX_SILENT_HOSTS = 32
+_STAGGER_S = 1.0
+"""If a host has not answered after this time, the search also tries the next one."""
+_DISK_TIMEOUT_S = 2.0
 
 T = TypeVar("T")
 
 
-class _Found(NamedTuple):
-    """Where a search has ended."""
+class _SearchResult(NamedTuple):
+    """The host at which a search has ended."""
 
     host: JobHost
     is_exhausted: bool = False
     """All hosts that could know of the job were tried, and none does."""
     doubt: str = ""
-    """Why the job may run all the same."""
+    """Why the job may still run, although the search is exhausted."""
 
 
-async def find_admin_host(job: JobRecord, gate: asyncio.Semaphore | None = None) -> JobHost:
-    """Return a host whose agent runs or that knows the job's end, or else one that answers.
+async def find_admin_host(job: JobRecord, login_limit: asyncio.Semaphore | None = None) -> JobHost:
+    """Return a host whose agent runs or that knows the job's outcome, or else any that answers.
 
-    Raises `RuntimeFault` if none does.
+    Raise `RuntimeFault` if none answers.
     """
-    return (await _search(job, gate)).host
+    search = await _search(job, login_limit)
+    return search.host
 
 
 async def run_on_admin_host(
     job: JobRecord,
-    work: Callable[[JobHost, AdminConnection], Awaitable[T]],
-    gate: asyncio.Semaphore | None = None,
+    work: Callable[[AdminConnection], Awaitable[T]],
+    login_limit: asyncio.Semaphore | None = None,
 ) -> T | MissingJob:
-    """Return what `work` gives at the entrance.
+    """Call `work` with a connection to a host that knows the job, and return its result.
 
-    If it fails or finds the job `MissingJob`, only that host may be lost, so the next one is tried.
+    If it raises `RuntimeFault` or returns `MissingJob`, only that host may be lost. So the search
+    is repeated for as long as it finds another host.
     """
-    found = await _search(job, gate)
-    tried: list[tuple[str, tuple[int, int]]] = []
+    search = await _search(job, login_limit)
+    tried_agents: list[tuple[str, tuple[int, int]]] = []
     while True:
-        tried.append((found.host.name, found.host.process))
+        tried_agents.append((search.host.name, search.host.process))
         result: T | RuntimeFault
         try:
-            async with connect_admin(found.host, gate) as ask:
-                result = await work(found.host, ask)
+            async with connect_admin(search.host, login_limit) as admin:
+                result = await work(admin)
         except RuntimeFault as error:
             result = error
         if not isinstance(result, MissingJob | RuntimeFault):
             return result
 
-        if not found.is_exhausted:
-            found = await _search(job, gate)
-            is_new = (found.host.name, found.host.process) not in tried
-            if is_new and (not found.is_exhausted or isinstance(result, RuntimeFault)):
+        if not search.is_exhausted:
+            search = await _search(job, login_limit)
+            is_new_host = (search.host.name, search.host.process) not in tried_agents
+            # A host that only answers is worth a try if the last one did not even do that.
+            is_promising = not search.is_exhausted or isinstance(result, RuntimeFault)
+            if is_new_host and is_promising:
                 continue
         if isinstance(result, RuntimeFault):
             raise result
-        return _judge(result, found)
+        return _draw_conclusion(result, search)
 
 
 async def load_learned_hosts(job: JobRecord) -> JobRecord:
     """Return the record with the hosts that commands on this machine have learned of since."""
     with suppress(OSError, ConfigError):
-        return jobs.merge(job, await run_on_disk(jobs.read, job.job_id, timeout_s=_FILES_S))
+        stored = await run_on_disk(jobs.read, job.job_id, timeout_s=_DISK_TIMEOUT_S)
+        return jobs.merge(job, stored)
     return job
 
 
-async def store_learned_hosts(job: JobRecord, told: JobRecord) -> JobRecord:
-    """Store the hosts of a record that another machine has `told`, and return that record."""
+async def store_learned_hosts(job: JobRecord, remote_record: JobRecord) -> JobRecord:
+    """Add the hosts of a record from another machine to ours. Store and return the result."""
     # We run the commands that lead to a host, so we take none from another machine.
-    ways = [host.way for host in job.hosts]
-    ways += [derive_remote_shell(job.hosts[0], host.machine) for host in told.hosts[len(ways) :]]
-    hosts = [host._replace(way=way) for host, way in zip(told.hosts, ways, strict=False)]
-    newer = jobs.merge(job._replace(hosts=tuple(hosts)), job)
-    if jobs.adds_to(job, newer):
+    shells = [host.way for host in job.hosts]
+    for new_host in remote_record.hosts[len(job.hosts) :]:
+        shells.append(derive_remote_shell(job.hosts[0], new_host.machine))
+    hosts = tuple(
+        host._replace(way=shell) for host, shell in zip(remote_record.hosts, shells, strict=False)
+    )
+
+    updated = jobs.merge(job._replace(hosts=hosts), job)
+    if jobs.adds_to(job, updated):
         with suppress(OSError, ConfigError):
-            await run_on_disk(jobs.extend, newer, timeout_s=_FILES_S)
-    return newer
+            await run_on_disk(jobs.extend, updated, timeout_s=_DISK_TIMEOUT_S)
+    return updated
 
 
-async def fetch_record(job: JobRecord, ask: AdminConnection) -> JobRecord | None:
-    """Return the visited host's record of the job, if it has one."""
+async def fetch_record(job: JobRecord, admin: AdminConnection) -> JobRecord | None:
+    """Return the connected host's record of the job, if it has one."""
     with suppress(RuntimeFault):
-        record = jobs.decode_record((await ask("record", job=job.job_id))["record"])
-        if record.peer == job.peer:  # else it is of another job that had this id
+        answer = await admin.ask(RecordRequest(job.job_id))
+        record = jobs.decode_record(answer.record)
+        if record.peer == job.peer:  # Otherwise it belongs to another job that had the same id.
             return record
     return None
 
 
-def _judge(missing: MissingJob, found: _Found) -> MissingJob:
-    """Say what it means for the job that one host knows nothing of it."""
-    if not found.is_exhausted:
+def _draw_conclusion(missing: MissingJob, search: _SearchResult) -> MissingJob:
+    """Decide what it means for the whole job that one host knows nothing of it."""
+    if not search.is_exhausted:
         return missing
-    if found.doubt:
-        return MissingJob(
-            "unknown", f"QuorumLost, or else it still runs on other hosts: {found.doubt}"
-        )
-    return missing._replace(reason=f"QuorumLost (exit code {HOST_LOST}): {missing.reason}")
+    if search.doubt:
+        reason = f"QuorumLost, or else it still runs on other hosts: {search.doubt}"
+        return MissingJob("unknown", reason, quorum_lost=True)
+    reason = f"QuorumLost (exit code {HOST_LOST}): {missing.reason}"
+    return MissingJob(missing.stage, reason, quorum_lost=True)
 
 
-async def _search(job: JobRecord, gate: asyncio.Semaphore | None) -> _Found:
+async def _search(job: JobRecord, login_limit: asyncio.Semaphore | None) -> _SearchResult:
     job = await load_learned_hosts(job)
     if not job.can_move:
-        return _Found(job.hosts[0])
-    return await _Search(job, gate).run()
+        return _SearchResult(job.hosts[0])
+    return await _HostSearch(job, login_limit).run()
 
 
-class _Search:
-    """One search for a host that knows of the job. Hosts go by their place in the record."""
+class _HostSearch:
+    """One search for a host that knows of the job. It refers to hosts by index in the record."""
 
-    def __init__(self, job: JobRecord, gate: asyncio.Semaphore | None) -> None:
+    def __init__(self, job: JobRecord, login_limit: asyncio.Semaphore | None) -> None:
         self._job = job
-        self._gate = gate
+        self._login_limit = login_limit
         self._tried: set[int] = set()
-        self._knowing: list[int] = []
-        self._answering: list[int] = []
-        self._errors: dict[int, RuntimeFault] = {}
+        self._informed: list[int] = []
+        """These hosts have an agent of the job, or its outcome."""
+        self._uninformed: list[int] = []
+        """These hosts have answered, but have neither."""
         self._wiped: list[int] = []
-        """These have lost the job's files, which may have named further hosts."""
+        """These hosts have lost the job's files, which may have named further hosts."""
+        self._errors: dict[int, RuntimeFault] = {}
 
-    async def run(self) -> _Found:
-        """Try the hosts one after the other, without waiting long for any."""
+    async def run(self) -> _SearchResult:
+        """Try the hosts one after the other, without waiting long for any of them."""
         async with asyncio.TaskGroup() as group:
-            trying: set[asyncio.Task[None]] = set()
-            while not self._knowing:
-                number = self._choose_next()
-                if number is not None:
-                    self._tried.add(number)
-                    trying.add(group.create_task(self._try(number), name="entrance"))
-                if not trying:
+            pending: set[asyncio.Task[None]] = set()
+            while not self._informed:
+                index = self._choose_next_host()
+                if index is not None:
+                    self._tried.add(index)
+                    pending.add(group.create_task(self._try_host(index), name="host search"))
+                if not pending:
                     break
-                _, trying = await asyncio.wait(
-                    trying, timeout=_APART_S, return_when=asyncio.FIRST_COMPLETED
+                _, pending = await asyncio.wait(
+                    pending, timeout=_STAGGER_S, return_when=asyncio.FIRST_COMPLETED
                 )
-            for task in trying:
+            for task in pending:
                 task.cancel()
-        if self._knowing:
-            return _Found(self._job.hosts[self._knowing[0]])
+        if self._informed:
+            return _SearchResult(self._job.hosts[self._informed[0]])
         return self._give_up()
 
-    def _choose_next(self) -> int | None:
+    def _choose_next_host(self) -> int | None:
+        """Return the next host to try, or None if the search has tried enough."""
         hosts = self._job.hosts
-        answering = self._without_lost(self._answering)
-        silent_count = len(self._tried) - len(self._answering)
-        if len(answering) >= _ENOUGH_ANSWERS or silent_count >= _MOST_SILENT:
+        answer_count = len(self._drop_lost(self._uninformed))
+        silent_count = len(self._tried) - len(self._uninformed)
+        if answer_count >= _ENOUGH_ANSWERS or silent_count >= _MAX_SILENT_HOSTS:
             return None
-        untried = [number for number in range(len(hosts)) if number not in self._tried]
+        untried = [index for index in range(len(hosts)) if index not in self._tried]
         if len(self._tried) >= _ENOUGH_ANSWERS:
             # A lost host is worth a login only because it may have joined again.
-            untried = self._without_lost(untried)
+            untried = self._drop_lost(untried)
+        # Lost hosts come last. Among the others, this machine comes first.
         return min(
             untried,
-            key=lambda number: (hosts[number].lost, not jobs.is_here(hosts[number])),
+            key=lambda index: (hosts[index].lost, not jobs.is_here(hosts[index])),
             default=None,
         )
 
-    async def _try(self, number: int) -> None:
-        host = self._job.hosts[number]
+    async def _try_host(self, index: int) -> None:
+        """Ask one host about the job, and learn of further hosts from its record."""
+        host = self._job.hosts[index]
         try:
-            async with connect_admin(host, self._gate) as ask:
-                has_agent = (await ask("left", within=0))["left"]
-                if has_agent or await ask("outcome", peer=self._job.peer):
-                    self._knowing.append(number)
+            async with connect_admin(host, self._login_limit) as admin:
+                if await admin.has_processes() or await _has_outcome(admin, self._job):
+                    self._informed.append(index)
                     return
-                record = await fetch_record(self._job, ask)
+                record = await fetch_record(self._job, admin)
+                # The first host and those that joined must have a record. The others write one
+                # only when they become master, so for them the logs tell whether files are gone.
+                should_have_record = index == 0 or host.joined
                 if record is not None:
-                    newer = await store_learned_hosts(self._job, record)
-                    self._job = jobs.merge(newer, self._job)  # another try may have ended meanwhile
-                elif number == 0 or host.joined or not await _has_logs(ask):
-                    # The other hosts write a record only when they become master.
-                    self._wiped.append(number)
-            self._answering.append(number)
+                    updated = await store_learned_hosts(self._job, record)
+                    # Another task may have changed our record while we waited.
+                    self._job = jobs.merge(updated, self._job)
+                elif should_have_record or not await _has_logs(admin):
+                    self._wiped.append(index)
+            self._uninformed.append(index)
         except RuntimeFault as error:
-            self._errors[number] = error
+            self._errors[index] = error
 
-    def _give_up(self) -> _Found:
-        """Sum up a search that has found nothing. Raises `RuntimeFault` if it could hardly look."""
+    def _give_up(self) -> _SearchResult:
+        """Sum up a search that has found nothing. Raise `RuntimeFault` if it reached too little."""
         hosts = self._job.hosts
-        if len(hosts) < VOTER_COUNT and 0 in self._answering and 0 not in self._wiped:
-            return _Found(hosts[0])  # its own record says that it has been the only master
+        if len(hosts) < VOTER_COUNT and 0 in self._uninformed and 0 not in self._wiped:
+            # The first host's own record shows that it has been the only master.
+            return _SearchResult(hosts[0])
 
-        silent = self._without_lost(sorted(self._errors))
-        may_be_cut_off = silent and all(jobs.is_here(hosts[number]) for number in self._answering)
-        if not self._answering or may_be_cut_off:
-            reasons = [f"{hosts[number].name}: {error}" for number, error in self._errors.items()]
+        silent = self._drop_lost(sorted(self._errors))
+        only_we_answered = all(jobs.is_here(hosts[index]) for index in self._uninformed)
+        if not self._uninformed or (silent and only_we_answered):
+            # This machine may be the one that is cut off.
+            reasons = [f"{hosts[index].name}: {error}" for index, error in self._errors.items()]
             raise RuntimeFault("; ".join(sorted(reasons)[:3]))
 
         doubts = []
         if silent:
-            doubts.append(f"{self._name(silent)} cannot be asked")
-        wiped = self._without_lost(self._wiped)
+            doubts.append(f"{self._join_host_names(silent)} cannot be asked")
+        wiped = self._drop_lost(self._wiped)
         if wiped and self._job.is_open:
-            doubts.append(f"the job's files are gone on {self._name(wiped)}")
-        return _Found(hosts[self._answering[0]], is_exhausted=True, doubt="; ".join(doubts))
+            doubts.append(f"the job's files are gone on {self._join_host_names(wiped)}")
+        return _SearchResult(hosts[self._uninformed[0]], is_exhausted=True, doubt="; ".join(doubts))
 
-    def _without_lost(self, numbers: list[int]) -> list[int]:
-        return [number for number in numbers if not self._job.hosts[number].lost]
+    def _drop_lost(self, indices: list[int]) -> list[int]:
+        return [index for index in indices if not self._job.hosts[index].lost]
 
-    def _name(self, numbers: list[int]) -> str:
-        return join_names([self._job.hosts[number].name for number in numbers], 8)
+    def _join_host_names(self, indices: list[int]) -> str:
+        return join_names([self._job.hosts[index].name for index in indices], 8)
 
 
-async def _has_logs(ask: AdminConnection) -> bool:
-    """Return whether the visited host still has the job's log folder."""
+async def _has_outcome(admin: AdminConnection, job: JobRecord) -> bool:
+    answer = await admin.ask(OutcomeRequest(job.peer))
+    return answer.outcome is not None
+
+
+async def _has_logs(admin: AdminConnection) -> bool:
+    """Return whether the connected host still has the job's log folder."""
     try:
-        await ask("logs", query=LogQuery(), positions=None, ranks=())
+        await admin.ask(LogsRequest(LogQuery(), positions=None, ranks=()))
     except RuntimeFault:
         return False
     return True

@@ -1,6 +1,8 @@
-"""What commands and programs ask a job that runs or has ended: find it, its status, its logs, its end.
+"""Operates on a job from outside: finds it, queries its state, reads its logs, and stops it.
 
-All of it goes through `connect_admin`. No host waits for another, and one that cannot be asked is named with the reason.
+The commands (`commands.py`) and the Python API (`api/run.py`) both use these functions. Everything
+goes through the admin endpoints of the job's hosts. No host waits for another, and a host that
+cannot be asked is reported with the reason.
 """
 
 from __future__ import annotations
@@ -10,7 +12,7 @@ import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, nullcontext, suppress
+from contextlib import AsyncExitStack, suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any, TypeVar
@@ -33,325 +35,458 @@ from runtime.plan.plan import Host
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.status import jobs, logfiles
 from runtime.status.logfiles import LogPiece, LogQuery
+from runtime.status.messages import (
+    LogsRequest,
+    NodesRequest,
+    OutcomeRequest,
+    ProcessesRequest,
+    RecordRequest,
+    RestartRequest,
+    StatusRequest,
+    StopJobRequest,
+)
 from runtime.status.outcome import decode_outcome
 from runtime.status.overview import build_job_status
 from runtime.status.records import EndedJob, JobHost, JobRecord, JobStatus, MissingJob, RemoteShell
 from runtime.status.report import Outcome, get_own_command
 
-_LOGINS = 8
-_RECORDS_S = 15.0
-_WAIT_S, _FOLLOW_S = 2.0, 0.2
+_MAX_CONCURRENT_LOGINS = 8
+_RECORDS_TIMEOUT_S = 15.0
+"""The time limit for reading the files without which a command cannot work."""
+_WAIT_S = 2.0
+"""The length of one short wait: for a job's processes to exit, or for an optional file."""
+_POLL_INTERVAL_S = 0.2
 _STOP_MARGIN_S = 8.0
-"""What a job may take to end beyond the time that its workers were given."""
+"""How long a job may take to end beyond the time that its workers were given."""
 
 T = TypeVar("T")
 JobState = JobStatus | EndedJob | MissingJob
+"""The state of a job as seen from outside: it runs, it has ended, or it cannot be found."""
+ShowLog = Callable[[str, LogPiece | RuntimeFault], Awaitable[None]]
+"""A function that gets a host's name with a piece of its logs, or with the error in their place."""
+
+
+# Finding a job
 
 
 async def read_records(read: Callable[..., T], *args: Any) -> T:
-    """Read files about jobs. Raises `RuntimeFault` when their disk hangs."""
+    """Call a function that reads files about jobs. Raise `RuntimeFault` if their disk hangs."""
     try:
-        return await run_on_disk(read, *args, timeout_s=_RECORDS_S)
+        return await run_on_disk(read, *args, timeout_s=_RECORDS_TIMEOUT_S)
     except OSError as error:
         raise RuntimeFault(
-            f"cannot read the home directory or the log folder: {error.strerror}; a job can still be ended by signalling its launcher"
+            f"cannot read the home directory or the log folder: {error.strerror}; "
+            "a job can still be ended by signalling its launcher"
         ) from None
 
 
-async def _if_in_time(work: Callable[..., T], *args: Any) -> T | None:
-    with suppress(OSError):
-        return await run_on_disk(work, *args, timeout_s=_WAIT_S)
-    return None
+async def find_job(id_or_name: str | None, *, must_be_unique: bool = False) -> JobRecord:
+    """Return the newest matching job that runs, or else the newest matching job.
 
+    Raise `MisuseError` if none matches, or if several running jobs have the given name. With
+    `must_be_unique`, several running jobs are also an error when no name is given.
+    """
+    matches = await read_records(jobs.find_matching, id_or_name)
+    newest = matches[0]
+    if len(matches) == 1:
+        return newest
+    may_choose = id_or_name is None and not must_be_unique
+    if may_choose and isinstance(await query_state(newest), JobStatus):
+        return newest
 
-async def find_job(which: str | None, *, only: bool = False) -> JobRecord:
-    """Of the `jobs.find_matching`, the newest that runs, or else the newest. Raises as that does, and `MisuseError` for a
-    name that several running jobs have; with `only` also for no name."""
-    meant = await read_records(jobs.find_matching, which)
-    if len(meant) == 1 or (
-        which is None and not only and isinstance(await query_state(meant[0]), JobStatus)
-    ):
-        return meant[0]
-    seen = zip(meant, await query_states(meant), strict=True)
-    runs = [job for job, status in seen if isinstance(status, JobStatus)]
-    if (which is not None or only) and len(runs) > 1:
-        raise MisuseError(jobs.describe_ambiguity(which, runs))
-    return (runs or meant)[0]
+    running = []
+    for job, state in zip(matches, await query_states(matches), strict=True):
+        if isinstance(state, JobStatus):
+            running.append(job)
+    if len(running) > 1 and not may_choose:
+        raise MisuseError(jobs.describe_ambiguity(id_or_name, running))
+    return running[0] if running else newest
 
 
 async def fetch_job_from(
-    which: str | None, name: str, way: RemoteShell
+    id_or_name: str | None, host_name: str, shell: RemoteShell
 ) -> tuple[JobRecord, JobHost | None]:
-    """Fetch a job's record from the machine `name`. Raises `RuntimeFault`.
+    """Fetch a job's record from another machine. Raise `RuntimeFault`.
 
-    Return it with the newest of its hosts that is that machine, if any is.
+    Return the record, and the newest of its hosts that is that machine, if there is one.
     """
-    asked = JobHost(name, "", way=way, machine=name)
+    asked_host = JobHost(host_name, "", way=shell, machine=host_name)
     try:
-        async with connect_admin(asked) as ask:
-            answer = await ask("record", job=which)
+        async with connect_admin(asked_host) as admin:
+            answer = await admin.ask(RecordRequest(id_or_name))
     except RuntimeFault as error:
-        raise RuntimeFault(f"host {name}: {error}") from None
-    job = jobs.decode_record(answer["record"])
-    machine = answer.get("machine", name)  # the door of 0.1.0 does not say it
+        raise RuntimeFault(f"host {host_name}: {error}") from None
+    job = jobs.decode_record(answer.record)
+    machine = answer.machine or host_name
 
     # We run the commands that lead to a host, so we take none from another machine.
     hosts = []
-    own_host = None
+    answering_host = None
     for host in job.hosts:
         if machine in (host.machine, host.name):
-            own_host = host._replace(way=way)
-            hosts.append(own_host)
+            answering_host = host._replace(way=shell)
+            hosts.append(answering_host)
         else:
-            hosts.append(host._replace(way=derive_remote_shell(asked, host.machine)))
-    return job._replace(hosts=tuple(hosts)), own_host
+            hosts.append(host._replace(way=derive_remote_shell(asked_host, host.machine)))
+    return job._replace(hosts=tuple(hosts)), answering_host
 
 
-async def find_job_via(which: str | None, name: str) -> JobRecord:
-    """Find a job at one of its hosts, and store its record here. Raises `RuntimeFault`."""
-    way = None
+async def find_job_via(id_or_name: str | None, host_name: str) -> JobRecord:
+    """Find a job at one of its hosts, and store its record here. Raise `RuntimeFault`."""
+    shell = None
     with suppress(RuntimeFault):
-        known = (await read_records(jobs.find_matching, which))[0]
-        way = derive_remote_shell(known.hosts[0], name)  # with the ssh options of its launch
-    way = way or build_remote_shell(Host(name), DialSettings(sys.executable, os.getcwd()))
-    job, _ = await fetch_job_from(which, name, way)
+        # If we know the job, use the ssh options of its launch.
+        matches = await read_records(jobs.find_matching, id_or_name)
+        shell = derive_remote_shell(matches[0].hosts[0], host_name)
+    if shell is None:
+        shell = build_remote_shell(Host(host_name), DialSettings(sys.executable, os.getcwd()))
+    job, _ = await fetch_job_from(id_or_name, host_name, shell)
     with suppress(OSError, ConfigError):
         await run_in_home(partial(jobs.register_or_extend, job), _WAIT_S)
     return await load_learned_hosts(job)
 
 
-async def query_states(some: Sequence[JobRecord]) -> list[JobState]:
-    """`query_state` at each."""
-    gate = asyncio.Semaphore(_LOGINS)
-    return await asyncio.gather(*(query_state(job, gate=gate) for job in some))
+async def refresh_record(job: JobRecord) -> JobRecord:
+    """Return the job's newest record. Raise `RuntimeFault` if the job cannot be asked."""
+    async with connect_admin(await find_admin_host(job)) as admin:
+        return await _fetch_newest_record(job, admin)
+
+
+async def _fetch_newest_record(job: JobRecord, admin: AdminConnection) -> JobRecord:
+    """Update the record from the connected host: hosts may have joined, and workers moved."""
+    remote_record = await fetch_record(job, admin)
+    newest = jobs.merge(remote_record or job, job)
+    # Only the master keeps its stored record up to date, so also ask the control plane.
+    if newest.can_move and job.version == VERSION:
+        with suppress(RuntimeFault):
+            answer = await admin.ask_agent(NodesRequest())
+            if answer is not None:
+                newest = jobs.apply_nodes(newest, answer.nodes)
+    return await store_learned_hosts(job, newest)
+
+
+async def _try_on_disk(work: Callable[..., T], *args: Any) -> T | None:
+    """Call a function that uses optional files. Return None if their disk fails or hangs."""
+    with suppress(OSError):
+        return await run_on_disk(work, *args, timeout_s=_WAIT_S)
+    return None
+
+
+# Its state and its end
+
+
+async def query_states(records: Sequence[JobRecord]) -> list[JobState]:
+    """Query the state of several jobs concurrently."""
+    login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+    return await asyncio.gather(*(query_state(job, login_limit=login_limit) for job in records))
 
 
 async def query_state(
     job: JobRecord,
-    again: Callable[[JobStatus], bool] | None = None,
-    every_s: float = 1.0,
-    gate: asyncio.Semaphore | None = None,
+    on_status: Callable[[JobStatus], bool] | None = None,
+    interval_s: float = 1.0,
+    login_limit: asyncio.Semaphore | None = None,
 ) -> JobState:
-    """How the job stands. While it runs and `again` says so of its status, it is asked again."""
-    if known := await _if_in_time(jobs.read_outcome, job):
-        return known
+    """Return the status of a job that runs, or how it has ended, or why that is not known.
 
-    async def watch(host: JobHost, ask: AdminConnection) -> JobState:
+    While the job runs and `on_status` returns true, query it again every `interval_s` seconds.
+    """
+    stored_end = await _try_on_disk(jobs.read_outcome, job)
+    if stored_end is not None:
+        return stored_end
+
+    async def watch(admin: AdminConnection) -> JobState:
+        """Query one host until `on_status` has seen enough, or the host's agent is gone."""
         nonlocal job
-        if mismatch := job.describe_mismatch(host.name):
-            if (await ask("left", within=0))["left"]:
+        mismatch = job.describe_mismatch(admin.host.name)
+        if mismatch:
+            if await admin.has_processes():
                 return MissingJob("unknown", mismatch)
-            return await _how_it_ended(job, host, ask)
-        while "gone" not in (found := await ask("status")):
-            job = await store_learned_hosts(job, jobs.apply_nodes(job, found["nodes"]))
-            status = build_job_status(job, found, datetime.now(UTC).timestamp())
-            if again is None or not again(status):
+            return await _fetch_end(job, admin)
+        while (answer := await admin.ask_agent(StatusRequest())) is not None:
+            job = await store_learned_hosts(job, jobs.apply_nodes(job, answer.job.nodes))
+            status = build_job_status(job, answer, datetime.now(UTC).timestamp())
+            if on_status is None or not on_status(status):
                 return status
-            await ask("left", within=every_s)
-        return await _how_it_ended(job, host, ask)
+            await admin.has_processes(interval_s)  # This pause ends early if the job ends.
+        return await _fetch_end(job, admin)
 
-    seen: JobState
+    state: JobState
     try:
-        seen = await run_on_admin_host(job, watch, gate)
+        state = await run_on_admin_host(job, watch, login_limit)
     except RuntimeFault as error:
-        who = "its hosts" if job.can_move else job.host_names[0]
-        reason = f"{who} cannot be asked ({error}); whether the job runs is not known"
-        if mismatch := job.describe_mismatch(job.host_names[0]):
-            reason += f"; {mismatch}"
-        seen = MissingJob("unknown", reason)
-    if seen.stage == "unknown" and job.is_open and job.version == VERSION:
-        assert isinstance(seen, MissingJob)
+        state = MissingJob("unknown", _explain_unreachable(job, error))
+    may_run_elsewhere = state.stage == "unknown" and job.is_open and job.version == VERSION
+    if may_run_elsewhere:
+        assert isinstance(state, MissingJob)
         command = f"{get_own_command()} status {job.job_id} --host HOST"
-        return seen._replace(reason=f"{seen.reason}. If a host has joined it, ask there: {command}")
-    return seen
+        reason = f"{state.reason}. If a host has joined it, ask there: {command}"
+        return state._replace(reason=reason)
+    return state
 
 
-async def _how_it_ended(
-    job: JobRecord, first: JobHost, ask: AdminConnection
-) -> EndedJob | MissingJob:
-    lives = (await ask("left", within=2 * _WAIT_S))["left"]  # it may be ending just now
-    if found := await ask("outcome", peer=job.peer):
-        end = EndedJob(decode_outcome(found["outcome"]), found["at"])
-        await _if_in_time(jobs.remember_outcome, job, *end)
+def _explain_unreachable(job: JobRecord, error: RuntimeFault) -> str:
+    first_host = job.host_names[0]
+    subject = "its hosts" if job.can_move else first_host
+    reason = f"{subject} cannot be asked ({error}); whether the job runs is not known"
+    mismatch = job.describe_mismatch(first_host)
+    if mismatch:
+        reason += f"; {mismatch}"
+    return reason
+
+
+async def _fetch_end(job: JobRecord, admin: AdminConnection) -> EndedJob | MissingJob:
+    """Ask a host whose agent does not answer how the job has ended."""
+    host = admin.host
+    # The agent may be about to write the outcome, so give it time to exit.
+    is_agent_alive = await admin.has_processes(2 * _WAIT_S)
+    answer = await admin.ask(OutcomeRequest(job.peer))
+    if answer.outcome is not None and answer.at is not None:
+        end = EndedJob(decode_outcome(answer.outcome), answer.at)
+        await _try_on_disk(jobs.remember_outcome, job, end.outcome, end.at)
         return end
-    if lives:
-        agent = f"process {first.process[0]} on {first.name}"
-        return MissingJob("unknown", f"its agent ({agent}) lives, but does not answer")
-    where = f"{first.log_dir} on {first.name}"
-    return MissingJob("lost", f"its control plane is gone; how it ended is not in {where}")
+    if is_agent_alive:
+        pid, _ = host.process
+        reason = f"its agent (process {pid} on {host.name}) lives, but does not answer"
+        return MissingJob("unknown", reason)
+    reason = f"its control plane is gone; how it ended is not in {host.log_dir} on {host.name}"
+    return MissingJob("lost", reason)
 
 
-async def wait_until_gone(ask: AdminConnection) -> None:
-    """Wait until no process of the job is left on the host."""
-    while (await ask("left", within=_WAIT_S))["left"]:
+async def wait_until_gone(admin: AdminConnection) -> None:
+    """Wait until no process of the job is left on the connected host."""
+    while await admin.has_processes(_WAIT_S):
         pass
 
 
-async def refresh_record(job: JobRecord) -> JobRecord:
-    """The job's newest record. Raises `RuntimeFault` when it cannot be asked."""
-    async with connect_admin(await find_admin_host(job)) as ask:
-        return await _newest(job, ask)
-
-
-async def _newest(job: JobRecord, ask: AdminConnection) -> JobRecord:
-    """Fetch the newest record from the visited host: hosts may have joined, and workers moved."""
-    newest = jobs.merge(await fetch_record(job, ask) or job, job)
-    if newest.can_move and job.version == VERSION:  # only the master keeps its record up to date
-        with suppress(RuntimeFault):
-            newest = jobs.apply_nodes(newest, (await ask("nodes")).get("nodes", ()))
-    return await store_learned_hosts(job, newest)
-
-
 async def wait_for_end(job: JobRecord) -> EndedJob | MissingJob:
-    """Wait for the job's end. Raises `RuntimeFault` when it cannot be asked."""
-    if known := await _if_in_time(jobs.read_outcome, job):
-        return known
+    """Wait until the job has ended. Raise `RuntimeFault` if it cannot be asked."""
+    stored_end = await _try_on_disk(jobs.read_outcome, job)
+    if stored_end is not None:
+        return stored_end
 
-    async def outlast(host: JobHost, ask: AdminConnection) -> EndedJob | MissingJob:
-        await wait_until_gone(ask)
-        return await _how_it_ended(job, host, ask)
+    async def wait_on_host(admin: AdminConnection) -> EndedJob | MissingJob:
+        await wait_until_gone(admin)
+        return await _fetch_end(job, admin)
 
-    return await run_on_admin_host(job, outlast)
+    return await run_on_admin_host(job, wait_on_host)
+
+
+# Restarting and stopping it
 
 
 async def restart(job: JobRecord, role: str | None) -> None:
-    """Start the workers of a role (None: of all) anew; returns when the old ones are gone. Raises `Closed` when the job ends."""
+    """Restart the workers of a role, or all workers, and return when the old ones are gone.
+
+    Raise `Closed` if the job ends first.
+    """
     host = await find_admin_host(job)
-    if mismatch := job.describe_mismatch(host.name):
+    mismatch = job.describe_mismatch(host.name)
+    if mismatch:
         raise MisuseError(mismatch)
-    async with connect_admin(host) as ask:
-        await ask("restart", role=role)
-        while "gone" not in (found := await ask("status")):
-            if not any(m["due"] and role in (None, m["role"]) for m in found["members"]):
+    async with connect_admin(host) as admin:
+        await admin.ask_agent(RestartRequest(role))
+        while (answer := await admin.ask_agent(StatusRequest())) is not None:
+            actors = [actor for actor in answer.job.members if role in (None, actor.role)]
+            if not any(actor.start_pending for actor in actors):
                 return
-            await asyncio.sleep(_FOLLOW_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
     raise Closed(f"job {job.job_id} has ended")
 
 
 def compute_stop_timeout(job: JobRecord, force: bool) -> float:
-    """Seconds that the job has to end by itself: first its workers, then the writers of their checkpoints."""
-    return _WAIT_S if force else job.shutdown_timeout_s + job.drain_timeout_s + _STOP_MARGIN_S
+    """Return the seconds that a job gets to end: first its workers, then its checkpoint writers."""
+    if force:
+        return _WAIT_S
+    return job.shutdown_timeout_s + job.drain_timeout_s + _STOP_MARGIN_S
 
 
 async def stop(
-    job: JobRecord, reason: str, *, force: bool, silent: bool = False
+    job: JobRecord, reason: str, *, force: bool, is_unresponsive: bool = False
 ) -> dict[str, list[str]]:
-    """End the job. Gives by host, in words, what is left of it there or why that is not known.
+    """End the job. Return for each host what is left of the job there, or why that is not known.
 
-    `force` kills the workers, and agents that do not end then. Without it, an agent that does not answer is a
-    `RuntimeFault`. `silent`: the job has just failed to answer, so it is not asked again."""
-    told: dict[str, Any] = {}
-    if not silent:
-        with suppress(RuntimeFault) if force else nullcontext():
-            async with connect_admin(await find_admin_host(job)) as ask:
-                told = await ask("stop", reason=reason, force=force)
-                job = await _newest(job, ask)
-    job = await load_learned_hosts(job)
-    lost = told.get("lost", ())
-    hosts = [host for number, host in enumerate(job.hosts) if not (host.lost or number in lost)]
-    clock, gate = asyncio.get_running_loop().time, asyncio.Semaphore(_LOGINS)
-    until = clock() + compute_stop_timeout(job, force)
-
-    async def left_on(host: JobHost) -> list[str]:
+    `force` kills the workers, and then any agent that does not exit. Without it, an agent that does
+    not answer raises `RuntimeFault`. A job that `is_unresponsive` is not asked at all.
+    """
+    was_request_delivered = False
+    answer = None
+    if not is_unresponsive:
         try:
-            async with connect_admin(host, gate) as ask:
-                while (left := (await ask("left", within=_WAIT_S))["left"]) and clock() < until:
-                    pass
-                if left and force:
-                    left = (await ask("left", within=_WAIT_S, kill=True))["left"]
+            async with connect_admin(await find_admin_host(job)) as admin:
+                answer = await admin.ask_agent(StopJobRequest(reason, bool(force)))
+                was_request_delivered = True
+                job = await _fetch_newest_record(job, admin)
+        except RuntimeFault:
+            if not force:
+                raise
+    job = await load_learned_hosts(job)
+    lost_indices = answer.lost if answer else []
+    hosts = [
+        host for index, host in enumerate(job.hosts) if not host.lost and index not in lost_indices
+    ]
+    login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+    deadline = asyncio.get_running_loop().time() + compute_stop_timeout(job, force)
+
+    async def describe_leftovers(host: JobHost) -> list[str]:
+        """Wait for the job's processes on one host, and describe each that stays."""
+        try:
+            async with connect_admin(host, login_limit) as admin:
+                processes = await _wait_for_processes(admin, deadline, then_kill=force)
         except RuntimeFault as error:
-            if host.joined and told:  # it may have no sshd, and has its order from the master
+            # A host that has joined may have no ssh server. The master tells it to stop.
+            if host.joined and was_request_delivered:
                 return []
             return [f"{error}; what is left there is not known"]
-        return [f"process {pid} ({name}) is still there" for pid, name in left]
+        return [f"process {pid} ({name}) is still there" for pid, name in processes]
 
     raise_fd_limit(len(hosts))
-    left = await asyncio.gather(*map(left_on, hosts))
-    if "gone" not in told and not any(left[:1]) and (await query_state(job)).stage == "lost":
-        # We have killed its agent, which therefore could not write down how the job ended.
-        await _if_in_time(
-            jobs.remember_outcome, job, Outcome(STOPPED, reason, job.job_id, job.name)
-        )
-    return {host.name: words for host, words in zip(hosts, left, strict=True)}
+    leftovers = await asyncio.gather(*map(describe_leftovers, hosts))
+
+    was_already_gone = was_request_delivered and answer is None
+    is_first_host_clean = not any(leftovers[:1])
+    if not was_already_gone and is_first_host_clean:
+        state = await query_state(job)
+        if state.stage == "lost":
+            # We have killed its agent, which therefore could not store the outcome.
+            outcome = Outcome(STOPPED, reason, job.job_id, job.name)
+            await _try_on_disk(jobs.remember_outcome, job, outcome)
+    return {host.name: lines for host, lines in zip(hosts, leftovers, strict=True)}
+
+
+async def _wait_for_processes(
+    admin: AdminConnection, deadline: float, *, then_kill: bool
+) -> list[tuple[int, str]]:
+    """Wait until `deadline` for the job's processes on a host to exit. Return those that stay."""
+    clock = asyncio.get_running_loop().time
+    answer = await admin.ask(ProcessesRequest(_WAIT_S))
+    while answer.processes and clock() < deadline:
+        answer = await admin.ask(ProcessesRequest(_WAIT_S))
+    if answer.processes and then_kill:
+        answer = await admin.ask(ProcessesRequest(_WAIT_S, kill=True))
+    return answer.processes
+
+
+# Its logs
 
 
 async def read_logs(
-    job: JobRecord,
-    query: LogQuery,
-    show: Callable[[str, LogPiece | RuntimeFault], Awaitable[None]],
-    *,
-    follow: bool = False,
+    job: JobRecord, query: LogQuery, show: ShowLog, *, follow: bool = False
 ) -> None:
-    """`show` what the workers printed, with their host; until the job ends if it is to `follow`. Of a host that cannot
-    be asked its error is shown."""
-    reading: set[tuple[str, str, int]] = set()
-    readers: dict[tuple[object, ...], JobHost] = {}  # by file: several hosts may see it
-    gate = asyncio.Semaphore(_LOGINS)
+    """Pass the workers' output to `show`. With `follow`, go on until the job has ended."""
+    if query.rank is not None:
+        query = query._replace(rank=int(query.rank))  # It may be one of numpy's integers.
+    await _LogCollector(job, query, show, follow).run()
 
-    async def show_once(host: JobHost, piece: LogPiece) -> None:
-        if readers.setdefault(piece[:4], host) is host:
-            await show(job.find_host_of(piece.role, piece.rank, piece.attempt) or host.name, piece)
 
-    async def read(host: JobHost) -> None:
+class _LogCollector:
+    """Reads a job's logs from all its hosts, including hosts that join meanwhile."""
+
+    def __init__(self, job: JobRecord, query: LogQuery, show: ShowLog, follow: bool) -> None:
+        self._job = job
+        self._query = query
+        self._show = show
+        self._is_following = follow
+        self._login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+        self._stack = AsyncExitStack()
+        self._readers: list[asyncio.Task[None]] = []
+        self._covered_ranks: set[tuple[str, str, int]] = set()
+        """The host name, role and rank of each log for which a reader has been started."""
+        self._source_by_file: dict[tuple[str, int, int, str], JobHost] = {}
+        """The one host from which each file is shown. With a shared disk, several hosts see it."""
+
+    async def run(self) -> None:
+        """Start a reader for each host, and wait until all have finished."""
+        async with self._stack:
+            await self._start_new_readers()
+            try:
+                end = await run_on_admin_host(self._job, self._track_hosts)
+                if isinstance(end, MissingJob):
+                    await self._show("the job", RuntimeFault(end.reason))
+            except RuntimeFault as error:
+                if self._is_following:
+                    await self._show("the job", error)
+            self._is_following = False
+            await asyncio.gather(*self._readers)
+
+    async def _track_hosts(self, admin: AdminConnection) -> EndedJob | MissingJob | None:
+        """Start readers for new hosts and moved workers: once, or until a followed job ends."""
+        if not self._is_following:
+            await self._update_record(admin)
+            return None
+        is_running = True
+        while is_running:
+            is_running = await admin.has_processes(_WAIT_S / 2)
+            await self._update_record(admin)
+        return await _fetch_end(self._job, admin)
+
+    async def _update_record(self, admin: AdminConnection) -> None:
+        newest = await _fetch_newest_record(self._job, admin)
+        if newest != self._job:
+            self._job = newest
+            await self._start_new_readers()
+
+    async def _start_new_readers(self) -> None:
+        raise_fd_limit(len(self._job.hosts))
+        for source in await read_records(self._choose_new_sources):
+            reader = aio.background(self._read_from(source), source.name)
+            self._readers.append(await self._stack.enter_async_context(reader))
+
+    def _choose_new_sources(self) -> list[JobHost]:
+        """Return the hosts to read from, each with its ranks that have no reader yet. This blocks.
+
+        This machine stands in for every host whose files it can see.
+        """
+        local_logs = logfiles.list_attempts(self._job.log_dir)
+        local_ranks: list[tuple[str, int]] = []
+        sources = []
+        for host in self._job.hosts:
+            ranks = self._claim_ranks(host)
+            first_logs = {(role, rank, host.since.get(f"{role}-{rank}", 0)) for role, rank in ranks}
+            if first_logs <= local_logs:
+                local_ranks += ranks
+            else:
+                sources.append(host._replace(ranks=tuple(ranks)))
+        if local_ranks:
+            first_host = self._job.hosts[0]
+            here = first_host._replace(ranks=tuple(local_ranks), machine=socket.gethostname())
+            sources.insert(0, here)
+        return sources
+
+    def _claim_ranks(self, host: JobHost) -> list[tuple[str, int]]:
+        """Return a host's selected ranks that have no reader yet, and mark them as covered."""
+        ranks = []
+        for role, rank in host.ranks:
+            is_selected = self._query.role in (None, role) and self._query.rank in (None, rank)
+            if is_selected and (host.name, role, rank) not in self._covered_ranks:
+                self._covered_ranks.add((host.name, role, rank))
+                ranks.append((role, rank))
+        return ranks
+
+    async def _read_from(self, source: JobHost) -> None:
+        """Show the logs of one host batch by batch, or show why they cannot be read."""
         try:
-            async with connect_admin(host, gate) as ask:
-                positions, more = None, True
-                while more:
-                    more = follow  # before the read: after the job's end there is one more
-                    found = await ask("logs", query=query, positions=positions)
-                    positions, more = found["positions"], more or found["more"]
-                    for piece in map(LogPiece._make, found["pieces"]):
-                        await show_once(host, piece)
-                    await asyncio.sleep(_FOLLOW_S if more and not found["more"] else 0)
+            async with connect_admin(source, self._login_limit) as admin:
+                positions = None
+                while True:
+                    # Note this before the read, so that one more read follows the job's end.
+                    was_following = self._is_following
+                    batch = await admin.ask(LogsRequest(self._query, positions, source.ranks))
+                    positions = batch.positions
+                    for piece in batch.pieces:
+                        await self._show_once(source, piece)
+                    if batch.more:
+                        await asyncio.sleep(0)
+                    elif was_following:
+                        await asyncio.sleep(_POLL_INTERVAL_S)
+                    else:
+                        return
         except RuntimeFault as error:
-            await show(host.name, error)
+            await self._show(source.name, error)
 
-    async def read_new_sources() -> None:
-        raise_fd_limit(len(job.hosts))
-        for source in await read_records(_log_sources, job, query, reading):
-            tasks.append(await stack.enter_async_context(aio.background(read(source), source.name)))
-
-    async def keep_up(host: JobHost, ask: AdminConnection) -> EndedJob | MissingJob | None:
-        nonlocal job
-        while True:
-            runs = follow and (await ask("left", within=_WAIT_S / 2))["left"]
-            if (newest := await _newest(job, ask)) != job:
-                job = newest
-                await read_new_sources()
-            if not runs:
-                return await _how_it_ended(job, host, ask) if follow else None
-
-    tasks: list[asyncio.Task[None]] = []
-    async with AsyncExitStack() as stack:
-        await read_new_sources()
-        try:
-            if isinstance(end := await run_on_admin_host(job, keep_up), MissingJob):
-                await show("the job", RuntimeFault(end.reason))
-        except RuntimeFault as error:
-            if follow:
-                await show("the job", error)
-        follow = False
-        await asyncio.gather(*tasks)
-
-
-def _log_sources(
-    job: JobRecord, query: LogQuery, reading: set[tuple[str, str, int]]
-) -> list[JobHost]:
-    """The hosts to read from, with those ranks that are not in `reading` yet, to which they are added. This machine
-    stands in for all hosts whose files it sees."""
-    seen, shared, sources = logfiles.list_attempts(job.log_dir), list[tuple[str, int]](), []
-    for host in job.hosts:
-        ranks = tuple(
-            (role, n)
-            for role, n in host.ranks
-            if query.role in (None, role)
-            and query.rank in (None, n)
-            and (host.name, role, n) not in reading
-        )
-        reading.update((host.name, *rank) for rank in ranks)
-        if all((role, n, host.since.get(f"{role}-{n}", 0)) in seen for role, n in ranks):
-            shared += ranks
-        else:
-            sources.append(host._replace(ranks=ranks))
-    here = job.hosts[0]._replace(ranks=tuple(shared), machine=socket.gethostname())
-    return [here] * bool(shared) + sources
+    async def _show_once(self, source: JobHost, piece: LogPiece) -> None:
+        """Show a piece under its worker's host, unless another source delivers the same file."""
+        file = (piece.role, piece.rank, piece.attempt, piece.stream)
+        if self._source_by_file.setdefault(file, source) is source:
+            host_name = self._job.find_host_of(piece.role, piece.rank, piece.attempt)
+            await self._show(host_name or source.name, piece)

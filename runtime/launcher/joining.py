@@ -1,6 +1,7 @@
-"""The launcher of a host that joins a job: `peer-runtime join`, and every node but the first that is started by hand.
+"""Makes this machine a host of an existing job: for `peer-runtime join`, and in a per-node launch.
 
-It gets a *welcome* from the first agent, at the door or at the endpoint (`rendezvous.py`), and starts an agent with it.
+The launcher asks one of the job's agents for a *welcome*, at the admin endpoint or at the
+rendezvous (`agent/rendezvous.py`). From the welcome it builds the assignment of a local agent.
 """
 
 from __future__ import annotations
@@ -9,25 +10,35 @@ import asyncio
 import os
 import pickle
 import socket
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+import msgspec
 
 from runtime.agent import handshake, rendezvous
 from runtime.agent.applicants import Applicant, describe_applicant
-from runtime.agent.messages import GreetCommand
+from runtime.agent.messages import GreetCommand, Hello
+from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError
 from runtime.launcher import job_client, per_node
-from runtime.launcher.addresses import ChosenAddresses, choose_addresses, list_candidates
+from runtime.launcher.addresses import (
+    ChosenAddresses,
+    choose_addresses,
+    list_candidates,
+    resolve_name,
+)
 from runtime.launcher.admin_client import connect_admin
 from runtime.launcher.assigning import build_assignments, build_record
 from runtime.launcher.dial import build_remote_shell
 from runtime.launcher.host_search import find_admin_host
+from runtime.launcher.host_selection import count_workers_on
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import build_node, count_workers_on
+from runtime.launcher.prepare import build_node
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
 from runtime.launcher.ssh import DialSettings, select_forwarded_env
 from runtime.plan.assignment import Assignment
@@ -35,24 +46,36 @@ from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
 from runtime.plan.hostinfo import find_source_address
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local, parse_hosts
+from runtime.plan.job_setup import HostDescription
 from runtime.plan.plan import Facts, Plan
 from runtime.plan.planning import compute_capacities
 from runtime.processes.ports import is_free
 from runtime.status import jobs
+from runtime.status.messages import WelcomeAnswer, WelcomeRequest
 from runtime.status.records import JobHost, JobRecord
 
-_AGAIN_S, _SAY_EVERY_S, _RESOLVE_S = 0.5, 30.0, 5.0
+_RETRY_INTERVAL_S = 0.5
+_FIRST_NOTICE_S = 2.0
+"""After this time, the user is told that we wait for the first node."""
+_NOTICE_INTERVAL_S = 30.0
+_RESOLVE_TIMEOUT_S = 5.0
 
 
 class Welcome(NamedTuple):
-    """The first host's assignment, as far as it holds for all hosts; and its slots."""
+    """What a joining host takes over from the job's first host."""
 
     common: Assignment
+    """The first host's assignment, with those fields that are the same for all hosts."""
     slots: int | None
 
 
-class _NobodyThere(RendezvousError):
+class _RendezvousTimeout(RendezvousError):
+    """The first node has not appeared at the rendezvous in time."""
+
     code = HOST_LOST
+
+
+# Getting the welcome
 
 
 async def request_welcome(
@@ -60,143 +83,176 @@ async def request_welcome(
     facts: Facts,
     plan: Plan | None,
     listener: EventListener,
-    held: ExitStack,
+    locks: ExitStack,
 ) -> Welcome | None:
-    """Get the job's welcome; `plan` is this node's own, if it has one. Raises `RuntimeFault`.
+    """Ask the job to let this host in. Raise `RuntimeFault`.
 
-    Return None if this node is the first one, which it is as long as `held` is open.
+    `plan` is this node's own plan in a per-node launch. Return None if this node turns out to be
+    the first one, which it stays until `locks` is closed.
     """
+    answer: WelcomeAnswer | None
     if options.join is not None and options.rdzv_endpoint is None:
-        told: dict[str, Any] | None = await _at_door(options, facts)
+        answer = await _ask_admin_endpoint(options, facts)
     else:
-        job_id = options.join or options.job_id
-        me = describe_applicant(facts.own_names[0], plan.job if plan else None, job_id)
-        told = await _at_endpoint(options, facts, me, listener, held)
-    if told is None:
+        own_job = plan.job if plan else None
+        applicant = describe_applicant(facts.own_names[0], own_job, options.join or options.job_id)
+        answer = await _ask_rendezvous(options, facts, applicant, listener, locks)
+    if answer is None:
         return None
-    if not told["hello"]:
+    if not answer.hello:
         raise ConfigError(
-            "that job has one host and opens no port; start it with --join-timeout SECONDS to let hosts join"
+            "that job has one host and opens no port; "
+            "start it with --join-timeout SECONDS to let hosts join"
         )
-    first = handshake.Hello(**told["hello"])
-    if failures := handshake.find_mismatches(
-        {first.hostname: first._replace(addresses=())}, handshake.describe_host()
-    ):
+
+    # Check the versions before unpickling. The first host's addresses play no part in that.
+    first = msgspec.structs.replace(decode(answer.hello, Hello), addresses=())
+    failures = handshake.find_mismatches({first.hostname: first}, handshake.describe_host())
+    if failures:
         raise HostsFailed.from_failures(failures)
-    return Welcome(pickle.loads(told["assignment"]), told["slots"])
+    return Welcome(pickle.loads(answer.assignment), answer.slots)
 
 
-async def _at_door(options: LaunchOptions, facts: Facts) -> dict[str, Any]:
-    host = None
+async def _ask_admin_endpoint(options: LaunchOptions, facts: Facts) -> WelcomeAnswer:
+    """Find the job by its record, here or at `--host`, and get the welcome from one of its agents."""
+    answer = None
     if options.hosts is None:
         try:
             job = await job_client.find_job(options.join)
         except MisuseError as error:
             raise MisuseError(f"{error}; --host names such a host") from None
     else:
-        named = parse_hosts(options.hosts, "--host")[0]
-        way = build_remote_shell(named, build_ssh_settings(options, facts))
-        job, host = await job_client.fetch_job_from(options.join, named.name, way)
-    told: dict[str, Any] = await _ask_for_welcome(job, host) if host else {"gone": True}
-    if "gone" in told:  # the named host may have left the job
+        named_host = parse_hosts(options.hosts, "--host")[0]
+        shell = build_remote_shell(named_host, build_ssh_settings(options, facts))
+        job, host = await job_client.fetch_job_from(options.join, named_host.name, shell)
+        if host is not None:
+            answer = await _fetch_welcome(job, host)
+
+    if answer is None:  # No host was named, or the named one has left the job.
         host = await find_admin_host(job)
-        told = await _ask_for_welcome(job, host)
-        if "gone" in told:
+        answer = await _fetch_welcome(job, host)
+        if answer is None:
             raise MisuseError(
                 f"job {options.join} has no agent on {host.name}. Unless it has ended, "
                 "name a host on which it runs with --host"
             )
-    roles = pickle.loads(told["assignment"]).job.roles.values()
-    asks = any(role.resource.accelerator and not role.resource.implied for role in roles)
-    if (asks or facts.gpu_count) and MASK_VARIABLE not in facts.env:
-        await _refuse_member(list(job.hosts))
-    return told
+
+    roles = pickle.loads(answer.assignment).job.roles.values()
+    needs_devices = any(role.resource.accelerator and not role.resource.implied for role in roles)
+    if (needs_devices or facts.gpu_count) and MASK_VARIABLE not in facts.env:
+        await _refuse_second_join(job.hosts)
+    return answer
 
 
-async def _ask_for_welcome(job: JobRecord, host: JobHost) -> dict[str, Any]:
+async def _fetch_welcome(job: JobRecord, host: JobHost) -> WelcomeAnswer | None:
+    """Return the welcome of a host's agent, or None if the host has no agent."""
     if job.version != VERSION:
         mismatch = describe_mismatch(f"job {job.job_id} on {host.name}", job.version)
         raise ConfigError(f"{mismatch}; install the job's version here")
-    async with connect_admin(host) as ask:
-        return await ask("welcome")
+    async with connect_admin(host) as admin:
+        return await admin.ask_agent(WelcomeRequest())
 
 
-async def _refuse_member(hosts: list[JobHost]) -> None:
-    """A machine that joined twice would give its devices out twice."""
+async def _refuse_second_join(hosts: Iterable[JobHost]) -> None:
+    """Raise `ConfigError` if this machine is in the job, since it would offer its GPUs twice."""
     for host in filter(jobs.is_here, hosts):
-        async with connect_admin(host) as ask:
-            if not host.lost and (await ask("left", within=0))["left"]:
+        async with connect_admin(host) as admin:
+            if not host.lost and await admin.has_processes():
                 raise ConfigError(
                     f"this machine is in the job already, as {host.name}; run join on the new host"
                 )
 
 
-async def _at_endpoint(
-    options: LaunchOptions, facts: Facts, me: Applicant, listener: EventListener, held: ExitStack
-) -> dict[str, Any] | None:
-    """Nodes come in any order, and the endpoint's name may not resolve before its own node runs."""
-    at, key = per_node.get_endpoint(options), facts.env.get(JOB_KEY_VARIABLE, "")
+async def _ask_rendezvous(
+    options: LaunchOptions,
+    facts: Facts,
+    applicant: Applicant,
+    listener: EventListener,
+    locks: ExitStack,
+) -> WelcomeAnswer | None:
+    """Get the welcome at the rendezvous, or become the first node and return None.
+
+    Both are tried again and again, because nodes start in any order, and the endpoint's name may
+    not resolve until its own node runs.
+    """
+    endpoint = per_node.get_endpoint(options)
+    host, port = endpoint
+    key = facts.env.get(JOB_KEY_VARIABLE, "")
+    timeout_s = per_node.get_timeout(options, "join_timeout")
     clock = asyncio.get_running_loop().time
-    limit = per_node.get_timeout(options, "join_timeout")
-    until, say_at = clock() + limit, clock() + 4 * _AGAIN_S
+    deadline = clock() + timeout_s
+    next_notice_at = clock() + _FIRST_NOTICE_S
     while True:
-        if options.join is None and await _may_be_first(options, facts) and _claim(at[1], held):
-            return None
-        if options.join is None and per_node.get_node_rank(options) == 0:
-            raise ConfigError(
-                f"port {at[1]} is in use here, where --node-rank 0 is to listen; give all nodes another one"
-            )
+        if options.join is None:
+            if await _may_be_first(options, facts) and _claim_endpoint(port, locks):
+                return None
+            if per_node.get_node_rank(options) == 0:
+                raise ConfigError(
+                    f"port {port} is in use here, where --node-rank 0 is to listen; "
+                    "give all nodes another one"
+                )
         try:
-            return await rendezvous.request_welcome(at, me, key, options.port_range)
+            answer = await rendezvous.request_welcome(endpoint, applicant, key, options.port_range)
+            return decode(answer, WelcomeAnswer)
         except OSError as error:
-            # asyncio's own text is "Connect call failed", whatever the reason.
-            said = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
-            why = f"the first node at {at[0]}:{at[1]} ({said or str(error) or 'no answer'})"
-        if clock() >= until:
-            raise _NobodyThere(
-                f"waited {limit:g} s for {why}; if that is this node, say --rdzv-conf is_host=1"
+            awaited = f"the first node at {host}:{port} ({_describe_connect_error(error)})"
+
+        if clock() >= deadline:
+            raise _RendezvousTimeout(
+                f"waited {timeout_s:g} s for {awaited}; "
+                "if that is this node, say --rdzv-conf is_host=1"
             )
-        if clock() >= say_at:
-            say_at = clock() + _SAY_EVERY_S
-            await listener(LaunchEvent("message", f"waiting up to {limit:g} s for {why}"))
-        await asyncio.sleep(_AGAIN_S)
+        if clock() >= next_notice_at:
+            next_notice_at = clock() + _NOTICE_INTERVAL_S
+            await listener(LaunchEvent("message", f"waiting up to {timeout_s:g} s for {awaited}"))
+        await asyncio.sleep(_RETRY_INTERVAL_S)
+
+
+def _describe_connect_error(error: OSError) -> str:
+    # asyncio's own text is "Connect call failed", whatever the reason.
+    if error.errno and error.errno > 0:
+        return os.strerror(error.errno)
+    return error.strerror or str(error) or "no answer"
 
 
 async def _may_be_first(options: LaunchOptions, facts: Facts) -> bool:
-    if (said := options.rdzv_conf.get("is_host")) is not None:
-        return said.lower() in ("1", "true", "t", "yes", "y")
-    if (rank := per_node.get_node_rank(options)) is not None:
-        return rank == 0
-    names = [per_node.get_endpoint(options)[0]]
-    with suppress(OSError, UnicodeError):
-        async with asyncio.timeout(_RESOLVE_S):
-            found = await asyncio.get_running_loop().getaddrinfo(names[0], None)
-        names += [str(at[0]) for *_, at in found]
-    return any(is_local(name, facts.own_names) for name in names)
+    """Return whether this node may serve the rendezvous, by torchrun's rules."""
+    is_host = options.rdzv_conf.get("is_host")
+    if is_host is not None:
+        return is_host.lower() in ("1", "true", "t", "yes", "y")
+    node_rank = per_node.get_node_rank(options)
+    if node_rank is not None:
+        return node_rank == 0
+    endpoint_host, _ = per_node.get_endpoint(options)
+    endpoint_names = [endpoint_host, *await resolve_name(endpoint_host, _RESOLVE_TIMEOUT_S)]
+    return any(is_local(name, facts.own_names) for name in endpoint_names)
 
 
-def _claim(port: int, held: ExitStack) -> bool:
-    """Of several launchers on the endpoint's machine one wins. An abstract socket is a lock with a port's scope."""
-    with ExitStack() as trial, suppress(OSError):
-        trial.enter_context(socket.socket(socket.AF_UNIX)).bind(f"\0peer-runtime-endpoint-{port}")
+def _claim_endpoint(port: int, locks: ExitStack) -> bool:
+    """Try to become the one launcher on this machine that serves `port`. The lock goes to `locks`."""
+    with ExitStack() as attempt, suppress(OSError):
+        # An abstract unix socket is a lock with the same scope as a port: the network namespace.
+        lock = attempt.enter_context(socket.socket(socket.AF_UNIX))
+        lock.bind(f"\0peer-runtime-endpoint-{port}")
         if is_free(port):
-            held.push(trial.pop_all())
+            locks.push(attempt.pop_all())
             return True
     return False
 
 
 async def choose_first_address(link: AgentLink, options: LaunchOptions) -> ChosenAddresses:
-    """Of the first node: the one that the endpoint stands for, if it has that."""
-    host, name = per_node.get_endpoint(options)[0], link.host.name
+    """Choose the address of a per-node launch's first node, preferring that of the rendezvous."""
     assert link.hello is not None
-    if not options.iface and (is_local(host, ()) or not link.hello.addresses):
-        return ChosenAddresses({name: "127.0.0.1"}, {name: "lo"})
-    link.host = replace(link.host, addr=host)
+    endpoint_host, _ = per_node.get_endpoint(options)
+    stays_on_loopback = is_local(endpoint_host, ()) or not link.hello.addresses
+    if stays_on_loopback and not options.iface:
+        return ChosenAddresses({link.host.name: "127.0.0.1"}, {link.host.name: "lo"})
+    link.host = replace(link.host, addr=endpoint_host)
     return await choose_addresses([link], options.iface)
 
 
 def build_ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
-    """How the first host is reached from here, and this one by commands."""
+    """Return the settings with which we reach the job's hosts, and later commands reach this one."""
     return DialSettings(
         facts.python,
         facts.cwd,
@@ -204,6 +260,9 @@ def build_ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
         ssh_config=options.ssh_config,
         ssh_args=options.ssh_args,
     )
+
+
+# Starting this host's agent
 
 
 async def build_session(
@@ -214,40 +273,42 @@ async def build_session(
     link: AgentLink,
     listener: EventListener,
 ) -> LaunchSession:
-    """`plan`: of a node that is started by hand, which runs its own command line. Raises `ConfigError`."""
-    common, name = welcome.common, link.host.name
-    chosen = _own_address(link, options, common)
+    """Return the session in which the local agent behind `link` joins the job. Raise `ConfigError`.
+
+    In a per-node launch, the node runs its own command line, whose plan is `plan`. Without a plan
+    it runs what the first host runs.
+    """
+    common = welcome.common
+    addresses = _choose_own_address(link, options, common)
     if plan is None:
-        own, node = _like_the_first(options, facts, welcome, link, chosen)
+        assignment = _copy_first_assignment(options, facts, common, link, addresses)
+        node = _describe_own_host(options, facts, welcome, link)
     else:
-        _refuse_unlike(options, plan, common)
-        (own,) = build_assignments(options, plan, common.settings, [link], chosen, facts)
-        shared = (
-            "job_id",
-            "first_host",
-            "control",
-            "security",
-            "accept_from",
-            "node_rank",
-            "endpoint",
-            "ports",
-        )
-        own = replace(own, **{key: getattr(common, key) for key in shared})
-        node = plan.begin["nodes"][0] | {"has_launcher": False}  # the job can do without this one
-    job = build_record([link], [own], build_ssh_settings(options, facts))
-    own = replace(own, entry={**node, "record": job.hosts[0]._asdict()})
-    await listener(
-        LaunchEvent(
-            "message",
-            f"{name} joins job {job.job_id} ({job.name}) of {common.first_host}; logs in {job.log_dir}",
-        )
+        _check_same_roles(options, plan, common)
+        (own,) = build_assignments(options, plan, common.settings, [link], addresses, facts)
+        assignment = _adopt_job_identity(own, common)
+        # The job can go on without this node's launcher.
+        node = msgspec.structs.replace(plan.begin.nodes[0], has_launcher=False)
+
+    job = build_record([link], [assignment], build_ssh_settings(options, facts))
+    from runtime.base.messages import encode as _te  # TRANSITIONAL
+
+    node.record = job.hosts[0]._asdict()
+    assignment = replace(assignment, entry=_te(node))
+    notice = (
+        f"{link.host.name} joins job {job.job_id} ({job.name}) of {common.first_host}; "
+        f"logs in {job.log_dir}"
     )
-    return LaunchSession([link], [own], job, listener)
+    await listener(LaunchEvent("message", notice))
+    return LaunchSession([link], [assignment], job, listener)
 
 
-def _own_address(link: AgentLink, options: LaunchOptions, common: Assignment) -> ChosenAddresses:
+def _choose_own_address(
+    link: AgentLink, options: LaunchOptions, common: Assignment
+) -> ChosenAddresses:
+    """Choose this host's address, preferring the one from which it reaches the first host."""
     assert link.hello is not None
-    name, advice = link.host.name, "start it with --join-timeout SECONDS to let other hosts join"
+    advice = "start it with --join-timeout SECONDS to let other hosts join"
     if not common.address:
         raise ConfigError(f"job {common.job_id} opens no port; {advice}")
     try:
@@ -258,55 +319,97 @@ def _own_address(link: AgentLink, options: LaunchOptions, common: Assignment) ->
         ) from None
     if common.accept_from and source not in common.accept_from:
         raise ConfigError(
-            f"job {common.job_id} takes connections only from the hosts that it started with; {advice}"
+            f"job {common.job_id} takes connections only from the hosts that it started with; "
+            f"{advice}"
         )
+
+    name = link.host.name
     if is_local(source, ()):
         return ChosenAddresses({name: source}, {name: "lo"})
-    if not (fitting := list_candidates(link.hello.addresses, [source], options.iface)):
+    candidates = list_candidates(link.hello.addresses, [source], options.iface)
+    if not candidates:
         raise ConfigError(f"--iface {','.join(options.iface)}: this host has no such address")
+    best = candidates[0]
     return ChosenAddresses(
-        {name: fitting[0].address}, {name: fitting[0].interface}, wished=bool(options.iface)
+        {name: best.address}, {name: best.interface}, is_explicit=bool(options.iface)
     )
 
 
-def _like_the_first(
-    options: LaunchOptions, facts: Facts, welcome: Welcome, link: AgentLink, chosen: ChosenAddresses
-) -> tuple[Assignment, dict[str, Any]]:
+def _copy_first_assignment(
+    options: LaunchOptions,
+    facts: Facts,
+    common: Assignment,
+    link: AgentLink,
+    addresses: ChosenAddresses,
+) -> Assignment:
+    """Adapt the first host's assignment to this host, after checking that the job can run here."""
     assert link.hello is not None
-    common, name = welcome.common, link.host.name
-    scripts = {n: role for n, role in common.job.roles.items() if role.entry.form == "script"}
-    # Refused now, since a worker that lacks its script would end the job.
-    check_entries(replace(common.job, roles=scripts), common.workdir)
-    if problems := handshake.describe_host(GreetCommand(workdir=common.workdir)).problems:
+    # Check the scripts now, since a worker that lacks its script would end the whole job.
+    script_roles = {
+        name: role for name, role in common.job.roles.items() if role.entry.form == "script"
+    }
+    check_entries(replace(common.job, roles=script_roles), common.workdir)
+    problems = handshake.describe_host(GreetCommand(workdir=common.workdir)).problems
+    if problems:
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
-    env = {**facts.env, **select_forwarded_env(common.env), **chosen.variables(name)}
-    output = replace(common.output, console={}, several_hosts=True, colour=options.colour)
-    own = replace(
+
+    name = link.host.name
+    return replace(
         common,
         host=name,
-        address=chosen.address[name],
+        address=addresses.address[name],
         job_dir=link.hello.job_dir,
-        env=env,
-        output=output,
+        env={**facts.env, **select_forwarded_env(common.env), **addresses.build_env(name)},
+        output=replace(common.output, console={}, several_hosts=True, colour=options.colour),
     )
-    slots = (options.nproc_per_node and count_workers_on(options, link.host, facts)) or 0
-    (room,) = compute_capacities(
-        common.job, [replace(link.host, slots=slots or welcome.slots)], facts
-    )
-    if common.hello["gpu_count"] and not facts.gpu_count:
-        room = room._replace(devices=())
-    return own, build_node(room, slots)
 
 
-def _refuse_unlike(options: LaunchOptions, plan: Plan, common: Assignment) -> None:
-    here, there = (", ".join(sorted(job.roles)) for job in (plan.job, common.job))
-    if here != there:
+def _describe_own_host(
+    options: LaunchOptions, facts: Facts, welcome: Welcome, link: AgentLink
+) -> HostDescription:
+    """Describe this host to the control plane. By default it has the first host's slots."""
+    worker_count = 0
+    if options.nproc_per_node:
+        worker_count = count_workers_on(options, link.host, facts) or 0
+    host = replace(link.host, slots=worker_count or welcome.slots)
+    (capacity,) = compute_capacities(welcome.common.job, [host], facts)
+    # In a job that runs on real GPUs, a host without any must not offer devices.
+    if decode(welcome.common.hello, Hello).gpu_count and not facts.gpu_count:
+        capacity = capacity._replace(devices=())
+    return build_node(capacity, worker_count)
+
+
+def _adopt_job_identity(own: Assignment, common: Assignment) -> Assignment:
+    """Return a node's own assignment with the fields that make it part of the existing job."""
+    return replace(
+        own,
+        job_id=common.job_id,
+        first_host=common.first_host,
+        control=common.control,
+        security=common.security,
+        accept_from=common.accept_from,
+        node_rank=common.node_rank,
+        endpoint=common.endpoint,
+        ports=common.ports,
+    )
+
+
+def _check_same_roles(options: LaunchOptions, plan: Plan, common: Assignment) -> None:
+    """Raise `ConfigError` if this node's command line describes other roles than the job has."""
+    own_names = ", ".join(sorted(plan.job.roles))
+    job_names = ", ".join(sorted(common.job.roles))
+    if own_names != job_names:
         raise ConfigError(
-            f"this node has the roles {here}, but the job on {common.first_host} has {there}; for several roles give all nodes the same --job"
+            f"this node has the roles {own_names}, but the job on {common.first_host} has "
+            f"{job_names}; for several roles give all nodes the same --job"
         )
-    for name, role in plan.job.roles.items() if options.job_file else ():
-        other = common.job.roles[name]
-        if role.kind != other.kind or (role.kind == "simple" and role.total != other.total):
+    if not options.job_file:
+        return
+    for name, own_role in plan.job.roles.items():
+        job_role = common.job.roles[name]
+        has_other_total = own_role.kind == "simple" and own_role.total != job_role.total
+        if own_role.kind != job_role.kind or has_other_total:
             raise ConfigError(
-                f"role {name} has another kind or total on {common.first_host}; give all nodes the same --job"
+                f"role {name} has another kind or total on {common.first_host}; "
+                "give all nodes the same --job"
             )

@@ -1,8 +1,8 @@
-"""The link to one agent: frames over a pipe, or over the stdio of a process such as `ssh`.
+"""Carries frames to and from one agent, over a pipe or over the standard streams of ssh or srun.
 
-Killing an ssh client leaves what it started alive on the other side: only the end of its input ends an agent.
-So closing a link is enough, and whatever happens to ssh or to us closes it. Who is dialled, and what the agents
-say of themselves, is the business of `dial.py`.
+Killing an ssh client does not kill what it started on the other host. But an agent exits when its
+input ends. So closing a link is enough to end the agent, and whatever happens to ssh or to the
+launcher closes the link. `dial.py` opens the links and does the handshake.
 """
 
 from __future__ import annotations
@@ -14,182 +14,204 @@ import signal
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from runtime.control.failures import HOST_LOST, USAGE
 from runtime.errors import RuntimeFault
+from runtime.launcher import ssh
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import Channel
 from runtime.processes.watch import ChildWatcher
 
-if TYPE_CHECKING:  # jobs of one host do without
-    from runtime.agent.handshake import Hello
-    from runtime.launcher.ssh import ShellExit
+if TYPE_CHECKING:
+    from runtime.agent.messages import Hello
     from runtime.plan.hosts import HostFailure
 
-UNREACHABLE, REFUSED, _LOST = 69, 2, 255
-_NOISE_BYTES = 1 << 20
-_TAIL_BYTES = 8192
-_SRUN_ADDS = (
+_MAX_STARTUP_OUTPUT_BYTES = 1 << 20
+"""A login shell's start-up files are not expected to print more than this."""
+_STDERR_TAIL_BYTES = 8192
+_SRUN_NOISE_PATTERN = (
     r"(?m)^srun: (error: \S+: task 0: .*|cluster configuration lacks support for cpu binding)$"
 )
-"""What `srun` says that its exit code says, too, or that nobody needs to know."""
-_STEERS = r"(\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f\x7f-\x9f])+"
-"""What another host says is shown on our terminal, which it must not steer."""
-_END_S = 2.0
-_TAIL_S = 0.5
+"""These lines of `srun` only repeat its exit code, or do not matter."""
+_TERMINAL_CONTROL_PATTERN = r"(\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f\x7f-\x9f])+"
+"""We show text from other hosts on our terminal, so it must not contain control sequences."""
+_EXIT_TIMEOUT_S = 2.0
+_STDERR_TIMEOUT_S = 0.5
 
 
 class HostsFailed(RuntimeFault):
-    """Some hosts cannot be used; the text has a line for each. `.failures`, `.code` of the launcher's exit."""
+    """Some hosts cannot be used. The message has one line for each of the `failures`.
+
+    `code` is the exit code that the launcher should have.
+    """
 
     def __init__(self, reason: str, failures: Sequence[HostFailure] = ()) -> None:
         super().__init__(reason)
         self.failures = tuple(failures)
-        self.code = UNREACHABLE if any(f.unreachable for f in failures) else REFUSED
+        self.code = USAGE
+        if any(failure.unreachable for failure in failures):
+            self.code = HOST_LOST
 
     @classmethod
     def from_failures(cls, failures: Sequence[HostFailure]) -> HostsFailed:
-        return cls("\n".join(f"host {f.host}: {f.reason}" for f in failures), failures)
+        """Create the error with one line for each failure."""
+        lines = [f"host {failure.host}: {failure.reason}" for failure in failures]
+        return cls("\n".join(lines), failures)
 
 
-class _Tail(asyncio.Protocol):
-    """The last words on somebody's standard error."""
+class _StderrReader(asyncio.Protocol):
+    """Keeps the last bytes that a child process has written to its standard error."""
 
     def __init__(self) -> None:
-        self._data = bytearray()
-        self.ended = asyncio.get_running_loop().create_future()
+        self._tail = bytearray()
+        self.closed = asyncio.get_running_loop().create_future()
 
     def data_received(self, data: bytes) -> None:
-        self._data += data
-        del self._data[:-_TAIL_BYTES]
+        self._tail += data
+        del self._tail[:-_STDERR_TAIL_BYTES]
 
     def connection_lost(self, error: Exception | None) -> None:
-        self.ended.set_result(None)
+        self.closed.set_result(None)
 
-    def lines(self) -> tuple[str, ...]:
-        text = re.sub(_SRUN_ADDS, "", self._data.decode(errors="replace"))
-        lines = (re.sub(_STEERS, " ", line).strip() for line in text.splitlines())
+    def get_lines(self) -> tuple[str, ...]:
+        """Return the lines that are worth showing, without control sequences."""
+        text = re.sub(_SRUN_NOISE_PATTERN, "", self._tail.decode(errors="replace"))
+        lines = [re.sub(_TERMINAL_CONTROL_PATTERN, " ", line).strip() for line in text.splitlines()]
         return tuple(filter(None, lines))
 
 
 class AgentLink:
-    """One agent: its host, the frames to and from it, and the local process that carries them.
+    """The connection to one agent, together with the local process behind it.
 
-    `exit` is done when that process (the agent's guard, or the ssh client) has ended; `stderr` holds the last
-    lines that it said.
+    That process, `pid`, is the reaper of a local agent, or else the ssh or srun client.
     """
 
-    ahead_s = 0.0
-    """How far the host's clock is ahead of ours."""
-    noise = ""
-    """The last line before the marker."""
-
     def __init__(self, host: Host, channel: Channel, pid: int = 0) -> None:
-        self.host, self.channel, self.pid = host, channel, pid
+        self.host = host
+        self.channel = channel
+        self.pid = pid
         self.hello: Hello | None = None
-        self.exit: asyncio.Future[spawn.ExitStatus] = asyncio.get_running_loop().create_future()
-        self._watch = ChildWatcher(pid, self._process_ended) if pid else None
-        self._tail: _Tail | None = None
-        self._tail_transport: asyncio.BaseTransport | None = None
-
-    @property
-    def local(self) -> bool:
-        return self.host.local
+        """The agent's description of its host. It is None if there was no handshake."""
+        self.clock_ahead_s = 0.0
+        """How far the host's clock is ahead of ours."""
+        self.startup_output = ""
+        """The last line that the host has printed before a marker."""
+        self._exit: asyncio.Future[spawn.ExitStatus] = asyncio.get_running_loop().create_future()
+        self._watcher = ChildWatcher(pid, self._record_exit) if pid else None
+        # Only ssh and srun get a reader. A local agent writes to our own standard error.
+        self._stderr_reader: _StderrReader | None = None
+        self._stderr_transport: asyncio.BaseTransport | None = None
 
     @classmethod
     async def from_local_agent(cls, host: Host, agent: spawn.LocalAgent) -> AgentLink:
-        """The link to an agent of this machine. Its standard error is ours."""
-        return cls(host, await Channel.open(agent.read_fd, agent.write_fd), agent.pid)
+        """Open the link to an agent that has been started on this machine."""
+        channel = await Channel.open(agent.read_fd, agent.write_fd)
+        return cls(host, channel, agent.pid)
 
     @classmethod
     async def start_through(cls, host: Host, argv: Sequence[str]) -> AgentLink:
-        """Start `argv`, whose standard input and output are to become the frames. Raises `OSError`."""
-        (down, to), (by, up), (heard, err) = os.pipe(), os.pipe(), os.pipe()
+        """Start the command `argv`, and use its standard streams as the link. Raise `OSError`."""
+        child_stdin, our_stdin = os.pipe()
+        our_stdout, child_stdout = os.pipe()
+        our_stderr, child_stderr = os.pipe()
         try:
-            pid = spawn.start(argv, streams=spawn.StandardStreams(down, up, err), tied=True)
+            streams = spawn.StandardStreams(child_stdin, child_stdout, child_stderr)
+            pid = spawn.start(argv, streams=streams, tied=True)
         except OSError:
-            for fd in (to, by, heard):
+            for fd in (our_stdin, our_stdout, our_stderr):
                 os.close(fd)
             raise
         finally:
-            for fd in (down, up, err):
+            for fd in (child_stdin, child_stdout, child_stderr):
                 os.close(fd)
-        link = cls(host, await Channel.open(by, to), pid)
-        tail = link._tail = _Tail()
-        link._tail_transport, _ = await asyncio.get_running_loop().connect_read_pipe(
-            lambda: tail, os.fdopen(heard, "rb", 0)
+
+        link = cls(host, await Channel.open(our_stdout, our_stdin), pid)
+        stderr_reader = _StderrReader()
+        link._stderr_reader = stderr_reader
+        link._stderr_transport, _ = await asyncio.get_running_loop().connect_read_pipe(
+            lambda: stderr_reader, os.fdopen(our_stderr, "rb", 0)
         )
         return link
 
-    async def read_marker(self, token: str) -> tuple[str | None, str]:
-        """Wait for the marker line: the interpreter's version, and the last line of noise before it.
-
-        The version is None when the link ended without one, or after more noise than start-up files make.
-        """
-        from runtime.launcher import ssh
-
-        read = 0
-        while read < _NOISE_BYTES and (line := await self.channel.read_line()):
-            version = ssh.parse_marker(line, token)
-            if version is not None:
-                return version, self.noise
-            self.noise = line.decode(errors="replace").strip()
-            read += len(line)
-        return None, self.noise
+    @property
+    def local(self) -> bool:
+        """Return whether the agent was started on this machine, without ssh or srun."""
+        return self.host.local
 
     @property
     def stderr(self) -> tuple[str, ...]:
-        """The last lines on the standard error of ssh or, through it, of the agent."""
-        return () if self._tail is None else self._tail.lines()
+        """Return the last lines on the standard error of ssh or srun, including the agent's."""
+        if self._stderr_reader is None:
+            return ()
+        return self._stderr_reader.get_lines()
 
     def get_last_stderr_line(self) -> str:
-        """The last of them; "" if there was none."""
+        """Return the last line of `stderr`, or "" if there is none."""
         return next(reversed(self.stderr), "")
 
-    async def words(self, noise: str = "") -> ShellExit:
-        """How it ended, once it has; it is killed if it does not."""
-        from runtime.launcher.ssh import ShellExit
+    async def read_marker(self, token: str) -> str | None:
+        """Skip the login shell's output up to the next marker line, and return its version.
 
-        exit = await self.wait_for_exit()
-        name = exit.cause if exit.signal else ""
-        return ShellExit(exit.code, name, self.stderr, noise)
+        Return None if the link ends first, or if there is implausibly much other output.
+        """
+        skipped_bytes = 0
+        while skipped_bytes < _MAX_STARTUP_OUTPUT_BYTES:
+            line = await self.channel.read_line()
+            if not line:
+                break
+            version = ssh.parse_marker(line, token)
+            if version is not None:
+                return version
+            self.startup_output = line.decode(errors="replace").strip()
+            skipped_bytes += len(line)
+        return None
 
     def kill(self) -> None:
-        """End a local agent now, or the ssh client: the agent at its end sees the end of its input."""
-        if self._watch is not None and self._tail is None:
-            self._watch.send_signal(spawn.KILL_AGENT_SIGNAL)
-            self._watch.send_signal(signal.SIGCONT)
-        elif self._watch is not None:
-            self._watch.kill()
+        """Kill a local agent, or else the ssh client, whose agent then sees its input end."""
+        if self._watcher is None:
+            return
+        if self._stderr_reader is not None:
+            self._watcher.kill()
+            return
+        self._watcher.send_signal(spawn.KILL_AGENT_SIGNAL)
+        self._watcher.send_signal(signal.SIGCONT)  # The reaper may have been stopped.
 
     def disown(self) -> None:
-        """The agent goes on without us."""
-        if self._watch is not None and self._tail is None:
-            self._watch.disown()
-            self._watch = None
+        """Let a detached agent go on without us. An ssh client is no longer needed, and is killed."""
+        if self._watcher is not None and self._stderr_reader is None:
+            self._watcher.disown()
+            self._watcher = None
         self.kill()
 
-    async def wait_for_exit(self, timeout: float = _END_S) -> spawn.ExitStatus:
-        """How the local process ended; it is killed after `timeout` seconds."""
+    async def wait_for_exit(self, timeout: float = _EXIT_TIMEOUT_S) -> spawn.ExitStatus:
+        """Return how the local process has ended. Kill it if it outlives `timeout` seconds."""
         try:
             async with asyncio.timeout(timeout):
-                exit = await asyncio.shield(self.exit)
+                status = await asyncio.shield(self._exit)
         except TimeoutError:
-            if self._watch is None:
-                return spawn.ExitStatus(code=_LOST)
+            if self._watcher is None:
+                return spawn.ExitStatus(code=ssh.SSH_ERROR)
             self.kill()
-            exit = await asyncio.shield(self.exit)
-        if self._tail is not None:  # what it said comes by another pipe than its end
-            await asyncio.wait({self._tail.ended}, timeout=_TAIL_S)
-        return exit
+            status = await asyncio.shield(self._exit)
+        if self._stderr_reader is not None:
+            # The process's last output may arrive after the news of its exit.
+            await asyncio.wait({self._stderr_reader.closed}, timeout=_STDERR_TIMEOUT_S)
+        return status
+
+    async def wait_for_shell_exit(self, startup_output: str = "") -> ssh.ShellExit:
+        """Wait as `wait_for_exit` does, and return what `ssh.explain_failure` needs."""
+        status = await self.wait_for_exit()
+        signal_name = status.cause if status.signal else ""
+        return ssh.ShellExit(status.code, signal_name, self.stderr, startup_output)
 
     async def close(self) -> None:
-        """Let go: the agent sees the end of its input; a local process that stays is killed. Idempotent."""
+        """End the agent's input, and kill the local process if it stays. Closing twice is safe."""
         await self.channel.close()
-        if self._watch is not None:
+        if self._watcher is not None:
             await self.wait_for_exit()
-        if self._tail_transport is not None:
-            self._tail_transport.close()
-            await asyncio.sleep(0)
+        if self._stderr_transport is not None:
+            self._stderr_transport.close()
+            await asyncio.sleep(0)  # The transport closes its pipe in the loop's next turn.
 
-    def _process_ended(self, watch: ChildWatcher, exit: spawn.ExitStatus) -> None:
-        self.exit.set_result(exit)
+    def _record_exit(self, watcher: ChildWatcher, status: spawn.ExitStatus) -> None:
+        self._exit.set_result(status)

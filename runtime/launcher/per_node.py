@@ -1,9 +1,14 @@
-"""What the options say about nodes that are started by hand, as torchrun's are, and about hosts that join. Pure."""
+"""Interprets the options of a per-node launch, in which the user starts a launcher on each host.
+
+This is how torchrun is used, so the options and their defaults are torchrun's. The launchers meet
+at a rendezvous endpoint, and `joining.py` does that. Nothing here does I/O.
+"""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from typing import Literal
 
 from runtime.errors import ConfigError
 from runtime.job import JobSpec
@@ -12,87 +17,103 @@ from runtime.launcher.options import LaunchOptions
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 from runtime.plan.plan import Facts, Plan
 
-_RDZV_PORT, _MASTER_PORT = 29400, 29500
-_DEFAULT_S = {"join_timeout": 600.0, "last_call_timeout": 30.0}
-"""torchrun's."""
-
-
-def get_endpoint(options: LaunchOptions) -> tuple[str, int]:
-    """Where the nodes meet."""
-    if options.rdzv_endpoint is None:
-        return options.master_addr or "127.0.0.1", options.master_port or _MASTER_PORT
-    match = re.fullmatch(r"\[?(.*?)\]?(?::(\d+))?", options.rdzv_endpoint)
-    assert match is not None
-    return match[1], int(match[2] or _RDZV_PORT)
+_DEFAULT_RDZV_PORT = 29400
+_DEFAULT_MASTER_PORT = 29500
+_DEFAULT_TIMEOUTS_S = {"join_timeout": 600.0, "last_call_timeout": 30.0}
 
 
 def is_selected(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    """Whether this launcher is one of several, each of which starts only its own node."""
-    return options.nnodes is not None and options.nnodes[1] > 1 and _meets(options, env)
+    """Return whether this launcher is one of several, each of which starts only its own node."""
+    if options.nnodes is None:
+        return False
+    _, most_nodes = options.nnodes
+    return most_nodes > 1 and _uses_rendezvous(options, env)
 
 
-def _meets(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    meet = options.rdzv_endpoint or options.master_addr or options.node_rank is not None
-    named = options.hosts or options.hostfile or options.launcher == slurm.NAME
-    return bool(
-        meet and not named and get_endpoint(options)[1] and not slurm.uses_allocation(options, env)
-    )
-
-
-def check_options(options: LaunchOptions, job: JobSpec | None, facts: Facts) -> None:
-    """Raises `ConfigError` for what nodes that are started by hand cannot do. `job`: that of `--job`."""
-    env = facts.env
-    if is_selected(options, env) and options.detach:
-        raise ConfigError(
-            "--detach: nodes that are started by hand stay in the foreground; use nohup"
-        )
-    if is_selected(options, env) and options.spares:
-        raise ConfigError(
-            "--spares: leave it out; nodes that are started by hand beyond --nnodes are spares"
-        )
-    if job and options.nnodes is None and options.rdzv_endpoint and _meets(options, env):
-        most = max(
-            1, job.node_num or 1, *((role.nnodes or (1, 1))[1] for role in job.roles.values())
-        )
-        if most > 1 or not is_local(get_endpoint(options)[0], facts.own_names):
-            raise ConfigError(
-                "--job with --rdzv-endpoint: say with --nnodes how many nodes meet there"
-            )
+def get_endpoint(options: LaunchOptions) -> tuple[str, int]:
+    """Return the host and the port at which the nodes meet."""
+    if options.rdzv_endpoint is None:
+        return options.master_addr or "127.0.0.1", options.master_port or _DEFAULT_MASTER_PORT
+    match = re.fullmatch(r"\[?(?P<host>.*?)\]?(?::(?P<port>\d+))?", options.rdzv_endpoint)
+    assert match is not None
+    return match["host"], int(match["port"] or _DEFAULT_RDZV_PORT)
 
 
 def get_node_rank(options: LaunchOptions) -> int | None:
-    """As in torchrun, it counts with the static backend only."""
-    return options.node_rank if options.rdzv_backend in (None, "static") else None
+    """Return `--node-rank`, which as in torchrun counts only with the static backend."""
+    if options.rdzv_backend in (None, "static"):
+        return options.node_rank
+    return None
 
 
-def get_timeout(options: LaunchOptions, name: str) -> float:
-    """`join_timeout` or `last_call_timeout` of nodes that are started by hand. Raises `ConfigError`."""
+def get_timeout(
+    options: LaunchOptions, name: Literal["join_timeout", "last_call_timeout"]
+) -> float:
+    """Return one of the timeouts of `--rdzv-conf`, in seconds. Raise `ConfigError`."""
     text = options.rdzv_conf.get(name)
     if name == "join_timeout":
         if options.join_timeout is not None:
             return options.join_timeout
         text = text or options.rdzv_conf.get("timeout")
-    if text is not None and not re.fullmatch(r"\d+(\.\d*)?", text):
+    if text is None:
+        return _DEFAULT_TIMEOUTS_S[name]
+    if not re.fullmatch(r"\d+(\.\d*)?", text):
         raise ConfigError(f"--rdzv-conf {name}={text}: must be a number of seconds")
-    return _DEFAULT_S[name] if text is None else float(text)
+    return float(text)
+
+
+def check_options(options: LaunchOptions, job: JobSpec | None, facts: Facts) -> None:
+    """Raise `ConfigError` for what a per-node launch cannot do. `job` is that of `--job`."""
+    if is_selected(options, facts.env):
+        if options.detach:
+            raise ConfigError(
+                "--detach: nodes that are started by hand stay in the foreground; use nohup"
+            )
+        if options.spares:
+            raise ConfigError(
+                "--spares: leave it out; nodes that are started by hand beyond --nnodes are spares"
+            )
+
+    # Without --nnodes, each launcher would silently run the whole job file on its own.
+    if job is None or options.nnodes is not None or not options.rdzv_endpoint:
+        return
+    if _uses_rendezvous(options, facts.env):
+        node_counts = [role.nnodes[1] for role in job.roles.values() if role.nnodes]
+        most_nodes = max([job.node_num or 1, *node_counts])
+        endpoint_host, _ = get_endpoint(options)
+        if most_nodes > 1 or not is_local(endpoint_host, facts.own_names):
+            raise ConfigError(
+                "--job with --rdzv-endpoint: say with --nnodes how many nodes meet there"
+            )
 
 
 def describe_missing_hosts(options: LaunchOptions, plan: Plan, env: Mapping[str, str]) -> str:
-    """In words, which hosts the job waits for before it starts; "" if for none."""
-    fewest, most, limit, last = (
-        plan.begin["settings"][key] for key in ("fewest", "most", "join_timeout_s", "last_call_s")
-    )
+    """Describe which hosts the job waits for before it starts. Return "" if it waits for none."""
+    settings = plan.begin.settings
+    timeout_s = settings.join_timeout_s
     if not is_selected(options, env):
-        return (
-            ""
-            if plan.launches or not limit
-            else f"job {plan.job_id} waits up to {limit:g} s until it has {fewest} hosts"
-        )
+        if plan.launches or not timeout_s:
+            return ""
+        return f"job {plan.job_id} waits up to {timeout_s:g} s until it has {settings.fewest} hosts"
+
     host, port = get_endpoint(options)
-    anybody = (
-        ""
-        if env.get(JOB_KEY_VARIABLE) or is_local(host, ())
-        else f". Anybody who reaches that port can join; {JOB_KEY_VARIABLE} prevents that"
+    text = (
+        f"the nodes meet at {host}:{port} for up to {timeout_s:g} s; "
+        f"the job starts when it has {settings.most}"
     )
-    fewer = f", or {last:g} s after it has {fewest}" * (fewest < most)
-    return f"the nodes meet at {host}:{port} for up to {limit:g} s; the job starts when it has {most}{fewer}{anybody}"
+    if settings.fewest < settings.most:
+        text += f", or {settings.last_call_s:g} s after it has {settings.fewest}"
+    if not env.get(JOB_KEY_VARIABLE) and not is_local(host, ()):
+        text += f". Anybody who reaches that port can join; {JOB_KEY_VARIABLE} prevents that"
+    return text
+
+
+def _uses_rendezvous(options: LaunchOptions, env: Mapping[str, str]) -> bool:
+    """Return whether the options name a place to meet, and we do not know the hosts otherwise."""
+    if not (options.rdzv_endpoint or options.master_addr or options.node_rank is not None):
+        return False
+    if options.hosts or options.hostfile or options.launcher == slurm.NAME:
+        return False
+    _, port = get_endpoint(options)
+    # With port 0, as in `--rdzv-endpoint localhost:0`, no other node could find the endpoint.
+    return port != 0 and not slurm.uses_allocation(options, env)

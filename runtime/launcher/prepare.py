@@ -1,28 +1,32 @@
-"""From options and facts to a plan: which hosts, which job, what its workers run.
+"""Turns the options and the facts of a launch into its plan. It does no I/O.
 
-The launcher reads the files that `list_needed_files` names, looks around (`Facts`), and calls `prepare_plan`.
-Everything that can be wrong with a launch is found here, before any worker starts. Where other hosts have a
-part, they are dialled before (`choose_hosts`, `build_dial_settings`): what they have is a fact, too.
+`facts.py` first reads the files that `list_needed_files` names. If the job has other hosts, they
+are dialled next (`build_dial_settings`), since their devices are facts too. Then `prepare_plan`
+finds everything that can be wrong with the launch, before any worker starts.
 """
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from runtime.config import Config
 from runtime.errors import ConfigError
-from runtime.job import WITNESS, Entry, JobSpec, Restart, RoleSpec, validate
-from runtime.job_toml import job_from_toml
+from runtime.job import Entry, JobSpec, Restart, RoleSpec, validate
 from runtime.launcher import per_node, slurm
 from runtime.launcher.envfile import parse_env_file
+from runtime.launcher.host_selection import (
+    choose_hosts,
+    distribute_workers,
+    keep_hosts_with_workers,
+    list_named_hosts,
+    load_job_file,
+)
 from runtime.launcher.options import LaunchOptions
-from runtime.plan.devices import MASK_VARIABLE, parse_mask
-from runtime.plan.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
-from runtime.plan.job_setup import describe_roles
+from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, make_role_descriptions
 from runtime.plan.placement import HostCapacity
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.plan.planning import compute_capacities, make_plan
@@ -33,269 +37,195 @@ if TYPE_CHECKING:
 
 
 def list_needed_files(options: LaunchOptions) -> tuple[str, ...]:
-    """The files whose text `prepare_plan` wants in `Facts.files`."""
-    hostfile = options.hostfile if options.hosts is None else None
-    job_file = options.job_file if options.job is None else None
-    return tuple(path for path in (job_file, hostfile, *options.env_files) if path)
-
-
-def _given(options: LaunchOptions, facts: Facts) -> JobSpec:
-    """The job of `--job`, or the one that a program has built."""
-    assert options.job_file is not None
-    job = options.job or job_from_toml(facts.files[options.job_file], options.job_file)
-    if not options.driven and not any(role.driver for role in job.roles.values()):
-        raise ConfigError(
-            f"{options.job_file}: none of its roles is a driver, so the job would end at once; give one driver = true, or drive it "
-            "from a program with runtime.start(job)"
-        )
-    return job
+    """Return the paths of the files whose text `prepare_plan` needs in `Facts.files`."""
+    paths = []
+    if options.job_file and options.job is None:
+        paths.append(options.job_file)
+    if options.hostfile and options.hosts is None:
+        paths.append(options.hostfile)
+    return (*paths, *options.env_files)
 
 
 def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
-    """The plan of a launch. Raises `ConfigError`."""
-    per_node.check_options(options, _given(options, facts) if options.job_file else None, facts)
-    everyone = choose_hosts(options, facts)
-    hosts = tuple(host for host in everyone if not host.spare)
-    workers: dict[str, int] = {}  # by host; those of a job file are placed by its roles
+    """Return the plan of a launch. Raise `ConfigError`."""
+    job_from_file = load_job_file(options, facts) if options.job_file else None
+    per_node.check_options(options, job_from_file, facts)
+    all_hosts = choose_hosts(options, facts)
+    hosts = tuple(host for host in all_hosts if not host.spare)
+    spares = tuple(host for host in all_hosts if host.spare)
+
+    # The roles of a job file place their own workers. Otherwise the options give the counts.
+    workers_by_host: dict[str, int] = {}
     if options.job_file is None:
-        counts = _counts(options, hosts, facts)
-        workers = {host.name: count for host, count in zip(hosts, counts, strict=True)}
-        hosts = tuple(
-            replace(h, slots=h.slots or workers[h.name]) for h in hosts if workers[h.name]
-        )
+        counts = distribute_workers(options, hosts, facts)
+        workers_by_host = {host.name: count for host, count in zip(hosts, counts, strict=True)}
+        hosts = tuple(keep_hosts_with_workers(hosts, counts))
+
     facts = replace(facts, job_id=options.job_id or facts.job_id)
     job = build_job(options, hosts, facts)
-    settings, roles = _settings(options, job, facts), describe_roles(job)
-    if len(hosts) < settings["fewest"] and settings["join_timeout_s"]:
+    settings = _build_job_settings(options, job, facts)
+    has_too_few_hosts = len(hosts) < settings.fewest
+    if has_too_few_hosts and settings.join_timeout_s:
+        # The master places the workers once the missing hosts have joined.
         plan = Plan(facts.job_id, validate(job), hosts, ())
-    elif len(hosts) < settings["fewest"] and facts.lost:
-        raise ConfigError(f"the job needs {settings['fewest']} hosts")
+    elif has_too_few_hosts and facts.lost:
+        raise ConfigError(f"the job needs {settings.fewest} hosts")
     else:
         plan = make_plan(job, hosts, facts)
+
+    roles = make_role_descriptions(job)
     if options.job_file is None:
-        roles[0] |= {"per_host": True, "nnodes": [settings["fewest"], settings["most"]]}
-    hosts = (*plan.hosts, *(host for host in everyone if host.spare))
-    given = {host.name: host.slots for host in _named_hosts(options, facts)}
-    rooms = compute_capacities(job, [replace(h, slots=given.get(h.name)) for h in hosts], facts)
-    attached = not options.detach and sum(host.local for host in hosts) == 1
-    nodes = [
-        build_node(room, workers.get(host.name, 0))
-        | {"spare": bool(host.spare), "has_launcher": host.local and attached}
-        for room, host in zip(rooms, hosts, strict=True)
-    ]
+        # The command line's single role grows and shrinks with the job's hosts.
+        roles[0].per_host = True
+        roles[0].nnodes = [settings.fewest, settings.most]
+    hosts = (*plan.hosts, *spares)
+    nodes = _describe_hosts(options, job, hosts, workers_by_host, facts)
+    setup = JobSetup(settings, nodes, roles, held=options.driven)
+    return replace(plan, hosts=hosts, begin=setup)
+
+
+def build_node(capacity: HostCapacity, worker_count: int) -> HostDescription:
+    """Describe a host to the control plane. A `worker_count` of 0 leaves the number open."""
+    return HostDescription(
+        name=capacity.name,
+        slots=capacity.slots,
+        role=capacity.role,
+        devices=list(capacity.devices),
+        workers=worker_count,
+    )
+
+
+def _describe_hosts(
+    options: LaunchOptions,
+    job: JobSpec,
+    hosts: Sequence[Host],
+    workers_by_host: Mapping[str, int],
+    facts: Facts,
+) -> list[HostDescription]:
+    """Describe all hosts of the plan to the control plane."""
+    # Only slots that the user gave are a limit. Those that planning has filled in are not.
+    named_slots = {host.name: host.slots for host in list_named_hosts(options, facts)}
+    hosts_as_named = [replace(host, slots=named_slots.get(host.name)) for host in hosts]
+    capacities = compute_capacities(job, hosts_as_named, facts)
+
+    local_count = sum(host.local for host in hosts)
+    is_launcher_on_a_host = not options.detach and local_count == 1
+    nodes = []
+    for host, capacity in zip(hosts, capacities, strict=True):
+        node = build_node(capacity, workers_by_host.get(host.name, 0))
+        node.spare = bool(host.spare)
+        node.has_launcher = host.local and is_launcher_on_a_host
+        nodes.append(node)
     if per_node.is_selected(options, facts.env):
-        nodes[0]["order"] = per_node.get_node_rank(options)
-    begin = {"settings": settings, "roles": roles, "nodes": nodes, "held": options.driven}
-    return replace(plan, hosts=hosts, begin=begin)
+        nodes[0].order = per_node.get_node_rank(options)
+    return nodes
 
 
-def build_node(room: HostCapacity, workers: int) -> dict[str, Any]:
-    """What the control plane knows of a host (`control.roster.Node`)."""
-    return {
-        "name": room.name,
-        "slots": room.slots,
-        "role": room.role,
-        "devices": list(room.devices),
-        "workers": workers,
-    }
+def _build_job_settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> JobSettings:
+    """Return the timeouts and the numbers of hosts by which the control plane runs the job."""
+    join_timeout_s = options.join_timeout or 0.0
+    last_call_s = 0.0
+    if per_node.is_selected(options, facts.env):
+        join_timeout_s = per_node.get_timeout(options, "join_timeout")
+        last_call_s = per_node.get_timeout(options, "last_call_timeout")
 
-
-def _settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> dict[str, Any]:
-    """For `control.roster.Settings`."""
-    by_hand = per_node.is_selected(options, facts.env)
-    join_timeout = (
-        per_node.get_timeout(options, "join_timeout") if by_hand else options.join_timeout or 0.0
-    )
     if options.job_file is None:
-        named = sum(not h.spare for h in choose_hosts(options, replace(facts, lost=frozenset())))
-        fewest, most = options.nnodes or (named, named)
-        fewest = fewest if join_timeout else min(fewest, named)  # -n may leave hosts unused
+        hosts_without_losses = choose_hosts(options, replace(facts, lost=frozenset()))
+        host_count = sum(not host.spare for host in hosts_without_losses)
+        fewest, most = options.nnodes or (host_count, host_count)
+        if not join_timeout_s:
+            fewest = min(fewest, host_count)  # `-n` may leave some hosts unused.
+    elif options.nnodes and join_timeout_s:
+        fewest, most = options.nnodes
     else:
-        fewest = most = max(
-            1, job.node_num or 1, *((role.nnodes or (1,))[0] for role in job.roles.values())
-        )
-        if options.nnodes and join_timeout:
-            fewest, most = options.nnodes
-    return {
-        "stop_timeout_s": options.shutdown_timeout,
-        "timeout_s": options.timeout,
-        "fewest": fewest,
-        "most": most,
-        "join_timeout_s": join_timeout,
-        "last_call_s": per_node.get_timeout(options, "last_call_timeout") if by_hand else 0.0,
-        "node_num": job.node_num,
-    }
+        role_minimums = [role.nnodes[0] for role in job.roles.values() if role.nnodes]
+        fewest = max([1, job.node_num or 1, *role_minimums])
+        most = fewest
 
-
-def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
-    """The hosts that the job uses, then its spares. A spare stands in for each one that is `Facts.lost`.
-
-    Slots stay None where only the host itself can say them and has not been asked yet (`Facts.probed`).
-    """
-    named = _named_hosts(options, facts)
-    if options.spares >= len(named):
-        raise ConfigError(
-            f"--spares {options.spares}: leaves none of the hosts to work; name the spares with --hosts, too"
-        )
-    hosts, last = named[: len(named) - options.spares], named[len(named) - options.spares :]
-    if options.job_file is None:
-        hosts = hosts[: options.nnodes[1]] if options.nnodes else hosts
-    elif len(hosts) > 1:
-        hosts = hosts[: _given(options, facts).node_num]
-    spares = [host for host in last if host.name not in facts.lost]
-    hosts = tuple(
-        replace(spares.pop(0), role=host.role) if host.name in facts.lost else host
-        for host in hosts
-        if spares or host.name not in facts.lost
-    )
-    hosts = hosts if options.job_file is not None else _used(options, hosts, facts)
-    return (
-        *hosts,
-        *(replace(host, spare=True) for host in spares),
-        *_witness(options, named, facts),
+    return JobSettings(
+        stop_timeout_s=options.shutdown_timeout,
+        timeout_s=options.timeout,
+        fewest=fewest,
+        most=most,
+        join_timeout_s=join_timeout_s,
+        last_call_s=last_call_s,
+        node_num=job.node_num,
     )
 
 
-def _witness(options: LaunchOptions, named: Sequence[Host], facts: Facts) -> list[Host]:
-    if options.witness is None:
-        return []
-    host, *more = mark_local(parse_hosts(options.witness, "--witness"), facts.own_names)
-    if host.name in {other.name for other in named}:
-        raise ConfigError(f"--witness {host.name}: is a host of the job already; name one more")
-    if more or len(named) < 2:
-        raise ConfigError(
-            f"--witness {options.witness}: is one more host, without workers, for a job of two hosts"
-        )
-    local = host.local and options.launcher != "ssh"
-    return [] if host.name in facts.lost else [replace(host, spare=True, role=WITNESS, local=local)]
-
-
-def _named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
-    """The hosts that `--hosts` names, else the host file, else Slurm's allocation, else this machine."""
-    if options.chosen_hosts:
-        return options.chosen_hosts
-    in_slurm = slurm.uses_allocation(options, facts.env)
-    if in_slurm:
-        hosts = slurm.list_allocated_hosts(options, facts.env)
-    elif options.hosts is not None:
-        hosts = parse_hosts(options.hosts)
-    elif options.hostfile is not None:
-        hosts = parse_hostfile(facts.files[options.hostfile], options.hostfile)
-    else:
-        hosts = (Host("localhost"),)
-    hosts = select_hosts(hosts, options.include, options.exclude)
-    hosts = mark_local(hosts, facts.own_names)
-    if per_node.is_selected(options, facts.env) and facts.own_names:
-        hosts = (replace(hosts[0], name=facts.own_names[0]),)
-    if options.launcher == "ssh" or (in_slurm and slurm.is_one_of_several_tasks(facts.env)):
-        hosts = tuple(replace(host, local=False) for host in hosts)
-    remote = [host.name for host in hosts if not host.local]
-    if remote and options.launcher == "local":
-        names = ", ".join(remote)
-        raise ConfigError(f"--launcher local: this machine only, and it is not {names}")
-    return hosts
-
-
-def _used(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> tuple[Host, ...]:
-    """Of the hosts, those that the one role of a command line uses; their slots filled in."""
-    low = options.nnodes[0] if options.nnodes else 1
-    if low > len(hosts) and not (options.join_timeout or per_node.is_selected(options, facts.env)):
-        names = ", ".join(host.name for host in hosts) + ", beside --spares" * bool(options.spares)
-        raise ConfigError(
-            f"--nnodes {low}: found {len(hosts)} host{'s' if len(hosts) > 1 else ''} ({names}); name "
-            "them with --hosts or --hostfile, or start this command on each with the same --rdzv-endpoint HOST:PORT"
-        )
-    if options.standalone and len(hosts) > 1:
-        raise ConfigError(f"--standalone: is one host, but {len(hosts)} are named")
-    if any(count_workers_on(options, host, facts) is None for host in hosts):
-        return hosts
-    counts = _counts(options, hosts, facts)
-    return tuple(
-        replace(host, slots=host.slots or count)
-        for host, count in zip(hosts, counts, strict=True)
-        if count
-    )
-
-
-def build_dial_settings(
-    options: LaunchOptions, hosts: Sequence[Host], facts: Facts, config: Config
-) -> DialSettings:
-    """How the other hosts are reached, and what the job needs there.
-
-    ssh gives a silent line up when an agent would be, too: not before.
-    """
-    from runtime.launcher.ssh import (  # most launches have one host
-        DialSettings,
-        select_forwarded_env,
-    )
-
-    if options.job_file is not None:
-        roles = list(_given(options, facts).roles.values())
-        runs = [(role.entry, role.workdir, role.python) for role in roles]
-    else:
-        assert options.entry is not None  # else refused when the options were parsed
-        runs = [(options.entry, None, None)]
-    paths = []
-    for entry, workdir, _ in runs:
-        folder = options.workdir or workdir or ""
-        paths += [folder] if folder else []
-        paths += [os.path.join(folder, entry.target)] if entry.form == "script" else []
-    return DialSettings(
-        python=options.python or facts.python,
-        workdir=facts.cwd,
-        pythons=tuple(python for _, _, python in runs if python and not options.python),
-        paths=tuple(dict.fromkeys(paths)),
-        carrier="srun" if slurm.uses_srun(options, hosts, facts.env) else "ssh",
-        ssh_port=options.ssh_port,
-        ssh_config=options.ssh_config,
-        ssh_args=options.ssh_args,
-        env=tuple(
-            item
-            for item in select_forwarded_env(facts.env).items()
-            if item[0].startswith(READ_AT_START)
-        ),
-        timeout_s=options.connect_timeout,
-        alive_interval_s=max(1, math.ceil(config.coordinator.heartbeat_timeout_ms / 3000)),
-    )
+# The job
 
 
 def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> JobSpec:
-    """The job of `--job`, or one elastic role that runs the program. The command line beats the file."""
+    """Return the job of `--job`, or else one with a single elastic role that runs the program.
+
+    Options on the command line override the job file.
+    """
     if options.job_file is not None:
-        job = _given(options, facts)
+        job = load_job_file(options, facts)
     else:
-        assert options.entry is not None  # else refused when the options were parsed
-        role = _role_from_options(options, options.entry, hosts, facts)
-        job = JobSpec(_name_of(role), {role.name: role})
-    if per_node.is_selected(options, facts.env):  # they say where the nodes meet
+        assert options.entry is not None  # `parse_options` refuses a launch without one.
+        role = _build_single_role(options, options.entry, hosts, facts)
+        job = JobSpec(_derive_job_name(role), {role.name: role})
+
+    if per_node.is_selected(options, facts.env):
+        # In a per-node launch these two name the rendezvous, not the address of rank 0.
         options = replace(options, master_addr=None, master_port=None)
-    elastic = [role.name for role in job.roles.values() if role.kind == "elastic"]
-    if options.master_port and len(elastic) > 1:
+    elastic_roles = [role.name for role in job.roles.values() if role.kind == "elastic"]
+    if options.master_port and len(elastic_roles) > 1:
         raise ConfigError(
-            f"--master-port {options.master_port}: one port cannot serve the roles {', '.join(elastic)}; "
-            "leave it out, and each gets a free one"
+            f"--master-port {options.master_port}: one port cannot serve the roles "
+            f"{', '.join(elastic_roles)}; leave it out, and each gets a free one"
         )
+
     env = dict(job.global_env)
     for path in options.env_files:
         env |= parse_env_file(facts.files[path], path, {**facts.env, **env})
-    roles = {name: _overridden(role, options) for name, role in job.roles.items()}
-    return replace(
-        job, name=options.name or job.name, roles=roles, global_env={**env, **options.env}
+    env |= options.env
+    roles = {name: _apply_options(role, options) for name, role in job.roles.items()}
+    return replace(job, name=options.name or job.name, roles=roles, global_env=env)
+
+
+def _build_single_role(
+    options: LaunchOptions, entry: Entry, hosts: tuple[Host, ...], facts: Facts
+) -> RoleSpec:
+    """Return the elastic role that runs the program of the command line."""
+    counts = distribute_workers(options, hosts, facts)
+    is_uniform = len(set(counts)) == 1
+    fewest_nodes = len(hosts)
+    if options.nnodes:
+        fewest_nodes = min(options.nnodes[0], len(hosts))
+    return RoleSpec(
+        name=options.role,
+        kind="elastic",
+        entry=entry,
+        total=sum(counts),
+        restart=Restart("gang", options.max_restarts),
+        nnodes=(fewest_nodes, len(hosts)),
+        nproc_per_node=counts[0] if is_uniform else None,
+        init_process_group=options.init_process_group,
     )
 
 
-def _name_of(role: RoleSpec) -> str:
-    """Of a job of one role: the role's name if it was given one, else the program's."""
-    program = os.path.basename(role.entry.target.rstrip("/")).removesuffix(".py")
-    return program if role.name == "default" else role.name
+def _derive_job_name(role: RoleSpec) -> str:
+    """Name a job after its single role if the user named that, or else after its program."""
+    if role.name != "default":
+        return role.name
+    return os.path.basename(role.entry.target.rstrip("/")).removesuffix(".py")
 
 
-def _overridden(role: RoleSpec, options: LaunchOptions) -> RoleSpec:
-    master = {"MASTER_ADDR": options.master_addr, "MASTER_PORT": options.master_port}
-    chosen = {name: str(value) for name, value in master.items() if value}
+def _apply_options(role: RoleSpec, options: LaunchOptions) -> RoleSpec:
+    """Return the role with those settings replaced that the command line gives."""
+    env = role.env
+    if role.kind == "elastic":
+        env = dict(env)
+        if options.master_addr:
+            env["MASTER_ADDR"] = options.master_addr
+        if options.master_port:
+            env["MASTER_PORT"] = str(options.master_port)
     return replace(
         role,
-        env={**role.env, **chosen} if role.kind == "elastic" else role.env,
+        env=env,
         python=options.python or role.python,
         workdir=options.workdir or role.workdir,
         preload=role.preload if options.preload is None else options.preload,
@@ -303,82 +233,51 @@ def _overridden(role: RoleSpec, options: LaunchOptions) -> RoleSpec:
     )
 
 
-def _role_from_options(
-    options: LaunchOptions, entry: Entry, hosts: tuple[Host, ...], facts: Facts
-) -> RoleSpec:
-    counts = _counts(options, hosts, facts)
-    low = options.nnodes[0] if options.nnodes else len(hosts)
-    return RoleSpec(
-        name=options.role,
-        kind="elastic",
-        entry=entry,
-        total=sum(counts),
-        restart=Restart("gang", options.max_restarts),
-        nnodes=(min(low, len(hosts)), len(hosts)),
-        nproc_per_node=counts[0] if len(set(counts)) == 1 else None,
-        init_process_group=options.init_process_group,
-    )
+# Other hosts
 
 
-def has_named_hosts(options: LaunchOptions) -> bool:
-    """Whether the user has said which hosts to use."""
-    return options.hosts is not None or options.hostfile is not None
+def build_dial_settings(
+    options: LaunchOptions, hosts: Sequence[Host], facts: Facts, config: Config
+) -> DialSettings:
+    """Return how the other hosts are reached, and what the job needs there."""
+    from runtime.launcher.ssh import DialSettings, select_forwarded_env  # A plan does without.
 
-
-def _counts(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> list[int]:
-    """How many workers each host gets."""
-    total, nproc = options.total, options.nproc_per_node
-    if isinstance(nproc, int) and total is not None and total % nproc:
-        raise ConfigError(f"-n {total}: must be a multiple of --nproc-per-node {nproc}")
-    if total is None:
-        return [_count_on(options, host, facts) for host in hosts]
-    if nproc is None and any(host.slots is None for host in hosts):
-        share, left = divmod(total, len(hosts))
-        counts = [share + (number < left) for number in range(len(hosts))]
+    paths = []
+    pythons = []
+    if options.job_file is None:
+        assert options.entry is not None  # `parse_options` refuses a launch without one.
+        paths += _list_required_paths(options.entry, options.workdir)
     else:
-        counts, left = [], total
-        for host in hosts:
-            counts.append(min(left, _count_on(options, host, facts)))
-            left -= counts[-1]
-        if left:
-            room = ", ".join(f"{h.name} {n}" for h, n in zip(hosts, counts, strict=True))
-            raise ConfigError(f"-n {total}: there is room for {total - left} workers ({room})")
-    return counts
+        for role in load_job_file(options, facts).roles.values():
+            paths += _list_required_paths(role.entry, options.workdir or role.workdir)
+            if role.python and not options.python:
+                pythons.append(role.python)
 
-
-def _count_on(options: LaunchOptions, host: Host, facts: Facts) -> int:
-    """`count_workers_on`, where no host can be asked any more."""
-    count = count_workers_on(options, host, facts)
-    if count is not None:
-        return count
-    if options.nproc_per_node is None:
-        return 1  # a dry run asks nobody
-    raise ConfigError(
-        f"--nproc-per-node {options.nproc_per_node}: what host {host.name} has is not known; "
-        "say its slots"
+    forwarded_env = select_forwarded_env(facts.env).items()
+    startup_env = [(name, value) for name, value in forwarded_env if name.startswith(READ_AT_START)]
+    # ssh should give up a silent connection no sooner than the master gives up a silent agent.
+    heartbeat_timeout_s = config.coordinator.heartbeat_timeout_ms / 1000
+    alive_interval_s = max(1, math.ceil(heartbeat_timeout_s / DialSettings.alive_count))
+    return DialSettings(
+        python=options.python or facts.python,
+        workdir=facts.cwd,
+        pythons=tuple(pythons),
+        paths=tuple(dict.fromkeys(paths)),
+        carrier="srun" if slurm.uses_srun(options, hosts, facts.env) else "ssh",
+        ssh_port=options.ssh_port,
+        ssh_config=options.ssh_config,
+        ssh_args=options.ssh_args,
+        env=tuple(startup_env),
+        timeout_s=options.connect_timeout,
+        alive_interval_s=alive_interval_s,
     )
 
 
-def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
-    """`--nproc-per-node` on one host. None: the host must be asked first."""
-    wanted = options.nproc_per_node
-    if isinstance(wanted, int):
-        if host.slots is not None and wanted > host.slots:
-            raise ConfigError(
-                f"--nproc-per-node {wanted}: host {host.name} has {host.slots} "
-                f"slot{'s' if host.slots > 1 else ''}"
-            )
-        return wanted
-    if host.slots is not None:
-        return host.slots
-    if not host.local and host.name not in facts.probed:
-        return None
-    cpus, gpus = facts.probed.get(host.name, (facts.cpu_count, facts.gpu_count))
-    if MASK_VARIABLE in options.env and gpus:
-        gpus = len(parse_mask(options.env[MASK_VARIABLE]))
-    if wanted is None:
-        return (gpus or 1) if has_named_hosts(options) else 1
-    if wanted == "gpu" and not gpus:
-        where = "this machine" if host.local else f"host {host.name}"
-        raise ConfigError(f"--nproc-per-node gpu: {where} has no GPU (allowed: N, cpu, auto)")
-    return cpus if wanted == "cpu" else gpus or cpus
+def _list_required_paths(entry: Entry, workdir: str | None) -> list[str]:
+    """Return the working directory and the script of a role, as far as it has them."""
+    paths = []
+    if workdir:
+        paths.append(workdir)
+    if entry.form == "script":
+        paths.append(os.path.join(workdir or "", entry.target))
+    return paths

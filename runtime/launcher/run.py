@@ -1,27 +1,30 @@
-"""A launch as an object: options in; events, `stop()` and an outcome out.
+"""Runs one launch from its options to its outcome: it plans, dials, assigns, and then watches.
 
-It touches no signal, no terminal and no process that it has not started, so it works on any event loop in any thread.
-`terminal.py` puts the command line around it, `runtime/api/run.py` the Python API.
+A `Launcher` touches no signal, no terminal, and no process that it has not started. So it works on
+any event loop in any thread. `terminal.py` wraps it for the command line, and `api/start.py` for
+the Python API.
 """
 
 from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
+from typing import TYPE_CHECKING
 
 from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.launcher import per_node
 from runtime.launcher.assigning import build_assignments, build_record, is_open
-from runtime.launcher.dial import dial_all
+from runtime.launcher.dial import StartAgent, dial_all
+from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import build_dial_settings, choose_hosts, prepare_plan
+from runtime.launcher.prepare import build_dial_settings, prepare_plan
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
 from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
@@ -35,220 +38,274 @@ from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
 
+if TYPE_CHECKING:
+    from runtime.launcher.addresses import ChosenAddresses
+
 
 def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
-    """The plan of a launch whose entries are there. Raises `ConfigError`."""
+    """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
     return replace(plan, job=check_entries(plan.job, facts.cwd))
 
 
 class Launcher:
-    """One launch. `agent` gives the agent of this machine, if the job needs one. Raises `ConfigError`."""
+    """One launch of a job, or of a host that joins a job. Creating it may raise `ConfigError`.
+
+    `start_local_agent` is called only if the job needs an agent on this machine.
+    """
 
     def __init__(
         self,
         options: LaunchOptions,
         facts: Facts,
-        agent: Callable[[], spawn.LocalAgent] = spawn.start_agent,
+        start_local_agent: StartAgent = spawn.start_agent,
     ) -> None:
-        self.options, self._facts = options, facts
+        self.options = options
         self.config = read_config(options.config_file).louder(options.verbosity)
         unused.warn_of_settings(self.config)
-        self._job_id = options.join or options.job_id or facts.job_id
-        self._agent = agent
-        self._files = ExitStack()
-        self._links: list[AgentLink] = []
-        self._dialling: asyncio.Timeout | None = None
-        self._session: LaunchSession | None = None
-        self._stopped: Outcome | None = None
         self.is_first = True
-        """False: it has joined a job, and `stop` takes only this host out of that."""
+        """This is False after joining a job. `stop` then takes only this host out of the job."""
+        self._facts = facts
+        self._job_id = options.join or options.job_id or facts.job_id
+        self._start_local_agent = start_local_agent
+        self._open_files = ExitStack()
+        self._links: list[AgentLink] = []
+        self._setup_timeout: asyncio.Timeout | None = None
+        """`stop` lets this expire, to interrupt the steps before the session."""
+        self._session: LaunchSession | None = None
+        self._early_outcome: Outcome | None = None
+        """The outcome of a launch that was stopped before it had a session."""
 
     @property
     def job(self) -> JobRecord:
-        """Where the job is, from the event "begun" on."""
+        """Return the job's record. It is available from the event "begun" on."""
         assert self._session is not None
         return self._session.job
 
     async def run(self, listener: EventListener) -> Outcome | None:
-        """Run the job to its end; None if it is detached and goes on. Cancelling kills it.
+        """Run the job to its end. Return None if it is detached and goes on. Cancelling kills it.
 
-        Raises `ConfigError` or `HostsFailed` before any worker is started.
+        `ConfigError` and `HostsFailed` are raised only before any worker has been started.
         """
         try:
-            async with asyncio.timeout(0 if self._stopped else None) as self._dialling:
-                self._session = await self._connect(listener)
-            return self._stopped or await self._session.run()
+            delay_s = 0 if self._early_outcome else None
+            async with asyncio.timeout(delay_s) as self._setup_timeout:
+                self._session = await self._set_up_session(listener)
+            return self._early_outcome or await self._session.run()
         except TimeoutError:
-            if self._stopped is None:
+            if self._early_outcome is None:
                 raise
-            return self._stopped
+            return self._early_outcome
         finally:
-            self._dialling = None
+            self._setup_timeout = None
             self.abandon()
-            self._files.close()
+            self._open_files.close()
             await asyncio.gather(*(link.close() for link in self._links))
 
     def stop(
         self, reason: str, code: int = STOPPED, *, force: bool = False, grace_s: float | None = None
     ) -> None:
-        """Ask the workers to stop, or kill them; `run` returns in a bounded time."""
+        """Ask the workers to stop, or kill them. `run` then returns within a bounded time."""
         if self._session is not None:
             self._session.stop(code, reason, force=force, grace_s=grace_s)
-        elif self._stopped is None:
-            self._stopped = Outcome(code, reason, self._job_id)
-            if self._dialling is not None:
-                self._dialling.reschedule(0)
+        elif self._early_outcome is None:
+            self._early_outcome = Outcome(code, reason, self._job_id)
+            if self._setup_timeout is not None:
+                self._setup_timeout.reschedule(0)
 
     def abandon(self) -> None:
-        """Break all links now. Each host cleans up by itself."""
+        """Break all links now. Each host then cleans up by itself."""
         for link in self._links:
             link.kill()
 
     def suspend(self) -> None:
-        """This process is about to be stopped: the agents are not to take its silence for its death."""
+        """Warn the agents that this process is being suspended, so that they do not think it dead."""
         if self._session is not None:
-            self._session.tell("suspended")
+            self._session.announce_suspension()
 
     def hold(self, held: bool) -> None:
-        """Of a job that is `driven`: whether it is to stay when its own drivers have returned. At first it is."""
+        """Set whether a `driven` job stays up after its own drivers return. At first it does."""
         assert self._session is not None
-        self._session.order("hold", held=held)
+        self._session.hold(held)
 
-    async def _connect(self, listener: EventListener) -> LaunchSession:
+    async def _set_up_session(self, listener: EventListener) -> LaunchSession:
+        """Join an existing job or prepare a new one, up to the point where agents get the job."""
+        is_per_node = per_node.is_selected(self.options, self._facts.env)
+        if is_per_node or self.options.join is not None:
+            session = await self._join_job(listener, is_per_node)
+            if session is not None:
+                return session
+        if self.options.job_id:
+            await self._claim_job_id(listener, is_per_node)
+        if self.options.detach:
+            # The agent outlives us, so it must not hold our standard error open.
+            log_fd = await self._open_agent_log()
+            self._start_local_agent = partial(spawn.start_agent, stderr=log_fd)
+        return await self._start_job(listener, is_per_node)
+
+    async def _join_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession | None:
+        """Return the session of a joining host, or None if this node must start the job itself."""
+        from runtime.launcher import joining
+
         options = self.options
-        by_hand = per_node.is_selected(options, self._facts.env)
-        if by_hand or options.join is not None:
-            from runtime.launcher import joining
+        facts = self._facts
+        plan = plan_launch(options, facts) if is_per_node else None
+        welcome = await joining.request_welcome(options, facts, plan, listener, self._open_files)
+        if welcome is None:
+            return None
+        self.is_first = False
+        settings = joining.build_ssh_settings(options, facts)
+        self._links = await dial_all([Host(facts.own_names[0])], settings, self._start_local_agent)
+        return await joining.build_session(options, facts, welcome, plan, self._links[0], listener)
 
-            own = plan_launch(options, self._facts) if by_hand else None
-            welcome = await joining.request_welcome(
-                options, self._facts, own, listener, self._files
-            )
-            if welcome:
-                self.is_first = False
-                host = Host(self._facts.own_names[0])
-                self._links = await dial_all(
-                    [host], joining.build_ssh_settings(options, self._facts), self._agent
-                )
-                return await joining.build_session(
-                    options, self._facts, welcome, own, self._links[0], listener
-                )
-        if options.job_id and await self._id_is_taken(by_hand):
-            wished, self._job_id = self._job_id, f"{self._job_id}-{os.urandom(2).hex()}"
-            if by_hand:  # the other nodes ask for the id that they were given
-                raise ConfigError(
-                    f"--rdzv-id {wished}: a job of this id runs already; give all nodes another one"
-                )
-            self.options = replace(options, job_id=self._job_id)
-            await listener(
-                LaunchEvent(
-                    "message", f"another job has the id {wished}: this one is {self._job_id}"
-                )
-            )
-        if options.detach:
-            self._agent = partial(spawn.start_agent, stderr=await self._agent_log())
-        return await self._begin(listener, by_hand)
-
-    async def _begin(self, listener: EventListener, by_hand: bool) -> LaunchSession:
-        """As the launcher of the job's first host."""
-        options, chosen = self.options, None
+    async def _start_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession:
+        """Return the session of a new job, with a link to each of its hosts."""
+        options = self.options
         hosts = choose_hosts(options, self._facts)
         settings = build_dial_settings(options, hosts, self._facts, self.config)
-        alone = len(hosts) == 1 and hosts[0].local and not by_hand and options.join_timeout is None
-        if alone:
+        expects_others = is_per_node or options.join_timeout is not None
+        is_alone = len(hosts) == 1 and hosts[0].local and not expects_others
+        if is_alone:
+            # There is nothing to learn in a handshake, so do not wait for the agent's interpreter.
             plan = plan_launch(options, self._facts)
-            self._links = [await AgentLink.from_local_agent(hosts[0], self._agent())]
+            self._links = [await AgentLink.from_local_agent(hosts[0], self._start_local_agent())]
         else:
-            plan = await self._dial(hosts, settings, listener)
-        if waiting := per_node.describe_missing_hosts(options, plan, self._facts.env):
-            await listener(LaunchEvent("message", waiting))
+            plan = await self._dial_and_plan(hosts, settings, listener)
+
+        missing_hosts = per_node.describe_missing_hosts(options, plan, self._facts.env)
+        if missing_hosts:
+            await listener(LaunchEvent("message", missing_hosts))
         links = self._links
-        if by_hand:
+        addresses = None
+        if not is_alone:
+            addresses = await self._choose_addresses(plan, settings, is_per_node)
+        assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
+        record = build_record(links, assignments, settings, plan.launches)
+        return LaunchSession(links, assignments, record, listener)
+
+    async def _choose_addresses(
+        self, plan: Plan, settings: DialSettings, is_per_node: bool
+    ) -> ChosenAddresses | None:
+        """Return the hosts' addresses, or None if the job needs no network."""
+        options = self.options
+        links = self._links
+        if is_per_node:
             from runtime.launcher.joining import choose_first_address
 
-            chosen = await choose_first_address(links[0], options)
-        elif (
-            len(links) > 1
-            or not links[0].local
-            or (not alone and is_open(options, plan) and list_interfaces())
-        ):
-            from runtime.launcher.addresses import choose_addresses
+            return await choose_first_address(links[0], options)
 
-            chosen = await choose_addresses(links, options.iface, options.port_range)
-            if options.driven and settings.carrier == "srun":  # no sshd has seen our address
-                own = tuple(address for _, address in list_interfaces())
-                chosen = replace(chosen, accept_from=chosen.accept_from + own)
-        assignments = build_assignments(options, plan, self.config, links, chosen, self._facts)
-        return LaunchSession(
-            links, assignments, build_record(links, assignments, settings, plan.launches), listener
-        )
+        is_only_local = len(links) == 1 and links[0].local
+        if is_only_local and not (is_open(options, plan) and list_interfaces()):
+            return None
+        from runtime.launcher.addresses import choose_addresses
 
-    async def _dial(
+        addresses = await choose_addresses(links, options.iface, options.port_range)
+        if options.driven and settings.carrier == "srun":
+            # This program will call the workers, and no ssh server has told the hosts its address.
+            own_addresses = tuple(address for _, address in list_interfaces())
+            return replace(addresses, accept_from=addresses.accept_from + own_addresses)
+        return addresses
+
+    async def _dial_and_plan(
         self, hosts: Sequence[Host], settings: DialSettings, listener: EventListener
     ) -> Plan:
-        """Other hosts are asked what they have before the job is planned. Those that it does not use are let go."""
-        lost: list[HostFailure] = []
+        """Dial the hosts, plan with what they have, and keep only the links that the plan uses."""
+        unreachable: list[HostFailure] = []
         if self.options.sync is not None:
-            from runtime.launcher.sync import sync_directory
+            hosts = await _sync_files(hosts, self.options.sync, settings, unreachable)
+        self._links = await dial_all(hosts, settings, self._start_local_agent, unreachable)
+        self._facts = _add_host_facts(self._facts, self._links, unreachable)
 
-            try:
-                await sync_directory(hosts, self.options.sync, settings)
-            except HostsFailed as error:
-                lost += error.failures
-                hosts = [host for host in hosts if host.name not in {f.host for f in lost}]
-                if not hosts or not all(failure.unreachable for failure in lost):
-                    raise
-        links = self._links = await dial_all(hosts, settings, self._agent, lost)
-        hellos = {link.host.name: link.hello for link in links if link.hello}
-        found = {name: (hello.cpu_count, hello.gpu_count) for name, hello in hellos.items()}
-        masks = {name: hello.mask for name, hello in hellos.items()}
-        self._facts = replace(
-            self._facts, probed=found, masks=masks, lost=frozenset(f.host for f in lost)
-        )
         try:
             plan = plan_launch(self.options, self._facts)
         except ConfigError as error:
-            raise HostsFailed.from_failures(lost) if lost else error from None
-        by_name = {link.host.name: link for link in links}
-        if any(host.name not in by_name for host in plan.hosts):
-            raise HostsFailed.from_failures(lost)
-        for failure in lost:
-            await listener(
-                LaunchEvent(
-                    "message",
-                    f"host {failure.host} is lost, and the job starts without it: {failure.reason}",
-                )
-            )
-        used = [by_name.pop(host.name) for host in plan.hosts]
-        await asyncio.gather(*(link.close() for link in by_name.values()))
-        self._links = used
+            # If hosts are missing, that is the likely cause, and the better thing to report.
+            if unreachable:
+                raise HostsFailed.from_failures(unreachable) from None
+            raise error from None
+        unused_links = {link.host.name: link for link in self._links}
+        if any(host.name not in unused_links for host in plan.hosts):
+            raise HostsFailed.from_failures(unreachable)
+
+        for failure in unreachable:
+            text = f"host {failure.host} is lost, and the job starts without it: {failure.reason}"
+            await listener(LaunchEvent("message", text))
+        used_links = [unused_links.pop(host.name) for host in plan.hosts]
+        await asyncio.gather(*(link.close() for link in unused_links.values()))
+        self._links = used_links
         return plan
 
-    async def _id_is_taken(self, by_hand: bool) -> bool:
-        """By another launcher, which holds its lock, or by a detached job. Nodes that are started by hand cannot
-        choose another id, so for them a job that cannot be asked has ended."""
-        from runtime.launcher import job_client  # few launches choose their id
+    async def _claim_job_id(self, listener: EventListener, is_per_node: bool) -> None:
+        """Lock the id that the user has chosen. If another job has it, add a random suffix."""
+        if not await self._is_job_id_taken(is_per_node):
+            return
+        taken_id = self._job_id
+        if is_per_node:  # The other nodes would go on asking for the id that they were given.
+            raise ConfigError(
+                f"--rdzv-id {taken_id}: a job of this id runs already; give all nodes another one"
+            )
+        self._job_id = f"{taken_id}-{os.urandom(2).hex()}"
+        self.options = replace(self.options, job_id=self._job_id)
+        text = f"another job has the id {taken_id}: this one is {self._job_id}"
+        await listener(LaunchEvent("message", text))
+
+    async def _is_job_id_taken(self, is_per_node: bool) -> bool:
+        """Try to lock the id. Return whether another launcher or a detached job has it."""
+        from runtime.launcher import job_client  # Few launches choose their id.
 
         with suppress(OSError, RuntimeFault):
-            if (lock := await run_in_home(partial(jobs.claim_id, self._job_id))) is None:
+            lock = await run_in_home(partial(jobs.claim_id, self._job_id))
+            if lock is None:
                 return True
-            self._files.enter_context(lock)
-            earlier = await run_on_disk(jobs.read, self._job_id)
-            stage = (await job_client.query_state(earlier)).stage
-            return (
-                not by_hand if stage == "unknown" else stage not in ("finished", "failed", "lost")
-            )
+            self._open_files.enter_context(lock)
+            earlier_job = await run_on_disk(jobs.read, self._job_id)
+            state = await job_client.query_state(earlier_job)
+            if state.stage == "unknown":
+                # A per-node launch cannot choose another id, so it assumes that the job has ended.
+                return not is_per_node
+            return state.stage not in ("finished", "failed", "lost")
         return False
 
-    async def _agent_log(self) -> int:
-        """For the agent of a detached job, which must not hold our standard error."""
+    async def _open_agent_log(self) -> int:
+        """Open the file for a detached agent's standard error, and return its descriptor."""
         try:
-            return self._files.enter_context(
-                await run_in_home(partial(jobs.open_agent_log, self._job_id))
-            ).fileno()
+            log_file = await run_in_home(partial(jobs.open_agent_log, self._job_id))
         except OSError as error:
             raise ConfigError(
                 f"--detach: nowhere to keep the job's record ({error}); set TMPDIR"
             ) from None
+        return self._open_files.enter_context(log_file).fileno()
+
+
+async def _sync_files(
+    hosts: Sequence[Host], directory: str, settings: DialSettings, unreachable: list[HostFailure]
+) -> Sequence[Host]:
+    """Copy `directory` to the hosts. Return those that got it, and add the rest to `unreachable`.
+
+    Raise `HostsFailed` if no host is left, or if a host was reached but did not take the files.
+    """
+    from runtime.launcher.sync import sync_directory
+
+    try:
+        await sync_directory(hosts, directory, settings)
+    except HostsFailed as error:
+        failed_names = {failure.host for failure in error.failures}
+        hosts = [host for host in hosts if host.name not in failed_names]
+        if not hosts or not all(failure.unreachable for failure in error.failures):
+            raise
+        unreachable += error.failures
+    return hosts
+
+
+def _add_host_facts(
+    facts: Facts, links: Sequence[AgentLink], unreachable: Sequence[HostFailure]
+) -> Facts:
+    """Return `facts` with what the handshakes have revealed, and with the hosts that are lost."""
+    hellos = {link.host.name: link.hello for link in links if link.hello}
+    return replace(
+        facts,
+        probed={name: (hello.cpu_count, hello.gpu_count) for name, hello in hellos.items()},
+        masks={name: hello.mask for name, hello in hellos.items()},
+        lost=frozenset(failure.host for failure in unreachable),
+    )

@@ -1,57 +1,90 @@
-"""The launcher's talk with the agents while a job runs: assignments and commands go down, events come up.
+"""Talks to the agents while a job runs: assignments and commands go down, and events come up.
 
-The master decides; the launcher only tells it what nobody else can know: which link has ended. An agent whose link
-ends without a last word is lost with its host.
+The master makes all decisions about the job. The launcher only tells it what nobody else can know,
+namely that a link has ended. An agent whose link ends without a final report is lost with its host.
+`agent/messages.py` declares the commands and events.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import pickle
-import signal
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from functools import partial
-from math import inf
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from runtime.agent.messages import (
+    AgentEvent,
+    AnyEvent,
+    BegunEvent,
+    DetachCommand,
+    DetachedEvent,
+    DrainingEvent,
+    EndEvent,
+    ExitedEvent,
+    HoldCommand,
+    HostGoneCommand,
+    HostsEvent,
+    JobCommand,
+    KillCommand,
+    LeaveCommand,
+    ListeningEvent,
+    LogEvent,
+    MasterAddressCommand,
+    MasterEvent,
+    MessageEvent,
+    PingCommand,
+    RefusedEvent,
+    RegisterCommand,
+    RestartingEvent,
+    StartedEvent,
+    StopCommand,
+    SuspendedCommand,
+    VotersEvent,
+)
 from runtime.base import aio
+from runtime.base.messages import decode, encode
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.leader import VOTER_COUNT
 from runtime.errors import ConfigError, WireError
 from runtime.job import format_actor_name
+from runtime.launcher.agent_state import AgentState, describe_link_exit, explain_master_loss
 from runtime.launcher.link import AgentLink
 from runtime.plan.assignment import Assignment
-from runtime.processes import spawn
 from runtime.processes.channel import Frame, FrameKind
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
 from runtime.status import jobs, report
-from runtime.status.outcome import decode_outcome
 from runtime.status.records import JobRecord
+from runtime.status.report import Outcome
 from runtime.status.screens import describe_start
 
-_CLEANUP_S = 3.0
-_AFTER_END_S = 5.0
-"""For an agent's process to exit after its last word."""
-_LEAVE_S = 3.0
-"""For the other agents to leave once the job has ended."""
-_LAST_WORDS_S = 2.0
-"""Of that, how long they wait to hear of the end from the control plane."""
-_AGENT_MARGIN_S = 8.0
-"""What an agent may take beyond the time that its workers were given."""
-_PING_S = 1.0
-_FILES_S = 2.0
-"""Nobody waits longer for a home directory whose server is stuck."""
+_KILL_TIMEOUT_S = 3.0
+"""How long agents get to clean up after the job, or their links, have been killed."""
+_EXIT_TIMEOUT_S = 5.0
+"""How long an agent's process gets to exit after its final report."""
+_LEAVE_TIMEOUT_S = 3.0
+"""How long the other agents get to leave once the job has ended."""
+_VERDICT_WAIT_S = 2.0
+"""For this part of `_LEAVE_TIMEOUT_S`, they may wait to learn of the end from the master."""
+_STOP_MARGIN_S = 8.0
+"""How long an agent may take to stop beyond the time that its workers were given."""
+_PING_INTERVAL_S = 1.0
+_DISK_TIMEOUT_S = 2.0
+"""The time limit for writing to the home directory, whose file server may hang."""
+
+_MasterCommand = StopCommand | KillCommand | HoldCommand | HostGoneCommand
 
 
 class LaunchEvent(NamedTuple):
-    """Something that a job does. `kind`:
+    """Something that has happened in a job. These are the values of `kind`:
 
-    - "begun": all hosts are there, and the workers are being started; `text` says which, and where
-    - "started", "exited": the worker `name`; `text` is the cause of its end
-    - "stdout", "stderr": `data` are whole lines of workers, with their prefix
+    - "begun": all hosts are there, and the workers that `text` lists are being started
+    - "started", "exited": the worker `name` has started, or has ended for the cause `text`
+    - "stdout", "stderr": `data` has whole lines of workers, each with its prefix
     - "restarting", "message": `text` is for the user
     """
 
@@ -62,36 +95,15 @@ class LaunchEvent(NamedTuple):
 
 
 EventListener = Callable[[LaunchEvent], Awaitable[None]]
-"""A host's next event waits until the listener returns: that is the backpressure on output."""
-
-
-@dataclass(eq=False)
-class _Host:
-    """One agent, and what is known of it. `heard`: loop time of its last message; infinite for a local agent that still starts.
-    `reading`: we wait for it, not for the listener. `end`: its last word. `why`: how it was lost without one."""
-
-    rank: int
-    link: AgentLink
-    assignment: Assignment
-    heard: float
-    reading: bool = True
-    end: dict[str, Any] | None = None
-    why: str = ""
-    detached: bool = False
-    """It goes on without us."""
-    done: asyncio.Event = field(default_factory=asyncio.Event)
-
-    @property
-    def name(self) -> str:
-        return self.assignment.host
-
-    def tell(self, op: str, **values: Any) -> None:
-        self.link.channel.send_message(FrameKind.COMMAND, {"op": op, **values})
+"""A receiver of events. A host's next event waits until it returns, which throttles output."""
 
 
 class LaunchSession(aio.Service):
-    """One attached job. `links`, `assignments`: of the plan's hosts, in their order. `job`: its record, which the first
-    agent completes."""
+    """The launcher's connection to the agents of one job, from their assignments to the outcome.
+
+    `links` and `assignments` are in the order of the plan's hosts. `job` is the job's record, which
+    the session completes and keeps up to date.
+    """
 
     def __init__(
         self,
@@ -101,339 +113,392 @@ class LaunchSession(aio.Service):
         listener: EventListener,
     ) -> None:
         super().__init__("session")
+        self.job = job
+        self._listener = listener
+        self._agents: list[AgentState] = []
         now = asyncio.get_running_loop().time()
-        pairs = enumerate(zip(links, assignments, strict=True))
-        self._hosts = [
-            _Host(rank, link, assignment, inf if link.hello is None else now)
-            for rank, (link, assignment) in pairs
-        ]
-        self._first = self._hosts[0]
-        self._assignment, self.job, self._listener = self._first.assignment, job, listener
+        for node, (link, assignment) in enumerate(zip(links, assignments, strict=True)):
+            last_heard_at = math.inf if link.hello is None else now
+            self._agents.append(AgentState(node, link, assignment, last_heard_at))
+        self._first_agent = self._agents[0]
+        self._assignment = self._first_agent.assignment
         self._has_joined = self._assignment.node_rank < 0
-        self._silence_s = self._assignment.settings.coordinator.heartbeat_timeout_ms / 1000
-        self._started: set[str] = set()
-        self._ours = {format_actor_name(*worker) for host in job.hosts for worker in host.ranks}
-        """The workers on the hosts that we have started."""
-        self._begun = self._detaching = self._draining = False
-        self._restarts = 0
-        self._master, self._voters = 0, [0]
-        """As ranks of hosts; those beyond ours have joined. No voters: those of a new master are not known yet."""
-        self._master_view = self._voters_view = 0
-        self._orders: dict[object, dict[str, Any]] = {}
-        """What the master was told; the next one is told again."""
-        self._over = asyncio.Event()
-        self._stopped: tuple[int, str] | None = None
+        """This launcher's only host has joined an existing job."""
 
-    async def run(self) -> report.Outcome | None:
-        """Until the job has ended. None: it is detached, and goes on without us. The caller closes the links."""
+        # The job's progress.
+        self._has_begun = False
+        self._is_draining = False
+        self._is_detaching = False
+        self._restart_count = 0
+        self._started_workers: set[str] = set()
+        self._expected_workers: set[str] = set()
+        """The workers on the hosts that this launcher has started."""
+        for host in job.hosts:
+            self._expected_workers.update(format_actor_name(*worker) for worker in host.ranks)
+        self._first_stop: tuple[int, str] | None = None
+        """The exit code and the reason of the first call of `stop`."""
+        self._job_over = asyncio.Event()
+
+        # The control plane, as node indices. An index beyond our agents is a host that has joined.
+        self._master = 0
+        self._master_view = 0
+        self._voters = [0]
+        """This is empty while the voters of a new master are not known yet."""
+        self._voters_view = 0
+        self._master_commands: dict[tuple[type, int | None], _MasterCommand] = {}
+        """The commands that were sent to the master. A new master gets them again."""
+
+    async def run(self) -> Outcome | None:
+        """Send the assignments, and wait for the job's end. The caller then closes the links.
+
+        Return None if the job is detached and goes on without us.
+        """
         async with self:
-            for host in self._hosts:
-                host.link.channel.send(FrameKind.JOB, pickle.dumps(host.assignment, protocol=5))
-                self.spawn(self._read(host), f"agent of {host.name}")
-            if self._stopped is not None:
-                self.stop(*self._stopped)
-            if len(self._hosts) > 1 or not self._first.link.local:
-                self.spawn(self._ping(), "ping")
-            await self._over.wait()
-            if self._detached:
-                for host in self._hosts:
-                    host.link.disown()
+            for agent in self._agents:
+                agent.link.channel.send(FrameKind.JOB, pickle.dumps(agent.assignment, protocol=5))
+                self.spawn(self._receive_from(agent), f"agent of {agent.name}")
+            if self._first_stop is not None:
+                self.stop(*self._first_stop)
+            if len(self._agents) > 1 or not self._first_agent.link.local:
+                self.spawn(self._ping_agents(), "ping")
+
+            await self._job_over.wait()
+            if self._is_detached():
+                for agent in self._agents:
+                    agent.link.disown()
                 return None
-            await self._end_others()
-            await asyncio.gather(*(host.link.wait_for_exit(_AFTER_END_S) for host in self._hosts))
-        outcome = self._outcome()
-        await self._keep(outcome)
+            await self._dismiss_remaining_agents()
+            exits = [agent.link.wait_for_exit(_EXIT_TIMEOUT_S) for agent in self._agents]
+            await asyncio.gather(*exits)
+        outcome = self._build_outcome()
+        await self._store_outcome(outcome)
         return outcome
+
+    # Commands
 
     def stop(
         self, code: int, reason: str, *, force: bool = False, grace_s: float | None = None
     ) -> None:
-        """Ask the workers to stop, or kill them. The first code and reason that were given stand."""
-        code, reason = self._stopped = self._stopped or (code, reason)
-        if self.running and self._tasks:  # the assignments are sent
-            self.order("kill" if force else "stop", reason=reason, code=code, grace_s=grace_s)
-            grace_s = (grace_s or self._assignment.shutdown_timeout_s) + _AGENT_MARGIN_S
-            self.spawn(self._give_up(_CLEANUP_S if force else grace_s, force), "give up")
+        """Ask the workers to stop, or kill them. The first call's code and reason count."""
+        if self._first_stop is None:
+            self._first_stop = (code, reason)
+        code, reason = self._first_stop
+        if not (self.running and self._tasks):
+            return  # `run` calls this again once it has sent the assignments.
+        if force:
+            self._send_to_master(KillCommand(reason, code))
+            timeout_s = _KILL_TIMEOUT_S
+        else:
+            self._send_to_master(StopCommand(reason, code, grace_s))
+            timeout_s = (grace_s or self._assignment.shutdown_timeout_s) + _STOP_MARGIN_S
+        self.spawn(self._enforce_stop(timeout_s, force), "enforce stop")
 
-    async def _give_up(self, after_s: float, force: bool) -> None:
-        """Neither an agent nor a listener that hangs keeps a job that is to stop."""
-        await asyncio.sleep(after_s)
-        await asyncio.sleep(self._assignment.drain_timeout_s * (self._draining and not force))
-        for host in self._hosts:
-            host.link.kill()
-        await asyncio.sleep(_CLEANUP_S)
-        self._over.set()
+    def hold(self, held: bool) -> None:
+        """Tell the master whether the job stays up after its own drivers have returned."""
+        self._send_to_master(HoldCommand(held))
 
-    def order(self, op: str, **values: Any) -> None:
-        """Send a command to the master, by its own link if we have that."""
-        self._orders[op, values.get("node")] = {"op": op, **values}
-        best = min(self._hosts, key=lambda host: (host.done.is_set(), host.rank != self._master))
-        best.tell(op, **values)
+    def announce_suspension(self) -> None:
+        """Tell the agents that the launcher is about to fall silent without being dead."""
+        self._broadcast(SuspendedCommand())
 
-    def _maybe_end(self) -> None:
-        """End the session if the job has ended, goes on without us, or can have no master any more."""
-        done = [host for host in self._hosts if host.done.is_set()]
-        lost_voters = sum(host.rank in self._voters for host in done if _loss_of(host))
-        if (
-            self._detached
-            or len(done) == len(self._hosts)
-            or (self._voters and 2 * lost_voters >= len(self._voters))
-            or (self._end or {}).get("decides")
-        ):
-            self._over.set()
+    async def _enforce_stop(self, timeout_s: float, force: bool) -> None:
+        """End the session after a timeout, even if an agent or the listener hangs."""
+        await asyncio.sleep(timeout_s)
+        if self._is_draining and not force:  # A checkpoint is still being written.
+            await asyncio.sleep(self._assignment.drain_timeout_s)
+        for agent in self._agents:
+            agent.link.kill()
+        await asyncio.sleep(_KILL_TIMEOUT_S)
+        self._job_over.set()
 
-    def _order_again(self) -> None:
-        for values in list(self._orders.values()):
-            self.order(**values)
-
-    @property
-    def _end(self) -> dict[str, Any] | None:
-        """The last word that has the job's outcome, the master's by preference."""
-        ends = (host.end for host in self._hosts if host.end and "outcome" in host.end)
-        return max(ends, key=lambda end: bool(end.get("decides")), default=None)
-
-    def tell(self, op: str, **values: Any) -> None:
-        """Send a command to all agents."""
-        for host in self._hosts:
-            host.tell(op, **values)
-
-    @property
-    def _detached(self) -> bool:
-        """Every agent knows that it goes on without us."""
-        return (
-            self._end is None
-            and any(host.detached for host in self._hosts)
-            and all(host.detached or host.done.is_set() for host in self._hosts)
+    def _send_to_master(self, command: _MasterCommand) -> None:
+        """Send a command to the master's agent, or else to any agent that can pass it on."""
+        # A command replaces the earlier one of its kind, unless that was about another host.
+        node = command.node if isinstance(command, HostGoneCommand) else None
+        self._master_commands[type(command), node] = command
+        receiver = min(
+            self._agents, key=lambda agent: (agent.done.is_set(), agent.node != self._master)
         )
+        receiver.send(command)
 
-    async def _end_others(self) -> None:
-        """The job has ended, or can have no master: nobody else has anything more to do."""
-        others, end = [host for host in self._hosts if not host.done.is_set()], self._end
-        reason = "the control plane is lost" if end is None else "the job has ended"
-        gone = end.get("lost_hosts", ()) if end else ()
-        # The others hear of the end by the control plane, unless it could not tell them.
-        after_s = 0.0 if end is None or end.get("undecided", True) else _LAST_WORDS_S
-        for host in others:
-            if host.rank in gone:  # what it does when it comes back is its own business
-                host.link.kill()
-            host.tell("leave", reason=reason, after_s=after_s)
-        waits = [self.spawn(host.done.wait(), f"end of {host.name}") for host in others]
-        if waits:
-            await asyncio.wait(waits, timeout=_LEAVE_S)
-        for host in others:
-            if not host.done.is_set():
-                host.link.kill()
+    def _broadcast(self, command: JobCommand) -> None:
+        for agent in self._agents:
+            agent.send(command)
 
-    # -- what the agents say ------------------------------------------------------------------
+    # Events
 
-    async def _read(self, host: _Host) -> None:
-        """Take what one agent says, until its link has ended."""
+    async def _receive_from(self, agent: AgentState) -> None:
+        """Handle the frames of one agent until its link has ended."""
         clock = asyncio.get_running_loop().time
         try:
-            while (frame := await host.link.channel.receive()) is not None:
-                host.reading = False  # a console that is full is not the host's silence
-                await self._take(host, frame)
-                host.reading, host.heard = True, clock()
+            while (frame := await agent.link.channel.receive()) is not None:
+                # Time that we spend on a full console must not count as the agent's silence.
+                agent.is_awaited = False
+                await self._handle_frame(agent, frame)
+                agent.is_awaited = True
+                agent.last_heard_at = clock()
         except WireError as error:
-            host.why = f"what came from it cannot be understood: {error}"
-            host.link.kill()
-        if host.end is None and not self._detached:
-            self._lost(host, await host.link.wait_for_exit(_AFTER_END_S))
-        host.done.set()
-        self._maybe_end()
+            agent.link_failure = f"what came from it cannot be understood: {error}"
+            agent.link.kill()
+        if agent.final_report is None and not self._is_detached():
+            await self._handle_lost_link(agent)
+        agent.done.set()
+        self._finish_if_over()
 
-    async def _take(self, host: _Host, frame: Frame) -> None:
+    async def _handle_frame(self, agent: AgentState, frame: Frame) -> None:
+        """Pass output on, or handle an event. Raise `WireError` if the link carries garbage."""
         if frame.kind in (FrameKind.STDOUT, FrameKind.STDERR):
             await self._listener(LaunchEvent(frame.kind.name.lower(), data=frame.body))
             return
-        event = frame.unpack()
-        match event["event"]:
-            case "listening":
-                for other in self._hosts[1:]:
-                    other.tell("control", peer=event["peer"], address=event["address"])
-                await self._register(event)
+        data = frame.unpack()
+        try:
+            event = decode(data, AnyEvent)
+        except WireError as error:
+            # The link itself is intact, so one bad event is no reason to give up the host.
+            await self._show_message(f"{self._format_host_prefix(agent)}event ignored: {error}")
+            return
+        await self._handle_event(agent, event)
+
+    async def _handle_event(self, agent: AgentState, event: AgentEvent) -> None:
+        """Update the session's state from one event, and tell the listener what concerns it."""
+        match event:
+            case ListeningEvent():
+                for other in self._agents[1:]:
+                    other.send(MasterAddressCommand(event.peer, event.address))
+                await self._register_job(event)
             # The launcher of a host that has joined knows only that host. When that becomes
             # master, its agent keeps the record of the whole job (`agent/record.py`).
-            case "hosts" if not self._has_joined:
-                await self._note_hosts(event)
-            case "master" if event["view"] > self._master_view:
-                self._master_view, self._master = event["view"], event["node"]
-                if self._voters_view < event["view"]:
-                    self._voters_view, self._voters = event["view"], []
-                self._order_again()
-            case "voters" if event["view"] >= self._voters_view and not self._has_joined:
-                self._voters_view, self._voters = event["view"], event["voters"]
-                self._maybe_end()
-            case "begun" if not self._begun:
-                self._begun = True
-                self._maybe_detach()
-                if not self._has_joined:  # else the job has begun long ago
+            case HostsEvent() if not self._has_joined:
+                await self._update_hosts(event)
+            case MasterEvent() if event.view > self._master_view:
+                self._follow_new_master(event)
+            case VotersEvent() if event.view >= self._voters_view and not self._has_joined:
+                self._voters_view = event.view
+                self._voters = event.voters
+                self._finish_if_over()
+            case BegunEvent() if not self._has_begun:
+                self._has_begun = True
+                self._detach_if_ready()
+                if not self._has_joined:  # For a host that joins, the job began long ago.
                     await self._listener(LaunchEvent("begun", describe_start(self.job)))
-            case "exited" | "message":
-                await self._listener(
-                    LaunchEvent(event["event"], event.get("text", ""), event.get("name", ""))
-                )
-            case "draining":
-                self._draining = True
-                await self._listener(LaunchEvent("message", event["text"]))
-            case "started":
-                self._started.add(event["name"])
-                self._maybe_detach()
-                await self._listener(LaunchEvent("started", name=event["name"]))
-            case "detached":
-                host.detached = True
-                self._maybe_end()
-            case "restarting":
-                self._restarts += 1
-                await self._listener(LaunchEvent("restarting", report.describe_restart(event)))
-            case "log":
-                await self._listener(
-                    LaunchEvent("message", self._where(host) + event["text"].rstrip())
-                )
-            case "end" | "refused":
-                self._ended(host, event)
+            case StartedEvent():
+                self._started_workers.add(event.name)
+                self._detach_if_ready()
+                await self._listener(LaunchEvent("started", name=event.name))
+            case ExitedEvent():
+                await self._listener(LaunchEvent("exited", event.cause, event.name))
+            case RestartingEvent():
+                self._restart_count += 1
+                text = report.describe_restart(encode(event))  # TRANSITIONAL
+                await self._listener(LaunchEvent("restarting", text))
+            case MessageEvent():
+                await self._show_message(event.text)
+            case LogEvent():
+                await self._show_message(self._format_host_prefix(agent) + event.text.rstrip())
+            case DrainingEvent():
+                self._is_draining = True
+                await self._show_message(event.text)
+            case DetachedEvent():
+                agent.is_detached = True
+                self._finish_if_over()
+            case EndEvent() | RefusedEvent():
+                self._handle_final_report(agent, event)
 
-    async def _register(self, event: Mapping[str, Any]) -> None:
-        """Let the job be found by those who want to see or stop it."""
-        if self._assignment.traceless:
-            return
-        first = self.job.hosts[0]._replace(
-            log_dir=event["log_dir"], process=tuple(event["process"])
-        )
-        self.job = self.job._replace(peer=event["peer"], hosts=(first, *self.job.hosts[1:]))
-        try:
-            await run_in_home(partial(jobs.register, self.job), _FILES_S)
-        except (ConfigError, OSError) as why:
-            await self._listener(LaunchEvent("message", f"nobody else can find this job: {why}"))
-        self._first.tell(
-            "register", record=jobs.encode_record(self.job), written=self._first.link.local
-        )
+    async def _show_message(self, text: str) -> None:
+        await self._listener(LaunchEvent("message", text))
 
-    async def _note_hosts(self, event: Mapping[str, Any]) -> None:
-        """Bring the record up to date: hosts have joined or are lost, or workers have moved."""
-        before = self.job
-        self.job = jobs.apply_nodes(before, event["nodes"])
-        self._ours = {name for name, node in event["placed"].items() if node < len(self._hosts)}
-        self._maybe_detach()
-        if self.job.peer and len(self.job.hosts) > len(before.hosts):
-            with suppress(ConfigError, OSError):
-                await run_on_disk(jobs.extend, self.job, timeout_s=_FILES_S)
+    def _format_host_prefix(self, agent: AgentState) -> str:
+        """Return the host's name to put before its messages, or "" if there is only one host."""
+        return f"{agent.name}: " if len(self._agents) > 1 else ""
 
-    def _list_heirs(self) -> list[str]:
-        """Return the hosts that have joined and may carry the job on, now that ours are gone."""
-        needs_this_machine = any(host.link.local for host in self._hosts)
-        if self._end is not None or needs_this_machine or len(self.job.hosts) < VOTER_COUNT:
-            return []
-        return [host.name for host in self.job.hosts if host.joined and not host.lost]
+    def _follow_new_master(self, event: MasterEvent) -> None:
+        """Note the new master, and repeat the commands that the old one may have taken with it."""
+        self._master_view = event.view
+        self._master = event.node
+        if self._voters_view < event.view:
+            self._voters_view = event.view
+            self._voters = []
+        for command in list(self._master_commands.values()):
+            self._send_to_master(command)
 
-    async def _keep(self, outcome: report.Outcome) -> None:
-        """Write the outcome down on this machine, unless the first agent has."""
-        if self.job.peer and not self._list_heirs():
-            with suppress(OSError):
-                await run_on_disk(jobs.remember_outcome, self.job, outcome, timeout_s=_FILES_S)
+    def _handle_final_report(self, agent: AgentState, event: EndEvent | RefusedEvent) -> None:
+        agent.final_report = event
+        agent.done.set()
+        if agent.loss_cause:
+            self._send_to_master(HostGoneCommand(agent.node, agent.loss_cause))
+        self._finish_if_over()
 
-    def _maybe_detach(self) -> None:
-        """When all workers of the hosts that we have started run."""
-        if not (self._assignment.detached and self._begun) or self._detaching or self._stopped:
-            return
-        if self._ours <= self._started:
-            self._detaching = True
-            self.tell("detach")
+    async def _handle_lost_link(self, agent: AgentState) -> None:
+        """Tell the master that an agent's link has ended without a final report."""
+        status = await agent.link.wait_for_exit(_EXIT_TIMEOUT_S)
+        if not agent.link_failure:
+            agent.link_failure = describe_link_exit(agent.link, status)
+        if agent.link.local:
+            remove_job_dir(agent.assignment.job_dir)  # Its reaper may have been killed, too.
+        agent.done.set()
+        self._send_to_master(HostGoneCommand(agent.node, agent.link_failure))
 
-    def _ended(self, host: _Host, event: dict[str, Any]) -> None:
-        """The last word of an agent."""
-        host.end = event
-        host.done.set()
-        why = event.get("lost") or event.get("text")
-        if why:
-            self.order("gone", node=host.rank, cause=why)
-        self._maybe_end()
-
-    def _lost(self, host: _Host, exit: spawn.ExitStatus) -> None:
-        """A link has ended without a last word."""
-        by_guard = 128 < exit.code < 128 + signal.NSIG
-        exit = spawn.ExitStatus(signal=exit.code - 128) if by_guard else exit
-        how = f"was killed by {exit.cause}" if exit.signal else f"ended with {exit.cause}"
-        if host.link.local or by_guard:
-            host.why = host.why or f"its agent {how}"
-        else:
-            words = host.link.get_last_stderr_line() or "or its agent was killed"
-            host.why = host.why or f"its connection {how}: {words}"
-        if host.link.local:
-            remove_job_dir(host.assignment.job_dir)  # its guard may have been killed, too
-        host.done.set()
-        self.order("gone", node=host.rank, cause=host.why)
-
-    # -- signs of life ------------------------------------------------------------------------
-
-    async def _ping(self) -> None:
-        """Say each second that we are there, and end the links to hosts that say nothing any more.
-
-        On a host of the job, the pipe to its agent tells of our death, so our silence means nothing: the program may be
-        in a debugger."""
-        vital = not any(host.link.local for host in self._hosts)
+    async def _ping_agents(self) -> None:
+        """Ping all agents each second, and kill the link to any that has fallen silent."""
+        timeout_s = self._assignment.settings.coordinator.heartbeat_timeout_ms / 1000
+        # If we run on a host of the job, the pipe to that agent reveals our death. Our silence then
+        # means nothing: the launching program may just be in a debugger.
+        is_silence_fatal = not any(agent.link.local for agent in self._agents)
         clock = asyncio.get_running_loop().time
-        last = clock()
+        last_round_at = clock()
         while True:
             now = clock()
-            if now - last > 3 * _PING_S:  # it was us who did not run
-                for host in self._hosts:
-                    host.heard = max(host.heard, now)
-            last = now
-            for host in self._hosts:
-                host.tell("ping", vital=vital)
-                if not host.reading:
-                    host.heard = now
-                if now - host.heard > self._silence_s and not host.why:
-                    host.why = f"no sign of life for {self._silence_s:g} s"
-                    host.link.kill()
-            await asyncio.sleep(_PING_S)
+            if now - last_round_at > 3 * _PING_INTERVAL_S:
+                # This process did not run, so the silence is not the agents' fault.
+                for agent in self._agents:
+                    agent.last_heard_at = max(agent.last_heard_at, now)
+            last_round_at = now
 
-    # -- the end ------------------------------------------------------------------------------
+            for agent in self._agents:
+                agent.send(PingCommand(vital=is_silence_fatal))
+                if not agent.is_awaited:
+                    agent.last_heard_at = now
+                if now - agent.last_heard_at > timeout_s and not agent.link_failure:
+                    agent.link_failure = f"no sign of life for {timeout_s:g} s"
+                    agent.link.kill()
+            await asyncio.sleep(_PING_INTERVAL_S)
 
-    def _outcome(self) -> report.Outcome:
-        folder = self.job.log_dir
-        base = report.Outcome(
-            0, "finished", self.job.job_id, self.job.name, log_dir=folder, restarts=self._restarts
-        )
-        for host in self._hosts:
-            if host.end is not None and host.end["event"] == "refused" and not self._begun:
-                detail = self._where(host) + host.end["text"]
-                return replace(
-                    base, code=USAGE, summary="could not start", detail=detail, log_dir=""
+    # The job's record
+
+    async def _register_job(self, event: ListeningEvent) -> None:
+        """Complete and store the job's record, so that commands can find the job."""
+        if self._assignment.traceless:
+            return
+        first_host, *other_hosts = self.job.hosts
+        first_host = first_host._replace(log_dir=event.log_dir, process=event.process)
+        self.job = self.job._replace(peer=event.peer, hosts=(first_host, *other_hosts))
+        try:
+            await run_in_home(partial(jobs.register, self.job), _DISK_TIMEOUT_S)
+        except (ConfigError, OSError) as error:
+            await self._show_message(f"nobody else can find this job: {error}")
+        record = jobs.encode_record(self.job)
+        self._first_agent.send(RegisterCommand(record, written=self._first_agent.link.local))
+
+    async def _update_hosts(self, event: HostsEvent) -> None:
+        """Update the record after hosts have joined or were lost, or workers have moved."""
+        known_host_count = len(self.job.hosts)
+        self.job = jobs.apply_nodes(self.job, event.nodes)
+        self._expected_workers = {
+            name for name, node in event.placed.items() if node < len(self._agents)
+        }
+        self._detach_if_ready()
+        is_registered = bool(self.job.peer)
+        if is_registered and len(self.job.hosts) > known_host_count:
+            with suppress(ConfigError, OSError):
+                await run_on_disk(jobs.extend, self.job, timeout_s=_DISK_TIMEOUT_S)
+
+    async def _store_outcome(self, outcome: Outcome) -> None:
+        """Store the outcome on this machine, unless the job may go on without our hosts."""
+        is_registered = bool(self.job.peer)
+        if is_registered and not self._list_possible_successors():
+            with suppress(OSError):
+                await run_on_disk(
+                    jobs.remember_outcome, self.job, outcome, timeout_s=_DISK_TIMEOUT_S
                 )
-        if (end := self._end) is None:
-            code, words = self._stopped or (HOST_LOST, "lost a host")
-            detail = _lost_words(self._hosts, self._voters)
-            if heirs := self._list_heirs():
-                status = f"{report.get_own_command()} status {self.job.job_id}"
-                detail += f". The job may go on at {', '.join(heirs)}: `{status}` tells"
-            return replace(base, code=code, summary=words, detail=detail)
-        return decode_outcome(end["outcome"])
 
-    def _where(self, host: _Host) -> str:
-        return f"{host.name}: " if len(self._hosts) > 1 else ""
+    # Detaching
 
+    def _detach_if_ready(self) -> None:
+        """With `--detach`, tell the agents to go on alone once all workers on our hosts run."""
+        if not self._assignment.detached or self._is_detaching or self._first_stop:
+            return
+        if self._has_begun and self._expected_workers <= self._started_workers:
+            self._is_detaching = True
+            self._broadcast(DetachCommand())
 
-def _loss_of(host: _Host) -> str:
-    """Why the host was lost, or refused the job; "" if neither."""
-    return str(host.end.get("lost") or host.end.get("text") or "") if host.end else host.why
+    def _is_detached(self) -> bool:
+        """Return whether the job runs on, and every remaining agent knows that we leave."""
+        return (
+            self._find_verdict() is None
+            and any(agent.is_detached for agent in self._agents)
+            and all(agent.is_detached or agent.done.is_set() for agent in self._agents)
+        )
 
+    # The end
 
-def _lost_words(hosts: Sequence[_Host], voters: list[int]) -> str:
-    """Of a job that can have no master any more."""
-    lost = (
-        [host for host in hosts if host.rank in voters and _loss_of(host)]
-        or [*filter(_loss_of, hosts)][:3]
-        or hosts[:1]
-    )
-    # A host that could still report its end has usually given up only because of the others.
-    lost = sorted(lost, key=lambda host: host.end is not None)
-    name, why = lost[0].name, _loss_of(lost[0]) or "given up"
-    if len(lost) > 1:
-        causes = "; ".join(f"host {host.name}: {_loss_of(host)}" for host in lost)
-        return f"QuorumLost: too many of the hosts that hold the control plane were lost at once, or this machine is cut off ({causes})"
-    if len(hosts) == 1 and hosts[0].link.local:
-        return f"agent of host {name} {why.removeprefix('its agent ').removeprefix('was ')}; its workers were ended"
-    what = ", which held the control plane," if len(hosts) > 1 else ""
-    return f"host {name}{what} was lost: {why}; its workers were ended"
+    def _find_verdict(self) -> EndEvent | None:
+        """Return a final report that has the job's outcome. The master's wins over others."""
+        verdicts = []
+        for agent in self._agents:
+            if isinstance(agent.final_report, EndEvent) and agent.final_report.outcome is not None:
+                verdicts.append(agent.final_report)
+        return max(verdicts, key=lambda verdict: verdict.decides, default=None)
+
+    def _finish_if_over(self) -> None:
+        """End the session if the job has ended, is detached, or can no longer have a master."""
+        done_agents = [agent for agent in self._agents if agent.done.is_set()]
+        lost_voter_count = sum(
+            agent.node in self._voters for agent in done_agents if agent.loss_cause
+        )
+        has_lost_majority = bool(self._voters) and 2 * lost_voter_count >= len(self._voters)
+        verdict = self._find_verdict()
+        has_master_decided = verdict is not None and verdict.decides
+        are_all_done = len(done_agents) == len(self._agents)
+        if has_master_decided or has_lost_majority or are_all_done or self._is_detached():
+            self._job_over.set()
+
+    async def _dismiss_remaining_agents(self) -> None:
+        """Tell the agents that still run to leave, and kill the links of those that do not."""
+        remaining = [agent for agent in self._agents if not agent.done.is_set()]
+        verdict = self._find_verdict()
+        if verdict is None:
+            command = LeaveCommand("the control plane is lost", after_s=0.0)
+        else:
+            # The agents learn of the end from the master, unless it could not tell them.
+            after_s = 0.0 if verdict.undecided else _VERDICT_WAIT_S
+            command = LeaveCommand("the job has ended", after_s)
+        for agent in remaining:
+            # Do not wait for a lost host. If it comes back, it cleans up by itself.
+            if verdict is not None and agent.node in verdict.lost_hosts:
+                agent.link.kill()
+            agent.send(command)
+
+        waits = [self.spawn(agent.done.wait(), f"end of {agent.name}") for agent in remaining]
+        if waits:
+            await asyncio.wait(waits, timeout=_LEAVE_TIMEOUT_S)
+        for agent in remaining:
+            if not agent.done.is_set():
+                agent.link.kill()
+
+    def _build_outcome(self) -> Outcome:
+        """Return the agents' verdict, or else explain why the job has ended without one."""
+        outcome = Outcome(
+            job_id=self.job.job_id, job_name=self.job.name, restarts=self._restart_count
+        )
+        for agent in self._agents:
+            if isinstance(agent.final_report, RefusedEvent) and not self._has_begun:
+                detail = self._format_host_prefix(agent) + agent.final_report.text
+                return replace(outcome, code=USAGE, summary="could not start", detail=detail)
+
+        verdict = self._find_verdict()
+        if verdict is not None and verdict.outcome is not None:
+            return verdict.outcome
+
+        code, summary = self._first_stop or (HOST_LOST, "lost a host")
+        loss = explain_master_loss(self._agents, self._voters)
+        detail = loss.text
+        successors = self._list_possible_successors()
+        if successors:
+            command = f"{report.get_own_command()} status {self.job.job_id}"
+            detail += f". The job may go on at {', '.join(successors)}: `{command}` tells"
+        return replace(
+            outcome,
+            code=code,
+            summary=summary,
+            detail=detail,
+            log_dir=self.job.log_dir,
+            quorum_lost=loss.is_quorum_lost,
+        )
+
+    def _list_possible_successors(self) -> list[str]:
+        """Return the hosts that have joined and may carry the job on, now that ours are gone."""
+        has_ended = self._find_verdict() is not None
+        needs_this_machine = any(agent.link.local for agent in self._agents)
+        if has_ended or needs_this_machine or len(self.job.hosts) < VOTER_COUNT:
+            return []
+        return [host.name for host in self.job.hosts if host.joined and not host.lost]

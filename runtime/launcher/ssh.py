@@ -1,10 +1,10 @@
-"""What is said to `ssh`, and what its answers mean: command lines, environment, reasons in one line.
+"""Builds the `ssh` commands that start Python on other hosts, and explains why one has failed.
 
-The system's client does the work, so the user's configuration, keys and jump hosts count. There is no
-terminal and no question: what a person would be asked is a failure with its reason. The remote login shell
-(which may be csh or fish) gets one simple command; `sh` then starts the interpreter. Before that says the
-marker line, whatever comes is noise of somebody's start-up files. Secrets are in no command line and no
-variable: they follow on standard input, later.
+The system's ssh client does the work, so the user's configuration, keys and jump hosts apply. It
+never prompts: what would need a prompt is a failure with a reason. The remote login shell, which
+may be csh or fish, gets one simple command, and `sh` then starts the interpreter. The interpreter
+prints a *marker* line. Whatever comes before that is output of the shell's start-up files. No
+secret is in a command line or a variable: secrets follow later on standard input.
 """
 
 from __future__ import annotations
@@ -12,82 +12,126 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 
 SSH_ERROR = 255
-"""ssh's own exit code: the host was not reached, or the connection ended."""
-
+"""The exit code of ssh itself: the host was not reached, or the connection has ended."""
+COMMAND_NOT_FOUND = 127
+COMMAND_NOT_EXECUTABLE = 126
 NO_PACKAGE = "none"
-"""In place of a version: what is called `runtime` there is not this package."""
+"""A marker has this in place of a version if the host's package `runtime` is not ours."""
 
-_NOT_FOUND, _NOT_EXECUTABLE = 127, 126
 _MARKER = "runtime-agent"
+_FIXED_OPTIONS = (
+    "BatchMode=yes",
+    "ControlMaster=no",
+    "ControlPath=none",
+    "RemoteCommand=none",
+    "ClearAllForwardings=yes",
+)
+"""The user's `--ssh-args` cannot override these options."""
+
+_FORWARDED_NAMES = (
+    "PATH",
+    "LD_LIBRARY_PATH",
+    "LIBRARY_PATH",
+    "VIRTUAL_ENV",
+    "CONDA_PREFIX",
+    "SLURM_CPUS_PER_TASK",
+)
+_FORWARDED_PREFIXES = (
+    "PYTHON",
+    "CUDA",
+    "TORCH",
+    "PYTORCH",
+    "NCCL",
+    "UCX",
+    "GLOO",
+    "HF_",
+    "HUGGINGFACE",
+    "WANDB",
+    "MLFLOW",
+    "OMP_",
+    "MKL_",
+    "TOKENIZERS_",
+    "RUNTIME_",
+)
+
+_REASON_BY_PATTERN = {
+    r"REMOTE HOST IDENTIFICATION HAS CHANGED": (
+        "its host key is not the one that is known here: "
+        "another machine answers, or it was set up anew"
+    ),
+    r"Host key verification failed": (
+        "its host key is not known here: run `ssh {host}` once, or add it to known_hosts"
+    ),
+    r"(?P<denial>(\S+: )?Permission denied \(.*\))": (
+        "no key opens it ({denial}): use ssh-agent or a key without a passphrase"
+    ),
+}
+"""Common errors of ssh, and the advice that we give for each."""
+_BUSY_PATTERN = r"kex_exchange_identification: |Connection (closed|reset) by "
+_JUMP_HOST_PATTERN = r"kex_exchange_identification: |stdio forwarding failed|.* UNKNOWN port 65535"
+"""ssh adds such lines when a jump host has failed. The line before them has the cause."""
 
 
 @dataclass(frozen=True)
 class DialSettings:
-    """How hosts are reached, and what must be there. Times are seconds.
-
-    `python`: the interpreter of a host that names none. `workdir`, `pythons` and `paths` must exist on every
-    host. `env`: what the interpreter there is started with, so that its workers can be forked from what starts
-    first. `timeout_s`: by then all hosts have answered or are named. At most `at_once` hosts are dialled at
-    once.
-    """
+    """The settings for reaching other hosts, and what the job needs on each of them."""
 
     python: str
+    """The interpreter for hosts that do not name their own."""
     workdir: str
     pythons: tuple[str, ...] = ()
+    """Further interpreters that must exist on every host."""
     paths: tuple[str, ...] = ()
+    """Files and folders that must exist on every host."""
     carrier: Literal["ssh", "srun"] = "ssh"
+    """The program that starts the agents and carries their frames."""
     ssh_port: int | None = None
     ssh_config: str | None = None
     ssh_args: tuple[str, ...] = ()
     env: tuple[tuple[str, str], ...] = ()
+    """Variables that the interpreter must have at its start, so that workers can be forked."""
     timeout_s: float = 30.0
+    """After this time, each host has either answered or is reported as failed."""
     alive_interval_s: int = 5
     alive_count: int = 3
     at_once: int = 32
+    """The largest number of hosts that are dialled at the same time."""
 
-    @property
-    def greeting(self) -> dict[str, Any]:
-        """What an agent is asked at first."""
-        return {
-            "op": "greet",
-            "workdir": self.workdir,
-            "python": list(self.pythons),
-            "paths": list(self.paths),
-        }
+
+# Commands
 
 
 def build_ssh_argv(host: Host, settings: DialSettings, command: str, connect_s: float) -> list[str]:
-    """The local command that runs `command` on `host`; connecting may take `connect_s` seconds."""
+    """Return the local command that runs `command` on `host`, with `connect_s` s to connect."""
     return [*build_ssh_prefix(host, settings, connect_s), "--", host.addr or host.name, command]
 
 
 def build_ssh_prefix(host: Host, settings: DialSettings, connect_s: float) -> list[str]:
-    """`ssh` and its options.
-
-    ssh takes the first value that it hears: the user's `ssh_args` go before what may be chosen, and after
-    what may not.
-    """
-    fixed = (
-        "BatchMode=yes", "ControlMaster=no", "ControlPath=none", "RemoteCommand=none",
-        "ClearAllForwardings=yes",
-    )  # fmt: skip
-    usual = (
+    """Return `ssh` with its options for `host`, but without the host's name."""
+    default_options = (
         f"ServerAliveInterval={settings.alive_interval_s}",
         f"ServerAliveCountMax={settings.alive_count}",
         f"ConnectTimeout={max(1, int(connect_s))}",
     )
-    argv = ["ssh", "-T", *(word for option in fixed for word in ("-o", option))]
+    # ssh uses the first value of each option. So the user's arguments come after the options that
+    # they must not override, and before those that they may.
+    argv = ["ssh", "-T"]
+    for option in _FIXED_OPTIONS:
+        argv += ["-o", option]
     argv += settings.ssh_args
-    argv += [word for option in usual for word in ("-o", option)]
+    for option in default_options:
+        argv += ["-o", option]
+
     if settings.ssh_config is not None:
         argv += ["-F", settings.ssh_config]
-    if (port := host.port or settings.ssh_port) is not None:
+    port = host.port or settings.ssh_port
+    if port is not None:
         argv += ["-p", str(port)]
     if host.user is not None:
         argv += ["-l", host.user]
@@ -97,139 +141,131 @@ def build_ssh_prefix(host: Host, settings: DialSettings, connect_s: float) -> li
 def build_remote_command(
     python: str, code: str, token: str, env: Iterable[tuple[str, str]] = ()
 ) -> str:
-    """What the login shell there is given: print the marker with the interpreter's version, run `code`; with
-    the variables `env`."""
-    import shlex  # one-host launches come here for the records only
+    """Return a shell command that starts `python` with the variables `env`, and runs `code`.
 
-    marked = f'import sys; print("{_MARKER} {token}", sys.version.split()[0], flush=True); {code}'
-    # sh says "not found" as 127 and "not executable" as 126; other login shells have other numbers.
-    given = [f"{name}={value}" for name, value in env]
-    start = ["exec", "env", *given] if given else ["exec"]
-    run = 'exec "$0" "$@"'
-    if python.startswith("~/"):  # the home there
-        run, python = 'exec "$HOME/$0" "$@"', python[2:]
-    words = (*start, "sh", "-c", run, python, "-c", marked)
-    return " ".join(map(shlex.quote, words))
+    Before `code`, the interpreter prints a marker with `token` and Python's version.
+    """
+    import shlex  # A launch on one host needs it only late, for the job's record.
+
+    print_marker = f'import sys; print("{_MARKER} {token}", sys.version.split()[0], flush=True)'
+    words = ["exec"]
+    assignments = [f"{name}={value}" for name, value in env]
+    if assignments:
+        words += ["env", *assignments]
+
+    # Go through sh, whose exit codes for a missing interpreter we know. Other shells' codes differ.
+    script = 'exec "$0" "$@"'
+    if python.startswith("~/"):  # This means the home directory on the other host.
+        script = 'exec "$HOME/$0" "$@"'
+        python = python.removeprefix("~/")
+    words += ["sh", "-c", script, python, "-c", f"{print_marker}; {code}"]
+    return shlex.join(words)
 
 
 def announce_package(root: str, token: str, code: str) -> str:
-    """Return `code` with a second marker before it, which says the version of the package there.
+    """Return `code` with a second marker before it, which has the version of the host's package.
 
-    That is the package in `root`, or else the installed one. Its modules may not be ours, but every
-    version has `runtime.__version__`.
+    That is the package in `root`, or else the installed one. Its modules may differ from ours, but
+    every version has `runtime.__version__`.
     """
-    steps = (
+    statements = (
         "import sys",
         "path = sys.path[:]",
-        f"sys.path[: sys.path[0] == str()] = [{root!r}]",  # as in `spawn.make_bootstrap_code`
+        # Put `root` first, in place of the working directory, as `spawn.make_bootstrap_code` does.
+        f"sys.path[: sys.path[0] == str()] = [{root!r}]",
         "import runtime",
         "sys.path[:] = path",
         f'print("{_MARKER} {token}", getattr(runtime, "__version__", "{NO_PACKAGE}"), flush=True)',
         code,
     )
-    return "; ".join(steps)
+    return "; ".join(statements)
 
 
 def parse_marker(line: bytes, token: str) -> str | None:
-    """Return the version that a marker says, if this line has one (noise may stand before it)."""
+    """Return the version in a marker line, or None for another line. Text may precede a marker."""
     match = re.search(rf"{_MARKER} {token} (\S+)\s*$", line.decode(errors="replace"))
     return match[1] if match else None
 
 
-# Environment
-
-_FORWARDED = (
-    "PATH", "LD_LIBRARY_PATH", "LIBRARY_PATH", "VIRTUAL_ENV", "CONDA_PREFIX", "SLURM_CPUS_PER_TASK",
-)  # fmt: skip
-_FORWARDED_PREFIXES = (
-    "PYTHON", "CUDA", "TORCH", "PYTORCH", "NCCL", "UCX", "GLOO", "HF_", "HUGGINGFACE", "WANDB",
-    "MLFLOW", "OMP_", "MKL_", "TOKENIZERS_", "RUNTIME_",
-)  # fmt: skip
-_OF_THIS_MACHINE = frozenset({"CUDA_VISIBLE_DEVICES"})
-
-
 def select_forwarded_env(env: Mapping[str, str]) -> dict[str, str]:
-    """Of this environment, what workers on other hosts get, too. `-x NAME` passes any other on.
-
-    Which devices are visible is each host's own business.
-    """
-    return {
+    """Return the variables that workers on other hosts inherit. `-x NAME` passes on any other."""
+    forwarded = {
         name: value
         for name, value in env.items()
-        if (name in _FORWARDED or name.startswith(_FORWARDED_PREFIXES))
-        and name not in _OF_THIS_MACHINE
+        if name in _FORWARDED_NAMES or name.startswith(_FORWARDED_PREFIXES)
     }
+    # Each host decides for itself which of its devices are visible.
+    forwarded.pop("CUDA_VISIBLE_DEVICES", None)
+    return forwarded
 
 
-# Reasons
+# Failures
 
 
 class ShellExit(NamedTuple):
-    """How ssh (or what it started) ended: its exit code, or the name of a signal; what it said at last."""
+    """The evidence of how ssh, or the command that it started, has ended."""
 
     code: int
     signal: str
+    """The name of the signal that has killed it, or "" if it exited."""
     stderr: tuple[str, ...]
-    noise: str = ""
-    """The last line that the host printed before the marker."""
+    startup_output: str = ""
+    """The last line that the host has printed before the marker."""
 
 
-def explain_failure(host: str, words: ShellExit, python: str, root: str) -> HostFailure:
-    """Why no agent answered on `host`, where `python` was to run the package, which lies in `root` here."""
-    last = _last_line(words.stderr)
-    if words.signal:
-        return HostFailure(host, f"ssh was ended by {words.signal}", True)
-    if words.code == SSH_ERROR:
-        return HostFailure(host, _of_ssh(host, words.stderr), True)
-    if words.code == _NOT_FOUND and "shared librar" not in last:
-        return HostFailure(
-            host, f"has no interpreter {python} (--python, or python= in the host file)"
-        )
-    if words.code in (_NOT_FOUND, _NOT_EXECUTABLE):
-        return HostFailure(host, f"cannot run its interpreter {python}: {last or 'not executable'}")
-    if last.startswith("srun: "):
-        return HostFailure(host, last.removeprefix("srun: ").removeprefix("error: "), True)
-    if module := re.search(r"No module named '([\w.]+)'", last):
-        where = f": neither in {root} nor installed" if module[1] == "runtime" else ""
-        return HostFailure(host, f"has no package {module[1]}{where} for {python}")
-    told = last or (f"it printed {words.noise!r}" if words.noise else "without a word")
-    return HostFailure(host, f"its interpreter {python} ended with exit {words.code}: {told}")
+def explain_failure(host: str, shell_exit: ShellExit, python: str, root: str) -> HostFailure:
+    """Explain why no agent has answered on `host`, where `python` was to run the package `root`."""
+    last_line = find_last_line(shell_exit.stderr)
+    if shell_exit.signal:
+        return HostFailure(host, f"ssh was ended by {shell_exit.signal}", unreachable=True)
+    if shell_exit.code == SSH_ERROR:
+        return HostFailure(host, _explain_ssh_error(host, shell_exit.stderr), unreachable=True)
 
+    # The dynamic loader also exits with "not found" when a shared library is missing.
+    if shell_exit.code == COMMAND_NOT_FOUND and "shared librar" not in last_line:
+        reason = f"has no interpreter {python} (--python, or python= in the host file)"
+        return HostFailure(host, reason)
+    if shell_exit.code in (COMMAND_NOT_FOUND, COMMAND_NOT_EXECUTABLE):
+        reason = f"cannot run its interpreter {python}: {last_line or 'not executable'}"
+        return HostFailure(host, reason)
+    if last_line.startswith("srun: "):
+        reason = last_line.removeprefix("srun: ").removeprefix("error: ")
+        return HostFailure(host, reason, unreachable=True)
 
-_PATTERNS = (
-    (
-        r"REMOTE HOST IDENTIFICATION HAS CHANGED",
-        "its host key is not the one that is known here: another machine answers, or it was set up anew",
-    ),
-    (
-        r"Host key verification failed",
-        "its host key is not known here: run `ssh {host}` once, or add it to known_hosts",
-    ),
-    (
-        r"(?P<told>(\S+: )?Permission denied \(.*\))",
-        "no key opens it ({told}): use ssh-agent or a key without a passphrase",
-    ),
-)
+    import_error = re.search(r"No module named '(?P<module>[\w.]+)'", last_line)
+    if import_error:
+        package = import_error["module"]
+        if package == "runtime":
+            package += f": neither in {root} nor installed"
+        return HostFailure(host, f"has no package {package} for {python}")
 
-
-_BUSY = r"kex_exchange_identification: |Connection (closed|reset) by "
-_OF_A_JUMP = r"kex_exchange_identification: |stdio forwarding failed|.* UNKNOWN port 65535"
-"""What ssh says, too, when a jump host is what failed: the line before says why."""
-
-
-def _of_ssh(host: str, lines: Sequence[str]) -> str:
-    text = "\n".join(lines)
-    for pattern, reason in _PATTERNS:
-        if match := re.search(pattern, text):
-            return reason.format(host=host, **match.groupdict())
-    telling = [line for line in lines if not re.match(_OF_A_JUMP, line)]
-    return _last_line(telling or lines).removeprefix("ssh: ") or "ssh gave up without a word"
+    if last_line:
+        evidence = last_line
+    elif shell_exit.startup_output:
+        evidence = f"it printed {shell_exit.startup_output!r}"
+    else:
+        evidence = "without a word"
+    reason = f"its interpreter {python} ended with exit {shell_exit.code}: {evidence}"
+    return HostFailure(host, reason)
 
 
 def is_busy(failure: HostFailure) -> bool:
-    """Whether the host, or a gateway, may just have too many logins at the moment (`MaxStartups` of its sshd)."""
-    return failure.unreachable and re.match(_BUSY, failure.reason) is not None
+    """Return whether the host or a jump host may just have too many logins (`MaxStartups`)."""
+    return failure.unreachable and re.match(_BUSY_PATTERN, failure.reason) is not None
 
 
-def _last_line(lines: Sequence[str]) -> str:
-    return next((line for line in reversed(lines) if line), "")
+def find_last_line(lines: Sequence[str]) -> str:
+    """Return the last line that is not empty, or "" if there is none."""
+    return next(filter(None, reversed(lines)), "")
+
+
+def _explain_ssh_error(host: str, stderr: Sequence[str]) -> str:
+    """Return advice for a common error of ssh, or else its most telling line."""
+    text = "\n".join(stderr)
+    for pattern, reason in _REASON_BY_PATTERN.items():
+        match = re.search(pattern, text)
+        if match:
+            return reason.format(host=host, **match.groupdict())
+    telling_lines = [line for line in stderr if not re.match(_JUMP_HOST_PATTERN, line)]
+    last_line = find_last_line(telling_lines or stderr)
+    return last_line.removeprefix("ssh: ") or "ssh gave up without a word"

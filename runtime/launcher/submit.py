@@ -14,8 +14,8 @@ from pathlib import PurePath
 
 from runtime.errors import ConfigError
 from runtime.job_toml import job_from_toml
+from runtime.launcher.host_selection import choose_hosts, has_named_hosts
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.prepare import choose_hosts, has_named_hosts
 from runtime.plan.plan import Facts
 
 

@@ -1,8 +1,8 @@
-"""Copies a directory's changed files to the same place on other hosts, before anything is dialled.
+"""Copies a directory's changed files to the same path on other hosts, for `--sync`.
 
-By `rsync` where both ends have it. Where that fails, the interpreter there says what it has, and gets the files
-of another size or time as a tar archive. Nothing is deleted. Each host's failure is one line. A transfer takes as
-long as it takes, but a line that is dead ends it (ssh's keep-alives).
+We use `rsync` if both ends have it. Otherwise the host's Python lists the files that it has, and
+gets those with another size or time as a tar archive. Nothing is ever deleted. A transfer has no
+time limit, but ssh's keep-alives end it if the connection is dead.
 """
 
 from __future__ import annotations
@@ -30,149 +30,154 @@ from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.watch import ChildWatcher
 
-_AT_ONCE = 8
-_OF_SSH = frozenset((126, 127, ssh.SSH_ERROR))
+_MAX_CONCURRENT_COPIES = 8
+_SHELL_ERRORS = (ssh.COMMAND_NOT_EXECUTABLE, ssh.COMMAND_NOT_FOUND, ssh.SSH_ERROR)
+"""With these exit codes the copying has not even begun."""
+
+_CompletedProcess = subprocess.CompletedProcess[bytes]
 
 
 async def sync_directory(hosts: Sequence[Host], directory: str, settings: DialSettings) -> None:
     """Copy `directory` to each of `hosts` that is not this machine.
 
-    Raises `ConfigError` when there is no such directory here, `HostsFailed` for all hosts that do not get it.
+    Raise `ConfigError` if the directory does not exist, and `HostsFailed` if hosts do not get it.
     """
     if not await asyncio.to_thread(os.path.isdir, directory):
         raise ConfigError(f"--sync {directory}: no such directory")
     folder = await asyncio.to_thread(os.path.abspath, directory)
-    remote = [host for host in hosts if not host.local]
-    gate = asyncio.Semaphore(_AT_ONCE)
+    copy_limit = asyncio.Semaphore(_MAX_CONCURRENT_COPIES)
 
-    async def copy(host: Host) -> HostFailure | None:
-        async with gate:
-            return await _copy(host, folder, settings)
+    async def copy_in_turn(host: Host) -> HostFailure | None:
+        async with copy_limit:
+            return await _copy_to_host(host, folder, settings)
 
-    ended = await asyncio.gather(*map(copy, remote))
-    if failures := [failure for failure in ended if failure is not None]:
+    results = await asyncio.gather(*(copy_in_turn(host) for host in hosts if not host.local))
+    failures = [failure for failure in results if failure is not None]
+    if failures:
         raise HostsFailed.from_failures(failures)
 
 
-async def _copy(host: Host, folder: str, settings: DialSettings) -> HostFailure | None:
-    done = await _by_rsync(host, folder, settings)
-    # Without rsync over there, or where a login shell prints into its protocol; and it does not always say what
-    # was wrong.
-    if done is None or done.returncode not in (0, ssh.SSH_ERROR):
-        try:
-            done = await _by_tar(host, folder, settings)
-        except OSError as error:
-            return HostFailure(host.name, f"cannot copy {folder} there: {error}")
-    return _why(host, folder, done, settings) if done.returncode else None
-
-
-_Done = subprocess.CompletedProcess[bytes]
-
-
-async def _by_rsync(host: Host, folder: str, settings: DialSettings) -> _Done | None:
-    if settings.carrier != "ssh" or shutil.which("rsync") is None:
-        return None
-    argv = build_rsync_argv(host, folder, settings)
-    return await _run(argv)
-
-
 def build_rsync_argv(host: Host, folder: str, settings: DialSettings) -> list[str]:
-    """The command that makes `folder` on the host have what it has here."""
-    words = ssh.build_ssh_prefix(host, settings, settings.timeout_s)
-    name = host.addr or host.name
-    target = f"[{name}]" if ":" in name else name
-    there = f"mkdir -p {shlex.quote(folder)} && rsync"
-    return [
-        "rsync", "-a", "-s", "-e", shlex.join(words), "--rsync-path", there,
-        "--", f"{folder}/", f"{target}:{folder}/",
-    ]  # fmt: skip
-
-
-async def _by_tar(host: Host, folder: str, settings: DialSettings) -> _Done:
-    source = inspect.getsource(collect_stamps)
-    code = f"exec({source!r}); import json; print(json.dumps(collect_stamps({folder!r})))"
-    listed = await _there(host, code, settings)
-    if listed.returncode:
-        return listed
-    try:
-        there = json.loads(listed.stdout.splitlines()[-1])
-    except (ValueError, IndexError):
-        raise OSError("what its login shell prints hides what is there") from None
-    if not (changed := list_changed_files(await asyncio.to_thread(collect_stamps, folder), there)):
-        return listed
-    with tempfile.TemporaryFile() as archive:
-        with tarfile.open(fileobj=archive, mode="w") as tar:
-            for name in changed:
-                await asyncio.to_thread(tar.add, os.path.join(folder, name), name)
-        archive.seek(0)
-        # The archive is our own. From Python 3.14 on, the default filter refuses absolute links.
-        code = 'import tarfile; tar = tarfile.open(fileobj=sys.stdin.buffer, mode="r|"); '
-        code += f"tar.extraction_filter = lambda member, path: member; tar.extractall({folder!r})"
-        return await _there(host, code, settings, archive)
+    """Return the `rsync` command that copies `folder` to the same path on `host`."""
+    ssh_command = shlex.join(ssh.build_ssh_prefix(host, settings, settings.timeout_s))
+    remote_rsync = f"mkdir -p {shlex.quote(folder)} && rsync"
+    target = host.addr or host.name
+    if ":" in target:  # rsync needs brackets around an IPv6 address.
+        target = f"[{target}]"
+    options = ["-a", "-s", "-e", ssh_command, "--rsync-path", remote_rsync]
+    return ["rsync", *options, "--", f"{folder}/", f"{target}:{folder}/"]
 
 
 def collect_stamps(folder: str) -> dict[str, list[int]]:
-    """Size and time (whole seconds) of each file and link below `folder`, which is made if it is not there.
+    """Return the size and modification time of each file and link below `folder`. Create `folder`.
 
-    Its text runs on other hosts, too: it may need nothing of this module.
+    The source text of this function also runs on other hosts, so it must be self-contained.
     """
-    import os  # over there, too
+    import os
 
     os.makedirs(folder, exist_ok=True)
-    found = {}
-    for where, folders, files in os.walk(folder):
-        links = [name for name in folders if os.path.islink(os.path.join(where, name))]
-        for name in files + links:
-            path = os.path.join(where, name)
+    stamps = {}
+    for parent, subfolders, files in os.walk(folder):
+        folder_links = [name for name in subfolders if os.path.islink(os.path.join(parent, name))]
+        for name in files + folder_links:
+            path = os.path.join(parent, name)
             if not (os.path.islink(path) or os.path.isfile(path)):
-                continue  # a socket or a pipe
+                continue  # It is a socket or a pipe.
             stat = os.lstat(path)
-            found[os.path.relpath(path, folder)] = [stat.st_size, int(stat.st_mtime)]
-    return found
+            stamps[os.path.relpath(path, folder)] = [stat.st_size, int(stat.st_mtime)]
+    return stamps
 
 
 def list_changed_files(
-    here: Mapping[str, Sequence[int]], there: Mapping[str, Sequence[int]]
+    local_stamps: Mapping[str, Sequence[int]], remote_stamps: Mapping[str, Sequence[int]]
 ) -> list[str]:
-    """The files that are not there as they are here."""
-    return sorted(name for name, stamp in here.items() if there.get(name) != stamp)
+    """Return the files that the other host lacks, or has with another size or time."""
+    return sorted(name for name, stamp in local_stamps.items() if remote_stamps.get(name) != stamp)
 
 
-async def _there(
+async def _copy_to_host(host: Host, folder: str, settings: DialSettings) -> HostFailure | None:
+    """Copy `folder` to one host with rsync or else with tar, and return why that has failed."""
+    result = None
+    if settings.carrier == "ssh" and shutil.which("rsync") is not None:
+        result = await _run_process(build_rsync_argv(host, folder, settings))
+    # rsync fails if the host lacks it, or if a login shell prints into its protocol, and it does
+    # not always say which. So try tar after every failure except that of ssh itself.
+    if result is None or result.returncode not in (0, ssh.SSH_ERROR):
+        try:
+            result = await _copy_with_tar(host, folder, settings)
+        except OSError as error:
+            return HostFailure(host.name, f"cannot copy {folder} there: {error}")
+    if result.returncode:
+        return _explain_failed_copy(host, folder, result, settings)
+    return None
+
+
+async def _copy_with_tar(host: Host, folder: str, settings: DialSettings) -> _CompletedProcess:
+    """Send the changed files as an archive, and return the last command that ran on the host."""
+    source = inspect.getsource(collect_stamps)
+    listing_code = f"exec({source!r}); import json; print(json.dumps(collect_stamps({folder!r})))"
+    listing = await _run_remote_python(host, listing_code, settings)
+    if listing.returncode:
+        return listing
+    try:
+        remote_stamps = json.loads(listing.stdout.splitlines()[-1])
+    except (ValueError, IndexError):
+        raise OSError("what its login shell prints hides what is there") from None
+    local_stamps = await asyncio.to_thread(collect_stamps, folder)
+    changed_files = list_changed_files(local_stamps, remote_stamps)
+    if not changed_files:
+        return listing
+
+    # From Python 3.14 on, the default filter refuses absolute links. We trust our own archive.
+    extraction_code = (
+        'import tarfile; tar = tarfile.open(fileobj=sys.stdin.buffer, mode="r|"); '
+        f"tar.extraction_filter = lambda member, path: member; tar.extractall({folder!r})"
+    )
+    with tempfile.TemporaryFile() as archive:
+        with tarfile.open(fileobj=archive, mode="w") as tar:
+            for name in changed_files:
+                await asyncio.to_thread(tar.add, os.path.join(folder, name), name)
+        archive.seek(0)
+        return await _run_remote_python(host, extraction_code, settings, archive)
+
+
+async def _run_remote_python(
     host: Host, code: str, settings: DialSettings, stdin: IO[bytes] | None = None
-) -> _Done:
-    """Run Python code on the host, by its interpreter."""
+) -> _CompletedProcess:
+    """Run Python code on another host, with that host's interpreter."""
     command = ssh.build_remote_command(host.python or settings.python, code, secrets.token_hex(8))
     argv = build_remote_argv(host, settings, command, settings.timeout_s)
-    return await _run(argv, stdin)
+    return await _run_process(argv, stdin)
 
 
-async def _run(argv: list[str], stdin: IO[bytes] | None = None) -> _Done:
-    """As `subprocess.run`; cancelling kills it."""
-    with tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
-        streams = spawn.StandardStreams(
-            stdin.fileno() if stdin else None, out.fileno(), err.fileno()
-        )
-        ended = asyncio.Event()
-        watch = ChildWatcher(spawn.start(argv, streams=streams, tied=True), lambda *_: ended.set())
+async def _run_process(argv: list[str], stdin: IO[bytes] | None = None) -> _CompletedProcess:
+    """Run a command and capture its output, as `subprocess.run` does. Cancelling kills it."""
+    with tempfile.TemporaryFile() as stdout, tempfile.TemporaryFile() as stderr:
+        stdin_fd = stdin.fileno() if stdin else None
+        streams = spawn.StandardStreams(stdin_fd, stdout.fileno(), stderr.fileno())
+        exited = asyncio.Event()
+        pid = spawn.start(argv, streams=streams, tied=True)
+        watcher = ChildWatcher(pid, lambda *_: exited.set())
         try:
-            await ended.wait()
+            await exited.wait()
         finally:
-            watch.kill()
-            await ended.wait()
-        assert watch.exit is not None
-        out.seek(0)
-        err.seek(0)
-        return _Done(argv, watch.exit.shell_code, out.read(), err.read())
+            watcher.kill()
+            await exited.wait()
+        assert watcher.exit is not None
+        stdout.seek(0)
+        stderr.seek(0)
+        return _CompletedProcess(argv, watcher.exit.shell_code, stdout.read(), stderr.read())
 
 
-def _why(host: Host, folder: str, done: _Done, settings: DialSettings) -> HostFailure:
-    lines = [line.strip() for line in done.stderr.decode(errors="replace").splitlines()]
-    if done.returncode in _OF_SSH:
-        of_ssh = tuple(line for line in lines if not line.startswith("rsync"))
+def _explain_failed_copy(
+    host: Host, folder: str, result: _CompletedProcess, settings: DialSettings
+) -> HostFailure:
+    """Explain in one line why a command of the copy has failed."""
+    lines = [line.strip() for line in result.stderr.decode(errors="replace").splitlines()]
+    if result.returncode in _SHELL_ERRORS:
+        ssh_lines = tuple(line for line in lines if not line.startswith("rsync"))
+        shell_exit = ShellExit(result.returncode, "", ssh_lines)
         python = host.python or settings.python
-        return ssh.explain_failure(
-            host.name, ShellExit(done.returncode, "", of_ssh), python, spawn.ROOT
-        )
-    last = next((line for line in reversed(lines) if line), f"exit {done.returncode}")
-    return HostFailure(host.name, f"cannot copy {folder} there: {last}")
+        return ssh.explain_failure(host.name, shell_exit, python, spawn.ROOT)
+    cause = ssh.find_last_line(lines) or f"exit {result.returncode}"
+    return HostFailure(host.name, f"cannot copy {folder} there: {cause}")

@@ -1,0 +1,14 @@
+"""Describes a job from outside: where it runs, what it does, what it printed, and how it ended.
+
+Begin with `records.py`, which has the data types. Then read `admin.py`, the *admin endpoint*
+through which commands and programs reach a job on one of its hosts.
+
+    finding a job         jobs (its stored *record*)
+    asking it             messages, admin; door is the endpoint's fixed name for other versions
+    its status            overview; progress carries each worker's step and metrics
+    its logs              logfiles reads them, and logprint prints them
+    its end               outcome builds and stores it, and report formats the failure box
+    text for terminals    screens, columns
+
+The client of the admin endpoint is `launcher/job_client.py`.
+"""

@@ -1,7 +1,8 @@
-"""The one door to a job from outside: it runs on a host of the job, and answers from its agent, files and processes.
+"""Serves a job's admin endpoint on one host: its status, logs and outcome, and requests to stop.
 
-A command on that host uses `AdminEndpoint` itself; from elsewhere ssh or srun starts `main` (`launcher/admin_client.py`). So asking a job
-needs no key and no open port: whoever can log in there as its user may ask.
+A command on that host calls `AdminEndpoint` directly. A command on another machine starts `main`
+through ssh or srun (`launcher/admin_client.py`). So the endpoint needs no key and no open port:
+anybody who can log in as the job's user may use it. `messages.py` declares the protocol.
 """
 
 from __future__ import annotations
@@ -10,13 +11,13 @@ import asyncio
 import os
 import signal
 import socket
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import asdict
-from typing import Any
+from typing import Any, get_args
 
 from runtime.base import syscalls
-from runtime.errors import RuntimeFault
+from runtime.base.messages import decode, encode, get_tag
+from runtime.errors import RuntimeFault, WireError
 from runtime.processes import proctable
 from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Channel, FrameKind
@@ -24,123 +25,159 @@ from runtime.processes.disks import find_log_folder, run_on_disk
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.proctable import ProcessInfo
 from runtime.status import jobs, logfiles
+from runtime.status.messages import (
+    Envelope,
+    HostRequest,
+    LogsRequest,
+    NoAgent,
+    OutcomeAnswer,
+    OutcomeRequest,
+    Problem,
+    ProcessesAnswer,
+    ProcessesRequest,
+    RecordAnswer,
+    RecordRequest,
+)
 
-_AGENT_S, _DIES_S, _LOOK_S = 8.0, 2.0, 0.02
+_AGENT_TIMEOUT_S = 8.0
+_REAPER_TIMEOUT_S = 2.0
+"""How long the reaper of a killed agent gets to end the agent's descendants."""
+_POLL_INTERVAL_S = 0.02
+_HOST_REQUEST_TAGS = frozenset(map(get_tag, get_args(HostRequest)))
 
 
 def main() -> None:
-    """Answer one question after the other, until the input ends."""
-    asyncio.run(_answer_all())
+    """Answer the requests on standard input one at a time, until the input ends."""
+    asyncio.run(_serve_stdio())
 
 
-async def _answer_all() -> None:
-    channel, door = await Channel.open(os.dup(0), os.dup(1)), AdminEndpoint()
+async def _serve_stdio() -> None:
+    channel = await Channel.open(os.dup(0), os.dup(1))
+    endpoint = AdminEndpoint()
     while (frame := await channel.receive()) is not None:
-        channel.send_message(FrameKind.EVENT, await door.answer(frame.unpack()))
-    await door.close()
+        answer = await endpoint.answer(frame.unpack())
+        channel.send_message(FrameKind.EVENT, answer)
+    await endpoint.close()
     await channel.close()
 
 
 class AdminEndpoint:
-    """One visit to this host. Each question has an `op`, and the host's `name`, `log_dir`, `job_dir` and `process`.
-
-    - outcome{peer}: how the job ended, if that is written down
-    - record{job}: the record of the newest job of that id or name, and this machine's name
-    - logs{query, ranks, positions}: a `logfiles.LogBatch`
-    - left{within, kill}: the job's processes that are still there after so many seconds
-    - all others go to the agent (`agent/admin_server.py`); {gone} if there is none
-
-    {problem} is the answer to what cannot be done. Commands of other versions ask here, too, to
-    read logs and to stop jobs: add to these questions and answers, but change none.
-    """
+    """The server side of one admin connection to this host."""
 
     def __init__(self) -> None:
         self._agent: Channel | None = None
         self._processes: list[ProcessInfo] = []
 
-    async def answer(self, question: Mapping[str, Any]) -> dict[str, Any]:
-        if question["op"] in ("outcome", "logs", "record"):
-            try:
-                return await run_on_disk(_from_files, question)
-            except OSError as error:
-                return {"problem": f"{question['log_dir']}: {error.strerror}"}
-        if question["op"] == "left":
-            return {"left": [(info.pid, info.name) for info in await self._left(question)]}
+    async def answer(self, data: dict[str, Any]) -> Any:
+        """Serve an encoded request, and return the encoded answer."""
         try:
-            async with timeout_awake(_AGENT_S):
-                return await self._from_agent(question)
-        except TimeoutError:
-            return {"problem": f"the agent of {question['name']} does not answer"}
-        except OSError:
-            return {"gone": True}
+            envelope = decode(data, Envelope)
+            if envelope.op not in _HOST_REQUEST_TAGS:
+                # The agent may be of another version than we are, so it gets the request as it is.
+                return await self._forward_to_agent(envelope, data)
+            request = decode(data, HostRequest)
+        except WireError as error:
+            return encode(Problem(str(error)))
+
+        if isinstance(request, ProcessesRequest):
+            return encode(await self._list_processes(envelope, request))
+        try:
+            return encode(await run_on_disk(_answer_from_files, envelope, request))
+        except OSError as error:
+            return encode(Problem(f"{envelope.log_dir}: {error.strerror}"))
 
     async def close(self) -> None:
+        """Close the connection to the agent, if there is one."""
         if self._agent is not None:
             await self._agent.close()
 
-    async def _from_agent(self, question: Mapping[str, Any]) -> dict[str, Any]:
-        if self._agent is None:
-            reader, writer = await asyncio.open_unix_connection(
-                locate_admin_socket(question["job_dir"])
-            )
-            self._agent = Channel(reader, writer.transport, writer)
-        self._agent.send_message(FrameKind.COMMAND, dict(question))
-        frame = await self._agent.receive()
-        return {"gone": True} if frame is None else frame.unpack()
+    async def _forward_to_agent(self, envelope: Envelope, data: dict[str, Any]) -> Any:
+        """Send an encoded request to this host's agent, and return its encoded answer."""
+        try:
+            async with timeout_awake(_AGENT_TIMEOUT_S):
+                if self._agent is None:
+                    path = locate_admin_socket(envelope.job_dir)
+                    reader, writer = await asyncio.open_unix_connection(path)
+                    self._agent = Channel(reader, writer.transport, writer)
+                self._agent.send_message(FrameKind.COMMAND, data)
+                frame = await self._agent.receive()
+        except TimeoutError:
+            return encode(Problem(f"the agent of {envelope.name} does not answer"))
+        except OSError:
+            return encode(NoAgent(gone=True))
+        if frame is None:
+            return encode(NoAgent(gone=True))
+        return frame.unpack()
 
-    async def _left(self, question: Mapping[str, Any]) -> list[ProcessInfo]:
-        if found := _tree(*question["process"]):  # without the agent nothing leads to the others
-            self._processes = found
-        if question.get("kill") and found:
-            _kill(found[0])  # its guard ends the rest; if that hangs, too, we do
-            for info in await self._outliving(_DIES_S):
-                _kill(info)
-        return await self._outliving(question["within"])
+    async def _list_processes(
+        self, envelope: Envelope, request: ProcessesRequest
+    ) -> ProcessesAnswer:
+        """Kill the job's processes if the request says so, wait, and list those that still run."""
+        tree = _find_agent_tree(*envelope.process)
+        if tree:
+            # Remember them, because once the agent has exited, nothing leads to the others.
+            self._processes = tree
+        if tree and request.kill:
+            # The agent's reaper ends the rest. If the reaper hangs too, we do that.
+            _kill(tree[0])
+            for process in await self._wait_for_exits(_REAPER_TIMEOUT_S):
+                _kill(process)
+        survivors = await self._wait_for_exits(request.wait_s)
+        return ProcessesAnswer([(process.pid, process.name) for process in survivors])
 
-    async def _outliving(self, within: float) -> list[ProcessInfo]:
+    async def _wait_for_exits(self, timeout_s: float) -> list[ProcessInfo]:
+        """Wait until the job's processes have exited, and return those that outlive the timeout."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(within):
-                while any(map(proctable.is_alive, self._processes)):  # noqa: ASYNC110 - they are not our children
-                    await asyncio.sleep(_LOOK_S)
+            async with asyncio.timeout(timeout_s):
+                # We must poll, because these processes are not our children.
+                while any(map(proctable.is_alive, self._processes)):  # noqa: ASYNC110
+                    await asyncio.sleep(_POLL_INTERVAL_S)
         return list(filter(proctable.is_alive, self._processes))
 
 
-def _from_files(question: Mapping[str, Any]) -> dict[str, Any]:
-    if question["op"] == "record":
-        try:
-            job = jobs.find_matching(question["job"])[0]
-        except RuntimeFault as error:
-            return {"problem": str(error)}
-        return {"record": jobs.encode_record(job), "machine": socket.gethostname()}
-    folder = find_log_folder(question["log_dir"])
-    if question["op"] == "outcome":
-        kept = jobs.find_stored_outcome(folder, question["peer"], os.path.basename(folder))
-        return {"outcome": asdict(kept.outcome), "at": kept.at} if kept else {}
-    if not os.path.isdir(folder):
-        return {"problem": f"there is no directory {folder}"}
-    query, ranks = logfiles.LogQuery(*question["query"]), set(map(tuple, question["ranks"]))
-    return asdict(logfiles.read(folder, query, question["positions"], ranks))
+def _answer_from_files(
+    envelope: Envelope, request: RecordRequest | OutcomeRequest | LogsRequest
+) -> RecordAnswer | OutcomeAnswer | logfiles.LogBatch | Problem:
+    """Answer a request by reading this host's files. This blocks."""
+    match request:
+        case RecordRequest():
+            try:
+                newest = jobs.find_matching(request.job)[0]
+            except RuntimeFault as error:
+                return Problem(str(error))
+            return RecordAnswer(jobs.encode_record(newest), socket.gethostname())
+        case OutcomeRequest():
+            folder = find_log_folder(envelope.log_dir)
+            end = jobs.find_stored_outcome(folder, request.peer, os.path.basename(folder))
+            if end is None:
+                return OutcomeAnswer()
+            return OutcomeAnswer(asdict(end.outcome), end.at)
+        case LogsRequest():
+            folder = find_log_folder(envelope.log_dir)
+            if not os.path.isdir(folder):
+                return Problem(f"there is no directory {folder}")
+            return logfiles.read(folder, request.query, request.positions, set(request.ranks))
 
 
-def _tree(pid: int, started: int) -> list[ProcessInfo]:
-    """The agent, its guard and all that it has started; nothing if another process has its pid by now."""
+def _find_agent_tree(pid: int, start_time: int) -> list[ProcessInfo]:
+    """Return the agent, then its reaper and its descendants. Return none if the agent is gone."""
     agent = proctable.read_process(pid)
-    if agent is None or agent.started != started or not proctable.is_alive(agent):
+    # The start time reveals whether another process has got the agent's pid.
+    if agent is None or agent.started != start_time or not proctable.is_alive(agent):
         return []
-    above = proctable.read_process(agent.parent)
-    guard = (
-        [above]
-        if above and proctable.read_command_line(above.pid) == proctable.read_command_line(pid)
-        else []
-    )
-    return [agent, *guard, *proctable.list_descendants(pid)]
+    tree = [agent]
+    # The agent was forked from its reaper, so the two have the same command line.
+    parent = proctable.read_process(agent.parent)
+    if parent and proctable.read_command_line(parent.pid) == proctable.read_command_line(pid):
+        tree.append(parent)
+    return [*tree, *proctable.list_descendants(pid)]
 
 
-def _kill(info: ProcessInfo) -> None:
-    """That process, and none that has got its number since."""
+def _kill(process: ProcessInfo) -> None:
+    """Kill exactly this process, and never one that has got its pid since."""
     with (
         suppress(ProcessLookupError),
-        open(syscalls.pidfd_open(info.pid), "rb", buffering=0) as held,
+        open(syscalls.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
     ):
-        if proctable.is_alive(info):
-            syscalls.pidfd_send_signal(held.fileno(), signal.SIGKILL)
+        if proctable.is_alive(process):
+            syscalls.pidfd_send_signal(pidfd.fileno(), signal.SIGKILL)

@@ -1,10 +1,13 @@
-"""Jobs as they can be found again: a private file each, and how each one ended.
+"""Stores the record by which each job is found again, and finds the outcome of a job.
 
-`~/.runtime/jobs/<job id>/endpoint.json` (folder 0700, file 0600) names a job's hosts and the commands that lead there.
-The launcher and each master write it. What others learn of the job's hosts goes into
+`~/.runtime/jobs/<job id>/endpoint.json` names a job's hosts and the commands that lead to them. The
+launcher and each master write it. What other commands learn of the job's hosts goes into
 `learned.json` beside it, so that they never replace a master's newer file in a shared home.
-A file that is not ours, or that others may write, is not believed, since we run those commands. How a job ended stands
-in `read_outcome.json`: in its log folder, from its first agent, or beside the endpoint, from whoever heard of it here.
+
+We run the commands in a record. So we trust a file only if it is ours, and nobody else may use it.
+
+The outcome is in `outcome.json`. The master's agent writes that into the job's log folder, and
+whoever learns the outcome on another machine writes it beside the record.
 """
 
 from __future__ import annotations
@@ -15,50 +18,120 @@ import os
 import shutil
 import socket
 import stat
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from glob import glob
-from typing import IO, Any
+from typing import IO, TYPE_CHECKING, Any
 
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.errors import ConfigError, MisuseError
 from runtime.processes.disks import list_homes
-from runtime.status.outcome import FILE as OUTCOME
+from runtime.status.outcome import FILE_NAME as OUTCOME_FILE
 from runtime.status.outcome import read_stored_outcome, store_outcome
 from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
 from runtime.status.report import Outcome
 
+if TYPE_CHECKING:
+    from runtime.control.membership.records import JobNode
+
 _FORMAT = 3
-_FILE = "endpoint.json"
-_LEARNED = "learned.json"
-_LARGEST = 16 * 1024 * 1024
+_RECORD_FILE = "endpoint.json"
+_LEARNED_FILE = "learned.json"
+_MAX_RECORD_BYTES = 16 * 1024 * 1024
 
 
-# Files
+# Finding records
+
+
+def read(job_id: str) -> JobRecord:
+    """Read a job's record. Raise `ConfigError` if it is missing, broken or not to be trusted."""
+    folder = find_folder(job_id)
+    job = _read_record_file(os.path.join(folder, _RECORD_FILE), job_id)
+    with suppress(ConfigError):
+        learned = _read_record_file(os.path.join(folder, _LEARNED_FILE), job_id)
+        return merge(job, learned)
+    return job
+
+
+def list_known() -> tuple[list[JobRecord], list[str]]:
+    """Return all records, the newest first, and a message for each file that cannot be used."""
+    records = []
+    problems = []
+    for job_id in sorted(_list_job_ids()):
+        try:
+            records.append(read(job_id))
+        except ConfigError as error:
+            problems.append(str(error))
+    records.sort(key=lambda job: job.started, reverse=True)
+    return records, problems
+
+
+def find_matching(id_or_name: str | None) -> list[JobRecord]:
+    """Return the jobs that the user may mean, the newest first. None matches every job.
+
+    An exact id wins over names, and names win over the beginning of an id, which must be unique.
+    Raise `MisuseError` if nothing matches, and `ConfigError` for a record that cannot be used.
+    """
+    if id_or_name is not None and id_or_name in _list_job_ids():
+        return [read(id_or_name)]
+    records, problems = list_known()
+    matches = [job for job in records if id_or_name in (None, job.name)]
+    if id_or_name is not None and not matches:
+        matches = [job for job in records if job.job_id.startswith(id_or_name)]
+        if len(matches) > 1:
+            raise MisuseError(describe_ambiguity(id_or_name, matches))
+    if not matches:
+        subject = "no job" if id_or_name is None else f"no job {id_or_name!r}"
+        message = (
+            f"{subject} was launched from here by this user ({socket.gethostname()}); ask "
+            "where it was launched, on its master's host, or on a host that has joined it"
+        )
+        raise MisuseError("\n".join([message, *problems]))
+    return matches
+
+
+def describe_ambiguity(id_or_name: str | None, matches: list[JobRecord]) -> str:
+    """Return the error message for an id or name that could mean any of several jobs."""
+    problem = f"{id_or_name!r} means several jobs" if id_or_name else "several jobs run"
+    lines = [f"  {job.job_id}  {job.name}  {job.command}".rstrip() for job in matches]
+    return "\n".join([f"{problem}; which of them?", *lines])
 
 
 def find_folder(job_id: str) -> str:
-    """Where a job's file is."""
-    places = _folders(job_id)
-    found = [path for place in places if os.path.exists(path := f"{place}/{_FILE}")]
-    return os.path.dirname(max(found, key=os.path.getmtime)) if found else places[0]
+    """Return the folder with the job's newest record, or the preferred folder if there is none."""
+    folders = _list_possible_folders(job_id)
+    paths = [os.path.join(folder, _RECORD_FILE) for folder in folders]
+    existing_paths = list(filter(os.path.exists, paths))
+    if not existing_paths:
+        return folders[0]
+    return os.path.dirname(max(existing_paths, key=os.path.getmtime))
 
 
-def register(endpoint: JobRecord, home: str = "") -> None:
-    """Write a job's file, in one of the `list_homes`. Raises `OSError`."""
-    _write(os.path.join(_made(endpoint.job_id, home), _FILE), encode_record(endpoint))
+def is_here(host: JobHost) -> bool:
+    """Return whether `host` is this machine."""
+    return host.machine == socket.gethostname()
+
+
+# Writing records
+
+
+def register(job: JobRecord, home: str = "") -> None:
+    """Write a job's record below `home`, by default the first of `list_homes`. Raise `OSError`."""
+    folder = _make_folder(job.job_id, home)
+    _write_private_json(os.path.join(folder, _RECORD_FILE), encode_record(job))
 
 
 def extend(job: JobRecord) -> None:
-    """Store what `job` adds to this machine's record of it. Raises `OSError` and `ConfigError`."""
+    """Store what `job` adds to this machine's record of it. Raise `OSError` or `ConfigError`."""
     stored = read(job.job_id)
     if adds_to(stored, job):
-        _write(os.path.join(find_folder(job.job_id), _LEARNED), encode_record(merge(job, stored)))
+        path = os.path.join(find_folder(job.job_id), _LEARNED_FILE)
+        _write_private_json(path, encode_record(merge(job, stored)))
 
 
 def register_or_extend(job: JobRecord, home: str) -> bool:
-    """Let the job be found on this machine. Return whether it had no record here before."""
+    """Make the job findable on this machine. Return whether it had no record here before."""
     with suppress(ConfigError):
         if read(job.job_id).peer == job.peer:
             extend(job)
@@ -67,28 +140,18 @@ def register_or_extend(job: JobRecord, home: str) -> bool:
     return True
 
 
-def merge(job: JobRecord, other: JobRecord) -> JobRecord:
-    """Combine two records of a job. Where neither is known to be newer, `job` counts.
-
-    Hosts are only appended, and a lost one stays lost: it comes back as a new host.
-    """
-    if other.peer != job.peer:  # it is of another job that had this id
-        return job
-    hosts = list(other.hosts if len(other.hosts) > len(job.hosts) else job.hosts)
-    for number, pair in enumerate(zip(job.hosts, other.hosts, strict=False)):
-        hosts[number] = hosts[number]._replace(lost=any(host.lost for host in pair))
-    return job._replace(hosts=tuple(hosts))
-
-
-def adds_to(job: JobRecord, other: JobRecord) -> bool:
-    """Return whether `other` knows of a host, or of the loss of one, that `job` does not."""
-    return merge(job, other) != job
+def forget(job_id: str) -> None:
+    """Remove a job's record. Its logs stay."""
+    shutil.rmtree(find_folder(job_id), ignore_errors=True)
 
 
 def claim_id(job_id: str, home: str) -> IO[bytes] | None:
-    """A lock on an id, until it is closed; None if another launcher has it. Raises `OSError`."""
-    lock = open(os.path.join(_made(job_id, home), "lock"), "ab")  # noqa: SIM115
-    with suppress(OSError):  # a file system without locks
+    """Lock a job id until the returned file is closed. Raise `OSError`.
+
+    Return None if another launcher holds the lock.
+    """
+    lock = open(os.path.join(_make_folder(job_id, home), "lock"), "ab")  # noqa: SIM115
+    with suppress(OSError):  # Some file systems have no locks.
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -97,213 +160,207 @@ def claim_id(job_id: str, home: str) -> IO[bytes] | None:
     return lock
 
 
-def encode_record(endpoint: JobRecord) -> dict[str, Any]:
-    """What its file holds."""
-    return endpoint._asdict() | {
-        "format": _FORMAT,
-        "hosts": [host._asdict() for host in endpoint.hosts],
-    }
+def open_agent_log(job_id: str, home: str = "") -> IO[bytes]:
+    """Open the file that takes the standard error of a detached job's agent. Raise `OSError`."""
+    path = os.path.join(_make_folder(job_id, home), "agent.log")
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+    return open(fd, "ab")
 
 
-def decode_record(record: dict[str, Any]) -> JobRecord:
-    """Read what `encode_record` made, in today's format or an earlier one."""
-    record = JobRecord._field_defaults | _migrate(record)
-    job = JobRecord(*(record[key] for key in JobRecord._fields))
-    return job._replace(hosts=tuple(map(_host_from, record["hosts"])))
+# Combining and converting records
 
 
-def _migrate(record: dict[str, Any]) -> dict[str, Any]:
-    number = record.get("format", 1)
-    if number < 2:
-        # It knew the name of the launcher's machine only.
-        for host in record["hosts"]:
-            if host.pop("local", False):
-                host["machine"] = record["machine"]
-    if number < 3:
-        # Format 2 does not say whether hosts may join. Before it, none could.
-        record = record | {"version": UNSTATED, "is_open": number == 2}
-    return record
+def merge(job: JobRecord, other: JobRecord) -> JobRecord:
+    """Combine two records of a job. Where neither is known to be newer, `job` wins.
+
+    Hosts are only ever appended, and a lost one stays lost: it comes back as a new host.
+    """
+    if other.peer != job.peer:  # It belongs to another job that had the same id.
+        return job
+    hosts = list(job.hosts)
+    if len(other.hosts) > len(job.hosts):
+        hosts = list(other.hosts)
+    for index, (host, other_host) in enumerate(zip(job.hosts, other.hosts, strict=False)):
+        hosts[index] = hosts[index]._replace(lost=host.lost or other_host.lost)
+    return job._replace(hosts=tuple(hosts))
 
 
-def _host_from(host: Mapping[str, Any]) -> JobHost:
-    way = host["way"] and RemoteShell(host["way"][0], tuple(host["way"][1]))
-    ranks = tuple(map(tuple, host["ranks"]))
-    return JobHost(**{**host, "process": tuple(host["process"]), "ranks": ranks, "way": way})
+def adds_to(job: JobRecord, other: JobRecord) -> bool:
+    """Return whether `other` knows of a host, or of the loss of one, that `job` does not."""
+    return merge(job, other) != job
 
 
-def apply_nodes(job: JobRecord, nodes: Sequence[Mapping[str, Any]]) -> JobRecord:
-    """The record with what the control plane knows of the job's hosts (`control.roster.Node`)."""
-    hosts = [*job.hosts, *(_host_from(node["record"]) for node in nodes[len(job.hosts) :])]
-    for number, node in enumerate(nodes):
-        names = (name.rpartition("-") for name in node["started"])
-        hosts[number] = hosts[number]._replace(
-            name=node["name"],
-            ranks=tuple((role, int(rank)) for role, _, rank in names),
-            since={name: attempt for name, attempt in node["started"].items() if attempt},
-            lost=node["state"] == "lost",
-            joined=bool(node["record"]),
+def apply_nodes(job: JobRecord, nodes: Sequence[JobNode | Any]) -> JobRecord:
+    """Return the record, updated with what the control plane knows of the job's hosts."""
+    from runtime.base.messages import decode  # TRANSITIONAL
+    from runtime.control.membership import records  # TRANSITIONAL
+
+    nodes = decode(nodes, list[records.JobNode])  # TRANSITIONAL
+    new_nodes = nodes[len(job.hosts) :]
+    hosts = [*job.hosts, *(_decode_host(node.record) for node in new_nodes)]
+    for index, node in enumerate(nodes):
+        ranks = []
+        for worker_name in node.started:
+            role, _, rank = worker_name.rpartition("-")
+            ranks.append((role, int(rank)))
+        hosts[index] = hosts[index]._replace(
+            name=node.name,
+            ranks=tuple(ranks),
+            since={name: attempt for name, attempt in node.started.items() if attempt},
+            lost=node.state == "lost",
+            joined=node.joined,
         )
     return job._replace(hosts=tuple(hosts))
 
 
-def open_agent_log(job_id: str, home: str = "") -> IO[bytes]:
-    """A file in the job's folder, for what has no better place. Raises `OSError`."""
-    path = os.path.join(_made(job_id, home), "agent.log")
-    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600), "ab")
+def encode_record(job: JobRecord) -> dict[str, Any]:
+    """Convert a record to its stored form."""
+    hosts = [host._asdict() for host in job.hosts]
+    return job._asdict() | {"format": _FORMAT, "hosts": hosts}
 
 
-def forget(job_id: str) -> None:
-    """Remove a job's file; its logs stay."""
-    shutil.rmtree(find_folder(job_id), ignore_errors=True)
+def decode_record(stored: dict[str, Any]) -> JobRecord:
+    """Rebuild a record from its stored form, which this or an earlier version has written."""
+    stored = JobRecord._field_defaults | _upgrade_format(stored)
+    values = {name: stored[name] for name in JobRecord._fields}
+    values["hosts"] = tuple(map(_decode_host, stored["hosts"]))
+    return JobRecord(**values)
 
 
-def read(job_id: str) -> JobRecord:
-    """Read a job's record. Raises `ConfigError` saying why it is not believed, or what is wrong."""
-    where = find_folder(job_id)
-    job = _read_file(os.path.join(where, _FILE), job_id)
-    with suppress(ConfigError):
-        return merge(job, _read_file(os.path.join(where, _LEARNED), job_id))
-    return job
+def _upgrade_format(stored: dict[str, Any]) -> dict[str, Any]:
+    """Convert a stored record of an earlier format to today's."""
+    format_number = stored.get("format", 1)
+    if format_number < 2:
+        # Format 1 has the hostname of only the launcher's machine.
+        for host in stored["hosts"]:
+            if host.pop("local", False):
+                host["machine"] = stored["machine"]
+    if format_number < 3:
+        # Format 2 does not say whether hosts may join. Before it, none could.
+        stored = stored | {"version": UNSTATED, "is_open": format_number == 2}
+    return stored
 
 
-def _read_file(path: str, job_id: str) -> JobRecord:
-    try:
-        _refuse_strangers(os.lstat(os.path.dirname(path)), os.path.dirname(path), stat.S_ISDIR)
-        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
-    except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
-    with open(fd, "rb") as file:
-        _refuse_strangers(os.fstat(fd), path, stat.S_ISREG)
-        text = file.read(_LARGEST)
+def _decode_host(stored: Mapping[str, Any]) -> JobHost:
+    """Rebuild a host from its stored form, in which tuples have become lists."""
+    values = dict(stored)
+    values["process"] = tuple(stored["process"])
+    values["ranks"] = tuple(map(tuple, stored["ranks"]))
+    if stored["way"]:
+        python, words = stored["way"]
+        values["way"] = RemoteShell(python, tuple(words))
+    return JobHost(**values)
+
+
+# Outcomes
+
+
+def read_outcome(job: JobRecord) -> EndedJob | None:
+    """Return how a job has ended. Return None while it runs, or if nobody could store that."""
+    return find_stored_outcome(job.log_dir, job.peer, job.job_id)
+
+
+def find_stored_outcome(log_folder: str, peer: str, job_id: str) -> EndedJob | None:
+    """Look for the outcome of the job with this `peer` in its log folder, and then in the homes."""
+    for folder in (log_folder, *_list_possible_folders(job_id)):
+        end = read_stored_outcome(folder, peer)
+        if end is not None:
+            return end
+    return None
+
+
+def store_outcome_in_home(outcome: Outcome, peer: str, home: str) -> None:
+    """Store an outcome below `home`, as when the log folder is full. Raise `OSError`."""
+    store_outcome(outcome, peer, _make_folder(outcome.job_id, home))
+
+
+def remember_outcome(job: JobRecord, outcome: Outcome, ended_at: float | None = None) -> None:
+    """Store an outcome beside the job's record, unless this machine can already read one.
+
+    `ended_at` defaults to now. A failure to write is ignored.
+    """
+    if read_outcome(job) is not None:
+        return
+    folder = find_folder(job.job_id)
+    with suppress(OSError):
+        store_outcome(outcome, job.peer, folder)
+        # The file's modification time is the time of the job's end.
+        times = (ended_at, ended_at) if ended_at else None
+        os.utime(os.path.join(folder, OUTCOME_FILE), times)
+
+
+# Files and folders
+
+
+def _list_possible_folders(job_id: str) -> list[str]:
+    return [os.path.join(home, "jobs", job_id) for home in list_homes()]
+
+
+def _list_job_ids() -> set[str]:
+    job_ids: set[str] = set()
+    for home in list_homes():
+        paths = glob(f"*/{_RECORD_FILE}", root_dir=os.path.join(home, "jobs"))
+        job_ids.update(map(os.path.dirname, paths))
+    return job_ids
+
+
+def _make_folder(job_id: str, home: str) -> str:
+    """Create the job's private folder below `home`, and return its path."""
+    folder = os.path.join(home or list_homes()[0], "jobs", job_id)
+    os.makedirs(os.path.dirname(folder), mode=0o700, exist_ok=True)
+    os.makedirs(folder, mode=0o700, exist_ok=True)
+    os.chmod(folder, 0o700)
+    return folder
+
+
+def _read_record_file(path: str, job_id: str) -> JobRecord:
+    """Read and check one file with a record of this job. Raise `ConfigError`."""
+    text = _read_private_file(path)
     version = VERSION
     try:
-        record = json.loads(text)
-        version = record.get("version", VERSION)
-        endpoint = decode_record(record)
-        float(endpoint.started)  # jobs are sorted by it
-        if endpoint.job_id != job_id:
-            raise ValueError(f"it is of job {endpoint.job_id!r}")
+        stored = json.loads(text)
+        version = stored.get("version", VERSION)
+        job = decode_record(stored)
+        float(job.started)  # Jobs are sorted by this field, so it must be a number.
+        if job.job_id != job_id:
+            raise ValueError(f"it is of job {job.job_id!r}")
     except (ValueError, TypeError, KeyError, AttributeError) as error:
         if version != VERSION:
             mismatch = describe_mismatch(f"job {job_id}", version, "this program")
             raise ConfigError(f"cannot read {path}: {mismatch}") from error
         raise ConfigError(f"{path} is no endpoint file: {error!r}") from error
-    return endpoint
+    return job
 
 
-def list_known() -> tuple[list[JobRecord], list[str]]:
-    """Every job that has a file, the newest first; and for each file that is not believed the reason."""
-    endpoints, refused = [], []
-    for job_id in sorted(_names()):
-        try:
-            endpoints.append(read(job_id))
-        except ConfigError as error:
-            refused.append(str(error))
-    return sorted(endpoints, key=lambda e: e.started, reverse=True), refused
+def _read_private_file(path: str) -> bytes:
+    """Read a file if both it and its folder are private to this user. Raise `ConfigError`."""
+    folder = os.path.dirname(path)
+    try:
+        _check_private(os.lstat(folder), folder, stat.S_ISDIR)
+        fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
+    except OSError as error:
+        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
+    with open(fd, "rb") as file:
+        _check_private(os.fstat(fd), path, stat.S_ISREG)
+        return file.read(_MAX_RECORD_BYTES)
 
 
-def find_matching(which: str | None) -> list[JobRecord]:
-    """The job of that id, else those of that name, else the only one whose id begins so; None: all. The newest first.
-
-    Raises `MisuseError` when there is none, and `ConfigError` for a file that is not believed."""
-    if which is not None and which in _names():
-        return [read(which)]
-    endpoints, refused = list_known()
-    meant = [e for e in endpoints if which is None or which == e.name]
-    if which is not None and not meant:
-        meant = [e for e in endpoints if e.job_id.startswith(which)]
-        if len(meant) > 1:
-            raise MisuseError(describe_ambiguity(which, meant))
-    if not meant:
-        what = f"no job {which!r}" if which is not None else "no job"
-        raise MisuseError(
-            "\n".join(
-                (
-                    f"{what} was launched from here by this user ({socket.gethostname()}); ask "
-                    "where it was launched, on its master's host, or on a host that has joined it",
-                    *refused,
-                )
-            )
-        )
-    return meant
-
-
-def describe_ambiguity(which: str | None, endpoints: list[JobRecord]) -> str:
-    """The text of the error for a `which` that could mean any of these jobs."""
-    what = f"{which!r} means several jobs" if which else "several jobs run"
-    lines = [f"  {e.job_id}  {e.name}  {e.command}".rstrip() for e in endpoints]
-    return "\n".join((f"{what}; which of them?", *lines))
-
-
-def is_here(host: JobHost) -> bool:
-    """Whether this machine is that host."""
-    return host.machine == socket.gethostname()
-
-
-def read_outcome(endpoint: JobRecord) -> EndedJob | None:
-    """How a job ended; None while it runs, and when nobody was left to say."""
-    return find_stored_outcome(endpoint.log_dir, endpoint.peer, endpoint.job_id)
-
-
-def find_stored_outcome(log_folder: str, peer: str, job_id: str) -> EndedJob | None:
-    """The outcome of the job whose first agent was `peer`, from its log folder or from a home."""
-    found = (read_stored_outcome(where, peer) for where in (log_folder, *_folders(job_id)))
-    return next(filter(None, found), None)
-
-
-def store_outcome_in_home(how: Outcome, peer: str, home: str) -> None:
-    """For an outcome that the log folder does not take. Raises `OSError`."""
-    store_outcome(how, peer, _made(how.job_id, home))
-
-
-def remember_outcome(endpoint: JobRecord, how: Outcome, at: float | None = None) -> None:
-    """Write down here how a job ended, where its first agent could not, or on another machine; `at`: when, if that
-    is not now. On a disk that takes nothing it is not remembered."""
-    if read_outcome(endpoint) is None:
-        where = find_folder(endpoint.job_id)
-        with suppress(OSError):
-            store_outcome(how, endpoint.peer, where)
-            os.utime(os.path.join(where, OUTCOME), (at, at) if at else None)
-
-
-# Inside
-
-
-def _folders(job_id: str) -> list[str]:
-    return [os.path.join(home, "jobs", job_id) for home in list_homes()]
-
-
-def _made(job_id: str, home: str) -> str:
-    where = os.path.join(home or list_homes()[0], "jobs", job_id)
-    os.makedirs(os.path.dirname(where), mode=0o700, exist_ok=True)
-    os.makedirs(where, mode=0o700, exist_ok=True)
-    os.chmod(where, 0o700)
-    return where
-
-
-def _names() -> set[str]:
-    return {
-        os.path.dirname(file)
-        for place in _folders("")
-        for file in glob(f"*/{_FILE}", root_dir=place)
-    }
-
-
-def _refuse_strangers(found: os.stat_result, path: str, kind: Any) -> None:
-    if not kind(found.st_mode):
+def _check_private(info: os.stat_result, path: str, has_right_type: Callable[[int], bool]) -> None:
+    """Raise `ConfigError` unless `path` has the right type, is ours, and is closed to others."""
+    if not has_right_type(info.st_mode):
         raise ConfigError(f"{path} is not believed: it is no regular file or folder")
-    if found.st_uid != os.getuid():
-        raise ConfigError(f"{path} is not believed: it belongs to user {found.st_uid}")
-    if found.st_mode & 0o077:
-        mode = stat.S_IMODE(found.st_mode)
+    if info.st_uid != os.getuid():
+        raise ConfigError(f"{path} is not believed: it belongs to user {info.st_uid}")
+    if info.st_mode & 0o077:
+        mode = stat.S_IMODE(info.st_mode)
         raise ConfigError(
             f"{path} is not believed: its mode is {mode:04o}, others may have read or written it"
         )
 
 
-def _write(path: str, record: Mapping[str, Any]) -> None:
-    """All of it or nothing, readable by us alone."""
-    new = f"{path}.{os.urandom(4).hex()}"
-    with open(new, "w", opener=partial(os.open, mode=0o600)) as file:
-        json.dump(record, file)
-    os.replace(new, path)
+def _write_private_json(path: str, content: Mapping[str, Any]) -> None:
+    """Replace the file atomically with one that only this user can read."""
+    temporary_path = f"{path}.{os.urandom(4).hex()}"
+    with open(temporary_path, "w", opener=partial(os.open, mode=0o600)) as file:
+        json.dump(content, file)
+    os.replace(temporary_path, path)

@@ -1,7 +1,7 @@
-"""What the end of a job means for the box and the exit code, and how that travels.
+"""Builds a job's `Outcome` from the control plane's verdict, and stores it in `outcome.json`.
 
-The first agent makes an `Outcome` of the control plane's last word, with the last lines of workers that failed
-on other hosts, which the agents there add. It keeps it in the job's log folder for who asks later.
+The master's agent builds the outcome. Agents on other hosts contribute the last lines of the
+workers that failed there. The file lies in the job's log folder, for commands that ask later.
 """
 
 from __future__ import annotations
@@ -9,91 +9,125 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, replace
-from typing import Any
+from dataclasses import asdict, fields, replace
+from typing import TYPE_CHECKING, Any
 
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
 from runtime.processes.spawn import name_signal
 from runtime.status.records import EndedJob
-from runtime.status.report import Outcome
+from runtime.status.report import Outcome, format_count
 
-FILE = "outcome.json"
-FORMAT = 2
-"""Of the files about a job. Those without a number are format 1."""
+if TYPE_CHECKING:
+    from runtime.control.membership.messages import JobEnd
+
+FILE_NAME = "outcome.json"
+_FORMAT = 2
+"""The format of the file. A file without this number has format 1."""
+_SUMMARY_BY_CODE = {
+    USAGE: "could not start",
+    HOST_LOST: "lost a host",
+    TIMED_OUT: "ran longer than --timeout",
+}
 
 
-def list_failures(end: Mapping[str, Any]) -> list[dict[str, Any]]:
-    """Of a job's end, the first failure and those after it."""
-    return [end["first"], *end["others"]] if end.get("first") else []
+def list_failures(end: JobEnd | Any) -> list[Any]:
+    """Return the failure that has ended the job, and then those that followed it."""
+    if isinstance(end, Mapping):  # TRANSITIONAL
+        return [end["first"], *end["others"]] if end.get("first") else []  # TRANSITIONAL
+    if end.first is None:
+        return []
+    return [end.first, *end.others]
 
 
 def build_outcome(
-    end: Mapping[str, Any], base: Outcome, added: Iterable[Mapping[str, Any]] = ()
+    end: JobEnd | Any, base: Outcome, detailed_failures: Iterable[Death] = ()
 ) -> Outcome:
-    """A job's end (`control.answers.end`) as an outcome. `base` says what is known of the job beside it, `added` are failures
-    with what other hosts know of them."""
-    known = {(failure["name"], failure["incarnation"]): failure for failure in added}
-    told = tuple(
-        Death.of(known.get((failure["name"], failure["incarnation"]), failure))
-        for failure in list_failures(end)
-    )
-    code, reason = end["code"], end["reason"]
-    if code == 0:
+    """Convert the control plane's verdict to an outcome.
+
+    `base` has the job's id, name, log folder and restarts. `detailed_failures` replace the same
+    failures in `end`, since they also have the last lines, which only their own hosts know.
+    """
+    if isinstance(end, Mapping):  # TRANSITIONAL
+        from runtime.base.messages import decode  # TRANSITIONAL
+        from runtime.control.membership import messages  # TRANSITIONAL
+
+        rest: Any = {"first": None, "others": [], "restarts": 0, "lost_hosts": []}  # TRANSITIONAL
+        end = decode(rest | dict(end), messages.JobEnd)  # TRANSITIONAL
+        detailed_failures = decode(detailed_failures, list[Death])  # TRANSITIONAL
+    assert end.code is not None  # A job that has ended has an exit code.
+    if end.code == 0:
         return base
-    if told:
-        after = f" after {base.restarts} restart{'s' * (base.restarts > 1)}" * bool(base.restarts)
-        return replace(base, code=code, summary=f"failed{after}", failures=told, detail=reason)
-    summary = {
-        USAGE: "could not start",
-        HOST_LOST: "lost a host",
-        TIMED_OUT: "ran longer than --timeout",
-    }.get(code)
-    return replace(
-        base,
-        code=code,
-        summary=summary or reason,
-        detail=reason if summary else "",
-        checkpoints=tuple(end.get("checkpoints", ())),
+
+    details = {(failure.name, failure.incarnation): failure for failure in detailed_failures}
+    failures = tuple(
+        details.get((failure.name, failure.incarnation), failure) for failure in list_failures(end)
     )
+    if failures:
+        summary = "failed"
+        if base.restarts:
+            summary += f" after {format_count(base.restarts, 'restart')}"
+        return replace(base, code=end.code, summary=summary, failures=failures, detail=end.reason)
 
-
-def decode_outcome(state: Mapping[str, Any]) -> Outcome:
-    """The outcome of which `asdict` has made `state`."""
-    values = {key: state[key] for key in Outcome.__dataclass_fields__ if key in state}
-    values["failures"] = tuple(map(Death.of, state["failures"]))
-    values["checkpoints"] = tuple(state.get("checkpoints", ()))  # Older files have none.
-    return Outcome(**values)
-
-
-def _migrated(record: dict[str, Any]) -> dict[str, Any]:
-    """An `outcome.json` of format 1 as format 2."""
-    for old in record["failures"]:
-        old |= {key: old[key] or 0 for key in ("pid", "code", "signal")}
-        old["name"], old["incarnation"] = f"{old['role']}-{old['rank']}", old["restart_count"]
-        old["cause"] = name_signal(old["signal"]) if old["signal"] else old["reason"]
-        old["error"] = old["error"] | {"type": old["error"]["type_name"]} if old["error"] else {}
-        old["evidence"] = "; ".join(old["evidence"])
-    return record | {"summary": record["end"].replace("_", " ")}
+    outcome = replace(base, code=end.code, checkpoints=tuple(end.checkpoints))
+    if end.code in _SUMMARY_BY_CODE:
+        return replace(outcome, summary=_SUMMARY_BY_CODE[end.code], detail=end.reason)
+    return replace(outcome, summary=end.reason, detail="")
 
 
 def store_outcome(outcome: Outcome, peer: str, folder: str = "") -> None:
-    """Write it into the job's log folder, or that `folder`. `peer`: the first agent, which tells this job from an
-    earlier one of its id. Raises `OSError`."""
-    path = os.path.join(folder or outcome.log_dir, FILE)
-    with open(path + ".new", "w", encoding="utf-8") as file:
-        json.dump({"format": FORMAT, "peer": peer, **asdict(outcome)}, file, indent=1)
-    os.replace(path + ".new", path)
+    """Write the outcome into `folder`, by default the job's log folder. Raise `OSError`.
+
+    `peer` is the `JobRecord.peer`, which tells this job from an earlier one with the same id.
+    """
+    path = os.path.join(folder or outcome.log_dir, FILE_NAME)
+    temporary_path = path + ".new"
+    with open(temporary_path, "w", encoding="utf-8") as file:
+        json.dump({"format": _FORMAT, "peer": peer, **asdict(outcome)}, file, indent=1)
+    os.replace(temporary_path, path)
 
 
 def read_stored_outcome(folder: str, peer: str) -> EndedJob | None:
-    """What `store_outcome` wrote there for the job of that first agent, and when. None where there is nothing that can be
-    read."""
-    path = os.path.join(folder, FILE)
+    """Return what `store_outcome` wrote into `folder` for this `peer`, if that can be read."""
     try:
-        with open(path, encoding="utf-8") as file:
-            record = json.load(file)
-            at = os.fstat(file.fileno()).st_mtime
-        record = record if "format" in record else _migrated(record)
-        return EndedJob(decode_outcome(record), at) if record.pop("peer") == peer else None
+        with open(os.path.join(folder, FILE_NAME), encoding="utf-8") as file:
+            stored = json.load(file)
+            ended_at = os.fstat(file.fileno()).st_mtime
+        if stored["peer"] != peer:
+            return None
+        if "format" not in stored:
+            stored = _upgrade_format_1(stored)
+        return EndedJob(decode_outcome(stored), ended_at)
     except (OSError, ValueError, TypeError, KeyError, AttributeError):
         return None
+
+
+def decode_outcome(stored: Mapping[str, Any]) -> Outcome:
+    """Rebuild an outcome from its stored form, which this or an earlier version has written."""
+    defaults_for_older_files = {
+        "checkpoints": (),
+        # Before there was this field, only the text recorded the loss of the quorum.
+        "quorum_lost": stored["detail"].startswith("QuorumLost"),
+    }
+    stored = {**defaults_for_older_files, **stored}
+    values = {field.name: stored[field.name] for field in fields(Outcome)}
+    values["failures"] = tuple(map(Death.of, stored["failures"]))
+    values["checkpoints"] = tuple(stored["checkpoints"])
+    return Outcome(**values)
+
+
+def _upgrade_format_1(stored: dict[str, Any]) -> dict[str, Any]:
+    """Convert the content of a file of format 1 to format 2."""
+    for failure in stored["failures"]:
+        for key in ("pid", "code", "signal"):
+            failure[key] = failure[key] or 0
+        failure["name"] = f"{failure['role']}-{failure['rank']}"
+        failure["incarnation"] = failure["restart_count"]
+        failure["evidence"] = "; ".join(failure["evidence"])
+        failure["cause"] = failure["reason"]
+        if failure["signal"]:
+            failure["cause"] = name_signal(failure["signal"])
+        if failure["error"]:
+            failure["error"]["type"] = failure["error"]["type_name"]
+        else:
+            failure["error"] = {}
+    return stored | {"summary": stored["end"].replace("_", " ")}

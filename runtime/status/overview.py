@@ -1,106 +1,135 @@
-"""The status of a running job, made of what its control plane and its agents say. Pure."""
+"""Combines the views of the control plane and the agents into the status of a running job."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+import itertools
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
 
+from runtime.base.messages import decode
 from runtime.job import WITNESS
+from runtime.status.messages import HostProcesses, StatusAnswer, WorkerProcessStatus
 from runtime.status.records import HostStatus, JobRecord, JobStatus, WorkerStatus
 
+if TYPE_CHECKING:
+    from runtime.control.membership.messages import ActorStatus, MembershipStatus
+    from runtime.control.membership.records import JobNode
 
-def build_job_status(endpoint: JobRecord, job: Mapping[str, Any], now: float) -> JobStatus:
-    """`job`: an agent's answer to "status". That is what the control plane says and, under "hosts", each host's
-    processes, or why it gave none. `now`: seconds since the epoch."""
-    roles = group_workers_by_role(job)
+
+def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> JobStatus:
+    """Convert an agent's answer to the status that users see. `now` is in seconds since the epoch."""
+    job = answer.job
+    workers_by_role = group_workers_by_role(answer)
+    workers = itertools.chain.from_iterable(workers_by_role.values())
     return JobStatus(
-        stage=_stage(job, [w for r in roles.values() for w in r]),
-        exit_code=job["code"] if job["stage"] == "ended" else None,
-        restarts=job["restarts"],
-        roles=roles,
-        job_id=endpoint.job_id,
-        name=endpoint.name,
-        started=endpoint.started,
-        since=now - job["since_s"],
-        hosts=tuple(_host(job, node) for node in _nodes(job).values()),
-        reason=job["reason"],
-        log_dir=endpoint.log_dir,
+        stage=_derive_stage(job, workers),
+        exit_code=job.code if job.stage == "ended" else None,
+        restarts=job.restarts,
+        roles=workers_by_role,
+        job_id=record.job_id,
+        name=record.name,
+        started=record.started,
+        since=now - job.since_s,
+        hosts=tuple(_build_host_status(answer, node) for node in _index_nodes(job).values()),
+        reason=job.reason,
+        log_dir=record.log_dir,
     )
 
 
-def group_workers_by_role(job: Mapping[str, Any]) -> dict[str, list[WorkerStatus]]:
-    """The workers of `job`, which is as for `build_job_status`."""
-    quiet = {name: job["quiet_s"].get(node["agent"]) for name, node in _nodes(job).items()}
-    answered = {host: said for host, said in job["hosts"].items() if isinstance(said, Mapping)}
-    processes = {worker["name"]: worker for said in answered.values() for worker in said["workers"]}
-    roles: dict[str, list[WorkerStatus]] = {}
-    for member in job["members"]:
-        status = _worker(
-            {**member, "step": job["steps"].get(member["name"])},
-            processes.get(member["name"]),
-            quiet.get(member["host"]),
-            silent=member["host"] not in answered,
-        )
-        roles.setdefault(status.role, []).append(status)
-    return roles
+def group_workers_by_role(
+    answer: StatusAnswer | Mapping[str, Any],
+) -> dict[str, list[WorkerStatus]]:
+    """Return the status of each worker in an agent's answer, which may still be encoded."""
+    if not isinstance(answer, StatusAnswer):
+        answer = decode({"job": answer, **answer}, StatusAnswer)  # TRANSITIONAL
+    processes: dict[str, WorkerProcessStatus] = {}
+    for report in answer.hosts.values():
+        if isinstance(report, HostProcesses):
+            processes |= {process.name: process for process in report.workers}
+
+    nodes = _index_nodes(answer.job)
+    workers_by_role: dict[str, list[WorkerStatus]] = {}
+    for actor in answer.job.members:
+        process = processes.get(actor.name)
+        worker = _build_worker_status(answer, actor, process, nodes.get(actor.host))
+        workers_by_role.setdefault(worker.role, []).append(worker)
+    return workers_by_role
 
 
-def _nodes(job: Mapping[str, Any]) -> dict[str, Any]:
-    """By host. Of one that was lost and has come back, the newest."""
-    return {node["name"]: node for node in job["nodes"]}
+def _index_nodes(job: MembershipStatus) -> dict[str, JobNode]:
+    """Return the job's nodes by host name. A host that was lost and came back has its newest."""
+    return {node.name: node for node in job.nodes}
 
 
-def _stage(job: Mapping[str, Any], members: Sequence[WorkerStatus]) -> str:
-    stage = job["stage"]
-    if stage == "ended":
-        return "finished" if job["code"] == 0 else "failed"
-    if stage in ("stopping", "finishing"):
+def _derive_stage(job: MembershipStatus, workers: Iterable[WorkerStatus]) -> str:
+    """Translate the control plane's stage to a `JobStatus.stage`."""
+    if job.stage == "ended":
+        return "finished" if job.code == 0 else "failed"
+    if job.stage in ("stopping", "finishing"):
         return "stopping"
-    first = any(worker.state == "starting" and not worker.restart_count for worker in members)
-    return "starting" if stage == "new" or first else "running"
+    in_first_start = any(
+        worker.state == "starting" and not worker.restart_count for worker in workers
+    )
+    if job.stage == "new" or in_first_start:
+        return "starting"
+    return "running"
 
 
-def _worker(
-    member: Mapping[str, Any],
-    process: Mapping[str, Any] | None,
-    quiet_s: float | None,
-    silent: bool,
+def _build_worker_status(
+    answer: StatusAnswer,
+    actor: ActorStatus,
+    process: WorkerProcessStatus | None,
+    node: JobNode | None,
 ) -> WorkerStatus:
-    """`silent`: its host does not answer."""
-    state, code = member["state"], member["code"]
-    there = process is not None and process["incarnation"] == member["incarnation"]
-    if there or (silent and state == "starting"):
-        state = "running"  # whether or not it has joined: a script need not know of us
+    """Combine the control plane's view of an actor with its agent's view of the process."""
+    # A worker counts as running once it has a process, because a plain script never reports to the
+    # control plane. If its host does not answer, we assume that the process has been started.
+    has_process = process is not None and process.incarnation == actor.incarnation
+    is_host_silent = not isinstance(answer.hosts.get(actor.host), HostProcesses)
+    state: str = actor.state
+    if has_process or (is_host_silent and state == "starting"):
+        state = "running"
+    elif state == "expected":
+        state = "starting"
+
+    # The process's own report is newer than the step that came with a heartbeat.
+    step = answer.steps.get(actor.name)
+    if process is not None and (process.step is not None or process.metrics):
+        step = process.step
+
     return WorkerStatus(
-        name=member["name"],
-        role=member["role"],
-        rank=member["rank"],
-        host=member["host"],
-        pid=process["pid"] if process is not None else None,
-        state="starting" if state == "expected" else state,
-        exit_code=None if code == -1 else code,
-        restart_count=max(0, member["incarnation"]),
-        last_heartbeat_s=quiet_s,
-        step=(process or {}).get("step", member["step"]),
+        name=actor.name,
+        role=actor.role,
+        rank=actor.rank,
+        host=actor.host,
+        pid=process.pid if process else None,
+        state=state,
+        exit_code=None if actor.code == -1 else actor.code,  # -1 means lost with its host.
+        restart_count=max(0, actor.incarnation),
+        last_heartbeat_s=answer.quiet_s.get(node.agent) if node else None,
+        step=step,
         stuck_s=None,
-        cause=member["cause"],
-        metrics=(process or {}).get("metrics", {}),
+        cause=actor.cause,
+        metrics=process.metrics if process else {},
     )
 
 
-def _host(job: Mapping[str, Any], node: Mapping[str, Any]) -> HostStatus:
-    agent, answer = node["agent"], job["hosts"].get(node["name"])
+def _build_host_status(answer: StatusAnswer, node: JobNode) -> HostStatus:
+    """Combine the control plane's view of a host with the report of its agent."""
     status = HostStatus(
-        host=node["name"],
+        host=node.name,
         pid=None,
-        last_heartbeat_s=job["quiet_s"].get(agent),
-        master=agent == job.get("master"),
-        voter=agent in job.get("voters", ()),
+        last_heartbeat_s=answer.quiet_s.get(node.agent),
+        master=node.agent == answer.master,
+        voter=node.agent in answer.voters,
     )
-    if isinstance(answer, Mapping):
-        witness = node.get("role") == WITNESS
-        return status._replace(
-            pid=answer["pid"], spare=node["spare"] and not witness, witness=witness
-        )
-    absent = f"lost: {node['cause']}" if node["cause"] else "the job has no agent there"
-    return status._replace(problem=str(answer or absent))
+    report = answer.hosts.get(node.name)
+    if isinstance(report, HostProcesses):
+        is_witness = node.role == WITNESS
+        is_spare = node.spare and not is_witness
+        return status._replace(pid=report.pid, spare=is_spare, witness=is_witness)
+    if report:
+        return status._replace(problem=report)
+    if node.cause:
+        return status._replace(problem=f"lost: {node.cause}")
+    return status._replace(problem="the job has no agent there")

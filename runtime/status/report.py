@@ -13,11 +13,14 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from runtime.control.failures import Death
 from runtime.errors import join_names
 from runtime.status.columns import clip, count_columns, sanitize, wrap
+
+if TYPE_CHECKING:
+    from runtime.control.membership.events import ActorsRestarting
 
 MAX_FOLLOW_ONS = 16
 """The box lists at most this many failures after the first."""
@@ -105,22 +108,24 @@ def describe_waiting(names: list[str], limit: int = 8) -> str:
     return f"waiting for {format_count(len(names), 'rank')}: {join_names(names, limit)}"
 
 
-def describe_restart(event: Mapping[str, Any]) -> str:
+def describe_restart(restart: ActorsRestarting | Any) -> str:
     """Describe which workers are being restarted, and why."""
-    failure = event["failure"]
-    names = event["names"]
-    workers = f"all {len(names)} of {event['role']}"
-    if len(names) == 1:
-        workers = names[0]
+    if isinstance(restart, dict):  # TRANSITIONAL
+        from runtime.base.messages import decode  # TRANSITIONAL
+        from runtime.control.membership import events  # TRANSITIONAL
+
+        restart = decode(restart, events.ActorsRestarting)  # TRANSITIONAL
+    workers = f"all {len(restart.names)} of {restart.role}"
+    if len(restart.names) == 1:
+        workers = restart.names[0]
+    failure = restart.failure
     if failure is None:
-        return f"restarting {workers} on {join_names(event['hosts'], 4)}"
-    cause = failure["cause"]
-    if failure.get("error"):
-        cause = describe_cause(Death.of(failure))
-    reason = "; ".join(filter(None, (cause, failure.get("evidence"))))
+        return f"restarting {workers} on {join_names(restart.hosts, 4)}"
+    cause = describe_cause(failure) if failure.error else failure.cause
+    reason = "; ".join(filter(None, (cause, failure.evidence)))
     return (
-        f"{failure['name']} failed ({reason}): restarting {workers}, "
-        f"attempt {event['attempt']} of {event['max']}"
+        f"{failure.name} failed ({reason}): restarting {workers}, "
+        f"attempt {restart.attempt} of {restart.max}"
     )
 
 

@@ -13,6 +13,8 @@ import sys
 import time
 from typing import Any
 
+import msgspec
+
 from runtime.launcher.dial import dial_all
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.ssh import DialSettings
@@ -45,7 +47,9 @@ async def main() -> None:
         say(failures=failures, code=error.code, seconds=time.monotonic() - started, text=str(error))
         return
     hellos = {
-        link.host.name: {"pid": link.pid, **link.hello._asdict()} for link in links if link.hello
+        link.host.name: {"pid": link.pid, **msgspec.structs.asdict(link.hello)}
+        for link in links
+        if link.hello
     }
     say(hellos=hellos, seconds=time.monotonic() - started)
     if sys.argv[3:] == ["hold"]:

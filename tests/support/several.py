@@ -10,7 +10,7 @@ import os
 import sys
 
 from runtime import launch
-from runtime.launcher import addresses, dial, prepare
+from runtime.launcher import addresses, dial, host_selection, prepare
 from runtime.plan.plan import Host
 
 
@@ -22,7 +22,9 @@ async def _choose(links, *_) -> addresses.ChosenAddresses:
 
 if __name__ == "__main__":
     words = [word.partition(":") for word in os.environ["PRETENDED_HOSTS"].split(",")]
-    prepare._named_hosts = lambda *_: tuple(Host(name, int(slots)) for name, _, slots in words)
+    hosts = tuple(Host(name, int(slots)) for name, _, slots in words)
+    host_selection.list_named_hosts = lambda *_: hosts
+    prepare.list_named_hosts = lambda *_: hosts
     dial.handshake.find_mismatches = lambda *_: []  # they are all one machine
     addresses.choose_addresses = _choose
-    launch.command(["--hosts=pretended", "--arena=0", *sys.argv[1:]])
+    launch.run_and_exit(["--hosts=pretended", "--arena=0", *sys.argv[1:]])

@@ -142,7 +142,9 @@ def test_a_job_whose_hosts_cannot_be_asked_is_unknown(
 
 def test_old_jobs_are_forgotten_and_those_that_may_run_later(tmp_path: Path) -> None:
     ended(tmp_path, None, "old")
-    jobs.remember_outcome(jobs.read("old"), Outcome(), at=jobs.read("old").started - 15 * 86400)
+    jobs.remember_outcome(
+        jobs.read("old"), Outcome(), ended_at=jobs.read("old").started - 15 * 86400
+    )
     ended(tmp_path, None, "far", JobHost("h", "/nowhere"))
     for job in jobs.list_known()[0]:
         jobs.register(job._replace(started=job.started - 15 * 86400))

@@ -85,8 +85,8 @@ async def test_each_host_gets_the_address_that_the_others_reach() -> None:
     assert found.address == {"h1": "127.0.1.1", "h2": "127.0.1.2", "h3": "127.0.1.3"}
     assert found.interface == {"h1": "eth0", "h2": "eth0", "h3": "eth0"}
     assert found.accept_from == ("127.0.1.1", "10.9.9.9", "127.0.1.2", "127.0.1.3")
-    assert not found.wished
-    assert (await chosen(("127.0.0.0/8",), h1="127.0.1.1", h2="127.0.1.2")).wished
+    assert not found.is_explicit
+    assert (await chosen(("127.0.0.0/8",), h1="127.0.1.1", h2="127.0.1.2")).is_explicit
 
 
 async def test_ipv6_and_ipv4_are_tried_alike() -> None:
@@ -152,7 +152,7 @@ async def test_what_addr_says_goes_before_the_network_of_the_others() -> None:
 async def test_an_agent_that_hangs_or_dies_is_named(
     body, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(addresses, "_REPLY_S", 1)
+    monkeypatch.setattr(addresses, "_ANSWER_TIMEOUT_S", 1)
     async with (
         linked(Host("h1", local=False), ["127.0.1.1"]) as well,
         linked(Host("h2", local=False), ["127.0.1.2"], body) as ill,

@@ -130,7 +130,7 @@ async def test_what_lies_here_is_not_fetched(tmp_path: Path) -> None:
 async def test_an_agent_that_hangs_is_killed_with_what_it_started(
     local: bool, child: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(admin, "_DIES_S", 0.1)  # for who cleans up after it: here nobody
+    monkeypatch.setattr(admin, "_REAPER_TIMEOUT_S", 0.1)  # for who cleans up after it: here nobody
     agent = await asyncio.to_thread(stopped, child)
     (below,) = proctable.list_children(agent.pid)
     made = job(

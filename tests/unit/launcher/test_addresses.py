@@ -74,6 +74,9 @@ def test_a_host_with_very_many_addresses_is_tried_at_the_best_of_them() -> None:
 
 def test_gloo_is_told_the_interface_and_nccl_only_a_wish() -> None:
     found = ChosenAddresses({"h1": "10.0.0.1"}, {"h1": "eth0"})
-    assert found.variables("h1") == {"GLOO_SOCKET_IFNAME": "eth0"}
-    wished = replace(found, wished=True)
-    assert wished.variables("h1") == {"GLOO_SOCKET_IFNAME": "eth0", "NCCL_SOCKET_IFNAME": "=eth0"}
+    assert found.build_env("h1") == {"GLOO_SOCKET_IFNAME": "eth0"}
+    is_explicit = replace(found, is_explicit=True)
+    assert is_explicit.build_env("h1") == {
+        "GLOO_SOCKET_IFNAME": "eth0",
+        "NCCL_SOCKET_IFNAME": "=eth0",
+    }

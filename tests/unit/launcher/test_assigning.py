@@ -13,7 +13,7 @@ from runtime.plan.plan import Facts
 def assignments(hosts):
     options, facts = parse_options(["--hosts", f"h[001-{hosts:03}]:8", "t.py"], {}), Facts("j")
     plan = prepare_plan(options, facts)
-    links = [SimpleNamespace(local=False, hello=None, ahead_s=0.0) for _ in plan.hosts]
+    links = [SimpleNamespace(local=False, hello=None, clock_ahead_s=0.0) for _ in plan.hosts]
     return build_assignments(options, plan, Config(), links, None, facts)
 
 

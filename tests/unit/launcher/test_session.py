@@ -13,6 +13,7 @@ from typing import Any
 import msgpack
 import pytest
 
+from runtime.base.messages import encode
 from runtime.config import Config, CoordinatorConfig
 from runtime.job import JobSpec
 from runtime.launcher.session import LaunchSession
@@ -66,7 +67,8 @@ class FakeAgent:
         if kind is FrameKind.JOB:
             self.job = pickle.loads(body)
 
-    def send_message(self, kind: FrameKind, message: dict[str, Any]) -> None:
+    def send_message(self, kind: FrameKind, command: Any) -> None:
+        message = encode(command)
         self.told.append(message)
         self.answers(message)
 
@@ -208,10 +210,10 @@ async def test_a_detached_job_is_left_when_all_its_workers_run_and_all_hosts_kno
         job.agents[0].says("listening", peer="@agent-0.x", process=(7, 99), **where)
         job.agents[0].says("begun")
         for pid in (1, 2):  # it was restarted: that counts once
-            job.agents[0].says("started", name="a-0", pid=pid)
+            job.agents[0].says("started", name="a-0", pid=pid, incarnation=pid - 1)
         await asyncio.sleep(0.1)
         assert "detach" not in job.agents[0].ops()
-        job.agents[1].says("started", name="a-1", pid=3)
+        job.agents[1].says("started", name="a-1", pid=3, incarnation=0)
         await asyncio.sleep(0.1)
         assert [agent.ops()[-1] for agent in job.agents] == ["detach", "detach"]
         job.agents[0].says("detached")
@@ -226,7 +228,7 @@ async def test_a_detached_job_that_fails_in_its_start_says_how() -> None:
     async with play("h1", "h2", detached=("a-0", "a-1")) as job:
         for agent in job.agents:
             _obliging(agent)
-        job.agents[0].says("started", name="a-0", pid=1)
+        job.agents[0].says("started", name="a-0", pid=1, incarnation=0)
         job.ends_with(3, failure())
     assert job.code == 3
 

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from runtime.config import Config
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import (
     build_dial_settings,
-    choose_hosts,
     list_needed_files,
     parse_env_file,
     prepare_plan,

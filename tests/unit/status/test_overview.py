@@ -6,33 +6,50 @@ from typing import Any
 
 import pytest
 
-from runtime.errors import Timeout
+from runtime.base.messages import decode
+from runtime.control.membership.messages import MembershipStatus
+from runtime.status.messages import HostProcesses, StatusAnswer, WorkerProcessStatus
 from runtime.status.overview import build_job_status
 from runtime.status.records import JobHost, JobRecord, JobStatus
 
 HOSTS = (JobHost("h1", "/logs/j"), JobHost("h2", "/logs/j"))
 JOB = JobRecord("j", "train", 100.0, HOSTS, "@agent-0.a")
+_UNUSED_FIELDS = {"address": "", "metadata": {}, "due": False, "peer": "", "node": 0, "devices": []}
 
 
 def member(name: str, state: str = "starting", **more: Any) -> dict[str, Any]:
     role, _, rank = name.partition("-")
     host = "h1" if rank == "0" else "h2"
     facts = {"name": name, "role": role, "rank": int(rank), "host": host, "state": state}
-    return {**facts, "incarnation": 0, "code": None, "step": None, "cause": "", **more}
+    return {
+        **facts,
+        "incarnation": 0,
+        "code": None,
+        "step": None,
+        "cause": "",
+        **_UNUSED_FIELDS,
+        **more,
+    }
 
 
 def seen(*members: dict[str, Any], stage: str = "running", **more: Any) -> JobStatus:
     processes: dict[str, list[str]] = more.pop("processes", {"h1": ["t-0"], "h2": ["t-1"]})
     answers = {
-        host: {"pid": 5, "workers": [{"name": n, "pid": 7, "incarnation": 0} for n in names]}
+        host: HostProcesses(5, [WorkerProcessStatus(name, 0, pid=7) for name in names], voters=[])
         for host, names in processes.items()
     }
     nodes = [{"name": name, "agent": name, "cause": "", "spare": False} for name in ("h1", "h2")]
     job = {"stage": stage, "since_s": 10.0, "code": None, "reason": "", "restarts": 0, **more}
-    job |= {"members": members, "nodes": nodes, "quiet_s": {"h1": 0.1, "h2": 2.0}}
-    job["steps"] = {member["name"]: member["step"] for member in members}
-    job["hosts"] = {"h2": Timeout("does not answer"), **answers}
-    return build_job_status(JOB, job, 200.0)
+    job |= {"members": members, "nodes": nodes, "reservations": []}
+    answer = StatusAnswer(
+        job=decode(job, MembershipStatus),
+        quiet_s={"h1": 0.1, "h2": 2.0},
+        steps={member["name"]: member["step"] for member in members if member["step"]},
+        hosts={"h2": "does not answer", **answers},
+        master="h1",
+        voters=[],
+    )
+    return build_job_status(JOB, answer, 200.0)
 
 
 def test_a_worker_with_a_process_runs_whether_or_not_it_knows_of_us() -> None:

@@ -13,6 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.control.failures import Death
+from runtime.control.membership.events import ActorsRestarting
 from runtime.processes.spawn import ExitStatus, name_signal
 from runtime.status.report import (
     MAX_FOLLOW_ONS,
@@ -238,12 +239,12 @@ def test_exit_codes_of_shells_and_the_path_of_the_logs_can_be_read() -> None:
 
 
 def test_a_restart_is_told_in_a_line() -> None:
-    failure = {"name": "trainer-1", "cause": "exit 3"}
-    event = {"role": "trainer", "names": ["trainer-0", "trainer-1"], "attempt": 1, "max": 3}
-    assert describe_restart({**event, "failure": failure}) == (
+    failure = died("trainer", 1, code=3)
+    gang = ActorsRestarting("trainer", ["trainer-0", "trainer-1"], [], 1, 3, failure)
+    assert describe_restart(gang) == (
         "trainer-1 failed (exit 3): restarting all 2 of trainer, attempt 1 of 3"
     )
-    alone = {**event, "names": ["trainer-0"], "failure": failure}
+    alone = ActorsRestarting("trainer", ["trainer-0"], [], 1, 3, failure)
     assert "restarting trainer-0," in describe_restart(alone)
 
 

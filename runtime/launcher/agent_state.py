@@ -1,0 +1,108 @@
+"""Tracks what the launcher knows of each agent, and explains the loss of agents to the user."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from runtime.agent.messages import EndEvent, JobCommand, RefusedEvent
+from runtime.launcher.link import AgentLink
+from runtime.plan.assignment import Assignment
+from runtime.processes import spawn
+from runtime.processes.channel import FrameKind
+
+_MAX_NAMED_HOSTS = 3
+
+
+@dataclass(eq=False)
+class AgentState:
+    """The launcher's view of one agent during a session."""
+
+    node: int
+    """The index of the agent's host in the plan."""
+    link: AgentLink
+    assignment: Assignment
+    last_heard_at: float
+    """The loop time of its last frame. It is infinite while a local agent is still starting."""
+    is_awaited: bool = True
+    """The launcher waits for its next frame, and is not busy with the last one."""
+    final_report: EndEvent | RefusedEvent | None = None
+    link_failure: str = ""
+    """Why its link has ended, or was given up, without a final report."""
+    is_detached: bool = False
+    """It has confirmed that it goes on without the launcher."""
+    done: asyncio.Event = field(default_factory=asyncio.Event)
+    """This is set after its final report, or when its link has ended."""
+
+    @property
+    def name(self) -> str:
+        """Return the name of the agent's host."""
+        return self.assignment.host
+
+    @property
+    def loss_cause(self) -> str:
+        """Return why the host was lost or has refused the job, or "" if neither has happened."""
+        match self.final_report:
+            case EndEvent(lost=cause) | RefusedEvent(text=cause):
+                return cause
+            case _:
+                return self.link_failure
+
+    def send(self, command: JobCommand) -> None:
+        """Queue a command for the agent. It is dropped if the link has ended."""
+        self.link.channel.send_message(FrameKind.COMMAND, command)
+
+
+class MasterLoss(NamedTuple):
+    """The explanation of a job that has ended because it can no longer have a master."""
+
+    text: str
+    is_quorum_lost: bool = False
+    """Several hosts were lost at once, and not just the only one with the control plane."""
+
+
+def describe_link_exit(link: AgentLink, status: spawn.ExitStatus) -> str:
+    """Explain why a link has ended without a final report, from the exit of its local process."""
+    # The agent's reaper exits with 128 + n when signal n has killed the agent.
+    is_from_reaper = 128 < status.code < 128 + signal.NSIG
+    if is_from_reaper:
+        status = spawn.ExitStatus(signal=status.code - 128)
+    ending = f"ended with {status.cause}"
+    if status.signal:
+        ending = f"was killed by {status.cause}"
+    if link.local or is_from_reaper:
+        return f"its agent {ending}"
+    evidence = link.get_last_stderr_line() or "or its agent was killed"
+    return f"its connection {ending}: {evidence}"
+
+
+def explain_master_loss(agents: Sequence[AgentState], voters: Collection[int]) -> MasterLoss:
+    """Explain which lost hosts have left the job without a master. `voters` are node indices."""
+    lost = [agent for agent in agents if agent.loss_cause]
+    lost_voters = [agent for agent in lost if agent.node in voters]
+    culprits = lost_voters or lost[:_MAX_NAMED_HOSTS] or [agents[0]]
+    # A host that could still send its final report has usually given up because of the others.
+    culprits.sort(key=lambda agent: agent.final_report is not None)
+
+    if len(culprits) > 1:
+        causes = "; ".join(f"host {agent.name}: {agent.loss_cause}" for agent in culprits)
+        text = (
+            "QuorumLost: too many of the hosts that hold the control plane were lost at once, "
+            f"or this machine is cut off ({causes})"
+        )
+        return MasterLoss(text, is_quorum_lost=True)
+
+    (agent,) = culprits
+    cause = agent.loss_cause or "given up"
+    if len(agents) > 1:
+        text = f"host {agent.name}, which held the control plane, was lost: {cause}"
+    elif agent.link.local:
+        # Shorten "its agent was killed by SIGKILL" to "killed by SIGKILL".
+        ending = cause.removeprefix("its agent ").removeprefix("was ")
+        text = f"agent of host {agent.name} {ending}"
+    else:
+        text = f"host {agent.name} was lost: {cause}"
+    return MasterLoss(f"{text}; its workers were ended")

@@ -1,0 +1,227 @@
+"""Decides which hosts a launch uses, and how many workers each of them gets. It does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from runtime.errors import ConfigError
+from runtime.job import WITNESS, JobSpec
+from runtime.job_toml import job_from_toml
+from runtime.launcher import per_node, slurm
+from runtime.launcher.options import LaunchOptions
+from runtime.plan.devices import MASK_VARIABLE, parse_mask
+from runtime.plan.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
+from runtime.plan.plan import Facts, Host
+
+
+def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
+    """Return the hosts that the job uses, then its spares, and then its witness.
+
+    A spare takes the place of each host in `Facts.lost`. A host's slots stay None if only the host
+    itself can tell them, and it has not been asked yet.
+    """
+    named_hosts = list_named_hosts(options, facts)
+    working_count = len(named_hosts) - options.spares
+    if working_count <= 0:
+        raise ConfigError(
+            f"--spares {options.spares}: leaves none of the hosts to work; "
+            "name the spares with --hosts, too"
+        )
+    candidates = named_hosts[:working_count]
+    if options.job_file is None and options.nnodes:
+        _, most_nodes = options.nnodes
+        candidates = candidates[:most_nodes]
+    elif options.job_file is not None and len(candidates) > 1:
+        candidates = candidates[: load_job_file(options, facts).node_num]
+
+    spares = [host for host in named_hosts[working_count:] if host.name not in facts.lost]
+    hosts = []
+    for host in candidates:
+        if host.name not in facts.lost:
+            hosts.append(host)
+        elif spares:
+            hosts.append(replace(spares.pop(0), role=host.role))
+
+    if options.job_file is None:
+        hosts = _select_hosts_with_workers(options, hosts, facts)
+    hosts += [replace(host, spare=True) for host in spares]
+    witness = _choose_witness(options, named_hosts, facts)
+    if witness is not None:
+        hosts.append(witness)
+    return tuple(hosts)
+
+
+def has_named_hosts(options: LaunchOptions) -> bool:
+    """Return whether the user has said which hosts to use."""
+    return options.hosts is not None or options.hostfile is not None
+
+
+def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
+    """Return the hosts of `--hosts`, the host file or the Slurm allocation, or else this machine."""
+    if options.chosen_hosts:
+        return options.chosen_hosts
+    uses_allocation = slurm.uses_allocation(options, facts.env)
+    if uses_allocation:
+        hosts = slurm.list_allocated_hosts(options, facts.env)
+    elif options.hosts is not None:
+        hosts = parse_hosts(options.hosts)
+    elif options.hostfile is not None:
+        hosts = parse_hostfile(facts.files[options.hostfile], options.hostfile)
+    else:
+        hosts = (Host("localhost"),)
+    hosts = select_hosts(hosts, options.include, options.exclude)
+    hosts = mark_local(hosts, facts.own_names)
+
+    # The other nodes of a per-node launch need a better name for this one than "localhost".
+    if per_node.is_selected(options, facts.env) and facts.own_names:
+        hosts = (replace(hosts[0], name=facts.own_names[0]),)
+    # A task of a Slurm step owns only a share of this node, so even here srun starts the agent.
+    owns_only_a_share = uses_allocation and slurm.is_one_of_several_tasks(facts.env)
+    if options.launcher == "ssh" or owns_only_a_share:
+        hosts = tuple(replace(host, local=False) for host in hosts)
+
+    remote_names = ", ".join(host.name for host in hosts if not host.local)
+    if remote_names and options.launcher == "local":
+        raise ConfigError(f"--launcher local: this machine only, and it is not {remote_names}")
+    return hosts
+
+
+def load_job_file(options: LaunchOptions, facts: Facts) -> JobSpec:
+    """Return the job of `--job`, or the one that a program has built in its place."""
+    assert options.job_file is not None
+    job = options.job or job_from_toml(facts.files[options.job_file], options.job_file)
+    if not options.driven and not any(role.driver for role in job.roles.values()):
+        raise ConfigError(
+            f"{options.job_file}: none of its roles is a driver, so the job would end at once; "
+            "give one driver = true, or drive it from a program with runtime.start(job)"
+        )
+    return job
+
+
+def _choose_witness(
+    options: LaunchOptions, named_hosts: Sequence[Host], facts: Facts
+) -> Host | None:
+    """Return the host of `--witness`, or None if there is none or it is lost."""
+    if options.witness is None:
+        return None
+    witness, *others = mark_local(parse_hosts(options.witness, "--witness"), facts.own_names)
+    if any(host.name == witness.name for host in named_hosts):
+        raise ConfigError(f"--witness {witness.name}: is a host of the job already; name one more")
+    if others or len(named_hosts) < 2:
+        raise ConfigError(
+            f"--witness {options.witness}: is one more host, without workers, "
+            "for a job of two hosts"
+        )
+    if witness.name in facts.lost:
+        return None
+    is_local = witness.local and options.launcher != "ssh"
+    return replace(witness, spare=True, role=WITNESS, local=is_local)
+
+
+def _select_hosts_with_workers(
+    options: LaunchOptions, hosts: list[Host], facts: Facts
+) -> list[Host]:
+    """Return the hosts that the command line's single role uses, with their slots if known."""
+    fewest_nodes, _ = options.nnodes or (1, 1)
+    if fewest_nodes > len(hosts):
+        may_hosts_join = options.join_timeout or per_node.is_selected(options, facts.env)
+        if not may_hosts_join:
+            raise ConfigError(_explain_too_few_hosts(options, fewest_nodes, hosts))
+    if options.standalone and len(hosts) > 1:
+        raise ConfigError(f"--standalone: is one host, but {len(hosts)} are named")
+    if any(count_workers_on(options, host, facts) is None for host in hosts):
+        return hosts  # Some hosts must be asked first.
+    return keep_hosts_with_workers(hosts, distribute_workers(options, hosts, facts))
+
+
+def _explain_too_few_hosts(options: LaunchOptions, fewest_nodes: int, hosts: list[Host]) -> str:
+    names = ", ".join(host.name for host in hosts)
+    if options.spares:
+        names += ", beside --spares"
+    noun = "hosts" if len(hosts) > 1 else "host"
+    return (
+        f"--nnodes {fewest_nodes}: found {len(hosts)} {noun} ({names}); name them with --hosts or "
+        "--hostfile, or start this command on each with the same --rdzv-endpoint HOST:PORT"
+    )
+
+
+# The workers of a launch without a job file
+
+
+def keep_hosts_with_workers(hosts: Sequence[Host], worker_counts: Sequence[int]) -> list[Host]:
+    """Drop the hosts that get no worker, and give the others at least their workers as slots."""
+    return [
+        replace(host, slots=host.slots or count)
+        for host, count in zip(hosts, worker_counts, strict=True)
+        if count
+    ]
+
+
+def distribute_workers(options: LaunchOptions, hosts: Sequence[Host], facts: Facts) -> list[int]:
+    """Return the number of workers for each host, according to `-n` and `--nproc-per-node`."""
+    total = options.total
+    nproc = options.nproc_per_node
+    if total is None:
+        return [_require_worker_count(options, host, facts) for host in hosts]
+    if isinstance(nproc, int) and total % nproc:
+        raise ConfigError(f"-n {total}: must be a multiple of --nproc-per-node {nproc}")
+
+    if nproc is None and any(host.slots is None for host in hosts):
+        # No limits are known, so spread the workers evenly.
+        share, remainder = divmod(total, len(hosts))
+        return [share + 1] * remainder + [share] * (len(hosts) - remainder)
+
+    # Fill the hosts in their order.
+    counts = []
+    unplaced_count = total
+    for host in hosts:
+        count = min(unplaced_count, _require_worker_count(options, host, facts))
+        counts.append(count)
+        unplaced_count -= count
+    if unplaced_count:
+        capacities = [f"{host.name} {count}" for host, count in zip(hosts, counts, strict=True)]
+        raise ConfigError(
+            f"-n {total}: there is room for {sum(counts)} workers ({', '.join(capacities)})"
+        )
+    return counts
+
+
+def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | None:
+    """Resolve `--nproc-per-node` for one host. Return None if the host must be asked first."""
+    nproc = options.nproc_per_node
+    if isinstance(nproc, int):
+        if host.slots is not None and nproc > host.slots:
+            noun = "slots" if host.slots > 1 else "slot"
+            raise ConfigError(f"--nproc-per-node {nproc}: host {host.name} has {host.slots} {noun}")
+        return nproc
+    if host.slots is not None:
+        return host.slots
+    if not host.local and host.name not in facts.probed:
+        return None
+
+    cpu_count, gpu_count = facts.probed.get(host.name, (facts.cpu_count, facts.gpu_count))
+    if MASK_VARIABLE in options.env and gpu_count:
+        gpu_count = len(parse_mask(options.env[MASK_VARIABLE]))
+    if nproc is None:
+        # As in DeepSpeed, named hosts use all their GPUs. As in torchrun, the default is 1.
+        return gpu_count if gpu_count and has_named_hosts(options) else 1
+    if nproc == "cpu":
+        return cpu_count
+    if nproc == "gpu" and not gpu_count:
+        subject = "this machine" if host.local else f"host {host.name}"
+        raise ConfigError(f"--nproc-per-node gpu: {subject} has no GPU (allowed: N, cpu, auto)")
+    return gpu_count or cpu_count
+
+
+def _require_worker_count(options: LaunchOptions, host: Host, facts: Facts) -> int:
+    """Return `count_workers_on` at a point where the host can no longer be asked."""
+    count = count_workers_on(options, host, facts)
+    if count is not None:
+        return count
+    if options.nproc_per_node is None:
+        return 1  # A dry run asks no host.
+    raise ConfigError(
+        f"--nproc-per-node {options.nproc_per_node}: what host {host.name} has is not known; "
+        "say its slots"
+    )

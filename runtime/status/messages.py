@@ -1,0 +1,224 @@
+"""Declares the requests to a job's admin endpoint, and their answers.
+
+The endpoint (`admin.py`) answers a `HostRequest` itself, from the host's files and processes. It
+passes an `AgentRequest` on to the host's agent (`agent/admin_server.py`). A request travels in one
+dict with the fields of an `Envelope`. In place of the answer, a `Problem` may come back.
+
+Commands of other versions use this protocol to read logs and to stop jobs. So add requests and
+optional fields as needed, but never rename or remove one.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from msgspec import field
+
+from runtime.base.messages import Payload, Request
+from runtime.base.version import UNSTATED
+from runtime.control.membership.messages import MembershipStatus
+from runtime.control.membership.records import JobNode
+from runtime.status.logfiles import LogBatch, LogQuery
+
+
+class SenderVersion(Payload):
+    """The version of the package that has sent a request."""
+
+    version: str = UNSTATED
+
+
+class Envelope(Payload):
+    """The fields that come with every request: its tag, and the `JobHost` that is being asked."""
+
+    op: str
+    name: str = ""
+    log_dir: str = ""
+    job_dir: str = ""
+    process: tuple[int, int] = (0, 0)
+
+
+class Problem(Payload):
+    """The answer to a request that cannot be served."""
+
+    reason: str = field(name="problem")
+
+
+class NoAgent(Payload):
+    """The answer to an `AgentRequest` on a host where the job has no agent any more."""
+
+    gone: bool
+
+
+class AnswerCheck(Payload):
+    """The fields by which a client recognizes a `Problem` or `NoAgent` in place of the answer."""
+
+    problem: str | None = None
+    gone: bool = False
+
+
+# Requests that the endpoint answers itself
+
+
+class OutcomeAnswer(Payload):
+    """The stored outcome of a job. Both fields are None if the host has none."""
+
+    outcome: dict[str, Any] | None = None
+    """The outcome in its stored form, which `outcome.decode_outcome` reads."""
+    at: float | None = None
+    """When the job ended, in seconds since the epoch."""
+
+
+class OutcomeRequest(Request[OutcomeAnswer], tag="outcome"):
+    """Ask how the job with this `JobRecord.peer` has ended."""
+
+    peer: str
+
+
+class RecordAnswer(Payload):
+    """A job's record, as the host that was asked has it."""
+
+    record: dict[str, Any]
+    """The record in its stored form, which `jobs.decode_record` reads."""
+    machine: str = ""
+    """The `hostname` of the host that answers. Version 0.1.0 does not send it."""
+
+
+class RecordRequest(Request[RecordAnswer], tag="record"):
+    """Ask for the record of the newest job with this id or name. None matches every job."""
+
+    job: str | None
+
+
+class LogsRequest(Request[LogBatch], tag="logs"):
+    """Ask for the next batch of output. The fields are the arguments of `logfiles.read`."""
+
+    query: LogQuery
+    positions: dict[str, int] | None
+    ranks: tuple[tuple[str, int], ...]
+
+
+class ProcessesAnswer(Payload):
+    """The pid and name of each of the job's processes that still run on the host."""
+
+    processes: list[tuple[int, str]] = field(name="left")
+
+
+class ProcessesRequest(Request[ProcessesAnswer], tag="left"):
+    """Wait up to `wait_s` seconds for the job's processes to exit, and ask which still run."""
+
+    wait_s: float = field(name="within")
+    kill: bool = False
+    """Kill the agent and what it has started before waiting."""
+
+
+HostRequest = OutcomeRequest | RecordRequest | LogsRequest | ProcessesRequest
+
+
+# Requests that the agent answers
+
+
+class WorkerProcessStatus(Payload):
+    """A worker process that runs, with the progress that it has last reported."""
+
+    name: str
+    incarnation: int
+    pid: int
+    step: int | None = None
+    metrics: dict[str, float] = field(default_factory=dict)
+
+
+class HostProcesses(Payload):
+    """An agent's report of its own pid and its workers."""
+
+    pid: int
+    workers: list[WorkerProcessStatus]
+    voters: list[str]
+    """The agents that replicate the control plane, as far as this agent knows."""
+
+
+class StatusAnswer(Payload):
+    """The control plane's view of the job, together with the report of each host's agent."""
+
+    job: MembershipStatus
+    quiet_s: dict[str, float]
+    """The seconds since each agent's last heartbeat, by the agent's peer id."""
+    steps: dict[str, int]
+    """The step of each worker according to the last heartbeats, by the worker's name."""
+    hosts: dict[str, HostProcesses | str]
+    """The report of each host that is up, or a text that says why it gave none."""
+    master: str
+    """The peer id of the agent that is the master."""
+    voters: list[str]
+    """The peer ids of the agents that replicate the control plane."""
+
+
+class StatusRequest(Request[StatusAnswer], tag="status"):
+    """Ask for the status of the whole job."""
+
+
+class NodesAnswer(Payload):
+    """The job's hosts, as the control plane knows them."""
+
+    nodes: list[JobNode]
+
+
+class NodesRequest(Request[NodesAnswer], tag="nodes"):
+    """Ask only for the job's hosts. Unlike a `StatusRequest`, this involves no other agents."""
+
+
+class StopAnswer(Payload, omit_defaults=False):
+    """The confirmation that the job is stopping."""
+
+    lost: list[int] = field(default_factory=list)
+    """The numbers of the hosts that the job has lost, and that need not be waited for."""
+
+
+class StopJobRequest(Request[StopAnswer], tag="stop"):
+    """Stop the job, or kill it with `force`. An agent accepts this from every version."""
+
+    reason: str
+    force: bool
+
+
+class RestartAnswer(Payload):
+    """The confirmation that a restart has begun."""
+
+
+class RestartRequest(Request[RestartAnswer], tag="restart"):
+    """Restart all workers of a role, or of all roles if `role` is None."""
+
+    role: str | None
+
+
+class WelcomeAnswer(Payload):
+    """Everything that a host needs to join the job."""
+
+    hello: dict[str, Any]
+    """The fields of the first host's `Hello`. It is empty if the job cannot take more hosts."""
+    slots: int | None
+    """The first host's slots."""
+    assignment: bytes
+    """The pickled `Assignment`, with those fields that are the same for all hosts."""
+
+
+class WelcomeRequest(Request[WelcomeAnswer], tag="welcome"):
+    """Ask for what this machine needs to join the job as a host."""
+
+
+class AttachAnswer(Payload):
+    """The pickled `WorkerSpec` with which an attached program takes part in the job."""
+
+    spec: bytes
+
+
+class AttachRequest(Request[AttachAnswer], tag="attach"):
+    """Make the asking program, which runs on `host`, an actor until it closes the connection."""
+
+    host: str
+    owner: bool
+    """The program has started the job, and is its driver."""
+
+
+AgentRequest = (
+    StatusRequest | NodesRequest | StopJobRequest | RestartRequest | WelcomeRequest | AttachRequest
+)

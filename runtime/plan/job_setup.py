@@ -7,10 +7,9 @@ from __future__ import annotations
 
 from typing import Any, Literal
 
-import msgspec
 from msgspec import field
 
-from runtime.base.messages import Payload, encode
+from runtime.base.messages import Payload
 from runtime.job import JobSpec, Kind, RoleSpec
 from runtime.plan.devices import get_device_request
 
@@ -110,11 +109,6 @@ def make_role_descriptions(job: JobSpec) -> list[RoleDescription]:
     return [
         _describe_role(role, collocation_keys.get(role.name, "")) for role in job.roles.values()
     ]
-
-
-def describe_roles(job: JobSpec) -> list[dict[str, Any]]:
-    """Describe each role of a job as a dict."""
-    return [encode(msgspec.structs.asdict(role)) for role in make_role_descriptions(job)]
 
 
 def _describe_role(role: RoleSpec, collocation: str) -> RoleDescription:

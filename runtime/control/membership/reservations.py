@@ -17,7 +17,6 @@ A role that outlives its reservation holds its GPUs itself, like any other role.
 from __future__ import annotations
 
 from collections import Counter
-from typing import Any
 
 from runtime.control.membership import placement
 from runtime.control.membership.messages import (
@@ -28,7 +27,7 @@ from runtime.control.membership.messages import (
 )
 from runtime.control.membership.records import Reservation, ReservedNode, TiedBundles
 from runtime.control.membership.state import JobState, WaitingRequest
-from runtime.control.state_machine import CallId, Fail, Reply, encode_request
+from runtime.control.state_machine import CallId, Fail, Reply
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, join_names
 from runtime.plan.devices import take_devices
 
@@ -242,23 +241,3 @@ def _describe_shortage(
     if own_gpus:
         parts.append(f"its earlier nodes take {own_gpus:.3g}")
     return "; ".join(parts)
-
-
-# TRANSITION: the old names, until their users send the new classes.
-class _Old:
-    __slots__ = ()
-
-    def to_message(self) -> dict[str, Any]:
-        return encode_request(self)  # type: ignore[arg-type]
-
-
-class Reserve(ReserveBundles, _Old, tag="reserve"): ...
-
-
-class Assign(AssignBundles, _Old, tag="assign"): ...
-
-
-class Vacate(VacateBundles, _Old, tag="vacate"): ...
-
-
-class Release(ReleaseReservation, _Old, tag="release"): ...

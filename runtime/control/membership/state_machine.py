@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any, assert_never
 
 from runtime.base.messages import decode, encode
+from runtime.calls.directory import CAUSE_LEFT
 from runtime.control.commits.events import SaveCommitted, SaveFailed
 from runtime.control.membership import (
     admission,
@@ -229,9 +230,9 @@ class Membership(StateMachine):
 
     def _leave(self, actor: Actor, request: requests.LeaveJob) -> None:
         """Fence a process that leaves. Its exit follows, unless no agent is going to report it."""
-        self._job.fence(actor, "left", "left")
+        self._job.fence(actor, CAUSE_LEFT, "left")
         if request.final or not actor.desired:
-            restart.handle_exit(self._job, actor, requests.ReportExit(actor.peer, cause="left"))
+            restart.handle_exit(self._job, actor, requests.ReportExit(actor.peer, cause=CAUSE_LEFT))
 
     def _mark_serving(self, actor: Actor) -> None:
         """Note that an actor's role never returns. If it was added, it is no driver any more."""

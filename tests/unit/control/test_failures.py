@@ -33,7 +33,8 @@ def test_without_failures_there_is_no_first() -> None:
 
 
 def test_the_earliest_is_the_first_in_whatever_order_they_are_known() -> None:
-    early, late = failure("a-0", 1.0, kind="ValueError"), failure("a-1", 2.0, kind="ValueError")
+    early = failure("a-0", 1.0, kind="ValueError")
+    late = failure("a-1", 2.0, kind="ValueError")
     assert find_first_failure([late, early]) is early
 
 
@@ -66,7 +67,8 @@ def test_the_order_on_one_host_holds_though_a_report_travelled_long() -> None:
 
 
 def test_an_error_about_anothers_death_comes_after_all_others() -> None:
-    told, own = lost("a-1", 1.0, "a-0 is gone"), failure("a-0", 2.0, kind="ValueError")
+    told = lost("a-1", 1.0, "a-0 is gone")
+    own = failure("a-0", 2.0, kind="ValueError")
     assert find_first_failure([told, own]) is own
     assert find_first_failure([told]) is told
 
@@ -83,13 +85,15 @@ def test_an_error_about_anothers_death_comes_after_all_others() -> None:
     ],
 )
 def test_the_root_is_who_the_first_error_names(text: str, found: bool) -> None:
-    told, cause = lost("judge-0", 2.0, text), failure("trainer-1", 1.0, signal=9)
+    told = lost("judge-0", 2.0, text)
+    cause = failure("trainer-1", 1.0, signal=9)
     root = find_root_cause([told], [cause, told])
     assert root is (cause if found else told)
 
 
 def test_of_several_deaths_of_the_one_that_is_named_the_newest_is_the_root() -> None:
-    first, again = failure("a-0", 1.0, signal=9), failure("a-0", 5.0, signal=11)
+    first = failure("a-0", 1.0, signal=9)
+    again = failure("a-0", 5.0, signal=11)
     told = lost("b-0", 5.1, "a-0 is gone")
     assert find_root_cause([told], [first, again, told]) is again
 
@@ -101,16 +105,19 @@ def test_the_exit_code_is_that_of_a_shell(signal: int, code: int) -> None:
 
 def test_a_consequence_of_a_consequence_leads_to_its_root() -> None:
     root = failure("a-0", 1.0, signal=9)
-    middle, last = lost("b-0", 1.2, "a-0 is gone"), lost("c-0", 1.4, "b-0 is gone")
+    middle = lost("b-0", 1.2, "a-0 is gone")
+    last = lost("c-0", 1.4, "b-0 is gone")
     assert find_root_cause([last], [root, middle, last]) is root
 
 
 def test_two_that_blame_each_other_come_to_an_end() -> None:
-    one, other = lost("a-0", 1.0, "b-0 is gone"), lost("b-0", 1.1, "a-0 is gone")
+    one = lost("a-0", 1.0, "b-0 is gone")
+    other = lost("b-0", 1.1, "a-0 is gone")
     assert find_root_cause([one, other], [one, other]) is other
 
 
 def test_a_death_after_the_error_that_tells_of_one_is_not_its_cause() -> None:
-    before, after = failure("a-0", 1.0, signal=9), lost("a-0", 3.0, "c-0 is gone")
+    before = failure("a-0", 1.0, signal=9)
+    after = lost("a-0", 3.0, "c-0 is gone")
     told = lost("b-0", 2.0, "a-0 is gone")
     assert find_root_cause([told, after], [before, told, after]) is before

@@ -129,7 +129,8 @@ def test_no_device_is_given_out_more_than_once(shapes, gpus):
         f"r{i}": role(n * k, each, per_group=k, kind=kind)
         for i, (n, k, each, kind) in enumerate(shapes)
     }
-    job, load = job_from_table({"roles": roles}, []), Counter()
+    job = job_from_table({"roles": roles}, [])
+    load = Counter()
     found = divide_devices(
         job, [HostCapacity(f"h{n}", devices=list(map(str, range(gpus)))) for n in range(12)]
     )

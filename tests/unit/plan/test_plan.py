@@ -178,7 +178,8 @@ def test_a_job_of_few_nodes_uses_the_first_hosts() -> None:
 
 
 def dialled(line: str, **facts: Any) -> DialSettings:
-    options, found = parse_options(line.split(), {}), replace(FACTS, **facts)
+    options = parse_options(line.split(), {})
+    found = replace(FACTS, **facts)
     return build_dial_settings(options, choose_hosts(options, found), found, Config())
 
 

@@ -20,10 +20,13 @@ class Rig:
     """Each message goes to a machine that was made from the last one's dump."""
 
     def __init__(self, world=2):
-        self.machine, self.world, self.count = Commits(), world, 0
+        self.machine = Commits()
+        self.world = world
+        self.count = 0
 
     def ask(self, op, rank=0, token="", **values):
-        state, self.machine = msgpack.packb(self.machine.dump()), Commits()
+        state = msgpack.packb(self.machine.dump())
+        self.machine = Commits()
         self.machine.load(msgpack.unpackb(state, strict_map_key=False))
         request = decode_request(self.machine, {"op": op, "rank": rank, "token": token, **values})
         answer = self.machine.handle(request, CallId(f"@agent-{rank}.a", 0), 0.0)[0]
@@ -90,12 +93,16 @@ def writer(rig, rank, tokens, seen):
 def test_whoever_dies_whenever_all_hear_one_outcome_and_no_manifest_lacks_a_part():
     total = Counter()
     for dice in map(random.Random, range(600)):
-        rig, tokens, seen, harmed = Rig(dice.randint(1, 4)), {}, Counter(), False
+        rig = Rig(dice.randint(1, 4))
+        tokens = {}
+        seen = Counter()
+        harmed = False
         writers = {rank: writer(rig, rank, tokens, seen) for rank in range(rig.world)}
         for _ in range(500):
             if not writers:
                 break
-            rank, fault = dice.choice(list(writers)), dice.randrange(40)
+            rank = dice.choice(list(writers))
+            fault = dice.randrange(40)
             if fault < 2:
                 rig.machine.handle_event(RankExited("t", rank, "SIGKILL", is_clean=False), 0)
             if fault == 0:

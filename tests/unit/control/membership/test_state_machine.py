@@ -166,7 +166,9 @@ def test_a_small_spare_goes_to_the_role_that_cannot_shrink():
 
 
 def test_a_gang_is_placed_a_few_times_in_a_restart_not_after_each_exit(monkeypatch):
-    rig, calls, resized = Rig(spread("t", nnodes=(2, 16))), [], placement.resize_role
+    rig = Rig(spread("t", nnodes=(2, 16)))
+    calls = []
+    resized = placement.resize_role
     monkeypatch.setattr(placement, "resize_role", lambda *args: calls.append(1) or resized(*args))
     rig.loses(15)
     assert (ops([rig.exits(f"t-{n}", **STOPPED) for n in range(15)][-1]), len(calls)) == (

@@ -34,7 +34,10 @@ class Rank:
     """A process, which is its own link. It takes tasks ahead, as a loader does."""
 
     def __init__(self, run, rank, world):
-        self.run, self.rank, self.world, self.peer = run, rank, world, f"t-{rank}.{next(PEERS)}"
+        self.run = run
+        self.rank = rank
+        self.world = world
+        self.peer = f"t-{rank}.{next(PEERS)}"
         self.dataset = RegisteredDataset("d", self, 1, 0, run.index)
         source = FileSource("d", run.index, 1)
         self.cursor = (
@@ -42,7 +45,8 @@ class Rank:
             if run.dynamic
             else OrderedCursor(source, 0, ReaderGroup(rank, world), False)
         )
-        self.tasks, self.ahead = None, deque()
+        self.tasks = None
+        self.ahead = deque()
 
     def ask(self, request):
         answer = ask_ledger(self.run.ledger, request, self.peer)
@@ -58,7 +62,8 @@ class Rank:
             self.cursor.finish()
             return []
         task = self.ahead.popleft()
-        self.cursor.mark, order = (task, task.end), self.run.index.make_order(task.epoch)
+        self.cursor.mark = (task, task.end)
+        order = self.run.index.make_order(task.epoch)
         runs = order.split_into_runs(task.start, task.end)
         return [
             (task.epoch, order.shards[place] * self.run.index.shard_size + n)
@@ -70,7 +75,8 @@ class Rank:
 class Run:
     def __init__(self, seed):
         dice = self.dice = random.Random(seed)
-        self.dynamic, self.ledger = seed % 2, ShardLeases()
+        self.dynamic = seed % 2
+        self.ledger = ShardLeases()
         self.index = Index(
             "text",
             [],
@@ -84,21 +90,26 @@ class Run:
         )
         first = Rank(self, 0, 1)
         first.ask(RegisterDataset("d", facts="", index=b"", shards=self.index.shards))
-        self.ranks, self.saved = [], [(first.cursor.state(), [])]
+        self.ranks = []
+        self.saved = [(first.cursor.state(), [])]
         self.restart()
 
     def restart(self):
         """Restart from a checkpoint. Old processes that are not missed yet acknowledge later."""
-        dice, old = self.dice, self.ranks
-        world, (state, used) = dice.randint(1, 4), dice.choice(self.saved[-2:])
-        self.size, self.used = dice.randint(world, 9), list(used)
+        dice = self.dice
+        old = self.ranks
+        world = dice.randint(1, 4)
+        (state, used) = dice.choice(self.saved[-2:])
+        self.size = dice.randint(world, 9)
+        self.used = list(used)
         self.ranks = [
             dice.choice([*old[rank : rank + self.dynamic], Rank(self, rank, world)])
             for rank in range(world)
         ]
         for rank in self.ranks:
             rank.cursor.load(state)
-            rank.tasks, rank.ahead = None, deque()
+            rank.tasks = None
+            rank.ahead = deque()
         self.step()
         for rank in (rank for rank in old if rank not in self.ranks):
             rank.cursor.release() if dice.random() < 0.5 else self.ledger.handle_loss(
@@ -115,7 +126,8 @@ class Run:
         ]  # twice: the barrier
         assert self.dynamic or states.count(states[0]) == len(states)
         self.saved.append((self.dice.choice(states), list(self.used)))
-        dump, self.ledger = msgpack.packb(self.ledger.dump()), ShardLeases()
+        dump = msgpack.packb(self.ledger.dump())
+        self.ledger = ShardLeases()
         self.ledger.load(msgpack.unpackb(dump, strict_map_key=False))
         if self.dynamic and self.dice.random() < 0.3:  # one dies, and nobody rolls back
             self.ledger.handle_loss(self.ranks[0].peer, "SIGKILL", 0)
@@ -158,11 +170,13 @@ def test_the_schedules_miss_each_mechanism(monkeypatch, owner, name):
 
 def test_ranks_must_agree_on_a_dataset_but_may_go_on_to_another_version(tmp_path, monkeypatch):
     (tmp_path / "a.txt").write_text("a\nb\n")
-    ledger, memories = ShardLeases(), defaultdict(dict)
+    ledger = ShardLeases()
+    memories = defaultdict(dict)
 
     def register(peer, seed):
         link = ControlLink()
-        link.rank, link.world_size = int(peer[2]), 2
+        link.rank = int(peer[2])
+        link.world_size = 2
         link.ask = lambda request, quiet=False: ask_ledger(ledger, request, peer).value
         monkeypatch.setattr(registry, "get_link", lambda _: link)
         monkeypatch.setattr(registry, "_last_facts", memories[peer], raising=False)

@@ -288,10 +288,10 @@ def left() -> dict[str, int]:
     how many bytes of shared memory the processes of the host use."""
     here = context.get_current()
     found = here.endpoint.statistics()
-    local = getattr(here.endpoint._transport, "_local", None)
-    pool = local._pool if local is not None else None
+    unix = here.endpoint._transport._unix
+    pool = unix._pool if unix is not None else None
     if pool is not None:
-        pool.tidy(0.0)
+        pool.free_idle(0.0)
     return {
         "outstanding": found.outstanding,
         "running": found.running,

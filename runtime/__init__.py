@@ -1,20 +1,15 @@
-"""The public names of the package, each imported when it is first asked for.
+"""Start distributed deep-learning jobs, and let their processes call each other.
 
-`import runtime` must stay cheap: the launcher and the agent import it without torch and without
-zmq. So this module imports nothing but the version and the standard library's loader; type checkers
-see the real imports below `TYPE_CHECKING`.
+`docs/api.md` presents the public names, and `docs/contributing/design.md` the code behind them.
+Each name is imported at its first use, since the launcher and the agent import this package and
+must not pay for torch or zmq.
 """
 
-from __future__ import annotations
-
-from importlib import import_module
-
+from runtime.base.exports import LazyExports
 from runtime.base.version import VERSION as _VERSION
 
-TYPE_CHECKING = False  # not typing's: importing that takes longer than all else here
-
-__version__ = _VERSION
-
+# Importing `typing` takes longer than all the rest of this module.
+TYPE_CHECKING = False
 if TYPE_CHECKING:
     from runtime.api.builder import DLJobBuilder as DLJobBuilder
     from runtime.api.builder import JobBuilder as JobBuilder
@@ -39,21 +34,21 @@ if TYPE_CHECKING:
     from runtime.calls.proxy import export_rpc_method as export_rpc_method
     from runtime.calls.sequence import FutureSequence as FutureSequence
     from runtime.calls.stub import remote as remote
-    from runtime.checkpoint.latest import RecoveryInfo as RecoveryInfo
-    from runtime.checkpoint.latest import latest_checkpoint as latest_checkpoint
-    from runtime.checkpoint.latest import latest_checkpoint_async as latest_checkpoint_async
-    from runtime.checkpoint.latest import notify_checkpoint as notify_checkpoint
-    from runtime.checkpoint.latest import notify_checkpoint_async as notify_checkpoint_async
-    from runtime.checkpoint.manager import CheckpointManager as CheckpointManager
+    from runtime.checkpoint import CheckpointManager as CheckpointManager
+    from runtime.checkpoint import RecoveryInfo as RecoveryInfo
+    from runtime.checkpoint import SaveHandle as SaveHandle
+    from runtime.checkpoint import latest_checkpoint as latest_checkpoint
+    from runtime.checkpoint import latest_checkpoint_async as latest_checkpoint_async
+    from runtime.checkpoint import notify_checkpoint as notify_checkpoint
+    from runtime.checkpoint import notify_checkpoint_async as notify_checkpoint_async
     from runtime.checkpoint.manager import CheckpointWriter as CheckpointWriter
-    from runtime.checkpoint.staging import SaveHandle as SaveHandle
-    from runtime.cluster.batches import BatchedDataDict as BatchedDataDict
-    from runtime.cluster.builder import WorkerBuilder as WorkerBuilder
-    from runtime.cluster.group import ResourceUsage as ResourceUsage
-    from runtime.cluster.group import WorkerGroup as WorkerGroup
-    from runtime.cluster.multi_future import MultiWorkerFuture as MultiWorkerFuture
-    from runtime.cluster.sharding import NamedSharding as NamedSharding
-    from runtime.cluster.virtual import VirtualCluster as VirtualCluster
+    from runtime.cluster import BatchedDataDict as BatchedDataDict
+    from runtime.cluster import MultiWorkerFuture as MultiWorkerFuture
+    from runtime.cluster import NamedSharding as NamedSharding
+    from runtime.cluster import ResourceUsage as ResourceUsage
+    from runtime.cluster import VirtualCluster as VirtualCluster
+    from runtime.cluster import WorkerBuilder as WorkerBuilder
+    from runtime.cluster import WorkerGroup as WorkerGroup
     from runtime.config import Config as Config
     from runtime.control.client import Member as Member
     from runtime.control.public import barrier as barrier
@@ -73,16 +68,16 @@ if TYPE_CHECKING:
     from runtime.dataflow import Packet as Packet
     from runtime.dataflow import Result as Result
     from runtime.dataflow import StopSignal as StopSignal
+    from runtime.dataflow import Stream as Stream
     from runtime.dataflow import TaskContext as TaskContext
-    from runtime.dataflow.graph import Stream as Stream
-    from runtime.datasets.iterator import Shard as Shard
-    from runtime.datasets.iterator import ShardIterator as ShardIterator
+    from runtime.datasets import ConsistentHash as ConsistentHash
+    from runtime.datasets import DatasetRegistry as DatasetRegistry
+    from runtime.datasets import Shard as Shard
+    from runtime.datasets import ShardAssignment as ShardAssignment
+    from runtime.datasets import ShardedDataset as ShardedDataset
+    from runtime.datasets import ShardIterator as ShardIterator
+    from runtime.datasets import patch_dataloader as patch_dataloader
     from runtime.datasets.offload import DataLoaderIter as DataLoaderIter
-    from runtime.datasets.offload import patch_dataloader as patch_dataloader
-    from runtime.datasets.public import ShardedDataset as ShardedDataset
-    from runtime.datasets.registry import DatasetRegistry as DatasetRegistry
-    from runtime.datasets.registry import ShardAssignment as ShardAssignment
-    from runtime.datasets.ring import ConsistentHash as ConsistentHash
     from runtime.datasets.shares import ShardManager as ShardManager
     from runtime.errors import ArgumentError as ArgumentError
     from runtime.errors import BarrierBroken as BarrierBroken
@@ -128,125 +123,119 @@ if TYPE_CHECKING:
     from runtime.worker.identity import current_worker as current_worker
     from runtime.worker.node import Node as Node
 
-_NAMES_BY_MODULE = {
-    "runtime.checkpoint.manager": (
-        "CheckpointWriter",
-        "CheckpointManager",
-    ),
-    "runtime.control.client": ("Member",),
-    "runtime.control.public": (
-        "lock",
-        "lock_async",
-        "barrier",
-        "barrier_async",
-        "kv",
-        "master",
-        "master_async",
-        "members",
-        "members_async",
-    ),
-    "runtime.datasets.offload": (
-        "patch_dataloader",
-        "DataLoaderIter",
-    ),
-    "runtime.queues.queue": ("DataQueue", "Leased"),
-    "runtime.worker.embedded": ("init", "shutdown"),
-    "runtime.errors": (
-        "DataflowError",
-        "DatasetError",
-        "ArgumentError",
-        "BarrierBroken",
-        "CallGroupError",
-        "CheckpointCorrupt",
-        "CheckpointError",
-        "Closed",
-        "ConfigError",
-        "Empty",
-        "Failure",
-        "Full",
-        "LeaseLost",
-        "MisuseError",
-        "NotExposedError",
-        "PeerLostError",
-        "QuorumLost",
-        "RemoteError",
-        "RendezvousError",
-        "ResourceInsufficientError",
-        "RuntimeFault",
-        "Timeout",
-        "VersionConflict",
-        "WireError",
-        "WorkerFailureError",
-    ),
-    "runtime.job": ("ActorInfo", "JobInfo", "JobSpec", "Resource", "Restart", "RoleSpec"),
-    "runtime.api.builder": ("DLJobBuilder", "JobBuilder"),
-    "runtime.api.run": ("JobHandle", "Run", "attach", "attach_async", "start", "start_async"),
-    "runtime.status.records": ("JobStatus", "WorkerStatus"),
-    "runtime.api.roles": ("add_roles", "add_roles_async", "remove_role", "remove_role_async"),
-    "runtime.checkpoint.staging": ("SaveHandle",),
-    "runtime.storage.backends": ("LocalBackend", "S3Backend", "StorageBackend"),
-    "runtime.checkpoint.latest": (
-        "RecoveryInfo",
-        "latest_checkpoint",
-        "latest_checkpoint_async",
-        "notify_checkpoint",
-        "notify_checkpoint_async",
-    ),
-    "runtime.datasets.ring": ("ConsistentHash",),
-    "runtime.datasets.shares": ("ShardManager",),
-    "runtime.datasets.registry": ("DatasetRegistry", "ShardAssignment"),
-    "runtime.datasets.iterator": ("Shard", "ShardIterator"),
-    "runtime.datasets.public": ("ShardedDataset",),
-    "runtime.coordinator.service": ("CoordinatorService",),
-    "runtime.coordinator.orchestrator": ("TrainingOrchestrator",),
-    "runtime.config": ("Config",),
-    "runtime.cluster.virtual": ("VirtualCluster",),
-    "runtime.cluster.group": ("WorkerGroup", "ResourceUsage"),
-    "runtime.cluster.builder": ("WorkerBuilder",),
-    "runtime.cluster.multi_future": ("MultiWorkerFuture",),
-    "runtime.cluster.sharding": ("NamedSharding",),
-    "runtime.cluster.batches": ("BatchedDataDict",),
-    "runtime.dataflow": (
-        "Environment",
-        "LocalEnvironment",
-        "Packet",
-        "StopSignal",
-        "TaskContext",
-        "Dispatcher",
-        "Result",
-    ),
-    "runtime.dataflow.graph": ("Stream",),
-    "runtime.worker.node": ("Node",),
-    "runtime.calls.actor": ("RoleActor",),
-    "runtime.calls.batch": ("Whole",),
-    "runtime.calls.future": ("Future",),
-    "runtime.calls.group": ("RoleGroup",),
-    "runtime.calls.method": ("rpc",),
-    "runtime.calls.proxy": (
-        "UserRpcProxy",
-        "create_rpc_proxy",
-        "export_rpc_instance",
-        "export_rpc_method",
-    ),
-    "runtime.calls.sequence": ("FutureSequence",),
-    "runtime.calls.stub": ("remote",),
-    "runtime.worker.identity": ("Worker", "current_worker"),
-}
-_MODULE_OF = {name: module for module, names in _NAMES_BY_MODULE.items() for name in names}
+__version__ = _VERSION
 
-__all__ = sorted([*_MODULE_OF, "__version__"])
-
-
-def __getattr__(name: str) -> object:
-    if name in ("data", "cluster", "dataflow"):
-        return import_module(f"runtime.{name}")
-    module = _MODULE_OF.get(name)
-    if module is None:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(import_module(module), name)
-    globals()[name] = value
-    return value
-
-
-def __dir__() -> list[str]:
-    return sorted({*globals(), *__all__})
+_EXPORTS = LazyExports(
+    __name__,
+    {
+        "runtime.api.builder": ["DLJobBuilder", "JobBuilder"],
+        "runtime.api.roles": ["add_roles", "add_roles_async", "remove_role", "remove_role_async"],
+        "runtime.api.run": ["JobHandle", "Run", "attach", "attach_async", "start", "start_async"],
+        "runtime.calls.actor": ["RoleActor"],
+        "runtime.calls.batch": ["Whole"],
+        "runtime.calls.future": ["Future"],
+        "runtime.calls.group": ["RoleGroup"],
+        "runtime.calls.method": ["rpc"],
+        "runtime.calls.proxy": [
+            "UserRpcProxy",
+            "create_rpc_proxy",
+            "export_rpc_instance",
+            "export_rpc_method",
+        ],
+        "runtime.calls.sequence": ["FutureSequence"],
+        "runtime.calls.stub": ["remote"],
+        "runtime.checkpoint": [
+            "CheckpointManager",
+            "RecoveryInfo",
+            "SaveHandle",
+            "latest_checkpoint",
+            "latest_checkpoint_async",
+            "notify_checkpoint",
+            "notify_checkpoint_async",
+        ],
+        "runtime.checkpoint.manager": ["CheckpointWriter"],
+        "runtime.cluster": [
+            "BatchedDataDict",
+            "MultiWorkerFuture",
+            "NamedSharding",
+            "ResourceUsage",
+            "VirtualCluster",
+            "WorkerBuilder",
+            "WorkerGroup",
+        ],
+        "runtime.config": ["Config"],
+        "runtime.control.client": ["Member"],
+        "runtime.control.public": [
+            "barrier",
+            "barrier_async",
+            "kv",
+            "lock",
+            "lock_async",
+            "master",
+            "master_async",
+            "members",
+            "members_async",
+        ],
+        "runtime.coordinator.orchestrator": ["TrainingOrchestrator"],
+        "runtime.coordinator.service": ["CoordinatorService"],
+        "runtime.dataflow": [
+            "Dispatcher",
+            "Environment",
+            "LocalEnvironment",
+            "Packet",
+            "Result",
+            "StopSignal",
+            "Stream",
+            "TaskContext",
+        ],
+        "runtime.datasets": [
+            "ConsistentHash",
+            "DatasetRegistry",
+            "Shard",
+            "ShardAssignment",
+            "ShardIterator",
+            "ShardedDataset",
+            "patch_dataloader",
+        ],
+        "runtime.datasets.offload": ["DataLoaderIter"],
+        "runtime.datasets.shares": ["ShardManager"],
+        "runtime.errors": [
+            "ArgumentError",
+            "BarrierBroken",
+            "CallGroupError",
+            "CheckpointCorrupt",
+            "CheckpointError",
+            "Closed",
+            "ConfigError",
+            "DataflowError",
+            "DatasetError",
+            "Empty",
+            "Failure",
+            "Full",
+            "LeaseLost",
+            "MisuseError",
+            "NotExposedError",
+            "PeerLostError",
+            "QuorumLost",
+            "RemoteError",
+            "RendezvousError",
+            "ResourceInsufficientError",
+            "RuntimeFault",
+            "Timeout",
+            "VersionConflict",
+            "WireError",
+            "WorkerFailureError",
+        ],
+        "runtime.job": ["ActorInfo", "JobInfo", "JobSpec", "Resource", "Restart", "RoleSpec"],
+        "runtime.queues.queue": ["DataQueue", "Leased"],
+        "runtime.status.records": ["JobStatus", "WorkerStatus"],
+        "runtime.storage.backends": ["LocalBackend", "S3Backend", "StorageBackend"],
+        "runtime.worker.embedded": ["init", "shutdown"],
+        "runtime.worker.identity": ["Worker", "current_worker"],
+        "runtime.worker.node": ["Node"],
+    },
+    submodules=["checkpoint", "cluster", "data", "dataflow", "datasets", "errors", "job_toml"],
+)
+__all__ = sorted([*_EXPORTS.names, "__version__"])
+__getattr__ = _EXPORTS.find
+__dir__ = _EXPORTS.list_names

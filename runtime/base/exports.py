@@ -12,23 +12,32 @@ if TYPE_CHECKING:
 
 
 class LazyExports:
-    """The public names of the module `owner`, listed by the module that defines them.
+    """The public names of the module `owner`, listed by the module that each comes from.
 
     The owner takes `find` as its `__getattr__` and `list_names` as its `__dir__`. It repeats the
     names as imports below `TYPE_CHECKING`, where type checkers and editors see them.
+    `submodules` become attributes of the owner without an `import` statement of their own.
     """
 
-    def __init__(self, owner: str, names_by_module: Mapping[str, Sequence[str]]) -> None:
+    def __init__(
+        self,
+        owner: str,
+        names_by_module: Mapping[str, Sequence[str]],
+        submodules: Sequence[str] = (),
+    ) -> None:
         self._owner = owner
-        self._module_of: dict[str, str] = {}
+        self._submodules = submodules
+        self.module_by_name: dict[str, str] = {}
         for module, names in names_by_module.items():
             for name in names:
-                self._module_of[name] = module
-        self.names = sorted(self._module_of)
+                self.module_by_name[name] = module
+        self.names = sorted(self.module_by_name)
 
     def find(self, name: str) -> object:
         """Import and return the exported `name`. Raise `AttributeError` for any other."""
-        module = self._module_of.get(name)
+        if name in self._submodules:
+            return import_module(f"{self._owner}.{name}")
+        module = self.module_by_name.get(name)
         if module is None:
             raise AttributeError(f"module {self._owner!r} has no attribute {name!r}")
         value = getattr(import_module(module), name)

@@ -19,3 +19,38 @@ Begin with `manager.py`, which has the public class. `docs/checkpoint-format.md`
 
 `tensors.py` finds the plain memory behind a tensor, for both directions.
 """
+
+from typing import TYPE_CHECKING
+
+from runtime.base.exports import LazyExports
+
+if TYPE_CHECKING:
+    from runtime.checkpoint.latest import RecoveryInfo as RecoveryInfo
+    from runtime.checkpoint.latest import latest_checkpoint as latest_checkpoint
+    from runtime.checkpoint.latest import latest_checkpoint_async as latest_checkpoint_async
+    from runtime.checkpoint.latest import notify_checkpoint as notify_checkpoint
+    from runtime.checkpoint.latest import notify_checkpoint_async as notify_checkpoint_async
+    from runtime.checkpoint.manager import CheckpointManager as CheckpointManager
+    from runtime.checkpoint.staging import SaveHandle as SaveHandle
+    from runtime.storage.backends import LocalBackend as LocalBackend
+    from runtime.storage.backends import S3Backend as S3Backend
+    from runtime.storage.backends import StorageBackend as StorageBackend
+
+_EXPORTS = LazyExports(
+    __name__,
+    {
+        "runtime.checkpoint.latest": [
+            "RecoveryInfo",
+            "latest_checkpoint",
+            "latest_checkpoint_async",
+            "notify_checkpoint",
+            "notify_checkpoint_async",
+        ],
+        "runtime.checkpoint.manager": ["CheckpointManager"],
+        "runtime.checkpoint.staging": ["SaveHandle"],
+        "runtime.storage.backends": ["LocalBackend", "S3Backend", "StorageBackend"],
+    },
+)
+__all__ = _EXPORTS.names
+__getattr__ = _EXPORTS.find
+__dir__ = _EXPORTS.list_names

@@ -23,5 +23,33 @@ In each worker, connected to the program by `messages`:
 On both sides: `batches` (with `columns`, `packing` and `token_budget`) and `sharding`.
 """
 
-from runtime.cluster.distributed import ddp as ddp
-from runtime.cluster.distributed import init_process_group as init_process_group
+from typing import TYPE_CHECKING
+
+from runtime.base.exports import LazyExports
+
+if TYPE_CHECKING:
+    from runtime.cluster.batches import BatchedDataDict as BatchedDataDict
+    from runtime.cluster.builder import WorkerBuilder as WorkerBuilder
+    from runtime.cluster.distributed import ddp as ddp
+    from runtime.cluster.distributed import init_process_group as init_process_group
+    from runtime.cluster.group import ResourceUsage as ResourceUsage
+    from runtime.cluster.group import WorkerGroup as WorkerGroup
+    from runtime.cluster.multi_future import MultiWorkerFuture as MultiWorkerFuture
+    from runtime.cluster.sharding import NamedSharding as NamedSharding
+    from runtime.cluster.virtual import VirtualCluster as VirtualCluster
+
+_EXPORTS = LazyExports(
+    __name__,
+    {
+        "runtime.cluster.batches": ["BatchedDataDict"],
+        "runtime.cluster.builder": ["WorkerBuilder"],
+        "runtime.cluster.distributed": ["ddp", "init_process_group"],
+        "runtime.cluster.group": ["ResourceUsage", "WorkerGroup"],
+        "runtime.cluster.multi_future": ["MultiWorkerFuture"],
+        "runtime.cluster.sharding": ["NamedSharding"],
+        "runtime.cluster.virtual": ["VirtualCluster"],
+    },
+)
+__all__ = _EXPORTS.names
+__getattr__ = _EXPORTS.find
+__dir__ = _EXPORTS.list_names

@@ -15,24 +15,52 @@ one replica. A *packet* is an item together with the key and the strategy that r
 The names below are the parts that a program can use or replace one by one.
 """
 
-from runtime.dataflow.connection import Connection as Connection
-from runtime.dataflow.contexts import BaseRuntimeContext as BaseRuntimeContext
-from runtime.dataflow.contexts import ServiceContext as ServiceContext
-from runtime.dataflow.contexts import TaskContext as TaskContext
-from runtime.dataflow.dispatcher import Dispatcher as Dispatcher
-from runtime.dataflow.dispatcher import JobManager as JobManager
-from runtime.dataflow.dispatcher import Result as Result
-from runtime.dataflow.environment import Environment as Environment
-from runtime.dataflow.environment import LocalEnvironment as LocalEnvironment
-from runtime.dataflow.factory import TaskFactory as TaskFactory
-from runtime.dataflow.graph import ExecutionGraph as ExecutionGraph
-from runtime.dataflow.operator_task import BaseTask as BaseTask
-from runtime.dataflow.packets import Packet as Packet
-from runtime.dataflow.packets import StopSignal as StopSignal
-from runtime.dataflow.queues import QueueDescriptor as QueueDescriptor
-from runtime.dataflow.remote import ActorWrapper as ActorWrapper
-from runtime.dataflow.router import Router as Router
-from runtime.dataflow.service_calls import ProxyManager as ProxyManager
-from runtime.dataflow.service_calls import ServiceCall as ServiceCall
-from runtime.dataflow.service_calls import ServiceManager as ServiceManager
-from runtime.dataflow.service_task import BaseServiceTask as BaseServiceTask
+from typing import TYPE_CHECKING
+
+from runtime.base.exports import LazyExports
+
+if TYPE_CHECKING:
+    from runtime.dataflow.connection import Connection as Connection
+    from runtime.dataflow.contexts import BaseRuntimeContext as BaseRuntimeContext
+    from runtime.dataflow.contexts import ServiceContext as ServiceContext
+    from runtime.dataflow.contexts import TaskContext as TaskContext
+    from runtime.dataflow.dispatcher import Dispatcher as Dispatcher
+    from runtime.dataflow.dispatcher import JobManager as JobManager
+    from runtime.dataflow.dispatcher import Result as Result
+    from runtime.dataflow.environment import Environment as Environment
+    from runtime.dataflow.environment import LocalEnvironment as LocalEnvironment
+    from runtime.dataflow.factory import TaskFactory as TaskFactory
+    from runtime.dataflow.graph import ExecutionGraph as ExecutionGraph
+    from runtime.dataflow.graph import Stream as Stream
+    from runtime.dataflow.operator_task import BaseTask as BaseTask
+    from runtime.dataflow.packets import Packet as Packet
+    from runtime.dataflow.packets import StopSignal as StopSignal
+    from runtime.dataflow.queues import QueueDescriptor as QueueDescriptor
+    from runtime.dataflow.remote import ActorWrapper as ActorWrapper
+    from runtime.dataflow.router import Router as Router
+    from runtime.dataflow.service_calls import ProxyManager as ProxyManager
+    from runtime.dataflow.service_calls import ServiceCall as ServiceCall
+    from runtime.dataflow.service_calls import ServiceManager as ServiceManager
+    from runtime.dataflow.service_task import BaseServiceTask as BaseServiceTask
+
+_EXPORTS = LazyExports(
+    __name__,
+    {
+        "runtime.dataflow.connection": ["Connection"],
+        "runtime.dataflow.contexts": ["BaseRuntimeContext", "ServiceContext", "TaskContext"],
+        "runtime.dataflow.dispatcher": ["Dispatcher", "JobManager", "Result"],
+        "runtime.dataflow.environment": ["Environment", "LocalEnvironment"],
+        "runtime.dataflow.factory": ["TaskFactory"],
+        "runtime.dataflow.graph": ["ExecutionGraph", "Stream"],
+        "runtime.dataflow.operator_task": ["BaseTask"],
+        "runtime.dataflow.packets": ["Packet", "StopSignal"],
+        "runtime.dataflow.queues": ["QueueDescriptor"],
+        "runtime.dataflow.remote": ["ActorWrapper"],
+        "runtime.dataflow.router": ["Router"],
+        "runtime.dataflow.service_calls": ["ProxyManager", "ServiceCall", "ServiceManager"],
+        "runtime.dataflow.service_task": ["BaseServiceTask"],
+    },
+)
+__all__ = _EXPORTS.names
+__getattr__ = _EXPORTS.find
+__dir__ = _EXPORTS.list_names

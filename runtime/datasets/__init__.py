@@ -22,3 +22,30 @@ To *mix* is to shuffle the samples of several shards together; to *blend* is to 
 sources by weights. A *part* is a run of one file's samples, and an *entry* is what the cache keeps
 of it. A *mark* is a byte offset in formats/ and cache/; elsewhere it tells how far a loop is.
 """
+
+from typing import TYPE_CHECKING
+
+from runtime.base.exports import LazyExports
+
+if TYPE_CHECKING:
+    from runtime.datasets.iterator import Shard as Shard
+    from runtime.datasets.iterator import ShardIterator as ShardIterator
+    from runtime.datasets.offload import patch_dataloader as patch_dataloader
+    from runtime.datasets.public import ShardedDataset as ShardedDataset
+    from runtime.datasets.registry import DatasetRegistry as DatasetRegistry
+    from runtime.datasets.registry import ShardAssignment as ShardAssignment
+    from runtime.datasets.ring import ConsistentHash as ConsistentHash
+
+_EXPORTS = LazyExports(
+    __name__,
+    {
+        "runtime.datasets.iterator": ["Shard", "ShardIterator"],
+        "runtime.datasets.offload": ["patch_dataloader"],
+        "runtime.datasets.public": ["ShardedDataset"],
+        "runtime.datasets.registry": ["DatasetRegistry", "ShardAssignment"],
+        "runtime.datasets.ring": ["ConsistentHash"],
+    },
+)
+__all__ = _EXPORTS.names
+__getattr__ = _EXPORTS.find
+__dir__ = _EXPORTS.list_names

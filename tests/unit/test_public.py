@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import importlib
+import inspect
 import tomllib
 from pathlib import Path
 
@@ -13,9 +15,9 @@ import runtime
 _SOURCE = Path(runtime.__file__)
 
 
-def _typed_names() -> dict[str, str]:
+def _typed_names(package) -> dict[str, str]:
     """Name to module, as type checkers see it: the imports below `if TYPE_CHECKING`."""
-    tree = ast.parse(_SOURCE.read_text())
+    tree = ast.parse(Path(package.__file__).read_text())
     block = next(node for node in tree.body if isinstance(node, ast.If))
     return {
         alias.asname or alias.name: node.module or ""
@@ -42,8 +44,15 @@ def test_the_design_s_names_are_there() -> None:
     assert promised <= set(runtime.__all__)
 
 
-def test_type_checkers_see_the_same_names_from_the_same_modules() -> None:
-    assert _typed_names() == runtime._MODULE_OF
+@pytest.mark.parametrize(
+    "topic", ["", ".checkpoint", ".cluster", ".data", ".dataflow", ".datasets", ".worker"]
+)
+def test_type_checkers_see_the_same_names_from_the_same_modules(topic) -> None:
+    package = importlib.import_module(f"runtime{topic}")
+    assert _typed_names(package) == package._EXPORTS.module_by_name
+    # A submodule of the same name would replace the export when it is imported.
+    exported = [getattr(package, name) for name in package._EXPORTS.names]
+    assert [value for value in exported if inspect.ismodule(value)] == []
 
 
 def test_every_error_of_the_tree_is_public() -> None:

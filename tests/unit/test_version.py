@@ -1,95 +1,120 @@
 """The version is raised whenever the messages between processes change.
 
-`protocol.txt` lists the messages of one version, as far as the source shows them: the keys of the
-dicts that name an operation or an event, and the fields of the classes that travel. It cannot see
-a field whose meaning has changed, or the keys of an answer.
+`protocol.txt` lists the messages of one version: each declared class with its tag, its fields and
+its answer, and the classes that those contain. It cannot see a field whose meaning has changed.
 """
 
 import ast
+import importlib
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec.inspect
+
+from runtime.base.messages import Payload, Request, find_answer_type
 from runtime.base.version import VERSION
 from runtime.wire import frames
 
-PACKAGE = Path(__file__).parents[2] / "runtime"
+ROOT = Path(__file__).parents[2]
 LISTING = Path(__file__).with_name("protocol.txt")
 
-NAMING_KEYS = {"op", "event", "kind"}
-"""A dict is a message if one of these says which."""
-SENDERS = {"ask", "tell", "order"}
-"""These take a message's name, and its fields as keywords."""
-TRAVELLING = {
-    "control/membership/state.py",
-    "agent/handshake.py",
-    "agent/applicants.py",
-    "plan/assignment.py",
-    "plan/plan.py",
-    "job.py",
-    "wire/messages.py",
-}
-"""The classes of these files travel. Elsewhere those do that have an `op`."""
-WITHOUT_MESSAGES = {"checkpoint/commands.py"}
-"""Its dicts with a `kind` are the rows of `ckpt ls`."""
+UNDECLARED = ["job.py", "plan/assignment.py", "plan/worker_spec.py", "wire/messages.py"]
+"""The classes of these files travel too: as pickles, or as the records of a call."""
 
 
-def read_text(node: ast.AST | None) -> str | None:
-    if isinstance(node, ast.Constant) and isinstance(node.value, str):
-        return node.value
-    return None
+def list_payload_classes():
+    """Import the package, and return all its subclasses of `Payload`."""
+    for path in (ROOT / "runtime").rglob("*.py"):
+        if path.stem not in ("__init__", "__main__"):
+            importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+    classes = [Payload]
+    for cls in classes:
+        classes += cls.__subclasses__()
+    return {cls for cls in classes if cls.__module__.startswith("runtime.")}
 
 
-def list_messages(source: str, *, classes_travel: bool = False) -> Iterator[str]:
-    """Yield a line for each message that `source` makes or declares."""
-    for node in ast.walk(ast.parse(source)):
-        if isinstance(node, ast.Dict):
-            values = dict(zip(map(read_text, node.keys), map(read_text, node.values), strict=True))
-            for key in NAMING_KEYS:
-                if values.get(key):
-                    fields = sorted(name for name in values if name and name != key)
-                    yield f"{key} {values[key]}({', '.join(fields)})"
-        elif isinstance(node, ast.Call) and node.args and node.keywords:
-            function = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
-            name = read_text(node.args[0])
-            if function in SENDERS and name and len(node.args) == 1:
-                fields = sorted(keyword.arg for keyword in node.keywords if keyword.arg)
-                yield f"op {name}({', '.join(fields)})"
-        elif isinstance(node, ast.ClassDef):
-            declared = [line for line in node.body if isinstance(line, ast.AnnAssign)]
-            fields = [ast.unparse(line.target) for line in declared]
-            if "op" in fields or (classes_travel and fields):
-                yield f"class {node.name}({', '.join(fields)})"
+def describe_type(info, lines_by_class):
+    """Return the short form of a type, and add a line for each class in it."""
+    match info:
+        case object(cls=cls, fields=fields):
+            if cls not in lines_by_class:
+                lines_by_class[cls] = ""  # A class may contain itself.
+                lines_by_class[cls] = describe_class(info, fields, lines_by_class)
+            return cls.__name__
+        case object(cls=cls):
+            return cls.__name__
+        case object(values=values):
+            return " | ".join(map(repr, values))
+        case object(types=types):
+            return " | ".join(sorted(describe_type(part, lines_by_class) for part in types))
+        case object(key_type=key, value_type=value):
+            parts = [key, value]
+        case object(item_type=item):
+            parts = [item]
+        case _:
+            parts = getattr(info, "item_types", [])
+    name = type(info).__name__.removesuffix("Type").lower()
+    if not parts:
+        return name
+    return f"{name}[{', '.join(describe_type(part, lines_by_class) for part in parts)}]"
 
 
-def list_protocol() -> list[str]:
-    lines = {f"frames {frames.VERSION}"}
-    for path in PACKAGE.rglob("*.py"):
-        name = path.relative_to(PACKAGE).as_posix()
-        if name not in WITHOUT_MESSAGES:
-            lines.update(list_messages(path.read_text(), classes_travel=name in TRAVELLING))
+def describe_class(info, fields, lines_by_class):
+    """Write the line of one class."""
+    typed_fields = [
+        f"{field.encode_name}: {describe_type(field.type, lines_by_class)}" for field in fields
+    ]
+    line = f"{info.cls.__name__}({', '.join(typed_fields)})"
+    if getattr(info, "tag", None):
+        line += f" {info.tag_field}={info.tag}"
+    if issubclass(info.cls, Request) and info.cls is not Request:
+        answer = msgspec.inspect.type_info(find_answer_type(info.cls))
+        line += f" -> {describe_type(answer, lines_by_class)}"
+    return line
+
+
+def describe_declared(classes):
+    lines_by_class = {}
+    for cls in classes:
+        describe_type(msgspec.inspect.type_info(cls), lines_by_class)
+    return set(lines_by_class.values())
+
+
+def describe_undeclared(path):
+    for node in ast.parse(path.read_text()).body:
+        if isinstance(node, ast.ClassDef):
+            fields = [line.target.id for line in node.body if isinstance(line, ast.AnnAssign)]
+            if fields:
+                yield f"{node.name}({', '.join(fields)})"
+
+
+def list_protocol():
+    lines = {f"frames {frames.VERSION}", *describe_declared(list_payload_classes())}
+    for name in UNDECLARED:
+        lines.update(describe_undeclared(ROOT / "runtime" / name))
     return sorted(lines)
 
 
-def split_version(version: str) -> list[int]:
+def split_version(version):
     return [int(number) for number in version.split(".")]
 
 
-def test_each_way_to_write_a_message_is_seen() -> None:
-    source = """
-send({"op": "put", "value": 1, **more})
-host.tell("leave", reason=why)
-class Reserve:
-    op: ClassVar[str] = "reserve"
-    name: str
-settings = {"colour": "red"}
-"""
-    expected = {"op put(value)", "op leave(reason)", "class Reserve(op, name)"}
-    assert set(list_messages(source)) == expected
-    assert [name for name in TRAVELLING if not (PACKAGE / name).exists()] == []
+class Stored(Payload):
+    sizes: dict[str, list[int]]
 
 
-def test_the_messages_are_those_of_this_version() -> None:
+class Get(Request[Stored | None], tag="get"):
+    key: str
+
+
+def test_a_message_is_listed_with_its_fields_and_its_answer():
+    assert describe_declared([Get]) == {
+        "Get(key: str) op=get -> Stored | none",
+        "Stored(sizes: dict[str, list[int]])",
+    }
+
+
+def test_the_messages_are_those_of_this_version():
     listed_version, *listed = LISTING.read_text().splitlines()
     protocol = list_protocol()
     is_raised = split_version(VERSION) > split_version(listed_version)
@@ -99,5 +124,5 @@ def test_the_messages_are_those_of_this_version() -> None:
     rewrite = "run REWRITE=1 pytest tests/unit/test_version.py"
     assert listed_version == VERSION, rewrite
     assert protocol == listed, (
-        f"messages have changed: raise runtime/base/version.py, then {rewrite}"
+        f"messages have changed: raise runtime/base/version.py, and {rewrite}"
     )

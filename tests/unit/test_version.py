@@ -23,14 +23,15 @@ UNDECLARED = ["job.py", "plan/assignment.py", "plan/worker_spec.py", "wire/messa
 
 
 def list_payload_classes():
-    """Import the package, and return all its subclasses of `Payload`."""
+    """Import the package, and return its subclasses of `Payload`, apart from base classes."""
     for path in (ROOT / "runtime").rglob("*.py"):
         if path.stem not in ("__init__", "__main__"):
             importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
     classes = [Payload]
     for cls in classes:
         classes += cls.__subclasses__()
-    return {cls for cls in classes if cls.__module__.startswith("runtime.")}
+    ours = {cls for cls in classes if cls.__module__.startswith("runtime.")}
+    return {cls for cls in ours if not cls.__subclasses__()}
 
 
 def describe_type(info, lines_by_class):

@@ -1,8 +1,8 @@
-"""What a process knows of its job, and its way to the control plane.
+"""Give one process its access to the control plane, and keep its picture of the job up to date.
 
-`ControlClient` joins its process to the job, hears of ended processes and of changed roles by one long poll,
-tells the endpoint who is dead or lost, and is the `Directory` that calls by name go through.
-The functions that users call (`barrier`, `kv`, …) stand in `control.public`.
+`ControlClient` sends the process's requests to the master. In a worker it also long-polls for
+membership updates, tells the endpoint which processes are dead or fenced, and serves as the
+`Directory` through which calls by name find their targets.
 """
 
 from __future__ import annotations
@@ -15,11 +15,23 @@ from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, overload
 
 from runtime.base.aio import Backoff, Service
-from runtime.base.messages import decode_answer, encode
+from runtime.base.messages import encode
 from runtime.calls.directory import PeerAddress
-from runtime.control.messages import Command, Envelope
+from runtime.control.directory import ListNames
+from runtime.control.membership.messages import (
+    GetExitCause,
+    GetUpdate,
+    JoinJob,
+    LeaveJob,
+    ListActors,
+    MembershipUpdate,
+    ReportReturned,
+    ResolveActor,
+    WaitForDrivers,
+)
+from runtime.control.messages import Command, GetHeartbeats
 from runtime.control.requester import Requester
-from runtime.control.state_machine import ControlRequest, Message, encode_request
+from runtime.control.state_machine import ControlRequest, RawRequest
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.job import ActorInfo, build_actor_infos
 
@@ -30,13 +42,19 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_FATE_S = 2.0
-_LEAVE_S = 2.0
+_EXIT_CAUSE_TIMEOUT_S = 2.0
+"""How long a caller whose connection broke waits to learn whether the other process has died."""
+_LEAVE_TIMEOUT_S = 2.0
+"""How long a process that leaves the job waits for the master's answer."""
 
 
 class Member(NamedTuple):
-    """One actor of the job, as the control plane sees it. `id` is its name, `address` that of its newest
-    process. `state`: expected, starting, running, restarting (also between its return and its exit code), exited, failed."""
+    """One actor of the job, as the control plane sees it.
+
+    `id` is its name, and `address` belongs to its newest process. `state` is expected, starting,
+    running, restarting, exited or failed. An actor also counts as restarting between the return of
+    its program and the report of its exit code.
+    """
 
     id: str
     role: str
@@ -60,11 +78,11 @@ class Ask(Protocol):
 
 
 class ControlClient(Service):
-    """One process's access to the control plane at `control`; implements `peer.context.Directory`.
+    """One process's access to the master at `control`. It implements `calls.directory.Directory`.
 
-    `me`: which actor this process is (None: not an actor; it then hears nothing of the others). `actors`: those of the
-    job as of the news `version`. `unreachable_timeout`: seconds for which a question is repeated when the control plane cannot be
-    reached.
+    `me` is the actor that this process runs. With None, it gets no membership updates. `actors` are
+    the job's actors as of the membership's `version`. A request is repeated for
+    `unreachable_timeout` seconds while the master cannot be reached.
     """
 
     def __init__(
@@ -78,219 +96,253 @@ class ControlClient(Service):
         unreachable_timeout: float = 3.0,
     ) -> None:
         super().__init__("control client")
-        self._endpoint, self._control = endpoint, control
-        self._me, self._peer, self._version = me, endpoint.peer, version
+        self.view = 0
+        """The view of the master that this client asks."""
+        self._endpoint = endpoint
+        self._master = control
+        self._me = me
+        self._peer = endpoint.peer
+        self._requester = Requester(
+            self._send_command, self._send_cancellation, Random(self._peer), unreachable_timeout
+        )
+
+        self._version = version
         self._roles: dict[str, list[ActorInfo]] = {}
-        """Replaced as a whole: other threads read it."""
+        """Other threads read this, so an update replaces it as a whole."""
         for actor in sorted(actors, key=lambda actor: actor.rank):
             self._roles.setdefault(actor.role, []).append(actor)
-        self._asker = Requester(
-            self._carry, self._give_up, Random(endpoint.peer), unreachable_timeout
-        )
-        self._known: dict[str, PeerAddress] = {}
-        self._resolving: dict[str, asyncio.Task[PeerAddress | RuntimeFault]] = {}
-        self._causes: dict[str, str] = {}
-        self.view = 0
-        self._watching: asyncio.Task[None] | None = None
+        self._addresses: dict[str, PeerAddress] = {}
+        """The actors that have been resolved, and whose processes are not known to have ended."""
+        self._resolutions: dict[str, asyncio.Task[PeerAddress | RuntimeFault]] = {}
+        self._exit_causes: dict[str, str] = {}
+        self._update_task: asyncio.Task[None] | None = None
 
-    @overload
+    # -- requests ---------------------------------------------------------------------------------
+
+    @overload  # TRANSITION
     async def ask(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> T: ...
     @overload
-    async def ask(self, name: str, message: Message, /, timeout: float | None = None) -> Any: ...
-    async def ask(self, request: Any, *rest: Any, timeout: Any = None, quiet: bool = False) -> Any:
-        """Send a request to its state machine, and return the answer."""
-        if isinstance(request, str):  # TRANSITION
-            message, *rest_list = rest
-            timeout = rest_list[0] if rest_list else timeout
-            envelope = Envelope(request, dict(message))
-            return await self._asker.ask(envelope, timeout, quiet="quiet" in message)
-        envelope = Envelope(request.state_machine, encode_request(request))
-        answer = await self._asker.ask(envelope, rest[0] if rest else timeout, quiet=quiet)
-        return decode_answer(request, answer)
+    async def ask(self, name: str, message: Any, /, timeout: float | None = None) -> Any: ...
+    async def ask(self, *arguments: Any, **options: Any) -> Any:
+        return await self._ask(*RawRequest.adapt(arguments, options), **options)
 
-    def switch_master(self, view: int, master: PeerAddress) -> bool:
-        """Ask the master of that view from now on; False if that is no news."""
-        if is_news := view > self.view:
-            self.view, self._control = view, master
-            self._asker.resend_all()
-        return is_news
+    async def _ask(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> T:
+        """Send a request to its state machine, and return the answer or raise the error.
 
-    async def follow_master(self, home: PeerAddress) -> None:
-        """Hear from this host's agent whenever the master has moved."""
-        while True:
-            try:
-                view, *master = await self._endpoint.call(home, "control.master", (self.view,))
-                self.switch_master(view, PeerAddress(*master))
-            except RuntimeFault:
-                await asyncio.sleep(1.0)
+        After `timeout` seconds (None: no limit), raise `Timeout`, which says what was awaited.
+        Raise `PeerLostError` if the master stays out of reach. Cancelling withdraws the request.
+        A long wait logs a warning, unless it is `quiet`.
+        """
+        return await self._requester.ask(request, timeout, quiet=quiet)
 
-    # -- members ------------------------------------------------------------------------------
-
-    async def join(self, address: str, metadata: Mapping[str, Any] | None = None) -> None:
-        """Tell the job that this process runs and listens at `address`."""
-        await self.ask(
-            "membership", {"op": "join", "address": address, "metadata": dict(metadata or {})}
+    def _send_command(self, number: int, command: Command) -> asyncio.Future[Any]:
+        outcome: asyncio.Future[Any] = self._endpoint.call(
+            self._master, "control.ask", (number, encode(command))
         )
+        return outcome
 
-    async def wait_until_all_returned(self) -> None:
-        """Tell the job that this process's program has returned, and wait until all others have."""
-        await self.ask("membership", {"op": "returned"})
-        await self.ask("membership", {"op": "finished", "quiet": True})
+    def _send_cancellation(self, number: int) -> None:
+        if self._closing:
+            return
+        # This runs in the midst of a task's cancellation, which no other error may replace.
+        with suppress(RuntimeFault):
+            self._endpoint.cast(self._master, "control.cancelled", (number,))
 
-    async def leave(self, *, final: bool = False) -> None:
-        """Tell the job that this process ends. `final`: it is not started again, and may go on by itself.
-        Bounded; not being heard is no error."""
-        if self._watching is not None:
-            self._watching.cancel()  # who has left is not answered any more
-        try:
-            await self.ask("membership", {"op": "leave", "final": final}, timeout=_LEAVE_S)
-        except (PeerLostError, TimeoutError, Closed) as error:
-            logger.info("left without being heard: %s", error)
-
-    async def list_members(self, timeout: float | None = None) -> list[Member]:
-        """Every actor of the job, in plan order."""
-        steps = (await self.ask("master", {"op": "heard"}, timeout))["steps"]
-        facts = await self.ask("membership", {"op": "members"}, timeout)
-        fields = ("name", "role", "rank", "host", "address", "incarnation", "state", "metadata")
-        return [
-            Member._make([*(item[key] for key in fields), steps.get(item["name"]), None])
-            for item in facts
-        ]
+    # -- the master -------------------------------------------------------------------------------
 
     @property
     def address(self) -> PeerAddress:
-        """Of the agent that holds the control plane."""
-        return self._control
+        """Return the address of the agent that is the master."""
+        return self._master
 
     def describe_master(self) -> Member:
-        """The agent that holds the control plane."""
-        name = self._control.peer.rpartition(".")[0] or self._control.peer
+        """Return the agent that is the master, in the form of a `Member`."""
+        master = self._master
+        name, _, _incarnation = master.peer.rpartition(".")
         return Member(
-            id=name,
-            role=self._control.role or "@agent",
-            rank=max(0, self._control.rank),
-            host=self._control.host,
-            address=self._control.address,
-            incarnation=self._control.incarnation,
+            id=name or master.peer,
+            role=master.role or "@agent",
+            rank=max(0, master.rank),
+            host=master.host,
+            address=master.address,
+            incarnation=master.incarnation,
             state="running",
             metadata={},
         )
 
-    async def list_owned_names(self) -> list[str]:
-        """What this process owns of the names of the job: its queues."""
-        names: list[str] = await self.ask("directory", {"op": "names", "owner": self._peer})
-        return names
+    def switch_master(self, view: int, master: PeerAddress) -> bool:
+        """Ask the master of `view` from now on. Return False if that view is not newer."""
+        if view <= self.view:
+            return False
+        self.view = view
+        self._master = master
+        self._requester.resend_all()
+        return True
 
-    # -- Directory ----------------------------------------------------------------------------
+    async def follow_master(self, agent: PeerAddress) -> None:
+        """Switch to each new master that `agent`, the agent of this host, reports."""
+        while True:
+            try:
+                view, *master = await self._endpoint.call(agent, "control.master", (self.view,))
+                self.switch_master(view, PeerAddress(*master))
+            except RuntimeFault:
+                await asyncio.sleep(1.0)
+
+    # -- this process's membership ----------------------------------------------------------------
+
+    async def join(self, address: str, metadata: Mapping[str, Any] | None = None) -> None:
+        """Tell the job that this process runs and listens at `address`."""
+        await self.ask(JoinJob(address, dict(metadata or {})))
+
+    async def wait_until_all_returned(self) -> None:
+        """Report that this process's program has returned, and wait until all drivers have."""
+        await self.ask(ReportReturned())
+        await self.ask(WaitForDrivers(), quiet=True)
+
+    async def leave(self, *, final: bool = False) -> None:
+        """Tell the job that this process ends. Wait only briefly, and raise nothing if unheard.
+
+        With `final`, the actor is not started again, and the process may go on by itself.
+        """
+        if self._update_task is not None:
+            # The master refuses the requests of a process that has left.
+            self._update_task.cancel()
+        try:
+            await self.ask(LeaveJob(final), _LEAVE_TIMEOUT_S)
+        except (PeerLostError, TimeoutError, Closed) as error:
+            logger.info("left without being heard: %s", error)
+
+    async def list_members(self, timeout: float | None = None) -> list[Member]:
+        """Return every actor of the job, in the order of the plan."""
+        heartbeats = await self.ask(GetHeartbeats(), timeout)
+        actors = await self.ask(ListActors(), timeout)
+        return [
+            Member(
+                id=actor.name,
+                role=actor.role,
+                rank=actor.rank,
+                host=actor.host,
+                address=actor.address,
+                incarnation=actor.incarnation,
+                state=actor.state,
+                metadata=actor.metadata,
+                step=heartbeats.steps.get(actor.name),
+            )
+            for actor in actors
+        ]
+
+    async def list_owned_names(self) -> list[str]:
+        """Return the names that this process has registered, such as those of its queues."""
+        return await self.ask(ListNames(self._peer))
+
+    # -- the directory of actors ------------------------------------------------------------------
 
     def roles(self) -> Mapping[str, list[ActorInfo]]:
-        """Every actor by role, in rank order, as far as this process has heard."""
+        """Return the actors of each role in rank order, as of the last membership update."""
         return self._roles
 
     async def refresh(self) -> None:
         """Bring `roles` up to date."""
-        self._take(await self.ask("membership", {"op": "news", "since": self._version}))
+        self._apply_update(await self.ask(GetUpdate(since=self._version)))
 
     async def resolve(self, name: str) -> PeerAddress:
-        """Where an actor is; a role's name alone means its rank 0. See `Directory.resolve`."""
-        name = name if name.rpartition("-")[2].isdecimal() else f"{name}-0"
-        if name in self._known:
-            return self._known[name]
-        task = self._resolving.get(name)
+        """Wait until an actor runs, and return its address. A role's name means its rank 0."""
+        has_rank = name.rpartition("-")[2].isdecimal()
+        if not has_rank:
+            name = f"{name}-0"
+        if name in self._addresses:
+            return self._addresses[name]
+
+        # All callers share one request, so a caller that gives up must not cancel it.
+        task = self._resolutions.get(name)
         if task is None:
-            # One question for all that wait; who gives up does not take it from the others.
-            task = self._resolving[name] = self.spawn(self._resolve(name), f"resolve {name}")
+            task = self.spawn(self._fetch_address(name), f"resolve {name}")
+            self._resolutions[name] = task
         await asyncio.wait({task})
         if task.cancelled():
             raise Closed("this process is leaving the job")
-        found = task.result()
-        if isinstance(found, RuntimeFault):
-            raise found
-        return found
+        result = task.result()
+        if isinstance(result, RuntimeFault):
+            raise result
+        return result
 
-    async def _resolve(self, name: str) -> PeerAddress | RuntimeFault:
+    async def _fetch_address(self, name: str) -> PeerAddress | RuntimeFault:
+        """Ask for an actor's address. Return an error, because raising it would end the client."""
         try:
-            found = await self.ask("membership", {"op": "resolve", "name": name})
+            # The call that needs the address warns about a long wait.
+            actor = await self.ask(ResolveActor(name), quiet=True)
         except RuntimeFault as error:
             return error
         finally:
-            self._resolving.pop(name, None)
-        address = PeerAddress(**found)
-        if address.peer not in self._causes:
-            self._known[name] = address
+            self._resolutions.pop(name, None)
+        address = PeerAddress(
+            actor.peer, actor.address, actor.role, actor.rank, actor.host, actor.incarnation
+        )
+        # The update about the end of this process may have overtaken the answer.
+        if address.peer not in self._exit_causes:
+            self._addresses[name] = address
         return address
 
     async def fetch_exit_cause(self, peer: str) -> str | None:
-        """Why a process died, None when nobody knows that it did. See `Directory.fate`."""
-        if peer == self._control.peer or peer.startswith("@agent"):
-            return None  # only the ends of actors are kept
-        if peer in self._causes:
-            return self._causes[peer]
+        """Return why a process has died, or None if nobody knows that it has."""
+        if peer == self._master.peer or peer.startswith("@agent"):
+            return None  # The master records only the exits of actors.
+        if peer in self._exit_causes:
+            return self._exit_causes[peer]
         try:
-            cause: str | None = await self.ask("membership", {"op": "fate", "peer": peer}, _FATE_S)
+            return await self.ask(GetExitCause(peer), _EXIT_CAUSE_TIMEOUT_S)
         except RuntimeFault:
             return None
-        return cause
 
-    # -- life ---------------------------------------------------------------------------------
+    # -- membership updates -----------------------------------------------------------------------
 
     async def _on_start(self) -> None:
         if self._me is not None:
-            self._watching = self.serve(self._watch(), "watch")
+            self._update_task = self.serve(self._poll_updates(), "watch")
 
-    async def _watch(self) -> None:
-        """Keep up with the job, one long poll after the other."""
+    async def _poll_updates(self) -> None:
+        """Wait for one membership update after the other, and apply each."""
         backoff = Backoff(Random(self._peer), limit=5.0)
         while True:
-            message = {"op": "news", "since": self._version, "wait": True, "quiet": True}
             try:
-                news = await self.ask("membership", message)
+                update = await self.ask(GetUpdate(since=self._version, wait=True), quiet=True)
             except MisuseError as error:
-                # We were given up, though we live: what we know of others stays as it is.
+                # This process lives, but was declared lost. It keeps its last picture of the job.
                 logger.error("this process is no part of the job any more: %s", error)
                 await asyncio.Event().wait()
             except RuntimeFault as error:
-                ending = isinstance(error, Closed)  # of every job: nothing for a program's log
-                level = logging.DEBUG if ending else logging.INFO
+                # Every job ends with `Closed`, so that does not belong in a program's log.
+                level = logging.DEBUG if isinstance(error, Closed) else logging.INFO
                 logger.log(level, "the job cannot be watched at the moment: %s", error)
                 await backoff.wait()
-                continue
-            backoff.reset()
-            self._take(news)
+            else:
+                backoff.reset()
+                self._apply_update(update)
 
-    def _take(self, news: Mapping[str, Any]) -> None:
-        if news["version"] <= self._version:
+    def _apply_update(self, update: MembershipUpdate) -> None:
+        """Take over the new roles, and tell the endpoint which processes are fenced or dead."""
+        if update.version <= self._version:
             return
-        self._version, old = news["version"], self._roles
-        self._roles = {
-            role: old[role]
-            if hosts is None
-            else build_actor_infos(role, hosts, old[role][0].spec if role in old else None)
-            for role, hosts in news["roles"].items()
-        }
-        for peer in news["lost"]:
+        self._version = update.version
+        self._roles = {role: self._build_role(role, hosts) for role, hosts in update.roles.items()}
+        for peer in update.lost:
             if peer != self._peer:
                 self._endpoint.fence(peer)
-        for peer, cause in news["ended"].items():
-            self._causes[peer] = cause
-            name = peer.rpartition(".")[0]
-            if name in self._known and self._known[name].peer == peer:
-                del self._known[name]
+        for peer, cause in update.ended.items():
+            self._exit_causes[peer] = cause
+            name, _, _incarnation = peer.rpartition(".")
+            if name in self._addresses and self._addresses[name].peer == peer:
+                del self._addresses[name]
             if peer != self._peer:
                 self._endpoint.mark_dead(peer, cause)
 
-    # -- the way to the plane -----------------------------------------------------------------
-
-    def _carry(self, number: int, command: Command) -> asyncio.Future[Any]:
-        answer: asyncio.Future[Any] = self._endpoint.call(
-            self._control, "control.ask", (number, encode(command))
-        )
-        return answer
-
-    def _give_up(self, number: int) -> None:
-        if self._closing:
-            return
-        with suppress(RuntimeFault):  # it is said in the midst of a cancellation, which must go on
-            self._endpoint.cast(self._control, "control.cancelled", (number,))
+    def _build_role(self, role: str, hosts: list[str] | None) -> list[ActorInfo]:
+        """Return a role's actors on these hosts. None for `hosts` means that nothing has changed."""
+        if hosts is None:
+            return self._roles[role]
+        spec = self._roles[role][0].spec if role in self._roles else None
+        return build_actor_infos(role, hosts, spec)

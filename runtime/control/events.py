@@ -5,9 +5,6 @@ Events that concern only one state machine and its listeners are declared with t
 
 from __future__ import annotations
 
-from typing import Any
-
-from runtime.base.messages import decode
 from runtime.control.state_machine import Event
 
 
@@ -66,15 +63,3 @@ class VotersChanged(Event, tag="voters"):
 
     view: int
     voters: list[str]
-
-
-def as_event(event: Any) -> Any:  # TRANSITION
-    if isinstance(event, dict) and event["kind"] in (
-        "agent",
-        "lost",
-        "may still run",
-        "ended",
-        "member",
-    ):
-        return decode(event, AgentJoined | ProcessLost | MayStillRun | JobEnded | MemberChanged)
-    return event

@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, ClassVar, NamedTuple
 
 from runtime.base.messages import encode
-from runtime.control.events import AgentJoined, MemberChanged, ProcessLost, as_event
+from runtime.control.events import AgentJoined, MemberChanged, ProcessLost
 from runtime.control.messages import (
     MASTER,
     Command,
@@ -215,7 +215,7 @@ class Master:
                 changed_topics[effect.topic] = None
                 continue
             if isinstance(effect, Emit):
-                self._note_event(as_event(effect.event), now)
+                self._note_event(effect.event, now)
             remaining.append(effect)
 
         answers: list[Effect] = []

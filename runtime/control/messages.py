@@ -7,16 +7,15 @@ messages to compare their versions, so the form on the wire must not change.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from runtime import errors
 from runtime.base import messages
 from runtime.base.messages import AnswerT, Payload, get_tag
-from runtime.control.state_machine import CallId, ControlRequest, Effect, Message
-from runtime.errors import MisuseError, RuntimeFault
+from runtime.control.state_machine import ControlRequest
+from runtime.errors import RuntimeFault
 
 # -- commands -------------------------------------------------------------------------------------
 
@@ -55,7 +54,7 @@ Command = Envelope | Withdraw | ExplainWait
 # -- outcomes -------------------------------------------------------------------------------------
 
 
-class ErrorRecord(Payload):
+class EncodedError(Payload):
     """An error as plain data: the name of its class, its arguments, and its public attributes."""
 
     type: str
@@ -72,7 +71,7 @@ class Answered(Payload, array_like=True, tag="value"):
 class Failed(Payload, array_like=True, tag="error"):
     """The outcome of a command that was refused."""
 
-    error: ErrorRecord
+    error: EncodedError
 
 
 class Withdrawn(Payload, array_like=True, tag="withdrawn"):
@@ -91,14 +90,14 @@ class WaitReport(Payload):
     """The command's outcome, if the withdrawal came too late."""
 
 
-def encode_error(error: Exception) -> ErrorRecord:
+def encode_error(error: Exception) -> EncodedError:
     """Convert an error to a record that can be kept and sent."""
     args = [item if isinstance(item, str | int | float) else str(item) for item in error.args]
     state = {key: value for key, value in vars(error).items() if not key.startswith("_")}
-    return ErrorRecord(type(error).__name__, args, state)
+    return EncodedError(type(error).__name__, args, state)
 
 
-def decode_error(record: ErrorRecord) -> RuntimeFault:
+def decode_error(record: EncodedError) -> RuntimeFault:
     """Rebuild an error. A class that is not in `runtime.errors` becomes a plain `RuntimeFault`."""
     error_class = getattr(errors, record.type, None)
     if not (isinstance(error_class, type) and issubclass(error_class, RuntimeFault)):
@@ -157,70 +156,3 @@ def is_heartbeat(command: object) -> bool:
         and command.state_machine == MASTER
         and command.request.get("op") == _HEARTBEAT_TAG
     )
-
-
-# TRANSITION: all below goes when the last state machine is typed.
-T = TypeVar("T")
-
-Operation = Callable[[Message, CallId | None, float], list[Effect]]
-"""What a machine does for one verb."""
-
-
-def operation(machine: str, operations: Mapping[str, T], message: Message) -> T:
-    """The operation that the message's verb names; `MisuseError` lists those that there are."""
-    found = operations.get(str(message.get("op")))
-    if found is None:
-        raise MisuseError(
-            f"{machine} has no operation {message.get('op')!r}; it has {', '.join(sorted(operations))}"
-        )
-    return found
-
-
-def _field(message: Message, name: str, kind: type[T], default: T | None) -> T:
-    value = message.get(name)
-    if value is None and default is not None:
-        return default
-    if not isinstance(value, kind) or (isinstance(value, bool) and kind is not bool):
-        raise MisuseError(
-            f"{message.get('op')!r} needs {name!r} of type {kind.__name__}, found {value!r}"
-        )
-    return value
-
-
-def text(message: Message, name: str, default: str | None = None) -> str:
-    """A field that is a string."""
-    return _field(message, name, str, default)
-
-
-def whole(message: Message, name: str, default: int | None = None) -> int:
-    """A field that is an integer (not a bool)."""
-    return _field(message, name, int, default)
-
-
-def flag(message: Message, name: str, default: bool | None = None) -> bool:
-    """A field that is true or false."""
-    return _field(message, name, bool, default)
-
-
-def mapping(message: Message, name: str, default: dict[str, Any] | None = None) -> dict[str, Any]:
-    """A field that is a dict."""
-    return _field(message, name, dict, default)
-
-
-def seconds(message: Message, name: str) -> float | None:
-    """A field that is a positive number of seconds, or absent."""
-    value = message.get(name)
-    if value is None:
-        return None
-    if isinstance(value, bool) or not isinstance(value, int | float) or not value > 0:
-        raise MisuseError(
-            f"{message.get('op')!r} needs {name!r} to be a number of seconds above 0, found {value!r}"
-        )
-    return float(value)
-
-
-def asked(message: Message, call: CallId | None) -> CallId:
-    """The call of a message that makes sense only when somebody awaits the answer."""
-    if call is None:
-        raise MisuseError(f"{message.get('op')!r} must be asked, not just sent: it has an answer")
-    return call

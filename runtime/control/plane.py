@@ -23,7 +23,7 @@ from runtime.base.messages import Payload, decode, encode
 from runtime.control.barrier import Barrier
 from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
-from runtime.control.events import AgentJoined, JobEnded, MayStillRun, ProcessLost, as_event
+from runtime.control.events import AgentJoined, JobEnded, MayStillRun, ProcessLost
 from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
 from runtime.control.membership.state_machine import Membership
@@ -56,7 +56,7 @@ _MAX_FENCED = 4096
 """How many exited processes stay fenced. The oldest is forgotten first."""
 
 
-def build_state_machines(visitors: str = "") -> dict[str, Any]:
+def build_state_machines(visitors: str = "") -> dict[str, StateMachine]:
     """Create the state machines of a job. `visitors` is the role of programs that attach to it."""
     return {
         "membership": Membership(visitors),
@@ -344,7 +344,7 @@ class ControlPlane:
                         routed.append(effect)
                 case Emit(event):
                     routed.append(effect)
-                    routed += self._publish(as_event(event), now)
+                    routed += self._publish(event, now)
                 case _:
                     routed.append(effect)
         return routed
@@ -379,13 +379,8 @@ class ControlPlane:
                 return self._apply_loss(event.peer, event.cause, now)
 
         effects: list[Effect] = []
-        for name, state_machine in self.state_machines.items():
-            if not hasattr(state_machine, "accepts"):  # TRANSITION
-                plain = encode(event)
-                if (name, plain["kind"]) in (("commits", "member"), ("membership", "save")):
-                    told = {"op": plain["kind"], **plain}
-                    effects += self._route(state_machine.handle(told, None, now), now)  # type: ignore[arg-type]
-            elif isinstance(event, state_machine.listens_to):
+        for state_machine in self.state_machines.values():
+            if isinstance(event, state_machine.listens_to):
                 effects += self._route(state_machine.handle_event(event, now), now)
         return effects
 

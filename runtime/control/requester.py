@@ -9,14 +9,14 @@ timed out, unless the master does not answer at all.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Callable
 from random import Random
 from typing import Any
 
+from runtime.base import waits
 from runtime.base.aio import Backoff
-from runtime.base.messages import decode
+from runtime.base.messages import AnswerT, decode, decode_answer
 from runtime.control.messages import (
     Answered,
     Command,
@@ -27,12 +27,9 @@ from runtime.control.messages import (
     Withdraw,
     decode_error,
 )
+from runtime.control.state_machine import ControlRequest, encode_request
 from runtime.errors import MisuseError, PeerLostError, Timeout
 
-logger = logging.getLogger(__name__)
-
-_WARN_AFTER_S = 10.0
-"""After this long, a request that is not quiet logs what it waits for."""
 _REPORT_TIMEOUT_S = 2.0
 """How long the master may take to withdraw or explain a request."""
 _MAX_RETRY_DELAY_S = 0.5
@@ -78,18 +75,25 @@ class Requester:
         for number in self._cancelled_numbers:
             self._send_cancellation(number)
 
-    async def ask(self, envelope: Envelope, timeout: float | None, *, quiet: bool) -> Any:
-        """Send a request and return its answer, still encoded. See `ControlClient.ask`."""
+    async def ask(
+        self, request: ControlRequest[AnswerT], timeout: float | None, *, quiet: bool
+    ) -> AnswerT:
+        """Send a request and return its answer. See `ControlClient.ask`."""
         if timeout is not None and not timeout >= 0:
             raise MisuseError(f"timeout={timeout!r}: allowed are seconds from 0 on, or None")
+        envelope = Envelope(request.state_machine, encode_request(request))
         number = self._open_next_number()
+        wait = None if quiet else waits.Wait(lambda: repr(request))
         try:
-            return await self._wait_for_answer(number, envelope, timeout, quiet)
+            answer = await self._wait_for_answer(number, envelope, timeout, wait)
         except asyncio.CancelledError:
             self._cancel(number)
             raise
         finally:
             self._open_numbers.discard(number)
+            if wait is not None:
+                wait.end()
+        return decode_answer(request, answer)
 
     def _open_next_number(self) -> int:
         self._last_number += 1
@@ -109,15 +113,14 @@ class Requester:
         return attempt
 
     async def _wait_for_answer(
-        self, number: int, envelope: Envelope, timeout: float | None, quiet: bool
+        self, number: int, envelope: Envelope, timeout: float | None, wait: waits.Wait | None
     ) -> Any:
         """Send a request, and again whenever the master was not reached, until it is answered."""
         clock = asyncio.get_running_loop().time
         started = clock()
         deadline = None if timeout is None else started + timeout
-        warn_at = None if quiet else started + _WARN_AFTER_S
+        warn_at = None if wait is None else started + waits.WARN_AFTER_S
         backoff = Backoff(self._random, limit=_MAX_RETRY_DELAY_S)
-        # The key is `_master_changes`, because each new master gets the whole timeout.
         unreachable_since: dict[int, float] = {}
 
         attempt = self._send(number, envelope)
@@ -133,20 +136,26 @@ class Requester:
                     return await self._withdraw(number, attempt, now - started)
 
                 if attempt.done():
-                    if attempt.cancelled():
-                        unreachable_since.clear()
-                    else:
-                        since = unreachable_since.setdefault(self._master_changes, now)
-                        if now - since > self._unreachable_timeout:
-                            raise _build_master_lost_error(attempt)
+                    self._check_outage(attempt, unreachable_since, now)
                     await backoff.wait()
                     attempt = self._send(number, envelope)
-                elif warn_at is not None and now >= warn_at:
+                elif wait is not None and warn_at is not None and now >= warn_at:
                     warn_at = None
-                    reason = await self._explain_wait(number)
-                    logger.warning("still waiting after %.0f s: %s", now - started, reason)
+                    wait.warn(await self._explain_wait(number))
         finally:
             attempt.cancel()
+
+    def _check_outage(
+        self, attempt: Attempt, unreachable_since: dict[int, float], now: float
+    ) -> None:
+        """Note a failed attempt. Raise `PeerLostError` if the master is out of reach for too long."""
+        # Each new master gets the whole timeout, so the times are kept by `_master_changes`.
+        if attempt.cancelled():
+            unreachable_since.clear()
+            return
+        since = unreachable_since.setdefault(self._master_changes, now)
+        if now - since > self._unreachable_timeout:
+            raise _build_master_lost_error(attempt)
 
     async def _withdraw(self, number: int, attempt: Attempt, waited_s: float) -> Any:
         """Withdraw a request and raise `Timeout`, or return its answer if that came first."""

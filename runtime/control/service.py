@@ -18,7 +18,7 @@ from runtime.base.messages import Message, decode, encode
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.handler_context import get_current_call
-from runtime.control.events import AgentJoined, ProcessLost, as_event
+from runtime.control.events import AgentJoined, ProcessLost
 from runtime.control.master import Master
 from runtime.control.messages import (
     MASTER,
@@ -247,9 +247,9 @@ class ControlService(Service):
                     logger.error("the control plane failed at a request", exc_info=error)
                 self._settle(call, Failed(encode_error(error)))
             case Emit(event):
-                self._publish(as_event(event))
+                self._publish(event)
                 if self._on_emit is not None:  # TRANSITION
-                    self._on_emit(event if isinstance(event, dict) else encode(event))
+                    self._on_emit(encode(event))
             case Send(peer, message):
                 self._send_to_replica(peer, message)
 

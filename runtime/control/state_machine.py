@@ -14,7 +14,7 @@ from __future__ import annotations
 import functools
 import operator
 from collections.abc import Mapping
-from typing import Any, ClassVar, NamedTuple, get_args
+from typing import Any, ClassVar, NamedTuple, Protocol, get_args
 
 import msgspec
 
@@ -78,7 +78,7 @@ class Changed(NamedTuple):
 class Emit(NamedTuple):
     """The effect that publishes an event."""
 
-    event: Any
+    event: Event
 
 
 class Send(NamedTuple):
@@ -149,11 +149,19 @@ class StateMachine:
 # -- requests as plain data -----------------------------------------------------------------------
 
 
-Receiver = Any  # TRANSITION
+class RequestReceiver(Protocol):
+    """Anything that declares the requests that it takes: a state machine, or the master."""
+
+    @property
+    def accepts(self) -> object:
+        """Return the union of its request classes."""
 
 
 def encode_request(request: ControlRequest[Any]) -> dict[str, Any]:
     """Convert a request to plain data. Raise `MisuseError` for a value that cannot travel."""
+
+    if isinstance(request, RawRequest):  # TRANSITION
+        return request.data
 
     def convert_scalar(value: Any) -> object:
         # Users' arguments get here, such as NumPy's numbers and strings.
@@ -174,10 +182,8 @@ def encode_request(request: ControlRequest[Any]) -> dict[str, Any]:
     return data
 
 
-def decode_request(receiver: Receiver, data: Mapping[str, Any]) -> Any:
+def decode_request(receiver: RequestReceiver, data: Mapping[str, Any]) -> Any:
     """Convert plain data to one of the requests that `receiver` accepts, or raise `MisuseError`."""
-    if not hasattr(receiver, "accepts"):  # TRANSITION
-        return data
     request_class = find_request_class(receiver, data)
     try:
         return decode(data, request_class)
@@ -185,7 +191,9 @@ def decode_request(receiver: Receiver, data: Mapping[str, Any]) -> Any:
         raise MisuseError(_describe_wrong_scalar(request_class, data) or str(error)) from None
 
 
-def find_request_class(receiver: Receiver, data: Mapping[str, Any]) -> type[ControlRequest[Any]]:
+def find_request_class(
+    receiver: RequestReceiver, data: Mapping[str, Any]
+) -> type[ControlRequest[Any]]:
     """Return the class that the tag in `data` names, or raise `MisuseError`."""
     classes = _index_by_tag(receiver.accepts)
     tag = data.get("op")
@@ -196,10 +204,8 @@ def find_request_class(receiver: Receiver, data: Mapping[str, Any]) -> type[Cont
     return request_class
 
 
-def is_query(receiver: Receiver, data: Mapping[str, Any]) -> bool:
+def is_query(receiver: RequestReceiver, data: Mapping[str, Any]) -> bool:
     """Tell whether `data` is one of the read-only requests of `receiver`."""
-    if not hasattr(receiver, "accepts"):  # TRANSITION
-        return data.get("op") in getattr(receiver, "questions", ())
     request_class = _index_by_tag(receiver.accepts).get(str(data.get("op")))
     return request_class is not None and request_class.read_only
 
@@ -233,15 +239,18 @@ Message = Mapping[str, Any]
 Machine = Any
 
 
-class Waitless:
-    def tick(self, now: float) -> list[Effect]:
-        return []
+class RawRequest(ControlRequest[Any], tag="raw"):
+    name: str
+    data: dict[str, Any]
 
-    def get_deadline(self) -> float | None:
-        return None
+    @property
+    def state_machine(self) -> str:  # type: ignore[override]
+        return self.name
 
-    def cancel(self, call: CallId, now: float) -> list[Effect]:
-        return []
-
-    def explain_wait(self, call: CallId) -> str | None:
-        return None
+    @staticmethod
+    def adapt(arguments: Any, options: dict[str, Any]) -> Any:
+        if not arguments or not isinstance(arguments[0], str):
+            return arguments
+        name, data, *rest = arguments
+        options["quiet"] = "quiet" in data
+        return [RawRequest(name, dict(data)), *rest]

@@ -1,4 +1,4 @@
-"""Where a standing coordinator listens, and the key that lets a process in."""
+"""Find where a standing coordinator listens, and the key that lets a process in."""
 
 from __future__ import annotations
 
@@ -16,42 +16,73 @@ from runtime.transport.security import Security
 logger = logging.getLogger(__name__)
 
 PEER = "@coordinator.0"
-_PORT = 50051
+"""The name of every coordinator's endpoint."""
+_DEFAULT_PORT = 50051
+_DEFAULT_KEY_PATH = "~/.runtime/coordinator.key"
+_KEY_BYTES = 32
+"""The size of the public key, and of the secret key that follows it in the file."""
 
 
 def parse_url(url: str) -> tuple[str, int]:
-    """Raises `ConfigError`."""
+    """Return the host and the port of a coordinator's URL, or raise `ConfigError`."""
+    full_url = url.strip()
+    if "://" not in full_url:
+        full_url = f"tcp://{full_url}"
     with suppress(ValueError):
-        parts = urlsplit(url.strip() if "://" in url else f"tcp://{url.strip()}")
+        parts = urlsplit(full_url)
         if parts.scheme in ("tcp", "http") and parts.hostname and not parts.path.strip("/"):
-            return parts.hostname, _PORT if parts.port is None else parts.port
+            port = _DEFAULT_PORT if parts.port is None else parts.port
+            return parts.hostname, port
     raise ConfigError(f"{url!r} is no address of a coordinator: write tcp://HOST:PORT")
 
 
 def resolve_host(host: str) -> str:
-    """Its IP address, IPv4 by preference. Raises `OSError`."""
-    return str(min(socket.getaddrinfo(host, None), key=lambda found: found[0])[4][0])
+    """Return an IP address of a host, by preference an IPv4 one. Raise `OSError` if it has none."""
+    # Each result begins with its address family, and IPv4 has the lowest number.
+    *_, socket_address = min(socket.getaddrinfo(host, None), key=lambda result: result[0])
+    return str(socket_address[0])
 
 
 def get_key_path() -> str:
-    return os.path.abspath(
-        os.path.expanduser(os.environ.get("COORDINATOR_KEY_FILE") or "~/.runtime/coordinator.key")
-    )
+    """Return the absolute path of the key file."""
+    path = os.environ.get("COORDINATOR_KEY_FILE") or _DEFAULT_KEY_PATH
+    return os.path.abspath(os.path.expanduser(path))
 
 
 def read_key() -> Security:
-    """Raises `OSError`, `ConfigError`."""
-    with open(get_key_path(), encoding="utf-8-sig") as file, suppress(ValueError):
-        if len(pair := bytes.fromhex(file.read(1024))) == 64:
+    """Read the key file. Raise `OSError` if that fails, and `ConfigError` if it holds no key."""
+    path = get_key_path()
+    with open(path, encoding="utf-8-sig") as file, suppress(ValueError):
+        key_pair = bytes.fromhex(file.read(1024))
+        if len(key_pair) == 2 * _KEY_BYTES:
             _warn_if_exposed(os.fstat(file.fileno()).st_mode)
-            return Security(pair[:32], pair[32:], frozenset([pair[:32]]))
+            public_key = key_pair[:_KEY_BYTES]
+            secret_key = key_pair[_KEY_BYTES:]
+            return Security(public_key, secret_key, frozenset([public_key]))
     raise ConfigError(
-        f"{get_key_path()} is not the key of a coordinator, which makes that file itself if there is none"
+        f"{path} is not the key of a coordinator, which makes that file itself if there is none"
     )
 
 
+def read_or_create_key() -> Security:
+    """Read the key file as `read_key` does, but create it first if there is none."""
+    from runtime.transport.zmq_transport import generate_keys
+
+    path = get_key_path()
+    if not os.path.exists(path):
+        folder = os.path.dirname(path)
+        os.makedirs(folder, 0o700, exist_ok=True)
+        with NamedTemporaryFile("w", dir=folder) as file, suppress(FileExistsError):
+            public_key, secret_key, *_ = generate_keys()
+            file.write((public_key + secret_key).hex() + "\n")
+            file.flush()
+            # A link appears whole or not at all, and never replaces another coordinator's key.
+            os.link(file.name, path)
+    return read_key()
+
+
 def _warn_if_exposed(mode: int) -> None:
-    # No refusal: Kubernetes mounts secrets with mode 0644, where no other user can see them.
+    # This is no refusal, because Kubernetes mounts secrets with mode 0644 where no other user is.
     if mode & 0o077:
         logger.warning(
             "the coordinator's key has mode %04o, and whoever reads it can run code in the "
@@ -59,19 +90,3 @@ def _warn_if_exposed(mode: int) -> None:
             stat.S_IMODE(mode),
             get_key_path(),
         )
-
-
-def read_or_create_key() -> Security:
-    """As `read_key`; the file is made if there is none."""
-    from runtime.transport.zmq_transport import generate_keys
-
-    if not os.path.exists(path := get_key_path()):
-        os.makedirs(os.path.dirname(path), 0o700, exist_ok=True)
-        with (
-            NamedTemporaryFile("w", dir=os.path.dirname(path)) as file,
-            suppress(FileExistsError),
-        ):
-            file.write(b"".join(generate_keys()[:2]).hex() + "\n")
-            file.flush()
-            os.link(file.name, path)  # whole or not at all, and never over another's key
-    return read_key()

@@ -1,329 +1,246 @@
-"""The three control planes that datasets and orchestrators can ask: a job's, a standing coordinator, or none but the
-process's own ledger. Each can be asked from any thread."""
+"""Let datasets and orchestrators ask a control plane, whichever kind this process has.
+
+A link leads to the job's master, to a standing coordinator, or only to shard leases within this
+process. `get_link` chooses. Any thread may use a link.
+"""
 
 from __future__ import annotations
 
-import asyncio
-import logging
+import functools
 import os
-import secrets
-import socket
 import threading
 import weakref
 from concurrent.futures import CancelledError, Future
-from contextlib import suppress
-from functools import cache
 from typing import Any, TypeVar, overload
 
-from runtime import config
-from runtime.base import futures
-from runtime.base.aio import background
-from runtime.base.loop_thread import LoopThread
+from runtime.base import futures, ranks
 from runtime.base.messages import decode_answer, encode
-from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.calls import context, peer_loop
-from runtime.calls.endpoint import Endpoint
-from runtime.control.client import ControlClient
+from runtime.control.shard_leases.messages import LeaseShard
 from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import (
     CallId,
     ControlRequest,
-    Message,
+    RawRequest,
     Reply,
     decode_request,
     encode_request,
 )
 from runtime.coordinator import access
-from runtime.errors import Closed, ConfigError, MisuseError, PeerLostError, RuntimeFault
-from runtime.transport.address import Address
-from runtime.transport.security import Security
-from runtime.transport.settings import SocketSettings
-
-logger = logging.getLogger(__name__)
+from runtime.coordinator.connection import CoordinatorConnection
+from runtime.coordinator.messages import EpochMembers, GetEpochMembers, ListRanks, WaitForAllRanks
+from runtime.errors import Closed, MisuseError
 
 T = TypeVar("T")
 
-_GATHER_S = 600.0
-_LEAVE_S = 1.0
+_REGISTRATION_TIMEOUT_S = 600.0
+"""How long a dataset waits for all ranks to register at a coordinator."""
 
 
 class ControlLink:
-    """`rank` of `world`: who this process is there."""
+    """The way to a control plane, at which this process is rank `rank` of `world_size`."""
 
     knows_rank = True
+    """False if `rank` and `world_size` are only defaults, because nothing has set them."""
 
     def __init__(self) -> None:
-        self.rank, self.world_size = config.own_rank(), config.own_world_size()
+        self.rank = ranks.get_rank()
+        self.world_size = ranks.get_world_size()
 
-    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
-        raise NotImplementedError
-
-    @overload
+    @overload  # TRANSITION
     def submit(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> Future[T]: ...
     @overload
-    def submit(
-        self, name: str, message: Message, /, timeout: float | None = None
-    ) -> Future[Any]: ...
-    def submit(self, request: Any, *rest: Any, timeout: Any = None, quiet: bool = False) -> Any:
+    def submit(self, name: str, message: Any, /, timeout: float | None = None) -> Future[Any]: ...
+    def submit(self, *arguments: Any, **options: Any) -> Any:
+        return self._submit(*RawRequest.adapt(arguments, options), **options)
+
+    def _submit(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> Future[T]:
         """Start a request and return the future of its answer. Cancelling that withdraws it."""
-        if isinstance(request, str):  # TRANSITION
-            return self._submit(request, rest[0], rest[1] if rest[1:] else timeout)
-        message = encode_request(request) | ({"quiet": True} if quiet else {})
-        plain = self._submit(request.state_machine, message, rest[0] if rest else timeout)
-        typed: Future[Any] = Future()
+        raise NotImplementedError
 
-        def finish(_: object) -> None:
-            if plain.cancelled():
-                typed.cancel()
-            elif typed.set_running_or_notify_cancel():
-                try:
-                    typed.set_result(decode_answer(request, plain.result()))
-                except Exception as error:  # noqa: BLE001
-                    typed.set_exception(error)
-
-        typed.add_done_callback(lambda _: plain.cancel())
-        plain.add_done_callback(finish)
-        return typed
-
-    @overload
+    @overload  # TRANSITION
     def ask(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> T: ...
     @overload
-    def ask(self, name: str, message: Message, /, timeout: float | None = None) -> Any: ...
+    def ask(self, name: str, message: Any, /, timeout: float | None = None) -> Any: ...
     def ask(self, *arguments: Any, **options: Any) -> Any:
-        """Send a request and block until it is answered."""
-        node = context.get_installed()
-        if node is not None:
-            peer_loop.refuse_blocking(node.loop, "this", "`await asyncio.to_thread(...)`")
+        return self._ask(*RawRequest.adapt(arguments, options), **options)
+
+    def _ask(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> T:
+        """Send a request and block until it is answered. See `ControlClient.ask`."""
+        installed = context.get_installed()
+        if installed is not None:
+            peer_loop.refuse_blocking(installed.loop, "this", "`await asyncio.to_thread(...)`")
+        future = self.submit(request, timeout, quiet=quiet)
         try:
-            return peer_loop.wait_or_cancel(self.submit(*arguments, **options))
+            return peer_loop.wait_or_cancel(future)
         except CancelledError:
             raise Closed("the link to the control plane was closed") from None
 
-    def list_members(
-        self, worker: int | str, epoch: str, by_hand: bool
-    ) -> tuple[list[str], list[str]]:
-        """The ids of the ranks that share a dataset with `worker`, and of those absent in `epoch`. `by_hand`: `add_worker`
-        has named some."""
-        if by_hand and self.world_size == 1:
-            return [], []
-        return [f"worker-{rank}" for rank in range(self.world_size)], []
+    def list_members(self, worker: int | str, epoch: str, has_added_workers: bool) -> EpochMembers:
+        """Return the workers that share a dataset with `worker` in `epoch`.
+
+        `has_added_workers` says that the program has named workers itself, with `add_worker`.
+        """
+        if has_added_workers and self.world_size == 1:
+            return EpochMembers([], absent=[])
+        return EpochMembers([f"worker-{rank}" for rank in range(self.world_size)], absent=[])
 
 
 class InProcessLink(ControlLink):
+    """The link of a process without a control plane. It keeps its shard leases itself."""
+
     def __init__(self) -> None:
         super().__init__()
-        self._ledger, self._lock = ShardLeases(), threading.Lock()
+        self._shard_leases = ShardLeases()
+        self._lock = threading.Lock()
 
-    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
-        if machine != "shard_leases" or (self.world_size > 1 and message["op"] == "lease"):
+    def _submit(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> Future[T]:
+        """Carry out a request at once, and return a future that is done."""
+        is_shared_lease = (
+            self.world_size > 1
+            and encode_request(request)["op"] == LeaseShard.__struct_config__.tag
+        )  # TRANSITION
+        if request.state_machine != LeaseShard.state_machine or is_shared_lease:
             raise MisuseError(
-                "several ranks share leases only in a job or at a coordinator: call runtime.init() first"
+                "several ranks share leases only in a job or at a coordinator: "
+                "call runtime.init() first"
             )
+        # Request and answer are encoded as for another process, so both are checked and copied.
+        data = encode_request(request)
         with self._lock:
-            answer, future = (
-                self._ledger.handle(decode_request(self._ledger, message), CallId("own.0", 0), 0.0)[
-                    0
-                ],
-                Future[Any](),
-            )
-        if not isinstance(answer, Reply):
-            raise MisuseError(f"another thread is still registering {message['dataset']!r}")
-        future.set_result(encode(answer.value))
+            checked_request = decode_request(self._shard_leases, data)
+            effect, *_ = self._shard_leases.handle(checked_request, CallId("own.0", 0), 0.0)
+            if not isinstance(effect, Reply):
+                raise MisuseError(f"another thread is still registering {data['dataset']!r}")
+            answer = encode(effect.value)
+        future: Future[T] = Future()
+        future.set_result(decode_answer(request, answer))
         return future
 
 
 class JobLink(ControlLink):
+    """The link to the master of the job that this process belongs to."""
+
     def __init__(self) -> None:
-        spec = context.get_identity()
-        self._role, self._drives = spec.info.role, spec.info.role not in spec.job.roles
-        self.rank, self.world_size = (
-            (0, 1) if self._drives else (spec.info.rank, spec.info.world_size)
-        )
+        identity = context.get_identity()
+        self._role: str = identity.info.role
+        self._is_attached_program = self._role not in identity.job.roles
+        if self._is_attached_program:
+            self.rank = 0
+            self.world_size = 1
+        else:
+            self.rank = identity.info.rank
+            self.world_size = identity.info.world_size
 
-    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
-        node = context.get_current()
-        return futures.submit(node.control.ask(machine, message, timeout), node.loop)
+    def _submit(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> Future[T]:
+        """Start a request on the runtime's loop, and return the future of its answer."""
+        current = context.get_current()
+        return futures.submit(current.control.ask(request, timeout, quiet=quiet), current.loop)
 
-    def list_members(
-        self, worker: int | str, epoch: str, by_hand: bool
-    ) -> tuple[list[str], list[str]]:
-        roles, role = context.get_current().directory.roles(), str(worker).rpartition("-")[0]
-        if role not in roles and not self._drives:
-            role = self._role
-        elif role not in roles:  # the program that drives the job means the job's only role
-            role, *more = [name for name in roles if name != self._role] or [self._role]
-            if more:
-                raise MisuseError(f"the job has several roles: name the worker, as in '{role}-0'")
-        return [info.name for info in roles[role]], []
+    def list_members(self, worker: int | str, epoch: str, has_added_workers: bool) -> EpochMembers:
+        """Return the actors of the role that `worker` names, or else of the obvious role."""
+        roles = context.get_current().directory.roles()
+        role, _, _rank = str(worker).rpartition("-")
+        if role not in roles:
+            role = self._choose_default_role(list(roles))
+        return EpochMembers([actor.name for actor in roles[role]], absent=[])
+
+    def _choose_default_role(self, roles: list[str]) -> str:
+        """Return this worker's role or, for a program that has attached, the job's only role."""
+        other_roles = [role for role in roles if role != self._role]
+        if not self._is_attached_program or not other_roles:
+            return self._role
+        if len(other_roles) > 1:
+            raise MisuseError(
+                f"the job has several roles: name the worker, as in '{other_roles[0]}-0'"
+            )
+        return other_roles[0]
 
 
 class CoordinatorLink(ControlLink):
-    """Connects at the first question, beats on a thread of its own, and leaves when it is closed or collected."""
+    """The link to a standing coordinator.
+
+    It connects at the first request, and leaves when it is closed or garbage-collected.
+    """
 
     def __init__(self, url: str) -> None:
         super().__init__()
-        self.at, self._pid, self._lock = access.parse_url(url), os.getpid(), threading.Lock()
-        self.knows_rank = self.world_size > 1 or "RANK" in os.environ
+        self.host, self.port = access.parse_url(url)
+        self.knows_rank = self.world_size > 1 or ranks.is_rank_set()
         self.progress: dict[str, Any] = {}
-        """Goes with each heartbeat."""
-        self._connection: _Connection | None = None
+        """The progress of each worker of this process. It goes with every heartbeat."""
+        self._pid = os.getpid()
+        self._lock = threading.Lock()
+        self._connection: CoordinatorConnection | None = None
 
-    def _submit(self, machine: str, message: Message, timeout: float | None = None) -> Future[Any]:
+    def _submit(
+        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
+    ) -> Future[T]:
+        """Start a request on the connection's thread, and return the future of its answer."""
         if os.getpid() != self._pid:
             raise MisuseError("a forked process cannot use its parent's link to the coordinator")
         with self._lock:
             if self._connection is None:
-                self._connection = _Connection(self.at, self.progress)
+                self._connection = CoordinatorConnection(self.host, self.port, self.progress)
                 weakref.finalize(self, self._connection.close)
-            return self._connection.aside.submit(self._connection.ask(machine, message, timeout))
+            return self._connection.submit(request, timeout, quiet)
 
     def close(self) -> None:
-        """A later question connects anew, as another process would."""
+        """Leave the coordinator. A later request connects anew, as another process would."""
         with self._lock:
-            connection, self._connection = self._connection, None
+            connection = self._connection
+            self._connection = None
         if connection is not None:
-            _registered.discard(self)
+            _registered_links.discard(self)
             connection.close()
 
-    def list_members(
-        self, worker: int | str, epoch: str, by_hand: bool
-    ) -> tuple[list[str], list[str]]:
-        if not by_hand or self.ask("workers", {"op": "list"}):
-            self.ask("workers", {"op": "gathered"}, _GATHER_S)
-        ids, absent = self.ask("workers", {"op": "members", "epoch": epoch})
-        return ids, absent
+    def list_members(self, worker: int | str, epoch: str, has_added_workers: bool) -> EpochMembers:
+        """Wait until all ranks have registered, and return their ids."""
+        # A program that names its workers itself need not register any.
+        if not has_added_workers or self.ask(ListRanks()):
+            self.ask(WaitForAllRanks(), _REGISTRATION_TIMEOUT_S)
+        return self.ask(GetEpochMembers(epoch))
 
 
-class _Connection:
-    def __init__(self, at: tuple[str, int], progress: dict[str, Any]) -> None:
-        self._at, self._progress, self._pid = at, progress, os.getpid()
-        self._settings = config.read_config().coordinator
-        self._patience = self._settings.heartbeat_timeout_ms / 1000
-        self._client: ControlClient | None = None
-        self._endpoint: Endpoint | None = None
-        self._connecting = asyncio.Lock()
-        self._silent = asyncio.Event()
-        self._lacking = ""
-        """What keeps us from dialling: the key file, or the coordinator's name."""
-        self.aside = LoopThread(self._live(), "runtime-coordinator-link")
-
-    def close(self) -> None:
-        if os.getpid() == self._pid:
-            self.aside.cancel()
-
-    async def ask(self, machine: str, message: Message, timeout: float | None) -> Any:
-        async with self._connecting:
-            self._client = self._client or await self._connect()
-        async with background(self._fail_if_silent(), "silence"):
-            return await self._client.ask(machine, message, timeout)
-
-    async def _fail_if_silent(self) -> None:
-        await self._silent.wait()
-        raise self._lost("it has stopped answering")
-
-    async def _live(self) -> None:
-        try:
-            while True:
-                await asyncio.sleep(self._settings.heartbeat_interval_ms / 1000)
-                await self._beat()
-        finally:
-            if self._client is not None:
-                with suppress(RuntimeFault, TimeoutError):
-                    async with asyncio.timeout(_LEAVE_S):
-                        await self._client.ask("workers", {"op": "leave"})
-            if self._endpoint is not None:
-                await self._endpoint.close()
-
-    async def _beat(self) -> None:
-        try:
-            if self._client is not None:
-                await self._client.ask(
-                    "master",
-                    {"op": "heartbeat", "steps": dict(self._progress), "quiet": True},
-                    self._patience,
-                )
-        except RuntimeFault:  # those that wait now are told
-            self._silent.set()
-            self._silent = asyncio.Event()
-
-    async def _connect(self) -> ControlClient:
-        """Reach the coordinator. It, its name and its key file may come later than the workers."""
-        from runtime.transport.zmq_transport import ZmqTransport
-
-        self._lacking = ""
-        with suppress(TimeoutError, PeerLostError):
-            async with asyncio.timeout(self._patience):
-                ip, key = await self._wait_for_address_and_key()
-                if self._endpoint is not None:
-                    await self._endpoint.close()
-                peer = f"@{socket.gethostname()}:{self._pid}.{secrets.token_hex(4)}"
-                self._endpoint = Endpoint(
-                    ZmqTransport(peer, "tcp://127.0.0.1:0", SocketSettings(security=key))
-                )
-                await self._endpoint.start()
-                there = context.PeerAddress(
-                    access.PEER, str(Address("tcp", ip, self._at[1], key.public))
-                )
-                client = ControlClient(
-                    self._endpoint, there, me=None, unreachable_timeout=self._patience
-                )
-                await self._greet(client)
-                return client
-        raise self._lost(
-            f"{self._lacking or 'no answer'}. Does `peer-runtime coordinator` of version {VERSION} "
-            f"run there, and is {access.get_key_path()} a copy of its key?"
-        )
-
-    async def _wait_for_address_and_key(self) -> tuple[str, Security]:
-        """Wait until both are there, and say at once what is lacking."""
-        while True:
-            try:
-                ip = await asyncio.to_thread(access.resolve_host, self._at[0])
-                key = await asyncio.to_thread(access.read_key)
-            except OSError as error:
-                lacking = f"{error.filename or self._at[0]}: {error.strerror}"
-                if lacking != self._lacking:
-                    what = "a copy of the coordinator's key" if error.filename else "that name"
-                    logger.warning("%s; waiting up to %g s for %s", lacking, self._patience, what)
-                self._lacking = lacking
-                await asyncio.sleep(0.2)
-            else:
-                self._lacking = ""
-                return ip, key
-
-    async def _greet(self, client: ControlClient) -> None:
-        """Say hello. Raises `ConfigError` if the coordinator has another version."""
-        hello = {"op": "hello", "version": VERSION, "quiet": True}
-        version = await client.ask("workers", hello) or UNSTATED
-        if version != VERSION:
-            coordinator = f"the coordinator at {self._at[0]}:{self._at[1]}"
-            raise ConfigError(describe_mismatch(coordinator, version, "this worker"))
-
-    def _lost(self, why: str) -> PeerLostError:
-        return PeerLostError(
-            f"the coordinator at {self._at[0]}:{self._at[1]} was not reached for {self._patience:g} s: {why}"
-        )
-
-
-_shared = weakref.WeakValueDictionary[tuple[int, tuple[str, int]], CoordinatorLink]()
-_registered = set[CoordinatorLink]()
-"""They beat on, even if the program drops its orchestrator."""
-_own = cache(InProcessLink)
+_shared_links = weakref.WeakValueDictionary[tuple[int, str, int], CoordinatorLink]()
+"""The link that datasets use, by this process's pid and the coordinator's host and port."""
+_registered_links: set[CoordinatorLink] = set()
+"""Keeps registered workers' heartbeats going, even if the program drops its orchestrator."""
 
 
 def get_link(url: str | None) -> ControlLink:
-    """None: to `COORDINATOR_URL`, else to the job, else to a ledger of this process."""
-    if url := url or os.environ.get("COORDINATOR_URL"):
-        return _shared.setdefault((os.getpid(), access.parse_url(url)), CoordinatorLink(url))
-    return JobLink() if context.get_identity() else _own()
+    """Return the link to the coordinator at `url`.
+
+    Without `url`, use `COORDINATOR_URL`, else the job of this process, else the process itself.
+    """
+    url = url or os.environ.get("COORDINATOR_URL")
+    if url:
+        link = CoordinatorLink(url)
+        return _shared_links.setdefault((os.getpid(), link.host, link.port), link)
+    if context.get_identity():
+        return JobLink()
+    return _get_in_process_link()
 
 
 def share_link(link: CoordinatorLink) -> None:
-    """From now on this process reads datasets there as the worker that has registered by this link."""
-    _shared[os.getpid(), link.at] = link
-    _registered.add(link)
+    """Let this process's datasets use `link`, so that they read as the worker registered by it."""
+    _shared_links[os.getpid(), link.host, link.port] = link
+    _registered_links.add(link)
     link.knows_rank = True
+
+
+@functools.cache
+def _get_in_process_link() -> InProcessLink:
+    return InProcessLink()

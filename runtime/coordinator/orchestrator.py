@@ -1,4 +1,4 @@
-"""`TrainingOrchestrator`: one worker's registration, barriers and checkpoint news at a control plane."""
+"""Define `TrainingOrchestrator`: one worker's registration, barriers and checkpoint records."""
 
 from __future__ import annotations
 
@@ -6,26 +6,32 @@ import asyncio
 import json
 import os
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeVar
 
 from runtime import config
 from runtime.base.checks import check_int, encode_metadata
 from runtime.base.version import VERSION
 from runtime.calls import context
 from runtime.checkpoint.latest import RecoveryInfo, make_notification, make_recovery_info
+from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.commits.messages import GetLatestCheckpoint
-from runtime.control.state_machine import Message
-from runtime.coordinator.links import CoordinatorLink, JobLink, share_link
+from runtime.control.messages import GetHeartbeats, Heartbeat
+from runtime.control.state_machine import ControlRequest
+from runtime.coordinator.links import ControlLink, CoordinatorLink, JobLink, share_link
+from runtime.coordinator.messages import GreetCoordinator, ListRanks, RankRecord, RegisterWorker
 from runtime.errors import MisuseError
 from runtime.worker.identity import current_worker
 
+T = TypeVar("T")
+
 
 class TrainingOrchestrator:
-    """A worker at a standing coordinator. Making it connects nothing.
+    """One worker at a standing coordinator. Creating it opens no connection yet.
 
-    What is left out comes from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`. Without any URL it uses the job that
-    this process belongs to, else `[coordinator] address`. A coordinator that is silent for the heartbeat timeout is a
-    `PeerLostError`."""
+    Arguments that are left out come from `WORKER_ID`, `COORDINATOR_URL`, `WORLD_SIZE` and `RANK`.
+    Without any URL it uses the job that this process belongs to, or else `[coordinator] address`.
+    Its methods raise `PeerLostError` if the coordinator is silent for the heartbeat timeout.
+    """
 
     def __init__(
         self,
@@ -34,26 +40,24 @@ class TrainingOrchestrator:
         world_size: int | None = None,
         rank: int | None = None,
     ) -> None:
-        url = coordinator_url or os.environ.get("COORDINATOR_URL")
-        self._link = (
-            JobLink()
-            if context.get_identity() and not url
-            else CoordinatorLink(url or config.read_config().coordinator.address)
-        )
-        told = self._link.knows_rank
-        self.rank = (
-            (self._link.rank if told else None) if rank is None else check_int("rank", rank, 0)
-        )
-        self.world_size = (
-            (self._link.world_size if told else None)
-            if world_size is None
-            else check_int("world_size", world_size, 1)
-        )
-        default = f"worker-{os.urandom(4).hex() if self.rank is None else self.rank}"
-        self.worker_id = str(
-            os.environ.get("WORKER_ID", default) if worker_id is None else worker_id
-        )
-        self._registered = False
+        self._link = _create_link(coordinator_url)
+        self._is_registered = False
+
+        # What nobody has set stays None until the coordinator decides it.
+        self.rank: int | None = None
+        self.world_size: int | None = None
+        if self._link.knows_rank:
+            self.rank = self._link.rank
+            self.world_size = self._link.world_size
+        if rank is not None:
+            self.rank = check_int("rank", rank, 0)
+        if world_size is not None:
+            self.world_size = check_int("world_size", world_size, 1)
+
+        if worker_id is None:
+            suffix = os.urandom(4).hex() if self.rank is None else self.rank
+            worker_id = os.environ.get("WORKER_ID", f"worker-{suffix}")
+        self.worker_id = str(worker_id)
 
     async def register_worker(
         self,
@@ -63,51 +67,57 @@ class TrainingOrchestrator:
         memory_bytes: int = 0,
         metadata: Mapping[str, Any] | None = None,
     ) -> str:
-        """Take the rank, or a free one; gives the worker's id. A process with the same id is replaced. The arguments are only recorded."""
-        if isinstance(link := self._link, CoordinatorLink):
+        """Take this worker's rank, or a free one, and return the worker's id.
+
+        A process that has registered with the same id is replaced. The arguments are only recorded.
+        """
+        link = self._link
+        if isinstance(link, CoordinatorLink):
             host = {"ip": ip, "port": port, "gpu_count": gpu_count, "memory_bytes": memory_bytes}
-            about = json.loads(encode_metadata({**host, "metadata": metadata}))
-            who = {"worker_id": self.worker_id, "rank": self.rank, "world": self.world_size}
-            # The coordinator may be a new one.
-            await self._ask("workers", {"op": "hello", "version": VERSION})
-            link.rank, link.world_size = await self._ask(
-                "workers", {"op": "register", **who, "about": about}
-            )
+            about = _convert_to_plain_data({**host, "metadata": metadata})
+            # Greet again, because the coordinator may have been restarted since the first time.
+            await self._ask(GreetCoordinator(VERSION))
+            request = RegisterWorker(self.worker_id, self.rank, self.world_size, about)
+            registration = await self._ask(request)
+            link.rank = registration.rank
+            link.world_size = registration.world_size
             share_link(link)
-        self.rank, self.world_size, self._registered = link.rank, link.world_size, True
+        self.rank = link.rank
+        self.world_size = link.world_size
+        self._is_registered = True
         return self.worker_id
 
     async def wait_barrier(self, barrier_id: str, timeout: float | None = None) -> None:
-        """Wait for all ranks. Raises `Timeout`, and `BarrierBroken` when one has left or died."""
-        if not self._registered and isinstance(self._link, CoordinatorLink):
+        """Wait for all ranks. Raise `Timeout`, or `BarrierBroken` if one has left or died."""
+        if not self._is_registered and isinstance(self._link, CoordinatorLink):
             raise MisuseError(f"{self.worker_id} is not registered: await register_worker() first")
-        await self._ask("barrier", {"op": "arrive", "name": str(barrier_id)}, timeout)
+        await self._ask(ArriveAtBarrier(str(barrier_id)), timeout)
 
     async def heartbeat(
         self, step: int | None = None, epoch: int | None = None, state: str | None = None
     ) -> None:
-        """Say how far this worker is. Heartbeats are sent without this call, also while the program blocks."""
-        if not isinstance(link := self._link, CoordinatorLink):
-            return current_worker().report(step, **({} if epoch is None else {"epoch": epoch}))
-        said = {
-            key: value
-            for key, value in {"step": step, "epoch": epoch, "state": state}.items()
-            if value is not None
-        }
-        link.progress[self.worker_id] = link.progress.get(self.worker_id, {}) | json.loads(
-            encode_metadata(said)
-        )
-        await self._ask("master", {"op": "heartbeat", "steps": dict(link.progress)})
+        """Report how far this worker is.
+
+        The worker stays alive without this call: a thread sends heartbeats even while it blocks.
+        """
+        link = self._link
+        if not isinstance(link, CoordinatorLink):
+            values = {} if epoch is None else {"epoch": epoch}
+            current_worker().report(step, **values)
+            return
+        arguments = {"step": step, "epoch": epoch, "state": state}
+        changes = {key: value for key, value in arguments.items() if value is not None}
+        earlier = link.progress.get(self.worker_id, {})
+        link.progress[self.worker_id] = earlier | _convert_to_plain_data(changes)
+        await self._ask(Heartbeat(dict(link.progress)))
 
     async def workers(self) -> list[dict[str, Any]]:
-        """Each rank at the coordinator: its `state`, what it has registered, and its last `heartbeat`."""
+        """Return a dict for each rank: its `state`, its registration and its last `heartbeat`."""
         if not isinstance(self._link, CoordinatorLink):
             raise MisuseError("in a job, runtime.members() lists the workers")
-        heard = (await self._ask("master", {"op": "heard"}))["steps"]
-        return [
-            one | {"heartbeat": heard.get(one.get("worker_id"), {})}
-            for one in await self._ask("workers", {"op": "list"})
-        ]
+        heartbeats = await self._ask(GetHeartbeats())
+        records = await self._ask(ListRanks())
+        return [_describe_rank(record, heartbeats.steps) for record in records]
 
     async def notify_checkpoint(
         self,
@@ -116,20 +126,45 @@ class TrainingOrchestrator:
         size: int | None = None,
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
-        """Tell of a checkpoint that is durable."""
-        notification = make_notification(step, path, size, metadata, self.worker_id)
-        await asyncio.wrap_future(self._link.submit(notification))
+        """Record a checkpoint that has been written durably."""
+        await self._ask(make_notification(step, path, size, metadata, self.worker_id))
 
     async def latest_checkpoint(self) -> RecoveryInfo | None:
-        """The one that was told last, also by an earlier run at this coordinator."""
-        latest = await asyncio.wrap_future(self._link.submit(GetLatestCheckpoint()))
-        return make_recovery_info(latest)
+        """Return the checkpoint that was recorded last, even in an earlier run, or None."""
+        return make_recovery_info(await self._ask(GetLatestCheckpoint()))
 
     async def deregister(self) -> None:
-        """Leave the coordinator, as the end of the process does."""
-        self._registered = False
+        """Leave the coordinator. The end of the process does that too."""
+        self._is_registered = False
         if isinstance(self._link, CoordinatorLink):
             await asyncio.to_thread(self._link.close)
 
-    async def _ask(self, machine: str, message: Message, timeout: float | None = None) -> Any:
-        return await asyncio.wrap_future(self._link.submit(machine, message, timeout))
+    async def _ask(self, request: ControlRequest[T], timeout: float | None = None) -> T:
+        return await asyncio.wrap_future(self._link.submit(request, timeout))
+
+
+def _create_link(url: str | None) -> ControlLink:
+    """Create a link of the orchestrator's own, so that each one is a separate worker."""
+    url = url or os.environ.get("COORDINATOR_URL")
+    if context.get_identity() and not url:
+        return JobLink()
+    return CoordinatorLink(url or config.read_config().coordinator.address)
+
+
+def _convert_to_plain_data(values: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a user's values as JSON does, so that the coordinator needs none of their classes."""
+    plain: dict[str, Any] = json.loads(encode_metadata(values))
+    return plain
+
+
+def _describe_rank(record: RankRecord, progress: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a rank as `TrainingOrchestrator.workers` shows it, without the keys that are unset."""
+    description = {"rank": record.rank, **record.about, "state": record.state}
+    if record.worker_id is None:
+        return description | {"heartbeat": {}}
+    description["worker_id"] = record.worker_id
+    description["peer"] = record.peer
+    if record.cause is not None:
+        description["cause"] = record.cause
+    description["heartbeat"] = progress.get(record.worker_id, {})
+    return description

@@ -1,4 +1,4 @@
-"""The standing coordinator: a control plane without a job, for workers that anybody has started."""
+"""Run a standing coordinator: a control plane without a job, for workers that anybody started."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from runtime.control.master import Master
 from runtime.control.plane import ControlPlane
 from runtime.control.service import ControlService
 from runtime.control.shard_leases.state_machine import ShardLeases
-from runtime.control.state_machine import Machine, Message
+from runtime.control.state_machine import Event
 from runtime.coordinator import access
+from runtime.coordinator.messages import WorkerChanged
 from runtime.coordinator.workers import WorkerRegistry
 from runtime.errors import ConfigError
 from runtime.transport.address import Address, parse
@@ -28,67 +29,67 @@ logger = logging.getLogger(__name__)
 
 
 class CoordinatorService(Service):
-    """Serves while `async with` lasts, at `address` (else `[coordinator] address`; port 0: any). `.address` is its URL then.
+    """A standing coordinator, which serves for as long as its `async with` block lasts.
 
-    It has a thread of its own, so the program may block. Starting raises `ConfigError`."""
+    It listens at `address`, or else at `[coordinator] address`. Port 0 means any free port. Once it
+    has started, `.address` is its URL. It has a thread of its own, so the program may block.
+    Starting raises `ConfigError` if the address or the key file cannot be used.
+    """
 
     def __init__(self, config: Config | None = None, *, address: str | None = None) -> None:
         super().__init__("coordinator")
         self._settings = (config or read_config()).coordinator
         self.address = address or self._settings.address
-        self._aside: LoopThread[None] | None = None
+        self._thread: LoopThread[None] | None = None
 
     async def _on_start(self) -> None:
-        listening = Future[None]()
-        self._aside = LoopThread(self._serve(listening), "runtime-coordinator")
-        await signal_first_done(listening, self._aside.future).wait()
+        listening: Future[None] = Future()
+        self._thread = LoopThread(self._run_plane(listening), "runtime-coordinator")
+        await signal_first_done(listening, self._thread.future).wait()
         if not listening.done():
-            self._aside.result()
-        self.serve(self._watch(self._aside), "plane")
+            self._thread.result()  # This raises the error that has ended the thread.
+        self.serve(self._raise_if_thread_fails(self._thread), "plane")
 
-    async def _watch(self, aside: LoopThread[None]) -> None:
-        await signal_first_done(aside.future).wait()
+    async def _raise_if_thread_fails(self, thread: LoopThread[None]) -> None:
+        await signal_first_done(thread.future).wait()
         if self.running:
-            aside.result()
+            thread.result()
 
     async def _on_close(self) -> None:
-        if self._aside is not None:
-            await asyncio.to_thread(self._aside.cancel)
+        if self._thread is not None:
+            await asyncio.to_thread(self._thread.cancel)
 
-    async def _serve(self, listening: Future[None]) -> None:
-        (host, port), settings = access.parse_url(self.address), self._settings
+    async def _run_plane(self, listening: Future[None]) -> None:
+        """Serve the control plane until cancelled. Complete `listening` once workers can come."""
+        host, port = access.parse_url(self.address)
         try:
-            ip, key = await asyncio.to_thread(
-                lambda: (access.resolve_host(host), access.read_or_create_key())
-            )
+            ip = await asyncio.to_thread(access.resolve_host, host)
+            key = await asyncio.to_thread(access.read_or_create_key)
         except OSError as error:
             raise ConfigError(f"{error.filename or host}: {error.strerror}") from None
-        machines: dict[str, Machine] = {
-            "workers": WorkerRegistry(),
-            "barrier": Barrier(),
-            "shard_leases": ShardLeases(),
-            "commits": Commits(),
-        }
-        master = Master(ControlPlane(machines), settings.heartbeat_timeout_ms / 1000)
-        endpoint = Endpoint(
-            ZmqTransport(access.PEER, str(Address("tcp", ip, port)), SocketSettings(security=key))
+
+        plane = ControlPlane(
+            {
+                "workers": WorkerRegistry(),
+                "barrier": Barrier(),
+                "shard_leases": ShardLeases(),
+                "commits": Commits(),
+            }
         )
-        async with (
-            endpoint,
-            ControlService(
-                endpoint,
-                master,
-                on_emit=_log,
-                heartbeat_interval=settings.heartbeat_interval_ms / 1000,
-            ),
-        ):
-            self.address = str(Address("tcp", host, parse(endpoint.address.address).port))
+        master = Master(plane, self._settings.heartbeat_timeout_ms / 1000)
+        address = Address("tcp", ip, port)
+        endpoint = Endpoint(ZmqTransport(access.PEER, str(address), SocketSettings(security=key)))
+        interval_s = self._settings.heartbeat_interval_ms / 1000
+        service = ControlService(
+            endpoint, master, on_event=_log_worker_change, heartbeat_interval=interval_s
+        )
+        async with endpoint, service:
+            bound_port = parse(endpoint.address.address).port
+            self.address = str(Address("tcp", host, bound_port))
             listening.set_result(None)
             await asyncio.Event().wait()
 
 
-def _log(event: Message) -> None:
-    if event["kind"] == "member" and event["worker_id"]:
-        logger.info(
-            "%s is %s (%s)", event["name"], event["state"], event["cause"] or event["worker_id"]
-        )
+def _log_worker_change(event: Event) -> None:
+    if isinstance(event, WorkerChanged) and event.worker_id:
+        logger.info("%s is %s (%s)", event.name, event.state, event.cause or event.worker_id)

@@ -1,146 +1,200 @@
-"""The pure machine "workers": who has registered at a standing coordinator. It stands where a job has "membership".
+"""Keep track of the workers that have registered at a standing coordinator.
 
-The first registration says the world size. When all ranks have come and gone, the next one begins a new run.
+This state machine stands where a job has its membership. A coordinator serves one *run* at a time,
+whose first registration sets the world size. When all ranks have come and gone, the next
+registration begins a new run.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from typing import Any
 
-from runtime.base.version import UNSTATED, VERSION, describe_mismatch
-from runtime.control.messages import asked, operation, text, whole
-from runtime.control.state_machine import (
-    CallId,
-    Changed,
-    Effect,
-    Emit,
-    Later,
-    Message,
-    Reply,
-    Waitless,
+from msgspec.structs import replace
+
+from runtime.base.messages import decode, encode
+from runtime.base.version import VERSION, describe_mismatch
+from runtime.control.events import AgentJoined, ProcessLost
+from runtime.control.state_machine import CallId, Changed, Effect, Emit, Later, Reply, StateMachine
+from runtime.coordinator.messages import (
+    EpochMembers,
+    GetEpochMembers,
+    GreetCoordinator,
+    LeaveCoordinator,
+    ListRanks,
+    RankRecord,
+    RegisterWorker,
+    Registration,
+    RegistryRequest,
+    WaitForAllRanks,
+    WorkerChanged,
 )
 from runtime.errors import ConfigError, MisuseError, join_names
 
-_LARGEST_WORLD = 65_536
+_MAX_WORLD_SIZE = 65_536
+_MAX_RANKS_NAMED = 8
+"""How many ranks a message lists before it abbreviates."""
+_ABSENT_STATES = ("gone", "awaited")
+"""The states of a rank whose worker has been there and is not now."""
+_ALL_REGISTERED_TOPIC = "workers"
 
 
-class WorkerRegistry(Waitless):
-    """A rank is a dict of `state`, `worker_id`, `peer` and what it has said of itself.
+class WorkerRegistry(StateMachine):
+    """The state machine that gives workers their ranks."""
 
-    It is "expected" until it first registers, then "running", then "gone". When one worker comes back, the others that are gone
-    become "awaited": they are probably restarted, too, so barriers wait for them again."""
-
-    questions = ("gathered", "list")
+    accepts = RegistryRequest
 
     def __init__(self) -> None:
-        self._ranks: list[dict[str, Any]] = []
-        self._absent: dict[str, list[int]] = {}
-        """By dataset and epoch, the ranks that were gone when the first worker asked for its shards."""
-        self._out: list[Effect] = []
+        self._ranks: list[RankRecord] = []
+        self._absent_by_epoch: dict[str, list[int]] = {}
+        """For each epoch, the ranks that were absent when the first worker asked for its shards."""
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
-        call = asked(message, call)
-        operations: dict[str, Callable[[], Any]] = {
-            "hello": lambda: self._greet(message, call.client),
-            "leave": lambda: self._lose(call.client, "left"),
-            "register": lambda: self._register(message, call.client),
-            "gathered": self._gathered,
-            "members": lambda: self._members(text(message, "epoch")),
-            "list": lambda: [{"rank": rank, **one} for rank, one in enumerate(self._ranks)],
-        }
-        answer = operation("workers", operations, message)()
-        return [answer if isinstance(answer, Later) else Reply(call, answer), *self._effects()]
+    def handle(self, request: RegistryRequest, call: CallId, now: float) -> list[Effect]:
+        """Carry out a worker's request."""
+        match request:
+            case GreetCoordinator():
+                _check_version(request.version, call.client)
+                # From now on the master expects heartbeats from the caller, as from an agent.
+                return [Reply(call, VERSION), Emit(AgentJoined(call.client))]
+            case RegisterWorker():
+                return self._register(request, call)
+            case LeaveCoordinator():
+                return [Reply(call, None), Emit(ProcessLost(call.client, "left"))]
+            case GetEpochMembers():
+                return [Reply(call, self._fix_epoch_members(request.epoch))]
+            case WaitForAllRanks():
+                missing = self._list_unregistered_ranks()
+                if not missing:
+                    return [Reply(call, None)]
+                why = f"waiting for register_worker() of rank {_join_ranks(missing)}"
+                return [Later(_ALL_REGISTERED_TOPIC, why)]
+            case ListRanks():
+                return [Reply(call, self._ranks)]
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
-        for rank, one in enumerate(self._ranks):
-            if one.get("peer") == peer:
-                self._set(rank, one | {"state": "gone", "cause": f"{one['worker_id']}: {cause}"})
-        return self._effects()
+        """Mark the rank of a lost process as gone."""
+        effects: list[Effect] = []
+        for record in self._ranks:
+            if record.peer == peer:
+                gone = replace(record, state="gone", cause=f"{record.worker_id}: {cause}")
+                effects.append(self._update_rank(gone))
+        return effects
 
     def dump(self) -> dict[str, Any]:
-        return {"ranks": self._ranks, "absent": self._absent}
+        """Return the ranks and their absences as plain data."""
+        return {"ranks": encode(self._ranks), "absent": encode(self._absent_by_epoch)}
 
     def load(self, state: dict[str, Any]) -> None:
-        self._ranks, self._absent = state["ranks"], state["absent"]
+        """Replace the ranks and their absences by those that `dump` has returned."""
+        self._ranks = decode(state["ranks"], list[RankRecord])
+        self._absent_by_epoch = decode(state["absent"], dict[str, list[int]])
 
-    def _greet(self, message: Message, peer: str) -> str:
-        """Accept a process of our version, and return that version."""
-        version = text(message, "version", UNSTATED)
-        if version != VERSION:
-            worker = "worker " + peer.removeprefix("@").rpartition(".")[0]  # its host and pid
-            raise ConfigError(describe_mismatch(worker, version, "the coordinator"))
-        # From now on, the master expects heartbeats of the caller, as of an agent.
-        self._out.append(Emit({"kind": "agent", "peer": peer}))
-        return VERSION
+    def _register(self, request: RegisterWorker, call: CallId) -> list[Effect]:
+        """Give the caller a rank, in the current run or in a new one."""
+        world_size = self._choose_world_size(request.world_size)
+        is_run_over = all(record.state in _ABSENT_STATES for record in self._ranks)
+        is_new_run = is_run_over or world_size != len(self._ranks)
+        ranks = self._ranks
+        if is_new_run:
+            ranks = [RankRecord(rank, "expected") for rank in range(world_size)]
+        rank = _choose_rank(request, ranks)
 
-    def _register(self, message: Message, peer: str) -> list[int]:
-        """{worker_id, world, rank, about}; the first two numbers may be None. Gives them."""
-        name, states = text(message, "worker_id"), {one["state"] for one in self._ranks}
-        world = whole(message, "world", len(self._ranks) or 1)
-        if world > _LARGEST_WORLD or ("running" in states and world != len(self._ranks)):
+        # Nothing is refused from here on, so the state may change.
+        effects: list[Effect] = [Reply(call, Registration(rank, world_size))]
+        previous_peer = ranks[rank].peer
+        replaces_process = previous_peer not in (None, call.client)
+        if is_new_run:
+            effects += self._begin_run(ranks)
+        elif replaces_process:
+            effects += self._await_gone_ranks()
+        running = RankRecord(rank, "running", request.worker_id, call.client, about=request.about)
+        effects.append(self._update_rank(running))
+        if previous_peer is not None and replaces_process:
+            cause = f"another process has registered as {request.worker_id}"
+            effects.append(Emit(ProcessLost(previous_peer, cause)))
+        if not self._list_unregistered_ranks():
+            effects.append(Changed(_ALL_REGISTERED_TOPIC))
+        return effects
+
+    def _choose_world_size(self, requested: int | None) -> int:
+        """Return the world size for a registration, or raise `MisuseError` if it is not allowed."""
+        current = len(self._ranks)
+        world_size = (current or 1) if requested is None else requested
+        is_running = any(record.state == "running" for record in self._ranks)
+        if world_size > _MAX_WORLD_SIZE or (is_running and world_size != current):
             raise MisuseError(
-                f"world_size={world}: the workers at this coordinator have {len(self._ranks)}, and at most {_LARGEST_WORLD} are "
-                "allowed. It serves one run at a time; killed workers count until the heartbeat timeout"
+                f"world_size={world_size}: the workers at this coordinator have {current}, "
+                f"and at most {_MAX_WORLD_SIZE} are allowed. It serves one run at a time; "
+                "killed workers count until the heartbeat timeout"
             )
-        anew = world != len(self._ranks) or states <= {"gone", "awaited"}
-        ranks = [{"state": "expected"}] * world if anew else self._ranks
-        rank = _rank_for(name, message.get("rank"), ranks)
-        if anew:
-            for number in range(len(self._ranks)):
-                self._set(number, {"state": "removed"})
-            self._ranks, self._absent = ranks, {}
-        before = ranks[rank].get("peer", peer)
-        for number, one in enumerate(ranks):
-            if anew or (before != peer and one["state"] == "gone"):
-                self._set(number, one | {"state": "expected" if anew else "awaited"})
-        self._set(rank, {**message["about"], "state": "running", "worker_id": name, "peer": peer})
-        if before != peer:
-            self._lose(before, f"another process has registered as {name}")
-        if self._gathered() is None:
-            self._out.append(Changed("workers"))
-        return [rank, world]
+        return world_size
 
-    def _gathered(self) -> Later | None:
-        missing = [str(rank) for rank, one in enumerate(self._ranks) if one["state"] == "expected"]
-        if missing or not self._ranks:
-            return Later(
-                "workers",
-                f"waiting for register_worker() of rank {join_names(missing or ['0'], 8)}",
-            )
-        return None
+    def _begin_run(self, ranks: list[RankRecord]) -> list[Effect]:
+        """Replace the ranks of the last run by new ones."""
+        removals = [_announce(RankRecord(old.rank, "removed")) for old in self._ranks]
+        self._ranks = ranks
+        self._absent_by_epoch = {}
+        return [*removals, *map(_announce, ranks)]
 
-    def _members(self, epoch: str) -> list[list[str]]:
-        """The ids of all ranks, and of those that take no part in that epoch."""
-        ids = [one.get("worker_id", f"rank {rank}") for rank, one in enumerate(self._ranks)]
-        absent = self._absent.setdefault(
-            epoch,
-            [rank for rank, one in enumerate(self._ranks) if one["state"] in ("gone", "awaited")],
-        )
-        return [ids, [ids[rank] for rank in absent]]
+    def _await_gone_ranks(self) -> list[Effect]:
+        """Expect the ranks that are gone to come back, because one worker has."""
+        gone = [record for record in self._ranks if record.state == "gone"]
+        return [self._update_rank(replace(record, state="awaited")) for record in gone]
 
-    def _set(self, rank: int, one: dict[str, Any]) -> None:
-        self._ranks[rank] = one
-        told = {key: one.get(key, "") for key in ("state", "peer", "cause", "worker_id")}
-        member = {"kind": "member", "name": f"rank-{rank}", "role": "workers"}
-        self._out.append(Emit({**member, "gone": one["state"] == "gone", **told}))
+    def _update_rank(self, record: RankRecord) -> Emit:
+        self._ranks[record.rank] = record
+        return _announce(record)
 
-    def _lose(self, peer: str, cause: str) -> None:
-        self._out.append(Emit({"kind": "lost", "peer": peer, "cause": cause}))
+    def _list_unregistered_ranks(self) -> list[int]:
+        if not self._ranks:
+            return [0]  # The world size is not known yet, but it is at least 1.
+        return [record.rank for record in self._ranks if record.state == "expected"]
 
-    def _effects(self) -> list[Effect]:
-        out, self._out = self._out, []
-        return out
+    def _fix_epoch_members(self, epoch: str) -> EpochMembers:
+        """Return the members of an epoch. Its first request decides who counts as absent."""
+        ids = [
+            f"rank {record.rank}" if record.worker_id is None else record.worker_id
+            for record in self._ranks
+        ]
+        absent_now = [record.rank for record in self._ranks if record.state in _ABSENT_STATES]
+        absent = self._absent_by_epoch.setdefault(epoch, absent_now)
+        return EpochMembers(ids, [ids[rank] for rank in absent])
 
 
-def _rank_for(name: str, wished: int | None, ranks: list[dict[str, Any]]) -> int:
-    own = [rank for rank, one in enumerate(ranks) if one.get("worker_id") == name]
-    free = own or [rank for rank, one in enumerate(ranks) if one["state"] != "running"]
-    if not free or wished not in (None, *free):
-        why = (
-            f"that id has rank {own[0]}"
-            if own
-            else f"of {len(ranks)} ranks these are free: {join_names(list(map(str, free)), 8)}"
-        )
-        raise MisuseError(f"{name} cannot register with rank={wished}: {why}")
-    return free[0] if wished is None else wished
+def _check_version(version: str, peer: str) -> None:
+    """Raise `ConfigError` unless a worker has the coordinator's version."""
+    if version != VERSION:
+        host_and_pid, _, _token = peer.removeprefix("@").rpartition(".")
+        raise ConfigError(describe_mismatch(f"worker {host_and_pid}", version, "the coordinator"))
+
+
+def _choose_rank(request: RegisterWorker, ranks: list[RankRecord]) -> int:
+    """Return the rank that the worker's id has had, or else a free one. Raise `MisuseError`."""
+    own = [record.rank for record in ranks if record.worker_id == request.worker_id]
+    allowed = own or [record.rank for record in ranks if record.state != "running"]
+    if request.rank is None and allowed:
+        return allowed[0]
+    if request.rank is not None and request.rank in allowed:
+        return request.rank
+    if own:
+        why = f"that id has rank {own[0]}"
+    else:
+        why = f"of {len(ranks)} ranks these are free: {_join_ranks(allowed)}"
+    raise MisuseError(f"{request.worker_id} cannot register with rank={request.rank}: {why}")
+
+
+def _announce(record: RankRecord) -> Emit:
+    """Return the effect that tells barriers and commits about a rank's state."""
+    event = WorkerChanged(
+        name=f"rank-{record.rank}",
+        role="workers",
+        state=record.state,
+        peer=record.peer or "",
+        gone=record.state == "gone",
+        cause=record.cause or "",
+        worker_id=record.worker_id or "",
+    )
+    return Emit(event)
+
+
+def _join_ranks(ranks: list[int]) -> str:
+    return join_names([str(rank) for rank in ranks], _MAX_RANKS_NAMED)

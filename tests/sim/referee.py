@@ -42,10 +42,8 @@ class Watched:
 
     def __init__(self, name: str, machine: Machine, referee: Referee) -> None:
         self.name, self.machine, self._referee = name, machine, referee
-        if hasattr(machine, "accepts"):  # TRANSITION
-            self.accepts = machine.accepts
-            self.listens_to = machine.listens_to
-        self.questions = getattr(machine, "questions", ())  # TRANSITION
+        self.accepts = machine.accepts
+        self.listens_to = machine.listens_to
 
     def handle(self, request: Any, call: CallId | None, now: float) -> list[Effect]:
         message = encode(request)

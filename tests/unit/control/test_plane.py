@@ -9,7 +9,7 @@ import pytest
 from runtime.base.messages import decode, encode
 from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
-from runtime.control.messages import Envelope, ErrorRecord, Withdraw, decode_error, encode_error
+from runtime.control.messages import EncodedError, Envelope, Withdraw, decode_error, encode_error
 from runtime.control.plane import ControlPlane, TickEntry, build_state_machines
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Machine, Reply
 from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict, WireError
@@ -244,7 +244,7 @@ def test_an_error_of_ours_survives_being_written_down(error: RuntimeFault) -> No
 
 
 def test_an_error_of_an_unknown_class_is_still_one_of_ours() -> None:
-    again = decode_error(ErrorRecord("os.system", ["hm"], {}))
+    again = decode_error(EncodedError("os.system", ["hm"], {}))
     assert type(again) is RuntimeFault
     assert "os.system: hm" in str(again)
 

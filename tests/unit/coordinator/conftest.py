@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.coordinator import links
+from runtime.coordinator import connection, links
 
 
 @pytest.fixture(autouse=True)
@@ -18,6 +18,6 @@ def key_file(tmp_path, monkeypatch):
 @pytest.fixture(autouse=True)
 def _own_links(monkeypatch):
     """Give a worker time to say goodbye on a slow machine, and forget its link afterwards."""
-    monkeypatch.setattr(links, "_LEAVE_S", 30.0)
+    monkeypatch.setattr(connection, "_LEAVE_TIMEOUT_S", 30.0)
     yield
-    links._shared.clear()
+    links._shared_links.clear()

@@ -5,8 +5,9 @@ from logging.handlers import QueueHandler
 
 import pytest
 
-from runtime.coordinator import links
+from runtime.coordinator import connection
 from runtime.coordinator.links import CoordinatorLink, InProcessLink, get_link
+from runtime.coordinator.messages import ListRanks
 from runtime.errors import MisuseError, PeerLostError
 from tests.unit.coordinator.support import coordinator
 
@@ -27,7 +28,10 @@ def test_ranks_without_a_control_plane_know_each_other_but_share_no_leases(monke
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
     link = InProcessLink()
-    assert link.list_members(1, "epoch 0", by_hand=False) == (["worker-0", "worker-1"], [])
+    assert link.list_members(1, "epoch 0", has_added_workers=False) == (
+        ["worker-0", "worker-1"],
+        [],
+    )
     with pytest.raises(MisuseError, match="only in a job or at a coordinator"):
         link.ask("shard_leases", {"op": "lease"})
 
@@ -37,17 +41,17 @@ def test_a_worker_without_the_key_names_the_missing_file(key_file, monkeypatch):
     monkeypatch.setenv("RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS", "20")
     link = CoordinatorLink("127.0.0.1:0")  # Without a key it never dials.
     with pytest.raises(PeerLostError, match=r"not reached for 0\.02 s") as raised:
-        link.ask("workers", {"op": "list"})
+        link.ask(ListRanks())
     link.close()
     assert str(key_file) in str(raised.value)
 
 
 def test_a_worker_says_at_once_that_it_waits_for_the_key(key_file, monkeypatch):
     warnings = queue.SimpleQueue()
-    monkeypatch.setattr(links.logger, "handlers", [QueueHandler(warnings)])
+    monkeypatch.setattr(connection.logger, "handlers", [QueueHandler(warnings)])
     monkeypatch.setenv("RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS", "3600000")
     link = CoordinatorLink("127.0.0.1:0")
-    link.submit("workers", {"op": "list"})
+    link.submit(ListRanks())
     try:
         warning = warnings.get(timeout=30).getMessage()
     finally:
@@ -62,6 +66,6 @@ async def test_datasets_are_read_as_the_worker_that_has_registered():
         link = get_link(run.url)
         assert (link.rank, link.world_size) == (2, 3)
         await leaving.deregister()
-        ids, absent = link.list_members(2, "epoch 0", by_hand=False)
+        ids, absent = link.list_members(2, "epoch 0", has_added_workers=False)
     assert ids == ["worker-0", "worker-1", "worker-2"]
     assert absent == ["worker-1"]

@@ -75,7 +75,8 @@ class Coordinator:
         self._take(self._master.tick(self._now))
 
     def column(self, name):
-        return [rank.get(name) for rank in self.ask("visitor", "list")]
+        records = self.ask("visitor", "list")
+        return [(record | record.get("about", {})).get(name) for record in records]
 
     def absent_in(self, epoch):
         _, absent = self.ask("visitor", "members", epoch=epoch)

@@ -30,7 +30,7 @@ def test_of_ranks_that_share_no_ledger_only_the_first_reports(rows, capsys, capl
     monkeypatch.setenv("RANK", "1")
     monkeypatch.setenv("WORLD_SIZE", "2")
     link = links.InProcessLink()
-    monkeypatch.setattr(links, "_own", lambda: link)
+    monkeypatch.setattr(links, "_get_in_process_link", lambda: link)
     DatasetRegistry().register("told", rows, "jsonl", seed=3)
     assert not capsys.readouterr().err + caplog.text
 

@@ -91,7 +91,8 @@ def _add_job_arguments(parser: argparse.ArgumentParser, default_job: str = "newe
         "job",
         nargs="?",
         metavar="JOB",
-        help=f"its id or the beginning of it, or its name (default: the {default_job} one that runs)",
+        help="its id or the beginning of it, or its name "
+        f"(default: the {default_job} one that runs)",
     )
     parser.add_argument(
         "--host", help="a host of the job to ask by ssh, if this machine knows none that runs"

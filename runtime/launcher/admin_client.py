@@ -59,7 +59,7 @@ class AdminConnection:
         return decode_answer(request, data)
 
     async def has_processes(self, wait_s: float = 0.0) -> bool:
-        """Wait up to `wait_s` seconds for the job's processes to exit. Return whether any is left."""
+        """Wait up to `wait_s` for the job's processes to exit, and return whether any is left."""
         answer = await self.ask(ProcessesRequest(wait_s))
         return bool(answer.processes)
 

@@ -58,7 +58,7 @@ def has_named_hosts(options: LaunchOptions) -> bool:
 
 
 def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
-    """Return the hosts of `--hosts`, the host file or the Slurm allocation, or else this machine."""
+    """Return the hosts of `--hosts`, the host file or the allocation, or else this machine."""
     if options.chosen_hosts:
         return options.chosen_hosts
     uses_allocation = slurm.uses_allocation(options, facts.env)

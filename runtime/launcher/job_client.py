@@ -374,8 +374,6 @@ async def read_logs(
     job: JobRecord, query: LogQuery, show: ShowLog, *, follow: bool = False
 ) -> None:
     """Pass the workers' output to `show`. With `follow`, go on until the job has ended."""
-    if query.rank is not None:
-        query = query._replace(rank=int(query.rank))  # It may be one of numpy's integers.
     await _LogCollector(job, query, show, follow).run()
 
 

@@ -114,7 +114,7 @@ async def request_welcome(
 
 
 async def _ask_admin_endpoint(options: LaunchOptions, facts: Facts) -> WelcomeAnswer:
-    """Find the job by its record, here or at `--host`, and get the welcome from one of its agents."""
+    """Find the job by its record, here or at `--host`, and get the welcome from an agent."""
     answer = None
     if options.hosts is None:
         try:
@@ -229,7 +229,7 @@ async def _may_be_first(options: LaunchOptions, facts: Facts) -> bool:
 
 
 def _claim_endpoint(port: int, locks: ExitStack) -> bool:
-    """Try to become the one launcher on this machine that serves `port`. The lock goes to `locks`."""
+    """Try to become the one local launcher that serves `port`, until `locks` closes."""
     with ExitStack() as attempt, suppress(OSError):
         # An abstract unix socket is a lock with the same scope as a port: the network namespace.
         lock = attempt.enter_context(socket.socket(socket.AF_UNIX))
@@ -252,7 +252,7 @@ async def choose_first_address(link: AgentLink, options: LaunchOptions) -> Chose
 
 
 def build_ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
-    """Return the settings with which we reach the job's hosts, and later commands reach this one."""
+    """Return the settings for reaching the job's hosts, and for reaching this one later."""
     return DialSettings(
         facts.python,
         facts.cwd,

@@ -177,7 +177,7 @@ class AgentLink:
         self._watcher.send_signal(signal.SIGCONT)  # The reaper may have been stopped.
 
     def disown(self) -> None:
-        """Let a detached agent go on without us. An ssh client is no longer needed, and is killed."""
+        """Let a detached agent go on without us. Kill its ssh client, if it has one."""
         if self._watcher is not None and self._stderr_reader is None:
             self._watcher.disown()
             self._watcher = None

@@ -108,7 +108,7 @@ class LaunchOptions:
     stdin_fd: int | None = None
     """The descriptor under which the local agent has inherited the launcher's standard input."""
     job: JobSpec | None = None
-    """A job that was built in Python, and replaces the text of `job_file`. Its config is pickled."""
+    """A job that was built in Python, in place of `job_file`. Its config is pickled."""
     path: tuple[str, ...] = ()
     """The folders to add to the workers' `sys.path`."""
     driven: bool = False

@@ -120,7 +120,7 @@ class Launcher:
             link.kill()
 
     def suspend(self) -> None:
-        """Warn the agents that this process is being suspended, so that they do not think it dead."""
+        """Warn the agents that this process is being suspended, and is not dead."""
         if self._session is not None:
             self._session.announce_suspension()
 

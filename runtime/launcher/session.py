@@ -404,7 +404,7 @@ class LaunchSession(aio.Service):
     # Detaching
 
     def _detach_if_ready(self) -> None:
-        """With `--detach`, tell the agents to go on alone once all workers on our hosts run."""
+        """Tell the agents of a `--detach` job to go on alone, once all expected workers run."""
         if not self._assignment.detached or self._is_detaching or self._first_stop:
             return
         if self._has_begun and self._expected_workers <= self._started_workers:

@@ -26,7 +26,7 @@ from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.proctable import ProcessInfo
 from runtime.status import jobs, logfiles
 from runtime.status.messages import (
-    Envelope,
+    AdminEnvelope,
     HostRequest,
     LogsRequest,
     NoAgent,
@@ -71,7 +71,7 @@ class AdminEndpoint:
     async def answer(self, data: dict[str, Any]) -> Any:
         """Serve an encoded request, and return the encoded answer."""
         try:
-            envelope = decode(data, Envelope)
+            envelope = decode(data, AdminEnvelope)
             if envelope.op not in _HOST_REQUEST_TAGS:
                 # The agent may be of another version than we are, so it gets the request as it is.
                 return await self._forward_to_agent(envelope, data)
@@ -91,7 +91,7 @@ class AdminEndpoint:
         if self._agent is not None:
             await self._agent.close()
 
-    async def _forward_to_agent(self, envelope: Envelope, data: dict[str, Any]) -> Any:
+    async def _forward_to_agent(self, envelope: AdminEnvelope, data: dict[str, Any]) -> Any:
         """Send an encoded request to this host's agent, and return its encoded answer."""
         try:
             async with timeout_awake(_AGENT_TIMEOUT_S):
@@ -110,7 +110,7 @@ class AdminEndpoint:
         return frame.unpack()
 
     async def _list_processes(
-        self, envelope: Envelope, request: ProcessesRequest
+        self, envelope: AdminEnvelope, request: ProcessesRequest
     ) -> ProcessesAnswer:
         """Kill the job's processes if the request says so, wait, and list those that still run."""
         tree = _find_agent_tree(*envelope.process)
@@ -136,7 +136,7 @@ class AdminEndpoint:
 
 
 def _answer_from_files(
-    envelope: Envelope, request: RecordRequest | OutcomeRequest | LogsRequest
+    envelope: AdminEnvelope, request: RecordRequest | OutcomeRequest | LogsRequest
 ) -> RecordAnswer | OutcomeAnswer | logfiles.LogBatch | Problem:
     """Answer a request by reading this host's files. This blocks."""
     match request:

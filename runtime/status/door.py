@@ -1,4 +1,4 @@
-"""Keep the name under which commands of every version start the admin endpoint (`admin.py`)."""
+"""Keeps the name under which commands of every version start the admin endpoint (`admin.py`)."""
 
 from runtime.status.admin import main
 

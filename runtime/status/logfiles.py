@@ -56,8 +56,8 @@ class LogBatch:
     """The files hold more output than fits into this batch."""
 
 
-class _LogFile(NamedTuple):
-    """One log file. `path` is relative to the job's log folder."""
+class _FileInfo(NamedTuple):
+    """The owner, size and age of one log file. `path` is relative to the job's log folder."""
 
     path: str
     role: str
@@ -112,7 +112,7 @@ def list_attempts(folder: str) -> set[tuple[str, int, int]]:
 
 def _find_files(
     folder: str, query: LogQuery, ranks: Collection[tuple[str, int]] | None
-) -> Iterator[_LogFile]:
+) -> Iterator[_FileInfo]:
     """Yield the log files that both `query` and `ranks` select."""
     role_glob = "*" if query.role is None else glob.escape(query.role)
     rank_glob = "*" if query.rank is None else str(query.rank)
@@ -129,11 +129,11 @@ def _find_files(
         except OSError:  # The file was removed after it was listed.
             continue
         attempt = int(match["attempt"])
-        yield _LogFile(path, role, rank, attempt, match["stream"], stat.st_size, stat.st_mtime)
+        yield _FileInfo(path, role, rank, attempt, match["stream"], stat.st_size, stat.st_mtime)
 
 
 def _find_start_positions(
-    folder: str, files: list[_LogFile], line_count: int | None
+    folder: str, files: list[_FileInfo], line_count: int | None
 ) -> dict[str, int]:
     """Return the offsets at which the last `line_count` lines of each rank's streams begin.
 

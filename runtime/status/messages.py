@@ -2,7 +2,7 @@
 
 The endpoint (`admin.py`) answers a `HostRequest` itself, from the host's files and processes. It
 passes an `AgentRequest` on to the host's agent (`agent/admin_server.py`). A request travels in one
-dict with the fields of an `Envelope`. In place of the answer, a `Problem` may come back.
+dict with the fields of an `AdminEnvelope`. A `Problem` may come back in place of the answer.
 
 Commands of other versions use this protocol to read logs and to stop jobs. So add requests and
 optional fields as needed, but never rename or remove one.
@@ -27,7 +27,7 @@ class SenderVersion(Payload):
     version: str = UNSTATED
 
 
-class Envelope(Payload):
+class AdminEnvelope(Payload):
     """The fields that come with every request: its tag, and the `JobHost` that is being asked."""
 
     op: str

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> JobStatus:
-    """Convert an agent's answer to the status that users see. `now` is in seconds since the epoch."""
+    """Convert an agent's answer to the status that users see. `now` is a Unix timestamp."""
     job = answer.job
     workers_by_role = group_workers_by_role(answer)
     workers = itertools.chain.from_iterable(workers_by_role.values())

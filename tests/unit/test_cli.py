@@ -1,4 +1,4 @@
-"""`python -m runtime` where no job runs: its words, its exit codes, what it knows from files alone."""
+"""`python -m runtime` where no job runs: its messages, its exit codes, and stored records."""
 
 from __future__ import annotations
 

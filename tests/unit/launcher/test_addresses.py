@@ -18,7 +18,7 @@ Known = Mapping[str, Sequence[Candidate]]
 
 
 def known(**hosts: str) -> dict[str, tuple[Candidate, ...]]:
-    """`known(h1="10.0.0.1 !192.168.0.1")`: candidates by host, in order; "!" marks one that is named."""
+    """Return the candidates by host, as in `h1="10.0.0.1 !192.168.0.1"`. "!" means preferred."""
     found = {}
     for host, text in hosts.items():
         words = text.split()
@@ -30,13 +30,30 @@ def known(**hosts: str) -> dict[str, tuple[Candidate, ...]]:
 
 def test_private_addresses_go_before_public_and_link_local_ones_and_ipv4_before_ipv6() -> None:
     found = list_candidates(
-        [(str(n), a) for n, a in enumerate(
-            ["fe80::1%eth0", "169.254.1.1", "8.8.8.8", "2a00::1", "fd00::1", "100.64.0.1", "10.0.0.1"]
-        )]
-    )  # fmt: skip
+        [
+            (str(n), a)
+            for n, a in enumerate(
+                [
+                    "fe80::1%eth0",
+                    "169.254.1.1",
+                    "8.8.8.8",
+                    "2a00::1",
+                    "fd00::1",
+                    "100.64.0.1",
+                    "10.0.0.1",
+                ]
+            )
+        ]
+    )
     assert [each.address for each in found] == [
-        "100.64.0.1", "10.0.0.1", "fd00::1", "8.8.8.8", "2a00::1", "169.254.1.1", "fe80::1%eth0",
-    ]  # fmt: skip
+        "100.64.0.1",
+        "10.0.0.1",
+        "fd00::1",
+        "8.8.8.8",
+        "2a00::1",
+        "169.254.1.1",
+        "fe80::1%eth0",
+    ]
 
 
 def test_what_the_name_of_a_host_stands_for_goes_before_all() -> None:

@@ -168,41 +168,100 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
     [
         ("", "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"),
         ("-m", "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"),
-        ("--nproc 2 t.py", "--nproc: unknown option (did you mean --nproc-per-node?); --help lists all"),
-        ("--max-restart=2 t.py", "--max-restart=2: unknown option (did you mean --max-restarts?); --help lists all"),
+        (
+            "--nproc 2 t.py",
+            "--nproc: unknown option (did you mean --nproc-per-node?); --help lists all",
+        ),
+        (
+            "--max-restart=2 t.py",
+            "--max-restart=2: unknown option (did you mean --max-restarts?); --help lists all",
+        ),
         ("-z t.py", "-z: unknown option; --help lists all"),
-        ("--nproc-per-node 0 t.py", "--nproc-per-node 0: must be a whole number of at least 1, or gpu, cpu or auto"),
-        ("--nproc-per-node 2.5 t.py", "--nproc-per-node 2.5: must be a whole number of at least 1, or gpu, cpu or auto"),
-        ("--nproc-per-node tpu t.py", "--nproc-per-node tpu: must be a whole number of at least 1, or gpu, cpu or auto"),
+        (
+            "--nproc-per-node 0 t.py",
+            "--nproc-per-node 0: must be a whole number of at least 1, or gpu, cpu or auto",
+        ),
+        (
+            "--nproc-per-node 2.5 t.py",
+            "--nproc-per-node 2.5: must be a whole number of at least 1, or gpu, cpu or auto",
+        ),
+        (
+            "--nproc-per-node tpu t.py",
+            "--nproc-per-node tpu: must be a whole number of at least 1, or gpu, cpu or auto",
+        ),
         ("--nnodes 0 t.py", "--nnodes 0: must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX"),
-        ("--nnodes 3:2 t.py", "--nnodes 3:2: must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX"),
-        ("--nnodes 2: t.py", "--nnodes 2:: must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX"),
+        (
+            "--nnodes 3:2 t.py",
+            "--nnodes 3:2: must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX",
+        ),
+        (
+            "--nnodes 2: t.py",
+            "--nnodes 2:: must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX",
+        ),
         ("--max-restarts -1 t.py", "--max-restarts -1: must be a whole number of at least 0"),
-        ("--master-port 70000 t.py", "--master-port 70000: must be a whole number of at least 0 and at most 65535"),
-        ("--shutdown-timeout soon t.py", "--shutdown-timeout soon: must be a number of seconds, 0 or more"),
+        (
+            "--master-port 70000 t.py",
+            "--master-port 70000: must be a whole number of at least 0 and at most 65535",
+        ),
+        (
+            "--shutdown-timeout soon t.py",
+            "--shutdown-timeout soon: must be a number of seconds, 0 or more",
+        ),
         ("--timeout nan t.py", "--timeout nan: must be a number of seconds, 0 or more"),
         ("--hosts= t.py", "--hosts: must not be empty"),
         ("t.py", None),
         ("--start-method forkserver t.py", "--start-method forkserver: must be one of fork, spawn"),
         ("--launcher pdsh t.py", "--launcher pdsh: must be one of local, ssh, slurm"),
-        ("--ssh-port 0 t.py", "--ssh-port 0: must be a whole number of at least 1 and at most 65535"),
+        (
+            "--ssh-port 0 t.py",
+            "--ssh-port 0: must be a whole number of at least 1 and at most 65535",
+        ),
         ("--transport tcp t.py", "--transport tcp: must be one of auto, zmq"),
-        ("--arena much t.py", "--arena much: must be a size such as 8GB or 512MiB, or a number of bytes"),
-        ("-r 4 t.py", "-r 4: must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or LOCAL_RANK:STREAMS,…"),
-        ("-t 0:1,0:2 t.py", "-t 0:1,0:2: must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or LOCAL_RANK:STREAMS,…"),
-        ("--local-ranks-filter a t.py", "--local-ranks-filter a: must be local ranks with commas between, as 0,1"),
+        (
+            "--arena much t.py",
+            "--arena much: must be a size such as 8GB or 512MiB, or a number of bytes",
+        ),
+        (
+            "-r 4 t.py",
+            "-r 4: must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or LOCAL_RANK:STREAMS,…",
+        ),
+        (
+            "-t 0:1,0:2 t.py",
+            "-t 0:1,0:2: must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or "
+            "LOCAL_RANK:STREAMS,…",
+        ),
+        (
+            "--local-ranks-filter a t.py",
+            "--local-ranks-filter a: must be local ranks with commas between, as 0,1",
+        ),
         ("-x 1A=2 t.py", "-x 1A=2: must be NAME or NAME=VALUE"),
-        ("-x RANK=2 t.py", "-x RANK=2: the launcher sets that variable itself; it cannot be chosen"),
+        (
+            "-x RANK=2 t.py",
+            "-x RANK=2: the launcher sets that variable itself; it cannot be chosen",
+        ),
         ("-x NO_SUCH t.py", "-x NO_SUCH: not set here; give it a value, -x NO_SUCH=VALUE"),
         ("--rdzv-conf a,b t.py", "--rdzv-conf a,b: must be KEY=VALUE,KEY=VALUE"),
         ("--rdzv-endpoint h:x t.py", "--rdzv-endpoint h:x: must be HOST or HOST:PORT"),
         ("--rdzv-backend zk t.py", "--rdzv-backend zk: must be one of c10d, static, etcd, etcd-v2"),
-        ("--port-range 6:5 t.py", "--port-range 6:5: must be LOW:HIGH with 1 <= LOW <= HIGH <= 65535"),
+        (
+            "--port-range 6:5 t.py",
+            "--port-range 6:5: must be LOW:HIGH with 1 <= LOW <= HIGH <= 65535",
+        ),
         ("--preload a-b t.py", "--preload a-b: must be module names with commas between, or none"),
         ("--preload none,torch t.py", "--preload none: goes with no other module"),
-        ("--log-prefix ${rnk} t.py", "--log-prefix ${rnk}: may name only ${role} ${rank} ${local_rank} ${host} ${pid} ${time} ($$ is a dollar sign)"),
-        ("--rdzv-id a/b t.py", "--rdzv-id a/b: must be at most 64 letters, digits, '.', '_' and '-'"),
-        ("--rdzv-id .. t.py", "--rdzv-id ..: must not be empty or begin with a dot: it names a folder"),
+        (
+            "--log-prefix ${rnk} t.py",
+            "--log-prefix ${rnk}: may name only ${role} ${rank} ${local_rank} ${host} ${pid} "
+            "${time} ($$ is a dollar sign)",
+        ),
+        (
+            "--rdzv-id a/b t.py",
+            "--rdzv-id a/b: must be at most 64 letters, digits, '.', '_' and '-'",
+        ),
+        (
+            "--rdzv-id .. t.py",
+            "--rdzv-id ..: must not be empty or begin with a dot: it names a folder",
+        ),
         ("--dry-run=1 t.py", "--dry-run: takes no value (found '1')"),
         ("-vn t.py", "-v: takes no value (found 'n')"),
         ("--hosts", "--hosts: needs a value, H1:8,H2:8"),
@@ -211,17 +270,31 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ("--standalone --nnodes 2 t.py", "--standalone: is one host, but --nnodes says 2"),
         ("--node-rank 1 t.py", "--node-rank 1: must be less than --nnodes (1)"),
         ("--json t.py", "--json: prints the plan, so it goes with --dry-run"),
-        ("--log-prefix x --no-tag-output t.py", "--log-prefix and --no-tag-output: one of them, not both"),
-        ("--no-python --python x t.py", "--no-python: no interpreter is involved, so neither --python nor --init-process-group can be given"),
+        (
+            "--log-prefix x --no-tag-output t.py",
+            "--log-prefix and --no-tag-output: one of them, not both",
+        ),
+        (
+            "--no-python --python x t.py",
+            "--no-python: no interpreter is involved, so neither --python nor "
+            "--init-process-group can be given",
+        ),
         ("-m a-b", "-m a-b: must be the dotted name of a module"),
         ("--entry a:b c", "--entry: takes no program beside it (found 'c')"),
-        ("--entry t.py", "--entry t.py: must be PKG.MOD:OBJ; scripts and modules go without --entry"),
-        ("--entry foo", '--entry: entry \'foo\' is not understood: say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'),
+        (
+            "--entry t.py",
+            "--entry t.py: must be PKG.MOD:OBJ; scripts and modules go without --entry",
+        ),
+        (
+            "--entry foo",
+            '--entry: entry \'foo\' is not understood: say "pkg.mod:obj", "train.py --x 1" or '
+            '"-m pkg.mod --x 1"',
+        ),
         ("--job j.toml --entry a:b", "--entry and --job: one of them, not both"),
         ("--job j.toml -n 2", "-n: cannot be used with --job; set it for each role in the file"),
         ("--job j.toml t.py", "--job: takes no program beside it (found 't.py')"),
     ],
-)  # fmt: skip
+)
 def test_what_is_wrong_is_said_with_what_is_allowed(line: str, message: str | None) -> None:
     if message is None:
         assert options(line).entry is not None
@@ -321,9 +394,15 @@ def test_a_home_is_found_where_the_shell_leaves_it(monkeypatch: pytest.MonkeyPat
 
 @pytest.mark.parametrize(
     ("words", "advice"),
-    [("-np 2 python t.py", "leave it out"), ("run.sh", "--no-python"), ("job.toml", "--job"), ("pkg.mod:run", "--entry"), ("--use_env t.py", "LOCAL_RANK"),
-     ("--num_processes 2 --num_machines 2 t.py", "(?s)-n N.*--nnodes N")],
-)  # fmt: skip
+    [
+        ("-np 2 python t.py", "leave it out"),
+        ("run.sh", "--no-python"),
+        ("job.toml", "--job"),
+        ("pkg.mod:run", "--entry"),
+        ("--use_env t.py", "LOCAL_RANK"),
+        ("--num_processes 2 --num_machines 2 t.py", "(?s)-n N.*--nnodes N"),
+    ],
+)
 def test_habits_of_other_launchers_get_advice(words, advice):
     with pytest.raises(ConfigError, match=advice):
         parse_options(words.split(), {})

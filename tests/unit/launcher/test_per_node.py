@@ -18,9 +18,16 @@ def options(line, **env):
 
 @pytest.mark.parametrize(
     ("line", "at"),
-    [("--rdzv-endpoint a", ("a", 29400)), ("--rdzv-endpoint [fd::1]", ("fd::1", 29400)), ("--rdzv-endpoint [fd::1]:7", ("fd::1", 7)),
-     ("--master-addr a --node-rank 1", ("a", 29500)), ("--rdzv-endpoint localhost:0", None), ("--rdzv-endpoint a --hosts a,b", None), ("", None)],
-)  # fmt: skip
+    [
+        ("--rdzv-endpoint a", ("a", 29400)),
+        ("--rdzv-endpoint [fd::1]", ("fd::1", 29400)),
+        ("--rdzv-endpoint [fd::1]:7", ("fd::1", 7)),
+        ("--master-addr a --node-rank 1", ("a", 29500)),
+        ("--rdzv-endpoint localhost:0", None),
+        ("--rdzv-endpoint a --hosts a,b", None),
+        ("", None),
+    ],
+)
 def test_nodes_meet_where_torchruns_would(line, at):
     said = options(line, PET_NNODES="1:2")
     assert (per_node.get_endpoint(said) if per_node.is_selected(said, {}) else None) == at
@@ -28,8 +35,14 @@ def test_nodes_meet_where_torchruns_would(line, at):
 
 @pytest.mark.parametrize(
     ("line", "lost", "used"),
-    [("--spares 1", "", "ab"), ("--spares 1", "a", "cb"), ("--spares 1", "c", "ab"), ("--nnodes 2:3", "b", "ac"), ("--join-timeout 9", "b", "")],
-)  # fmt: skip
+    [
+        ("--spares 1", "", "ab"),
+        ("--spares 1", "a", "cb"),
+        ("--spares 1", "c", "ab"),
+        ("--nnodes 2:3", "b", "ac"),
+        ("--join-timeout 9", "b", ""),
+    ],
+)
 def test_a_job_starts_without_hosts_that_it_can_do_without(line, lost, used):
     plan = prepare_plan(options(f"--hosts a:1,b:1,c:1 {line}"), Facts("j", lost=frozenset(lost)))
     assert "".join(launch.info.host for launch in plan.launches) == used
@@ -57,8 +70,12 @@ def test_a_line_that_was_changed_is_refused(at, noise):
 
 @pytest.mark.parametrize(
     ("line", "words"),
-    [("--job j.toml", "--nnodes"), ("--nnodes 2 --detach t.py", "nohup"), ("--nnodes 2 --spares 1 t.py", "leave it out")],
-)  # fmt: skip
+    [
+        ("--job j.toml", "--nnodes"),
+        ("--nnodes 2 --detach t.py", "nohup"),
+        ("--nnodes 2 --spares 1 t.py", "leave it out"),
+    ],
+)
 def test_what_would_not_become_one_job_is_refused_on_every_node(line, words):
     facts = Facts(
         "j",

@@ -15,6 +15,7 @@ import pytest
 
 from runtime.base.messages import encode
 from runtime.config import Config, CoordinatorConfig
+from runtime.control.failures import Death
 from runtime.job import JobSpec
 from runtime.launcher.session import LaunchSession
 from runtime.plan.assignment import Assignment
@@ -111,7 +112,7 @@ class Played:
         return self.outcome.code
 
     def ends_with(
-        self, code: int, *failures: dict[str, Any], reason: str = "", lost: Sequence[int] = ()
+        self, code: int, *failures: Death, reason: str = "", lost: Sequence[int] = ()
     ) -> None:
         """What the first agent says at the end."""
         outcome = build_outcome(end(code, *failures, reason=reason), BASE)
@@ -129,8 +130,10 @@ async def play(
     detached: Sequence[str] = (),
     started: bool = True,
 ) -> AsyncIterator[Played]:
-    """Run a session on hosts of these names beside the block; it must end soon after that. `detached`: the
-    workers of a job that it is to leave when they run; `started`: all agents have been heard of."""
+    """Run a session on hosts of these names while the block runs. It must end soon afterwards.
+
+    `detached` names the workers of a job that detaches. With `started`, all agents have been heard.
+    """
     hosts = tuple(Host(name, 1, local=local) for name in names)
     beat = CoordinatorConfig(heartbeat_timeout_ms=int(silence_s * 1000))
     assignments = [
@@ -304,6 +307,7 @@ async def test_a_master_that_lost_its_quorum_is_named_after_the_hosts_that_faile
         for agent in others:
             agent.dies(ExitStatus(signal=9))
     assert "QuorumLost" in job.box
+    assert job.outcome.quorum_lost
     words = " ".join(job.box.split())
     assert words.index("host h2") < words.index("host h1")
 
@@ -317,6 +321,17 @@ async def test_a_host_of_which_nonsense_comes_is_given_up() -> None:
         (lost,) = [m for m in job.agents[0].told if m["op"] == "gone"]
         assert (lost["node"], "is not msgpack" in lost["cause"]) == (1, True)
         job.ends_with(69, reason="host h2 was lost", lost=[1])
+
+
+async def test_a_malformed_event_does_not_cost_its_host() -> None:
+    async with play("h1", "h2") as job:
+        for agent in job.agents:
+            _obliging(agent)
+        job.agents[1].says("started", name=None)
+        await asyncio.sleep(0.1)
+        assert "gone" not in job.agents[0].ops()
+        job.ends_with(0)
+    assert job.code == 0
 
 
 async def test_a_first_agent_of_this_machine_that_hangs_does_not_keep_the_others() -> None:

@@ -17,9 +17,11 @@ from runtime.plan.plan import Facts, Host
 from runtime.plan.worker_env import WorkerStart, make_worker_env
 
 BATCH = {
-    "SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "gpu[01-03],login", "SLURM_TASKS_PER_NODE": "1(x4)",
+    "SLURM_JOB_ID": "7",
+    "SLURM_JOB_NODELIST": "gpu[01-03],login",
+    "SLURM_TASKS_PER_NODE": "1(x4)",
     "SLURM_PROCID": "0",
-}  # fmt: skip
+}
 TASK = {**BATCH, "SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "2"}
 RUN = LaunchOptions(entry=Entry("script", "train.py"))
 
@@ -39,8 +41,11 @@ def hosts(env: dict[str, str], **given: object) -> list[tuple[str, int | None, b
 @pytest.mark.parametrize("named", [None, "slurm"])
 def test_the_nodes_of_the_allocation_are_the_hosts(named: str | None) -> None:
     assert hosts(BATCH, hosts=named) == [
-        ("gpu01", None, True), ("gpu02", None, False), ("gpu03", None, False), ("login", None, False),
-    ]  # fmt: skip
+        ("gpu01", None, True),
+        ("gpu02", None, False),
+        ("gpu03", None, False),
+        ("login", None, False),
+    ]
 
 
 @pytest.mark.parametrize(
@@ -135,8 +140,11 @@ def test_a_worker_does_not_hear_which_task_its_agent_is() -> None:
         plan.launches[0].env, {**TASK, "PMI_RANK": "2", "SLURM_CPUS_PER_TASK": "4"}, WorkerStart()
     )
     assert env.keys() & {*TASK, "PMI_RANK", "SLURM_CPUS_PER_TASK"} == {
-        "SLURM_JOB_ID", "SLURM_JOB_NODELIST", "SLURM_TASKS_PER_NODE", "SLURM_CPUS_PER_TASK",
-    }  # fmt: skip
+        "SLURM_JOB_ID",
+        "SLURM_JOB_NODELIST",
+        "SLURM_TASKS_PER_NODE",
+        "SLURM_CPUS_PER_TASK",
+    }
 
 
 # The command

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from runtime.control.failures import Death
+from runtime.control.membership.messages import JobEnd
 from runtime.status.outcome import build_outcome, decode_outcome, read_stored_outcome, store_outcome
 from runtime.status.report import Outcome, format_failure_box
 
@@ -16,17 +18,14 @@ BASE = Outcome(0, "finished", "job-1", "train", log_dir="/logs")
 LINES = ["Traceback", "boom"]
 
 
-def failure(**more: Any) -> dict[str, Any]:
-    return {
-        "name": "trainer-1", "role": "trainer", "rank": 1, "host": "here", "pid": 77, "attempt": 0,
-        "incarnation": 0, "code": 3, "signal": 0, "cause": "exit 3", "at": 1.5, "error": {},
-        "step": None, "recovered": False,
-    } | more  # fmt: skip
+def failure(**changes: Any) -> Death:
+    death = Death("trainer-1", "trainer", 1, "here", pid=77, code=3, cause="exit 3", at=1.5)
+    return replace(death, **changes)
 
 
-def end(code: int, *failures: dict[str, Any], reason: str = "") -> dict[str, Any]:
+def end(code: int, *failures: Death, reason: str = "") -> JobEnd:
     first, *others = failures or (None,)
-    return {"code": code, "reason": reason, "first": first, "others": others}
+    return JobEnd(code, reason, first, others, restarts=0, lost_hosts=[])
 
 
 def test_a_job_that_finished_has_no_box() -> None:
@@ -121,3 +120,10 @@ def test_an_outcome_is_the_same_after_a_journey(tmp_path: Path) -> None:
     )
     (tmp_path / "outcome.json").write_text("{")
     assert read_stored_outcome(str(tmp_path), "@agent-0.x") is None
+
+
+def test_the_loss_of_the_quorum_is_also_known_of_an_outcome_that_was_stored_without_it() -> None:
+    stored = asdict(Outcome(69, "lost a host", detail="QuorumLost: too many"))
+    assert not decode_outcome(stored).quorum_lost
+    del stored["quorum_lost"]
+    assert decode_outcome(stored).quorum_lost

@@ -31,7 +31,7 @@ def worker(rank: int, state: str = "running", **more: object) -> WorkerStatus:
         "last_heartbeat_s": 0.4,
     }
     values |= {"step": None, "stuck_s": None, "cause": "", **more}
-    return WorkerStatus(f"t-{rank}", "t", rank, "h1", state=state, **values)  # type: ignore[arg-type]
+    return WorkerStatus(f"t-{rank}", "t", rank, "h1", state=state, **values)
 
 
 def status(*workers: WorkerStatus, **more: object) -> JobStatus:
@@ -42,7 +42,7 @@ def status(*workers: WorkerStatus, **more: object) -> JobStatus:
         "since": 1000.0,
     }
     values |= {"log_dir": "/logs", **more}
-    return JobStatus("running", None, 0, {"t": list(workers)}, **values)  # type: ignore[arg-type]
+    return JobStatus("running", None, 0, {"t": list(workers)}, **values)
 
 
 def test_a_status_names_the_job_its_hosts_and_each_worker() -> None:

@@ -175,7 +175,8 @@ class Barrier(StateMachine):
         if not members:
             roles = sorted({member.role for member in self._members.values()})
             raise MisuseError(
-                f"barrier {barrier.name!r}: no role {barrier.scope!r}; the job has {join_names(roles)}"
+                f"barrier {barrier.name!r}: no role {barrier.scope!r}; "
+                f"the job has {join_names(roles)}"
             )
         if actor not in members:
             raise MisuseError(

@@ -341,7 +341,7 @@ class ControlClient(Service):
                 self._endpoint.mark_dead(peer, cause)
 
     def _build_role(self, role: str, hosts: list[str] | None) -> list[ActorInfo]:
-        """Return a role's actors on these hosts. None for `hosts` means that nothing has changed."""
+        """Return a role's actors on these hosts. None for `hosts` means that they are unchanged."""
         if hosts is None:
             return self._roles[role]
         spec = self._roles[role][0].spec if role in self._roles else None

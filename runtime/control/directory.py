@@ -30,6 +30,8 @@ class NameRecord(Payload):
 
 
 class _DirectoryRequest(ControlRequest[AnswerT]):
+    """A request to the name directory."""
+
     state_machine = "directory"
 
 

@@ -46,6 +46,8 @@ class DeleteAnswer(Payload):
 
 
 class _KeyRequest(ControlRequest[AnswerT]):
+    """A request about one key."""
+
     state_machine = "kv"
 
     key: str

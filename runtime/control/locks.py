@@ -10,6 +10,8 @@ from runtime.control.state_machine import CallId, ControlRequest, Effect, Reply,
 
 
 class _LockRequest(ControlRequest[AnswerT]):
+    """A request about one claim on the lock `name`."""
+
     state_machine = "locks"
 
     name: str

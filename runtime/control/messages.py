@@ -12,15 +12,16 @@ from typing import Any
 import msgspec
 
 from runtime import errors
-from runtime.base import messages
-from runtime.base.messages import AnswerT, Payload, get_tag
+from runtime.base.messages import AnswerT, Message, Payload, get_tag
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import RuntimeFault
 
 # -- commands -------------------------------------------------------------------------------------
 
 
-class _Command(messages.Message, kw_only=True):
+class _Command(Message, kw_only=True):
+    """The part that all commands have in common."""
+
     open: list[int] = msgspec.field(default_factory=list)
     """The numbers of the client's earlier commands whose answers it still wants.
 
@@ -43,7 +44,7 @@ class Withdraw(_Command, tag="withdraw"):
 
 
 class ExplainWait(_Command, tag="why"):
-    """A command that asks what the client's command `id` waits for. The answer is a `WaitReport`."""
+    """A command that asks for a `WaitReport` about the client's command `id`."""
 
     id: int
 
@@ -130,6 +131,8 @@ class Heartbeats(Payload):
 
 
 class _MasterRequest(ControlRequest[AnswerT]):
+    """A request that the master answers without the plane."""
+
     state_machine = MASTER
     read_only = True
 

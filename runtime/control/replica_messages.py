@@ -19,6 +19,8 @@ class LogPosition(NamedTuple):
 
 
 class _ReplicaMessage(Message):
+    """A message from the replica `sender` that belongs to `view`."""
+
     sender: str
     view: int
 

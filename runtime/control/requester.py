@@ -148,7 +148,7 @@ class Requester:
     def _check_outage(
         self, attempt: Attempt, unreachable_since: dict[int, float], now: float
     ) -> None:
-        """Note a failed attempt. Raise `PeerLostError` if the master is out of reach for too long."""
+        """Note a failed attempt. Raise `PeerLostError` if the master stays out of reach."""
         # Each new master gets the whole timeout, so the times are kept by `_master_changes`.
         if attempt.cancelled():
             unreachable_since.clear()

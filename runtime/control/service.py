@@ -115,6 +115,7 @@ class ControlService(Service):
     # -- start and close --------------------------------------------------------------------------
 
     async def _on_start(self) -> None:
+        """Start the runner and the heartbeats, and export the control plane's methods."""
         clock = LogClock(asyncio.get_running_loop().time, self._heartbeat_interval)
         self._plane_runner = StateMachineRunner(
             self._master, self._perform, clock=clock, name="control plane"

@@ -22,6 +22,13 @@ from runtime.base import messages
 from runtime.base.messages import AnswerT, Payload, Request, decode, get_tag
 from runtime.errors import MisuseError, WireError
 
+_SCALARS = (str, int, float, bool)
+_SCALAR_BY_ANNOTATION: dict[object, type] = {
+    **{scalar: scalar for scalar in _SCALARS},
+    **{scalar | None: scalar for scalar in _SCALARS},
+}
+"""The annotations of scalar fields, optional or not, each with its scalar type."""
+
 # -- what goes in ---------------------------------------------------------------------------------
 
 
@@ -163,8 +170,8 @@ def encode_request(request: ControlRequest[Any]) -> dict[str, Any]:
     if isinstance(request, RawRequest):  # TRANSITION
         return request.data
 
-    def convert_scalar(value: Any) -> object:
-        # Users' arguments get here, such as NumPy's numbers and strings.
+    def convert_unknown(value: Any) -> object:
+        """Convert a value that msgspec does not know, such as a NumPy number or string."""
         if isinstance(value, str):
             return str(value)
         if isinstance(value, float):
@@ -177,7 +184,7 @@ def encode_request(request: ControlRequest[Any]) -> dict[str, Any]:
             raise MisuseError(f"{get_tag(request)!r} needs plain data, found {value!r}") from None
 
     data: dict[str, Any] = msgspec.to_builtins(
-        request, builtin_types=(bytes, bytearray, memoryview), enc_hook=convert_scalar
+        request, builtin_types=(bytes, bytearray, memoryview), enc_hook=convert_unknown
     )
     return data
 
@@ -220,9 +227,9 @@ def _index_by_tag(accepts: Any) -> dict[str, type[ControlRequest[Any]]]:
 def _describe_wrong_scalar(
     request_class: type[ControlRequest[Any]], data: Mapping[str, Any]
 ) -> str | None:
-    """Name a scalar field that is missing or has the wrong type. Users' arguments are of this kind."""
+    """Name a scalar field, such as a user's argument, that is missing or has the wrong type."""
     for field in msgspec.structs.fields(request_class):
-        scalar = next((t for t in (str, int, float, bool) if field.type in (t, t | None)), None)
+        scalar = _SCALAR_BY_ANNOTATION.get(field.type)
         if scalar is None or not (field.required or field.encode_name in data):
             continue
         value = data.get(field.encode_name)

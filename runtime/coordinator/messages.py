@@ -19,7 +19,7 @@ restarted too, so barriers wait for them again. A new run makes the ranks of the
 """
 
 
-class RankRecord(Payload):
+class RegisteredRank(Payload):
     """What the coordinator knows about one rank."""
 
     rank: int
@@ -56,6 +56,8 @@ class WorkerChanged(MemberChanged, tag="member"):
 
 
 class _RegistryRequest(ControlRequest[AnswerT]):
+    """A request to the registry of workers."""
+
     state_machine = "workers"
 
 
@@ -96,7 +98,7 @@ class WaitForAllRanks(_RegistryRequest[None], tag="gathered"):
     read_only = True
 
 
-class ListRanks(_RegistryRequest[list[RankRecord]], tag="list"):
+class ListRanks(_RegistryRequest[list[RegisteredRank]], tag="list"):
     """Asks for all ranks, in order."""
 
     read_only = True

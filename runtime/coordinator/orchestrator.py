@@ -18,7 +18,7 @@ from runtime.control.commits.messages import GetLatestCheckpoint
 from runtime.control.messages import GetHeartbeats, Heartbeat
 from runtime.control.state_machine import ControlRequest
 from runtime.coordinator.links import ControlLink, CoordinatorLink, JobLink, share_link
-from runtime.coordinator.messages import GreetCoordinator, ListRanks, RankRecord, RegisterWorker
+from runtime.coordinator.messages import GreetCoordinator, ListRanks, RegisteredRank, RegisterWorker
 from runtime.errors import MisuseError
 from runtime.worker.identity import current_worker
 
@@ -157,7 +157,7 @@ def _convert_to_plain_data(values: Mapping[str, Any]) -> dict[str, Any]:
     return plain
 
 
-def _describe_rank(record: RankRecord, progress: Mapping[str, Any]) -> dict[str, Any]:
+def _describe_rank(record: RegisteredRank, progress: Mapping[str, Any]) -> dict[str, Any]:
     """Return a rank as `TrainingOrchestrator.workers` shows it, without the keys that are unset."""
     description = {"rank": record.rank, **record.about, "state": record.state}
     if record.worker_id is None:

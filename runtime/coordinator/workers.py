@@ -21,7 +21,7 @@ from runtime.coordinator.messages import (
     GreetCoordinator,
     LeaveCoordinator,
     ListRanks,
-    RankRecord,
+    RegisteredRank,
     RegisterWorker,
     Registration,
     RegistryRequest,
@@ -44,7 +44,7 @@ class WorkerRegistry(StateMachine):
     accepts = RegistryRequest
 
     def __init__(self) -> None:
-        self._ranks: list[RankRecord] = []
+        self._ranks: list[RegisteredRank] = []
         self._absent_by_epoch: dict[str, list[int]] = {}
         """For each epoch, the ranks that were absent when the first worker asked for its shards."""
 
@@ -85,7 +85,7 @@ class WorkerRegistry(StateMachine):
 
     def load(self, state: dict[str, Any]) -> None:
         """Replace the ranks and their absences by those that `dump` has returned."""
-        self._ranks = decode(state["ranks"], list[RankRecord])
+        self._ranks = decode(state["ranks"], list[RegisteredRank])
         self._absent_by_epoch = decode(state["absent"], dict[str, list[int]])
 
     def _register(self, request: RegisterWorker, call: CallId) -> list[Effect]:
@@ -95,7 +95,7 @@ class WorkerRegistry(StateMachine):
         is_new_run = is_run_over or world_size != len(self._ranks)
         ranks = self._ranks
         if is_new_run:
-            ranks = [RankRecord(rank, "expected") for rank in range(world_size)]
+            ranks = [RegisteredRank(rank, "expected") for rank in range(world_size)]
         rank = _choose_rank(request, ranks)
 
         # Nothing is refused from here on, so the state may change.
@@ -106,7 +106,9 @@ class WorkerRegistry(StateMachine):
             effects += self._begin_run(ranks)
         elif replaces_process:
             effects += self._await_gone_ranks()
-        running = RankRecord(rank, "running", request.worker_id, call.client, about=request.about)
+        running = RegisteredRank(
+            rank, "running", request.worker_id, call.client, about=request.about
+        )
         effects.append(self._update_rank(running))
         if previous_peer is not None and replaces_process:
             cause = f"another process has registered as {request.worker_id}"
@@ -128,9 +130,9 @@ class WorkerRegistry(StateMachine):
             )
         return world_size
 
-    def _begin_run(self, ranks: list[RankRecord]) -> list[Effect]:
+    def _begin_run(self, ranks: list[RegisteredRank]) -> list[Effect]:
         """Replace the ranks of the last run by new ones."""
-        removals = [_announce(RankRecord(old.rank, "removed")) for old in self._ranks]
+        removals = [_announce(RegisteredRank(old.rank, "removed")) for old in self._ranks]
         self._ranks = ranks
         self._absent_by_epoch = {}
         return [*removals, *map(_announce, ranks)]
@@ -140,7 +142,7 @@ class WorkerRegistry(StateMachine):
         gone = [record for record in self._ranks if record.state == "gone"]
         return [self._update_rank(replace(record, state="awaited")) for record in gone]
 
-    def _update_rank(self, record: RankRecord) -> Emit:
+    def _update_rank(self, record: RegisteredRank) -> Emit:
         self._ranks[record.rank] = record
         return _announce(record)
 
@@ -167,7 +169,7 @@ def _check_version(version: str, peer: str) -> None:
         raise ConfigError(describe_mismatch(f"worker {host_and_pid}", version, "the coordinator"))
 
 
-def _choose_rank(request: RegisterWorker, ranks: list[RankRecord]) -> int:
+def _choose_rank(request: RegisterWorker, ranks: list[RegisteredRank]) -> int:
     """Return the rank that the worker's id has had, or else a free one. Raise `MisuseError`."""
     own = [record.rank for record in ranks if record.worker_id == request.worker_id]
     allowed = own or [record.rank for record in ranks if record.state != "running"]
@@ -182,7 +184,7 @@ def _choose_rank(request: RegisterWorker, ranks: list[RankRecord]) -> int:
     raise MisuseError(f"{request.worker_id} cannot register with rank={request.rank}: {why}")
 
 
-def _announce(record: RankRecord) -> Emit:
+def _announce(record: RegisteredRank) -> Emit:
     """Return the effect that tells barriers and commits about a rank's state."""
     event = WorkerChanged(
         name=f"rank-{record.rank}",

@@ -1,4 +1,4 @@
-"""Define `DataQueue`, the queue that users create, and `Leased`, an item that they hold on lease."""
+"""Define `DataQueue`, the queue that users create, and `Leased`, an item held on lease."""
 
 from __future__ import annotations
 
@@ -206,7 +206,7 @@ class DataQueue(Generic[T]):
         return self._ask(PutItems(version, is_group=group is not None), items, timeout).future
 
     def _stage_buffers(self, items: list[Encoded]) -> list[Encoded]:
-        """Copy the buffers of all items in one step, so that the caller may change the originals."""
+        """Copy the buffers of all items in one step, so the caller may change the originals."""
         buffers = []
         for item in items:
             buffers.extend(item.buffers)

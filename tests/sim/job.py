@@ -1,5 +1,7 @@
-"""A simulated job: hosts that come, die and are cut off; agents that follow their wanted state; workers that use the
-plane, add and remove roles, and end in all sorts of ways. `verdicts.Umpire` compares the decisions with this truth.
+"""Simulate a job whose hosts come, die and are cut off.
+
+Its agents follow their desired state. Its workers use the control plane, add and remove roles, and
+end in all sorts of ways. `verdicts.Umpire` compares the master's decisions with this truth.
 """
 
 from __future__ import annotations
@@ -7,7 +9,35 @@ from __future__ import annotations
 from random import Random
 from typing import Any
 
-from runtime.control.membership.reservations import Assign, Release, Reserve
+from msgspec.structs import replace
+
+from runtime.control.barrier import ArriveAtBarrier
+from runtime.control.directory import LookUpName, RegisterName
+from runtime.control.kv import DeleteKey, GetKey, PutKey, WatchKey
+from runtime.control.membership.messages import (
+    AddRoles,
+    AssignBundles,
+    BeginJob,
+    GetDesiredState,
+    GetExitCause,
+    GetUpdate,
+    JoinJob,
+    KillJob,
+    LeaveJob,
+    OfferPort,
+    RegisterAgent,
+    ReleaseReservation,
+    RemoveRole,
+    ReportExit,
+    ReportHostGone,
+    ReserveBundles,
+    ResolveActor,
+    RestartRoles,
+    StopJob,
+    WaitForRemoval,
+)
+from runtime.control.messages import Heartbeat
+from runtime.control.state_machine import ControlRequest
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Violation, demand
 from tests.sim.verdicts import Umpire
 from tests.sim.world import Client, World
@@ -16,6 +46,7 @@ _EPOCH = 1000.0
 """Wall clock at the start; another clock than the log's."""
 _NO_ENTRY = {"code": 2, "error": {"type": "MisuseError", "message": "no module", "final": True}}
 _FAULTS_S = 5.0
+_ADDRESS = "mem://x"
 
 
 def _node(name: str, **more: Any) -> dict[str, Any]:
@@ -40,11 +71,9 @@ class Job:
         }
         settings["timeout_s"] = random.uniform(1, 8) if world.chance(0.05) else None
         self.agents = [Agent(self, n) for n in range(len(nodes))]
-        self.agents[0].begin(
-            {"op": "begin", "nodes": nodes, "roles": self._roles(hosts), "settings": settings}
-        )
+        self.agents[0].begin(BeginJob(settings, nodes, self._roles(hosts), _ADDRESS))
         for agent in self.agents[1:]:
-            agent.begin({"op": "agent", "node": agent.node})
+            agent.begin(RegisterAgent(_ADDRESS, node=agent.node))
         for _ in range(random.randint(1, 7)):
             world.later(random.random() * _FAULTS_S, self._interfere)
 
@@ -77,21 +106,20 @@ class Job:
         random = self.random
         total, per_group = random.choice([(1, 1), (2, 1), (2, 2), (3, 1)])
         return {
-            "name": name, "total": total, "per_group": per_group, "accelerator": random.choice([0, 0.5, 1, 1.5]),
-            "policy": random.choice(["gang"] * 3 + ["one"] * 6 + ["never"]), "max": random.randint(0, 3),
+            "name": name,
+            "total": total,
+            "per_group": per_group,
+            "accelerator": random.choice([0, 0.5, 1, 1.5]),
+            "policy": random.choice(["gang"] * 3 + ["one"] * 6 + ["never"]),
+            "max": random.randint(0, 3),
             "driver": random.random() < 0.2,
-        }  # fmt: skip
+        }
 
-    def change_of_roles(self) -> dict[str, Any]:
+    def change_of_roles(self) -> AddRoles | RemoveRole:
         name = self.random.choice("xyw")
         if self.random.random() < 0.35:
-            return {"op": "remove", "role": name}
-        return {
-            "op": "add",
-            "roles": [self.role(name)],
-            "program": b"",
-            "wait": self.random.random() < 0.6,
-        }
+            return RemoveRole(name)
+        return AddRoles([self.role(name)], b"", wait=self.random.random() < 0.6)
 
     def _interfere(self) -> None:
         random, first, kind = self.random, self.agents[0], self.random.random()
@@ -101,19 +129,20 @@ class Job:
             if victim.node > 0 and (
                 random.random() < 0.6 or not victim.client.first
             ):  # the launcher notices
-                first.ask({"op": "gone", "node": victim.node, "cause": "ssh ended"})
+                first.ask(ReportHostGone(victim.node, "ssh ended"))
         elif kind < 0.38 and victim:
             self.world.cuts[victim.client.peer] = self.world.now + random.uniform(0.2, 4.0)
         elif kind < 0.55:
             self.agents.append(new := Agent(self, len(self.agents)))
             new.node = -1
-            new.begin({"op": "agent", "joins": _node(f"h{random.randint(1, 5)}", record={"x": 1})})
+            host = _node(f"h{random.randint(1, 5)}", record={"x": 1})
+            new.begin(RegisterAgent(_ADDRESS, joins=host))
         elif kind < 0.8:
             first.ask(self.change_of_roles())
         elif kind < 0.85:
-            first.ask({"op": "restart", "role": random.choice("tw")})
+            first.ask(RestartRoles(random.choice("tw")))
         elif kind < 0.88:
-            first.ask({"op": random.choice(["stop", "kill"]), "reason": "Ctrl-C", "code": 130})
+            first.ask(random.choice([StopJob, KillJob])("Ctrl-C", 130))
         else:
             self.world.replace_master()
 
@@ -155,7 +184,7 @@ class Job:
 
 
 class Agent:
-    """Does what `host.supervisor` and `host.command` do."""
+    """A simulated agent, which follows its desired state as the real one does."""
 
     def __init__(self, job: Job, number: int) -> None:
         self.job, self.world, self.node = job, job.world, number
@@ -163,38 +192,38 @@ class Agent:
         self.done: dict[str, str] = {}
         self.answered = 0.0
         self.is_unfit = job.random.random() < 0.3
-        """It cannot import the role "t". That shows only if it did not have the role at the start."""
+        """It cannot import the role "t". That shows only if it gets the role later."""
         self.is_failing = job.random.random() < 0.15
         """It kills the ranks of "t" soon after their start."""
         self._monotonic_ahead_s = job.clocks.uniform(-1, 1) * job.skew_s
 
     def report(self, peer: str, how: dict[str, Any], failed_at: float) -> None:
-        """Tell the end of a process by this host's clocks, of which the wall clock keeps jumping."""
+        """Report the end of a process by this host's clocks. The wall clock keeps jumping."""
         times = {
             "at": _EPOCH + failed_at + self.job.clocks.uniform(-1, 1) * self.job.skew_s,
             "host_time": failed_at + self._monotonic_ahead_s,
             "sent": self.world.now + self._monotonic_ahead_s,
         }
-        self.ask({"op": "exited", "peer": peer, "pid": 7, "cause": str(how), **how, **times})
+        self.ask(ReportExit(peer, pid=7, cause=str(how), **how, **times))
 
-    def ask(self, message: dict[str, Any], done: Any = lambda _: None) -> None:
-        self.client.ask("membership", message, done)
+    def ask(self, request: ControlRequest[Any], done: Any = lambda _: None) -> None:
+        self.client.ask(request, done)
 
-    def begin(self, message: dict[str, Any]) -> None:
-        self.ask({**message, "address": "mem://x", "ip": self.client.peer}, self._begun)
+    def begin(self, request: BeginJob | RegisterAgent) -> None:
+        self.ask(replace(request, ip=self.client.peer), self._begun)
 
     def _begun(self, answer: Any) -> None:
         if answer[0] == "error":
             return self.die()
         self.node, self.answered = answer[1] or 0, self.world.now
-        self.ask({"op": "wanted", "node": self.node, "since": 0}, self._want)
+        self.ask(GetDesiredState(self.node, since=0), self._want)
         return self._beat()
 
     def _beat(self) -> None:
         if self.world.now - self.answered > HEARTBEAT_TIMEOUT:
             self.die()
         elif self.client.alive:
-            self.client.ask("master", {"op": "heartbeat"}, self._heard)
+            self.client.ask(Heartbeat(), self._heard)
             self.world.later(1.0, self._beat)
 
     def _heard(self, answer: Any) -> None:
@@ -224,7 +253,7 @@ class Agent:
         for role in wanted["roles"].values():
             for worker in role["workers"]:
                 self._obey(worker, role)
-        self.ask({"op": "wanted", "node": self.node, "since": wanted["version"]}, self._want)
+        self.ask(GetDesiredState(self.node, since=wanted["version"]), self._want)
 
     def _had_first_attempt(self) -> bool:
         started = self.world.roster.nodes[self.node].started
@@ -241,7 +270,7 @@ class Agent:
         self.done[peer] = want
         if want == "port":
             if worker["name"].endswith("-0"):
-                self.ask({"op": "port", "peer": peer, "port": self.job.random.randint(1, 60_000)})
+                self.ask(OfferPort(peer, self.job.random.randint(1, 60_000)))
         elif want == "run":
             demand(peer not in self.job.processes, peer, "is started twice")
             self.job.umpire.told_master(peer, self.client.peer, role["master"])
@@ -249,7 +278,7 @@ class Agent:
         elif peer in self.job.processes:
             self.job.processes[peer].stop(role["grace_s"] if want == "stop" else 0.0)
         else:
-            self.ask({"op": "exited", "peer": peer, "signal": 15, "stopped": True})
+            self.ask(ReportExit(peer, signal=15, stopped=True))
 
 
 class Process:
@@ -266,7 +295,7 @@ class Process:
             return
         if name.startswith("t-") and agent.is_failing:
             self.world.later(self.world.random.random() * 0.5, self._dies, {"signal": 9})
-        self.client.ask("membership", {"op": "join", "address": "mem://x"}, self._act)
+        self.client.ask(JoinJob(_ADDRESS), self._act)
         if self.world.chance(agent.job.fragile):
             self.world.later(self.world.random.expovariate(0.8), self._lives)
 
@@ -283,7 +312,7 @@ class Process:
             self.raises("ValueError", "bad")
             return
         if not how:
-            self.client.ask("membership", {"op": "leave"}, lambda _: None)
+            self.client.ask(LeaveJob(), lambda _: None)
         self.failed = bool(how)
         self.ends(how)
 
@@ -319,7 +348,7 @@ class Process:
             return
         random = self.world.random
         timeout = random.random() * 3 if random.random() < 0.3 else None
-        number = self.client.ask(*self._question(), lambda _: None, timeout)
+        number = self.client.ask(self._draw_request(), lambda _: None, timeout)
         if random.random() < 0.15:
             self.world.later(random.random(), self.client.give_up, number)
         if random.random() < 0.05:
@@ -327,7 +356,7 @@ class Process:
         self.world.later(random.expovariate(0.7), self._act)
 
     def _use_a_cluster(self) -> None:
-        """Reserve bundles, start a group on them, and perhaps release them, as a `VirtualCluster` does."""
+        """Reserve bundles, start a group on them, and perhaps release them, as a cluster does."""
         random = self.world.random
         key = f"{random.getrandbits(64):x}"
         name = random.choice("gh")
@@ -336,62 +365,51 @@ class Process:
 
         def assign(answer: Any) -> None:
             if answer[0] == "value":
-                self.client.ask("membership", Assign(key, name).to_message(), add)
+                self.client.ask(AssignBundles(key, name), add)
 
         def add(answer: Any) -> None:
             if answer[0] == "value":
                 role = {"name": name, "total": sum(counts), "policy": "one"}
                 role |= {"accelerator": share, "reservation": key}
-                entry = {"op": "add", "roles": [role], "program": b""}
-                self.client.ask("membership", entry, lambda _: None)
+                self.client.ask(AddRoles([role], b""), lambda _: None)
 
         def release() -> None:
             if self.client.alive:
-                self.client.ask("membership", Release(key).to_message(), lambda _: None)
+                self.client.ask(ReleaseReservation(key), lambda _: None)
 
-        wish = Reserve(key, key, counts, share, use_gpus=True, wait=random.random() < 0.6)
-        self.client.ask("membership", wish.to_message(), assign)
+        request = ReserveBundles(key, key, counts, share, use_gpus=True, wait=random.random() < 0.6)
+        self.client.ask(request, assign)
         if random.random() < 0.5:
             self.world.later(random.random() * 2, release)
 
-    def _question(self) -> tuple[str, dict[str, Any]]:
+    def _draw_request(self) -> ControlRequest[Any]:
+        """Return a random request of the kinds that users' programs make."""
         random = self.world.random
         kind = random.random()
         if kind < 0.45:
-            scope = {"role": "*"} if random.random() < 0.2 else {}
-            return "barrier", {"op": "arrive", "name": random.choice("xy"), **scope}
+            scope = "*" if random.random() < 0.2 else None
+            return ArriveAtBarrier(random.choice("xy"), scope)
         key = random.choice("kl")
         if kind < 0.55:
-            put = {"op": "put", "key": key, "value": random.randint(0, 99)}
+            put = PutKey(key, random.randint(0, 99))
             if random.random() < 0.5:
-                put["if_version"] = random.choice([0, self.world.referee.version])
+                put.if_version = random.choice([0, self.world.referee.version])
             if random.random() < 0.3:
-                put["ttl_s"] = random.uniform(0.1, 3)
-            return "kv", put
+                put.ttl_s = random.uniform(0.1, 3)
+            return put
         if kind < 0.65:
-            return "kv", {"op": random.choice(["get", "delete"]), "key": key}
+            return random.choice([GetKey, DeleteKey])(key)
         if kind < 0.72:
-            return "kv", {
-                "op": "watch",
-                "key": key,
-                "since": random.choice([0, self.world.referee.version]),
-            }
+            return WatchKey(key, since=random.choice([0, self.world.referee.version]))
         if kind < 0.8:
-            return "membership", {
-                "op": "resolve",
-                "name": random.choice(["t-0", "t-2", "w-1", "x-0"]),
-            }
+            return ResolveActor(random.choice(["t-0", "t-2", "w-1", "x-0"]))
         if kind < 0.85:
-            fate = {"op": "fate", "peer": random.choice(list(self.agent.job.processes))}
-            news = {"op": "news", "since": self.world.roster.version, "wait": True}
-            return "membership", random.choice([fate, news, {"op": "removed", "role": "w"}])
+            exit_cause = GetExitCause(random.choice(list(self.agent.job.processes)))
+            update = GetUpdate(since=self.world.roster.version, wait=True)
+            return random.choice([exit_cause, update, WaitForRemoval("w")])
         if kind < 0.9:
-            return "membership", self.agent.job.change_of_roles()
-        return "directory", {
-            "op": random.choice(["register", "lookup"]),
-            "name": key,
-            "value": self.name,
-        }
+            return self.agent.job.change_of_roles()
+        return random.choice([RegisterName(key, self.name), LookUpName(key)])
 
 
 def play(seed: int, skew_s: float = 60.0) -> Job:

@@ -1,11 +1,13 @@
 """A network inside of one process: for tests, the simulator and jobs of one process.
 
-Links behave as real ones do (reliable streams between two peers, in order, cut as a whole), while the network can
-be made slow, lossy or parted: delays are drawn from one seeded generator, so under a loop with fake time a
-run of a given seed is the same each time. Losing a record on a stream means losing the link.
+Links behave as real ones do (reliable streams between two peers, in order, cut as a whole), while
+the network can be made slow, lossy or parted: delays are drawn from one seeded generator, so under
+a loop with fake time a run of a given seed is the same each time. Losing a record on a stream means
+losing the link.
 
-Buffers that could be written to are copied when they are sent: what arrives belongs to the receiver alone.
-While large ones are on their way, each unordered record has a delay of its own: it overtakes and is overtaken.
+Buffers that could be written to are copied when they are sent: what arrives belongs to the receiver
+alone. While large ones are on their way, each unordered record has a delay of its own: it overtakes
+and is overtaken.
 """
 
 from __future__ import annotations
@@ -33,9 +35,11 @@ _LARGE_BYTES = 1024 * 1024
 
 @dataclass(frozen=True, slots=True)
 class NetworkSettings:
-    """`delay_s`: least and most time of a record's way. `loss`: chance that a record's loss ends its link.
-    `connect_s`: how long a dial waits for a peer that does not listen yet. `notice_s`: how long until a
-    parted or killed peer is noticed."""
+    """`delay_s`: least and most time of a record's way.
+
+    `loss`: chance that a record's loss ends its link. `connect_s`: how long a dial waits for a peer
+    that does not listen yet. `notice_s`: how long until a parted or killed peer is noticed.
+    """
 
     delay_s: tuple[float, float] = (0.0, 0.0)
     loss: float = 0.0
@@ -206,7 +210,8 @@ class MemoryLink:
         self._flying: deque[tuple[float, list[tuple[Record, int]]]] = deque()
         self._queued = 0
         self._last_arrival = 0.0
-        # Unordered records that travel by themselves, and until when large buffers are on their way.
+        # Unordered records that travel by themselves, and until when large buffers are on their
+        # way.
         self._alone: dict[int, tuple[Record, int]] = {}
         self._flights = 0
         self._large_until = 0.0

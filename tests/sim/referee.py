@@ -1,8 +1,9 @@
-"""What must hold whatever happens: models that are simpler than the machines, checked at every step.
+"""What must hold whatever happens: models that are simpler than the machines, checked at every
+step.
 
-Each machine of a simulated plane is wrapped in a `Watched`, which tells the `Referee` what went in and what
-came out. The referee never forgets anything, so it sees what a bounded machine may get wrong: an answer
-given twice, a command run twice, somebody released who had left.
+Each machine of a simulated plane is wrapped in a `Watched`, which tells the `Referee` what went in
+and what came out. The referee never forgets anything, so it sees what a bounded machine may get
+wrong: an answer given twice, a command run twice, somebody released who had left.
 """
 
 from __future__ import annotations
@@ -12,16 +13,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from runtime.base.messages import encode
-from runtime.control.state_machine import (
-    CallId,
-    Effect,
-    Event,
-    Fail,
-    Machine,
-    Message,
-    Reply,
-    is_query,
-)
+from runtime.control.state_machine import CallId, Effect, Event, Fail, Reply, StateMachine, is_query
 from runtime.errors import BarrierBroken, RuntimeFault, VersionConflict
 from tests.support.machine_contract import encode_reply
 
@@ -29,7 +21,10 @@ HEARTBEAT_TIMEOUT = 3.0
 
 
 class Violation(BaseException):
-    """Something happened that must never happen. No `Exception`: the plane would answer a request with that."""
+    """Something happened that must never happen.
+
+    No `Exception`: the plane would answer a request with that.
+    """
 
 
 def demand(good: bool, *story: object) -> None:
@@ -40,7 +35,7 @@ def demand(good: bool, *story: object) -> None:
 class Watched:
     """A machine, and a referee who sees all that it is told and answers."""
 
-    def __init__(self, name: str, machine: Machine, referee: Referee) -> None:
+    def __init__(self, name: str, machine: StateMachine, referee: Referee) -> None:
         self.name, self.machine, self._referee = name, machine, referee
         self.accepts = machine.accepts
         self.listens_to = machine.listens_to
@@ -118,20 +113,20 @@ class Referee:
         self.doubtful = doubtful
         """Whether to look closer this time (some checks are dear)."""
         self.executed: set[CallId] = set()
-        self.waiting: dict[CallId, tuple[str, Message]] = {}
+        self.waiting: dict[CallId, tuple[str, dict[str, Any]]] = {}
         self.gone: set[str] = set()
         self.actors: dict[str, Actor] = {}
         self.keys: dict[str, tuple[Any, int, float | None]] = {}
         self.version = 0
         self.names: dict[str, tuple[str, Any]] = {}
         self.releases = 0
-        self.ears: dict[str, Callable[[Message], None]] = {}
+        self.ears: dict[str, Callable[[dict[str, Any]], None]] = {}
         """By machine: somebody else who is told what it took."""
         self._deleted = False
 
     # -- what goes in -------------------------------------------------------------------------
 
-    def before(self, machine: str, message: Message, call: CallId | None) -> None:
+    def before(self, machine: str, message: dict[str, Any], call: CallId | None) -> None:
         if call is None:
             return
         demand(call not in self.executed, call, "is run a second time:", message)
@@ -140,7 +135,12 @@ class Referee:
         self.waiting[call] = (machine, message)
 
     def refused(
-        self, machine: str, message: Message, call: CallId | None, error: RuntimeFault, now: float
+        self,
+        machine: str,
+        message: dict[str, Any],
+        call: CallId | None,
+        error: RuntimeFault,
+        now: float,
     ) -> None:
         if call is not None:
             self.waiting.pop(call)
@@ -150,7 +150,12 @@ class Referee:
             demand(message["if_version"] != found, "kv refused a true condition", message, found)
 
     def handled(
-        self, machine: str, message: Message, call: CallId | None, effects: list[Effect], now: float
+        self,
+        machine: str,
+        message: dict[str, Any],
+        call: CallId | None,
+        effects: list[Effect],
+        now: float,
     ) -> None:
         check = getattr(self, f"_{machine}", None)
         if check is not None:
@@ -170,7 +175,7 @@ class Referee:
     # -- what comes out -----------------------------------------------------------------------
 
     def _effects(self, machine: str, effects: list[Effect], now: float) -> None:
-        released: list[tuple[CallId, Message]] = []
+        released: list[tuple[CallId, dict[str, Any]]] = []
         for effect in effects:
             if not isinstance(effect, Reply | Fail):
                 continue
@@ -201,14 +206,14 @@ class Referee:
             gone = [name for name in scope if self.actors[name].final]
             demand(not gone, "barrier", key, "waits for", gone)
 
-    def questioned(self, machine: str, message: Message, answer: Effect, now: float) -> None:
+    def questioned(self, machine: str, message: dict[str, Any], answer: Effect, now: float) -> None:
         check = getattr(self, f"_{machine}_answer", None)
         if check is not None and isinstance(answer, Reply):
             check(message, answer, now)
 
     # -- actors -------------------------------------------------------------------------------
 
-    def _membership_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
+    def _membership_answer(self, message: dict[str, Any], effect: Reply | Fail, now: float) -> None:
         if message["op"] == "resolve":
             demand(
                 effect.value["peer"] not in self.gone,
@@ -216,7 +221,7 @@ class Referee:
                 effect,
             )
 
-    def _barrier(self, message: Message, call: CallId | None, now: float) -> None:
+    def _barrier(self, message: dict[str, Any], call: CallId | None, now: float) -> None:
         if message["op"] == "member":
             live = message["state"] in ("starting", "running")
             self.actors[message["name"]] = Actor(
@@ -227,7 +232,7 @@ class Referee:
 
     # -- barrier ------------------------------------------------------------------------------
 
-    def _arrivals(self) -> list[tuple[CallId, Message]]:
+    def _arrivals(self) -> list[tuple[CallId, dict[str, Any]]]:
         return [
             (call, message) for call, (name, message) in self.waiting.items() if name == "barrier"
         ]
@@ -239,7 +244,7 @@ class Referee:
         return [name for name, actor in self.actors.items() if role in ("*", actor.role)]
 
     def _barrier_released(
-        self, key: tuple[str, str], released: list[tuple[CallId, Message]]
+        self, key: tuple[str, str], released: list[tuple[CallId, dict[str, Any]]]
     ) -> None:
         self.releases += 1
         there = set()
@@ -257,7 +262,7 @@ class Referee:
         ]
         demand(not left, key, "was released and left behind", left)
 
-    def _barrier_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
+    def _barrier_answer(self, message: dict[str, Any], effect: Reply | Fail, now: float) -> None:
         if isinstance(effect, Fail):
             demand(isinstance(effect.error, BarrierBroken), effect.error)
             for name in effect.error.missing:  # type: ignore[attr-defined]
@@ -269,7 +274,7 @@ class Referee:
         value, version, expires = self.keys.get(key, (None, 0, None))
         return (None, 0) if expires is not None and expires <= now else (value, version)
 
-    def _kv(self, message: Message, call: CallId | None, now: float) -> None:
+    def _kv(self, message: dict[str, Any], call: CallId | None, now: float) -> None:
         key = message["key"]
         wanted = message.get("if_version")
         if wanted is not None:
@@ -287,7 +292,7 @@ class Referee:
             self._deleted = self._kept(key, now)[1] > 0
             self.keys.pop(key, None)
 
-    def _kv_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
+    def _kv_answer(self, message: dict[str, Any], effect: Reply | Fail, now: float) -> None:
         assert isinstance(effect, Reply)
         value, version = self._kept(message["key"], now)
         if message["op"] == "delete":
@@ -302,21 +307,21 @@ class Referee:
 
     # -- directory ----------------------------------------------------------------------------
 
-    def _directory(self, message: Message, call: CallId | None, now: float) -> None:
+    def _directory(self, message: dict[str, Any], call: CallId | None, now: float) -> None:
         if message["op"] == "register":
             assert call is not None
             owner = self.names.get(message["name"], (call.client,))[0]
             demand(owner == call.client, message, "taken from", owner)
             self.names[message["name"]] = (call.client, message.get("value"))
 
-    def _directory_answer(self, message: Message, effect: Reply | Fail, now: float) -> None:
+    def _directory_answer(self, message: dict[str, Any], effect: Reply | Fail, now: float) -> None:
         if message["op"] == "lookup":
             assert isinstance(effect, Reply)
             found = (effect.value["owner"], effect.value["value"])
             demand(found == self.names.get(message["name"]), message, "gave", found)
 
 
-def _barrier_key(referee: Referee, call: CallId, message: Message) -> tuple[str, str]:
+def _barrier_key(referee: Referee, call: CallId, message: dict[str, Any]) -> tuple[str, str]:
     name = call.client.rpartition(".")[0]
     demand(name in referee.actors, call, "of a removed actor is at a barrier")
     own = referee.actors[name].role

@@ -173,7 +173,10 @@ class ReplicatedJob:
         return effects
 
     def _ask(self, client, machine, op, **fields):
-        """Return the answer. It is None for an error, and for a question that would have to wait."""
+        """Return the answer.
+
+        It is None for an error, and for a question that would have to wait.
+        """
         self._calls += 1
         call = CallId(client, self._calls)
         command = Envelope(machine, {"op": op, **fields})

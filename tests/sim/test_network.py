@@ -1,4 +1,4 @@
-"""The memory network: the contract, and what only it can do (parting, killing, delays in fake time)."""
+"""The memory network keeps the contract, and can be parted, killed and delayed."""
 
 from __future__ import annotations
 
@@ -77,9 +77,7 @@ async def _arrival_order(seed: int) -> list[bytes]:
     return at_b.headers
 
 
-async def test_unordered_records_overtake_large_buffers_and_are_overtaken_the_same_way_for_a_seed() -> (
-    None
-):
+async def test_unordered_records_and_large_buffers_overtake_each_other_as_the_seed_says() -> None:
     first, again, other = await _arrival_order(1), await _arrival_order(1), await _arrival_order(2)
     assert first == again != other
     ordered = [header for header in first if header.startswith(b"in")]

@@ -1,5 +1,7 @@
-"""The rules that the machine "membership" must keep. The `Umpire` reads its decisions after each entry, keeps accounts of
-its own, and knows what the processes really do.
+"""The rules that the machine "membership" must keep.
+
+The `Umpire` reads its decisions after each entry, keeps accounts of its own, and knows what the
+processes really do.
 """
 
 from __future__ import annotations
@@ -220,7 +222,8 @@ class Umpire:
                 "failed" in causes
                 and "lost" not in causes
                 and self._used[unit, "at most"] >= role.max
-                # A gang of several hosts is judged when all its ranks have ended: one may be on a lost host.
+                # A gang of several hosts is judged when all its ranks have ended: one may be on a
+                # lost host.
                 and (
                     role.policy != "gang"
                     or not role.has_processes

@@ -1,8 +1,9 @@
 """Time and a network around one real control plane: one seed decides everything that happens.
 
-The network delays, reorders, doubles and loses messages, also those of processes that are dead by now. Clients number,
-repeat and acknowledge their commands as `control.requester` does. At random moments the master is replaced by one that
-knows only the plane's dump; and in some worlds a twin, which is never written down, must do the same at every entry.
+The network delays, reorders, doubles and loses messages, also those of processes that are dead by
+now. Clients number, repeat and acknowledge their commands as `control.requester` does. At random
+moments the master is replaced by one that knows only the plane's dump; and in some worlds a twin,
+which is never written down, must do the same at every entry.
 """
 
 from __future__ import annotations
@@ -16,9 +17,17 @@ import msgpack
 
 from runtime.base.messages import decode, encode
 from runtime.control.master import Master
-from runtime.control.messages import Command, Failed, encode_error
+from runtime.control.messages import Command, Envelope, Failed, Withdraw, encode_error
 from runtime.control.plane import ControlPlane, LogEntry, LossEntry, build_state_machines
-from runtime.control.state_machine import CallId, Effect, Fail, Later, Message, Reply
+from runtime.control.state_machine import (
+    CallId,
+    ControlRequest,
+    Effect,
+    Fail,
+    Later,
+    Reply,
+    encode_request,
+)
 from runtime.errors import RuntimeFault
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Referee, Watched, demand
 
@@ -131,14 +140,14 @@ class World:
 
     # -- the network --------------------------------------------------------------------------
 
-    def send(self, message: Message, call: CallId) -> None:
+    def send(self, message: dict[str, Any], call: CallId) -> None:
         """A client's command on its way to the plane."""
         self._travel(call.client, self._arrived, message, call)
 
     def cancel(self, call: CallId) -> None:
         self._travel(call.client, lambda: self._deliver(self.master.cancel(call, self.now)))
 
-    def _arrived(self, message: Message, call: CallId) -> None:
+    def _arrived(self, message: dict[str, Any], call: CallId) -> None:
         if message.get("machine") == "master":
             self.beats[call.client] = self.now
         self._check_wait(call)
@@ -187,9 +196,10 @@ class Client:
         self.first: dict[int, list[Any]] = {}
         world.clients[peer] = self
 
-    def ask(self, machine: str, message: Message, done: Done, timeout: float | None = None) -> int:
+    def ask(self, request: ControlRequest[Any], done: Done, timeout: float | None = None) -> int:
+        """Send a request, and return its number. `done` gets the outcome as plain data."""
         number = self._number(done)
-        self._send(number, {"op": "ask", "machine": machine, "message": message})
+        self._send(number, encode(Envelope(request.state_machine, encode_request(request))))
         if timeout is not None:
             self.world.later(timeout, self._time_is_up, number)
         return number
@@ -245,7 +255,7 @@ class Client:
                     del self.open[number]
                     self.first.setdefault(number, ["withdrawn"])
 
-        self._send(self._number(heard), {"op": "withdraw", "id": number})
+        self._send(self._number(heard), encode(Withdraw(number)))
 
 
 def _plain(effects: Sequence[Effect]) -> list[Any]:

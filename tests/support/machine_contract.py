@@ -1,10 +1,12 @@
-"""What every machine must do, whatever it decides. Subclass it, name the class Test…, give it a script.
+"""Check what every state machine must do, whatever it decides.
+
+Subclass `MachineContract`, name the class Test…, and give it a state machine and a script:
 
     class TestBarrier(MachineContract):
-        def make(self): return Barrier()
-        def script(self): return [tell(0, "member", name="t-0", …), ask(1, "t-0.0", 1, "arrive", name="x")]
+        def make(self): return PlainDataAdapter(Barrier())
+        def script(self): return [tell(0, "member", …), ask(1, "t-0.0", 1, "arrive", name="x")]
 
-Each test plays the script up to every point of it and does something there.
+Each test plays the script up to every point of it, and does something there.
 """
 
 from __future__ import annotations
@@ -21,8 +23,6 @@ from runtime.control.state_machine import (
     CallId,
     Effect,
     Fail,
-    Machine,
-    Message,
     Reply,
     StateMachine,
     decode_request,
@@ -64,7 +64,7 @@ class Step(NamedTuple):
     """One message at a time; `call` None: nobody awaits an answer."""
 
     now: float
-    message: Message
+    message: dict[str, Any]
     call: CallId | None
 
 
@@ -86,7 +86,7 @@ def plain(effects: Sequence[Effect]) -> list[Any]:
 class MachineContract:
     """The contract. `make` gives a new machine, `script` what it is told."""
 
-    def make(self) -> Machine:
+    def make(self) -> StateMachine:
         raise NotImplementedError
 
     def script(self) -> list[Step]:
@@ -102,7 +102,7 @@ class MachineContract:
 
     # -- playing ------------------------------------------------------------------------------
 
-    def play(self, machine: Machine, steps: Sequence[Step]) -> list[Effect]:
+    def play(self, machine: StateMachine, steps: Sequence[Step]) -> list[Effect]:
         """Tick when something is due, then hand over; as the driver does."""
         effects: list[Effect] = []
         for now, message, call in steps:
@@ -115,8 +115,8 @@ class MachineContract:
                 effects += [] if call is None else [Fail(call, error)]
         return effects
 
-    def points(self) -> Iterator[tuple[Machine, list[Effect], list[Step], float]]:
-        """A machine at every point of the script, its effects so far, the steps to come, the time."""
+    def points(self) -> Iterator[tuple[StateMachine, list[Effect], list[Step], float]]:
+        """Yield the state machine at each point, its effects, the steps to come, and the time."""
         steps = self.script()
         for done in range(len(steps) + 1):
             machine = self.make()

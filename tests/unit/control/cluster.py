@@ -1,4 +1,4 @@
-"""A whole job in one process for tests: an agent with the control plane, and workers, on a memory network."""
+"""Run a whole job in one process: an agent with the control plane, and workers."""
 
 from __future__ import annotations
 
@@ -8,10 +8,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
+from runtime.base.messages import decode
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.master import Master
+from runtime.control.membership.messages import BeginJob, ReportExit
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.service import ControlService
 from runtime.job import ActorInfo
@@ -73,8 +75,8 @@ class Job:
 
     async def exited(self, worker: Worker, cause: str, code: int, *, final: bool) -> None:
         """What the agent says when a worker has ended."""
-        report = {"op": "exited", "peer": worker.peer, "cause": cause, "code": code}
-        await ask_own(self.endpoint, "membership", {**report, "error": {"final": final}})
+        report = ReportExit(worker.peer, cause=cause, code=code, error={"final": final})
+        await ask_own(self.endpoint, report)
 
 
 def ask_own(endpoint, *question, **options):
@@ -108,10 +110,10 @@ async def job(
     events: list[Any] = []
     endpoint = Endpoint(network.transport(AGENT), role="agent", rank=0)
     service = ControlService(
-        endpoint, Master(ControlPlane(build_state_machines())), on_emit=events.append
+        endpoint, Master(ControlPlane(build_state_machines())), on_event=events.append
     )
     async with endpoint, service:
-        await ask_own(endpoint, "membership", begin(plan))
+        await ask_own(endpoint, decode(begin(plan), BeginJob))
         yield Job(network, service, endpoint, plan, events)
 
 

@@ -6,13 +6,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from runtime.control.barrier import Barrier
-from runtime.control.state_machine import CallId, Effect, Fail, Machine, Reply
+from runtime.control.state_machine import CallId, Effect, Fail, Reply, StateMachine
 from runtime.errors import BarrierBroken
 from tests.support.machine_contract import MachineContract, PlainDataAdapter, Step, ask, tell
 
 
 class TestBarrier(MachineContract):
-    def make(self) -> Machine:
+    def make(self) -> StateMachine:
         return PlainDataAdapter(Barrier())
 
     def script(self) -> list[Step]:

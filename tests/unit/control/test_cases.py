@@ -1,4 +1,4 @@
-"""Plays the golden scripts of `tests/unit/control/cases`; see the README there. REWRITE=1 writes them anew."""
+"""Play the scripts in `cases/`, whose README explains them. REWRITE=1 writes them anew."""
 
 from __future__ import annotations
 
@@ -15,12 +15,21 @@ import pytest
 from runtime.control.barrier import Barrier
 from runtime.control.directory import NameDirectory
 from runtime.control.kv import KvStore
-from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Later, Machine, Reply
+from runtime.control.state_machine import (
+    CallId,
+    Changed,
+    Effect,
+    Emit,
+    Fail,
+    Later,
+    Reply,
+    StateMachine,
+)
 from runtime.errors import RuntimeFault
 from tests.support.machine_contract import PlainDataAdapter
 
 _CASES = Path(__file__).parent / "cases"
-_MACHINES: dict[str, Callable[[], Machine]] = {
+_MACHINES: dict[str, Callable[[], StateMachine]] = {
     "barrier": Barrier,
     "directory": NameDirectory,
     "kv": KvStore,

@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 
 from runtime.control.directory import NameDirectory
-from runtime.control.state_machine import CallId, Changed, Machine, Reply
+from runtime.control.state_machine import CallId, Changed, Reply, StateMachine
 from runtime.errors import MisuseError
 from tests.support.machine_contract import MachineContract, PlainDataAdapter, Step, ask
 
 
 class TestDirectory(MachineContract):
-    def make(self) -> Machine:
+    def make(self) -> StateMachine:
         return PlainDataAdapter(NameDirectory())
 
     def script(self) -> list[Step]:

@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.control.kv import KvStore
-from runtime.control.state_machine import CallId, Machine, Reply
+from runtime.control.state_machine import CallId, Reply, StateMachine
 from runtime.errors import VersionConflict
 from tests.support.machine_contract import MachineContract, PlainDataAdapter, Step, ask
 
 
 class TestKv(MachineContract):
-    def make(self) -> Machine:
+    def make(self) -> StateMachine:
         return PlainDataAdapter(KvStore())
 
     def script(self) -> list[Step]:

@@ -18,8 +18,10 @@ from runtime.control.state_machine import CallId, Fail, Reply
 
 
 class Start:
-    """Workers join one after another, eight to a host. Each listens for news, asks for the last worker and
-    arrives at a barrier."""
+    """Workers join one after another, eight to a host.
+
+    Each listens for news, asks for the last worker and arrives at a barrier.
+    """
 
     def __init__(self, size: int) -> None:
         self.questions = self.answers = 0

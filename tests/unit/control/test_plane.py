@@ -11,7 +11,7 @@ from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
 from runtime.control.messages import EncodedError, Envelope, Withdraw, decode_error, encode_error
 from runtime.control.plane import ControlPlane, TickEntry, build_state_machines
-from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Machine, Reply
+from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Reply, StateMachine
 from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict, WireError
 from tests.support.machine_contract import MachineContract, Step, ask
 from tests.unit.control.cluster import actors, begin
@@ -30,7 +30,7 @@ class _PlainDataPlane(ControlPlane):
 
 
 class TestPlane(MachineContract):
-    def make(self) -> Machine:
+    def make(self) -> StateMachine:
         return _PlainDataPlane(build_state_machines())
 
     def is_query(self, step: Step) -> bool:
@@ -114,7 +114,7 @@ def test_a_command_sent_again_while_it_waits_waits_once() -> None:
     assert _ask(plane, _A, 1, "barrier", arrive) == []
     assert _ask(plane, _A, 1, "barrier", arrive) == []
     released = _ask(plane, _B, 1, "barrier", arrive)
-    assert [effect.call for effect in released] == [CallId(_A, 1), CallId(_B, 1)]  # type: ignore[union-attr]
+    assert [effect.call for effect in released] == [CallId(_A, 1), CallId(_B, 1)]
 
 
 def test_what_the_client_is_through_with_is_forgotten_and_never_run_again() -> None:

@@ -1,4 +1,4 @@
-"""`barrier`, `kv`, `members` and `master` as users call them: on the loop, beside it, and from threads."""
+"""Users call `barrier`, `kv` and `members` on the loop, beside it, and from threads."""
 
 from __future__ import annotations
 

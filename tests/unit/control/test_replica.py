@@ -1,6 +1,8 @@
-"""Agents with real replicas in a seeded world: delay, loss, reordering, cuts, crashes, pauses, and clocks that differ.
+"""Agents with real replicas in a seeded world: delay, loss, reordering, cuts, crashes, pauses, and
+clocks that differ.
 
-Clients use kv, a lock and a barrier, and what they see is checked. SIM_RUNS=n for more schedules, from SIM_SEED on.
+Clients use kv, a lock and a barrier, and what they see is checked. SIM_RUNS=n for more schedules,
+from SIM_SEED on.
 """
 
 import heapq

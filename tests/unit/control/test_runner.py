@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runtime.control.runner import StateMachineRunner
-from runtime.control.state_machine import CallId, Effect, Emit, Fail, Message, Reply
+from runtime.control.state_machine import CallId, Effect, Emit, Fail, Reply
 from runtime.errors import MisuseError
 
 pytestmark = pytest.mark.looptime
@@ -21,7 +21,7 @@ class _Alarm:
         self.ring_at = list(ring_at or [])
         self.heard: list[Any] = []
 
-    def handle(self, message: Message, call: CallId | None, now: float) -> list[Effect]:
+    def handle(self, message: dict[str, Any], call: CallId | None, now: float) -> list[Effect]:
         if message["op"] == "refuse":
             raise MisuseError("no")
         if message["op"] == "break":

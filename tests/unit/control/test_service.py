@@ -9,9 +9,15 @@ from random import Random
 
 import pytest
 
+from runtime.base.messages import decode
 from runtime.calls.endpoint import Endpoint
+from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.client import ControlClient
+from runtime.control.events import ProcessLost
+from runtime.control.kv import GetKey, PutAnswer, PutKey, WatchKey
+from runtime.control.messages import Failed, decode_error
 from runtime.control.service import LogClock
+from runtime.control.state_machine import ControlRequest
 from runtime.errors import BarrierBroken, Closed, MisuseError, PeerLostError, Timeout
 from tests.sim.network import NetworkSettings
 from tests.unit.control.cluster import actors, ask_own, job, running
@@ -19,8 +25,8 @@ from tests.unit.control.cluster import actors, ask_own, job, running
 pytestmark = pytest.mark.looptime
 
 
-def _arrive(name: str, **more: object) -> dict[str, object]:
-    return {"op": "arrive", "name": name, **more}
+class _ToNobody(ControlRequest[None], tag="x"):
+    state_machine = "nothing"
 
 
 async def test_a_barrier_of_a_role_lets_go_when_all_have_come() -> None:
@@ -29,7 +35,7 @@ async def test_a_barrier_of_a_role_lets_go_when_all_have_come() -> None:
 
         async def come(after: float, client: object) -> float:
             await asyncio.sleep(after)
-            await client.ask("barrier", _arrive("x"))  # type: ignore[attr-defined]
+            await client.ask(ArriveAtBarrier("x"))  # type: ignore[attr-defined]
             return loop.time()
 
         begun = loop.time()
@@ -48,7 +54,7 @@ async def test_rounds_of_one_name_with_jitter_keep_all_in_step() -> None:
             for number in range(1, rounds + 1):
                 await asyncio.sleep(random.random() * 0.01)
                 inside[index] = number
-                await workers[index].client.ask("barrier", _arrive("step"))
+                await workers[index].client.ask(ArriveAtBarrier("step"))
                 # Everybody has arrived at this round, nobody can be past the next one.
                 assert all(number <= other <= number + 1 for other in inside)
 
@@ -63,19 +69,19 @@ async def test_a_timeout_says_why_and_withdraws_the_arrival() -> None:
         with pytest.raises(
             Timeout, match=r"1 of 2 have arrived, waiting for t-1 \(running\)"
         ) as caught:
-            await one.client.ask("barrier", _arrive("x"), timeout=3)
+            await one.client.ask(ArriveAtBarrier("x"), timeout=3)
         assert caught.value.waited_s == pytest.approx(3, abs=0.1)
         with pytest.raises(Timeout, match=r"waiting for t-0"):
-            await two.client.ask("barrier", _arrive("x"), timeout=3)
+            await two.client.ask(ArriveAtBarrier("x"), timeout=3)
 
 
 async def test_a_cancelled_arrival_is_withdrawn() -> None:
     async with running(actors(("t", 2))) as (_, (one, two)):
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(1):
-                await one.client.ask("barrier", _arrive("x"))
+                await one.client.ask(ArriveAtBarrier("x"))
         with pytest.raises(Timeout, match=r"waiting for t-0"):
-            await two.client.ask("barrier", _arrive("x"), timeout=3)
+            await two.client.ask(ArriveAtBarrier("x"), timeout=3)
 
 
 async def test_after_ten_seconds_it_says_once_what_it_waits_for(
@@ -83,7 +89,7 @@ async def test_after_ten_seconds_it_says_once_what_it_waits_for(
 ) -> None:
     async with running(actors(("t", 2))) as (_, (one, _two)):
         with caplog.at_level(logging.WARNING), pytest.raises(Timeout):
-            await one.client.ask("barrier", _arrive("x"), timeout=50)
+            await one.client.ask(ArriveAtBarrier("x"), timeout=50)
     said = [r.getMessage() for r in caplog.records if "still waiting" in r.getMessage()]
     assert len(said) == 1
     assert "waiting for t-1 (running)" in said[0]
@@ -91,17 +97,17 @@ async def test_after_ten_seconds_it_says_once_what_it_waits_for(
 
 async def test_waiting_longer_than_the_heartbeat_timeout_keeps_everybody_alive() -> None:
     async with running(actors(("t", 2))) as (made, (one, two)):
-        waiting = asyncio.gather(one.client.ask("barrier", _arrive("x")))
+        waiting = asyncio.gather(one.client.ask(ArriveAtBarrier("x")))
         await asyncio.sleep(300)
-        await two.client.ask("barrier", _arrive("x"))
+        await two.client.ask(ArriveAtBarrier("x"))
         await waiting
-        assert not [event for event in made.events if event["kind"] == "lost"]
+        assert not [event for event in made.events if isinstance(event, ProcessLost)]
 
 
 async def test_a_member_that_dies_for_good_breaks_the_barrier_by_name() -> None:
     async with running(actors(("t", 3))) as (made, workers):
         waiting = [
-            asyncio.gather(w.client.ask("barrier", _arrive("x")), return_exceptions=True)
+            asyncio.gather(w.client.ask(ArriveAtBarrier("x")), return_exceptions=True)
             for w in workers[:2]
         ]
         await asyncio.sleep(1)
@@ -120,16 +126,16 @@ async def test_a_barrier_waits_for_a_member_that_is_started_again() -> None:
         one = await stack.enter_async_context(made.worker("t-0"))
         async with made.worker("t-1") as first:
             old = asyncio.gather(
-                first.client.ask("barrier", _arrive("x"), timeout=20), return_exceptions=True
+                first.client.ask(ArriveAtBarrier("x"), timeout=20), return_exceptions=True
             )
             await asyncio.sleep(0.1)
             await made.exited(first, "exit 1", 1, final=False)
             await old
-        waiting = asyncio.gather(one.client.ask("barrier", _arrive("x")))
+        waiting = asyncio.gather(one.client.ask(ArriveAtBarrier("x")))
         await asyncio.sleep(2)
         assert not waiting.done()
         second = await stack.enter_async_context(made.worker("t-1"))
-        await second.client.ask("barrier", _arrive("x"))
+        await second.client.ask(ArriveAtBarrier("x"))
         await waiting
 
 
@@ -208,7 +214,7 @@ async def test_a_process_that_was_given_up_is_not_heard_any_more() -> None:
         await made.exited(two, "host unreachable", 69, final=True)
         await asyncio.sleep(0.1)
         with pytest.raises(MisuseError, match="declared lost"):
-            await two.client.ask("kv", {"op": "get", "key": "k"}, timeout=5)
+            await two.client.ask(GetKey("k"), timeout=5)
         states = {member.id: member.state for member in await one.client.list_members()}
         assert states == {"a-0": "running", "a-1": "failed"}
 
@@ -225,34 +231,36 @@ async def test_leaving_is_told_and_the_verdict_stays_the_agents() -> None:
 
 async def test_the_agent_asks_as_others_do() -> None:
     async with job(actors(("a", 1))) as made:
-        assert await ask_own(made.endpoint, "kv", {"op": "put", "key": "k", "value": 1}) == {
-            "version": 1
-        }
+        assert await ask_own(made.endpoint, PutKey("k", 1)) == PutAnswer(1)
         with pytest.raises(
             MisuseError, match="no state machine 'nothing'; there are barrier, commits"
         ):
-            await ask_own(made.endpoint, "nothing", {"op": "x"})
+            await ask_own(made.endpoint, _ToNobody())
         with pytest.raises(Timeout, match="waiting for key 'z' to appear"):
-            await ask_own(made.endpoint, "kv", {"op": "watch", "key": "z", "since": 0}, timeout=1)
+            await ask_own(made.endpoint, WatchKey("z"), timeout=1)
+
+
+async def test_a_malformed_command_fails_alone() -> None:
+    async with job(actors(("a", 1))) as made:
+        command = {"op": "ask", "machine": "kv", "message": "no dict"}
+        outcome = await made.endpoint.call(made.endpoint.address, "control.ask", (1, command))
+        assert "the message 'ask' is malformed" in str(decode_error(decode(outcome, Failed).error))
+        assert await ask_own(made.endpoint, PutKey("k", 1)) == PutAnswer(1)
 
 
 async def test_questions_end_with_the_control_plane() -> None:
     async with job(actors(("a", 1))) as made:
-        waiting = asyncio.gather(
-            ask_own(made.endpoint, "kv", {"op": "watch", "key": "z"}), return_exceptions=True
-        )
+        waiting = asyncio.gather(ask_own(made.endpoint, WatchKey("z")), return_exceptions=True)
         await asyncio.sleep(1)
         await made.service.close()
         assert isinstance((await waiting)[0], Closed)
         with pytest.raises(Closed):
-            await ask_own(made.endpoint, "kv", {"op": "get", "key": "z"})
+            await ask_own(made.endpoint, GetKey("z"))
 
 
 async def test_a_lost_control_plane_is_a_lost_peer_after_some_seconds() -> None:
     async with running(actors(("a", 1))) as (made, (one,)):
-        waiting = asyncio.gather(
-            one.client.ask("kv", {"op": "watch", "key": "z"}), return_exceptions=True
-        )
+        waiting = asyncio.gather(one.client.ask(WatchKey("z")), return_exceptions=True)
         await asyncio.sleep(1)
         made.network.kill(made.endpoint.peer)
         begun = asyncio.get_running_loop().time()
@@ -262,13 +270,13 @@ async def test_a_lost_control_plane_is_a_lost_peer_after_some_seconds() -> None:
 
 async def test_a_broken_link_does_not_lose_an_arrival() -> None:
     async with running(actors(("t", 2))) as (made, (one, two)):
-        waiting = asyncio.gather(one.client.ask("barrier", _arrive("x")))
+        waiting = asyncio.gather(one.client.ask(ArriveAtBarrier("x")))
         await asyncio.sleep(1)
         made.network.part([one.peer], [made.endpoint.peer])
         await asyncio.sleep(0.5)
         made.network.heal()
         await asyncio.sleep(5)
-        await two.client.ask("barrier", _arrive("x"))
+        await two.client.ask(ArriveAtBarrier("x"))
         await waiting
 
 

@@ -5,6 +5,7 @@ from logging.handlers import QueueHandler
 
 import pytest
 
+from runtime.control.shard_leases.messages import LeaseShard
 from runtime.coordinator import connection
 from runtime.coordinator.links import CoordinatorLink, InProcessLink, get_link
 from runtime.coordinator.messages import ListRanks
@@ -33,7 +34,7 @@ def test_ranks_without_a_control_plane_know_each_other_but_share_no_leases(monke
         [],
     )
     with pytest.raises(MisuseError, match="only in a job or at a coordinator"):
-        link.ask("shard_leases", {"op": "lease"})
+        link.ask(LeaseShard(dataset="d", epoch=0))
 
 
 def test_a_worker_without_the_key_names_the_missing_file(key_file, monkeypatch):

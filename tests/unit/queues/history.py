@@ -1,8 +1,8 @@
 """One seeded history of a queue: a job on a memory network, and all that goes wrong in it.
 
-Producers put numbered items, consumers get them, plainly and on lease; gets are cancelled and time out, links
-break, consumers and producers die, and in some histories the owner does. `play` runs one and checks what came
-of it. Time is not real: a history takes some milliseconds.
+Producers put numbered items, consumers get them, plainly and on lease; gets are cancelled and time
+out, links break, consumers and producers die, and in some histories the owner does. `play` runs one
+and checks what came of it. Time is not real: a history takes some milliseconds.
 """
 
 from __future__ import annotations
@@ -276,7 +276,8 @@ def check(record: Record, plan: Plan) -> None:
 
 def play(seed: int) -> Record:
     """Run the history of one seed; raises with the seed in its text when a rule is broken."""
-    # Times are sums of drawn delays: each is a time of its own, none may be rounded to just before it.
+    # Times are sums of drawn delays: each is a time of its own, none may be rounded to just before
+    # it.
     real = asyncio.new_event_loop()
     loop = looptime.patch_event_loop(real, start=0, resolution=2.0**-60, _enabled=True)
     plan = Plan.of(seed)

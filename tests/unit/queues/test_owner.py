@@ -1,4 +1,4 @@
-"""What the owner of a queue decides: who gets which items, who waits, what comes back. In fake time."""
+"""A queue's owner decides who gets which items, who waits, and what comes back."""
 
 from __future__ import annotations
 

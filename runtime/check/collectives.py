@@ -31,7 +31,7 @@ def measure_all_reduce() -> dict[str, Any]:
 
     for size in _SIZES[device.type]:
         tensor = _allocate(size, device)
-        _verify(tensor)  # also the warm-up: NCCL connects and allocates at the first use
+        _check_all_reduce(tensor)  # also the warm-up: NCCL connects and allocates at the first use
         seconds = _time_all_reduce(tensor)
         measured_bytes = tensor.nbytes
         del tensor
@@ -39,7 +39,7 @@ def measure_all_reduce() -> dict[str, Any]:
             break
 
     # Jobs all-reduce flags and metrics on the CPU. In a group of GPUs, gloo carries those.
-    _verify(_allocate(_MIB, torch.device("cpu")))
+    _check_all_reduce(_allocate(_MIB, torch.device("cpu")))
     return {"device": str(device), "bytes": measured_bytes, "seconds": seconds}
 
 
@@ -48,8 +48,8 @@ def _allocate(size: int, device: torch.device) -> torch.Tensor:
     return torch.empty(rows, _PERIOD, dtype=torch.float32, device=device)
 
 
-def _verify(tensor: torch.Tensor) -> None:
-    """All-reduce small whole numbers, whose sum is exact in any order, and check every element."""
+def _check_all_reduce(tensor: torch.Tensor) -> None:
+    """Sum small whole numbers, which is exact in any order, and check every element."""
     ranks = dist.get_world_size()
     pattern = torch.arange(_PERIOD, dtype=torch.float32).to(tensor.device)
     tensor.copy_(pattern + _compute_contribution(dist.get_rank()))

@@ -93,6 +93,7 @@ async def _survey_until_signal(surveyor: Surveyor) -> signal.Signals | None:
 def _make_report(
     survey: Survey, findings: Sequence[Finding], summary: str, code: int, seconds: float
 ) -> dict[str, Any]:
+    """Return the report that `--json` prints."""
     return {
         "format": _REPORT_FORMAT,
         "version": sys.modules["runtime"].__version__,

@@ -26,12 +26,12 @@ _KEPT_LINES = 100
 _SHUTDOWN_S = 2.0
 _NCCL_WARNING = "NCCL WARN"
 _GROUP_STEP_TIMEOUTS = 3
-"""A process group has so many step timeouts to form: NCCL connects slowly on many hosts."""
+"""The number of step timeouts that a process group has to form. NCCL connects slowly."""
 
 
 @dataclass(frozen=True)
 class CheckTask:
-    """Names the function of `workers` that a job runs, and the steps that it reports."""
+    """The function of `workers` that a job runs, and the steps that it reports."""
 
     function: str
     steps: tuple[CheckStep, ...]
@@ -135,6 +135,7 @@ class CheckJob:
         self.record.ended = True
 
     async def _handle_event(self, event: LaunchEvent) -> None:
+        """Record the results and the output in an event, and allow time for the next result."""
         if event.kind == "started":
             self._expect_result(self._first_result_s)
         elif event.kind == "message":

@@ -45,22 +45,22 @@ _MISSING_GPU = (
 
 def judge_hosts(hosts: Sequence[HostRecord]) -> Iterator[Finding]:
     """Judge each host by itself, and against what most hosts have."""
-    software = [host.software for host in hosts]
-    with_gpus = [found for found in software if found and found.gpus]
-    for host, own in zip(hosts, software, strict=True):
+    all_software = [host.software for host in hosts]
+    with_gpus = [software for software in all_software if software and software.gpus]
+    for host, software in zip(hosts, all_software, strict=True):
         if host.reached is not None:
             yield _judge_login(host)
         if host.reached:
             yield _judge_versions(host)
         if not host.usable:
             yield Finding(Check.OTHERS, host.name, Status.SKIPPED, "no job was started there")
-        if own is not None:
-            yield _judge_cuda(host.name, own, with_gpus)
-            yield _judge_gpus(host, own, with_gpus)
+        if software is not None:
+            yield _judge_cuda(host.name, software, with_gpus)
+            yield _judge_gpus(host, software, with_gpus)
         limits = host.limits
         if limits is not None:
             yield _judge_shm(host.name, limits)
-            yield _judge_memory(host.name, limits, own.gpu_memory if own else 0)
+            yield _judge_memory(host.name, limits, software.gpu_memory if software else 0)
             yield _judge_locked_memory(host.name, limits)
             yield _judge_descriptors(host.name, limits)
 
@@ -87,44 +87,45 @@ def _judge_versions(host: HostRecord) -> Finding:
     return finding(Status.OK, text)
 
 
-def _judge_cuda(host: str, own: Software, with_gpus: Sequence[Software]) -> Finding:
+def _judge_cuda(host: str, software: Software, with_gpus: Sequence[Software]) -> Finding:
     """Compare a host's CUDA, NCCL and driver with those of most hosts that have GPUs."""
     finding = partial(Finding, Check.CUDA, host)
-    text = f"CUDA {own.cuda or 'none'}, NCCL {own.nccl or 'none'}, driver {own.driver or 'none'}"
-    if not own.gpus:
+    text = f"CUDA {software.cuda or 'none'}, NCCL {software.nccl or 'none'}"
+    text += f", driver {software.driver or 'none'}"
+    if not software.gpus:
         return finding(Status.OK, text)
-    if not own.nccl:
+    if not software.nccl:
         return finding(Status.FAILED, text, "Install a build of torch that has NCCL.")
 
     cuda, nccl = _find_most_common([(other.cuda, other.nccl) for other in with_gpus])
-    if (own.cuda, own.nccl) != (cuda, nccl):
+    if (software.cuda, software.nccl) != (cuda, nccl):
         text += f"; other hosts have CUDA {cuda}, NCCL {nccl}"
         return finding(Status.FAILED, text, "Install the same build of torch on all hosts.")
     driver = _find_most_common([other.driver for other in with_gpus])
-    if own.driver != driver:
+    if software.driver != driver:
         text += f"; other hosts have driver {driver}"
         advice = "If only these hosts fail or are slow, give them the driver of the others."
         return finding(Status.WARNING, text, advice)
     return finding(Status.OK, text)
 
 
-def _judge_gpus(host: HostRecord, own: Software, with_gpus: Sequence[Software]) -> Finding:
+def _judge_gpus(host: HostRecord, software: Software, with_gpus: Sequence[Software]) -> Finding:
     """Compare the GPUs that torch can use with the driver's, the slots and the other hosts."""
-    if not own.gpus:
-        return _judge_no_gpus(host.name, own, others_have_gpus=bool(with_gpus))
+    if not software.gpus:
+        return _judge_no_gpus(host.name, software, others_have_gpus=bool(with_gpus))
 
     finding = partial(Finding, Check.GPUS, host.name)
-    count = len(own.gpus)
-    text = _describe_gpus(own.gpus)
-    if count < own.launcher_gpus:
-        text += f", but the driver has {own.launcher_gpus}"
+    count = len(software.gpus)
+    text = _describe_gpus(software.gpus)
+    if count < software.launcher_gpus:
+        text += f", but the driver has {software.launcher_gpus}"
         return finding(Status.FAILED, text, _MISSING_GPU)
     if host.slots is not None and count < host.slots:
         text += f", but the host is given {host.slots} slots"
         advice = f"NCCL needs a GPU for each rank, so give fewer slots. {_MISSING_GPU}"
         return finding(Status.FAILED, text, advice)
-    if count > own.launcher_gpus and host.slots is None:
-        text += f", but the launcher counts {own.launcher_gpus}"
+    if count > software.launcher_gpus and host.slots is None:
+        text += f", but the launcher counts {software.launcher_gpus}"
         return finding(Status.WARNING, text, f"Say how many there are: --hosts HOST:{count}.")
 
     usual = _find_most_common(
@@ -136,23 +137,25 @@ def _judge_gpus(host: HostRecord, own: Software, with_gpus: Sequence[Software]) 
     return finding(Status.OK, text)
 
 
-def _judge_no_gpus(host: str, own: Software, others_have_gpus: bool) -> Finding:
+def _judge_no_gpus(host: str, software: Software, others_have_gpus: bool) -> Finding:
     """Judge whether it is intended that torch finds no GPU on a host."""
     finding = partial(Finding, Check.GPUS, host)
-    if own.launcher_gpus:
-        text = f"the host has {own.launcher_gpus}, but torch can use none: {own.cuda_error}"
-        return finding(Status.FAILED, text, _DRIVER if own.cuda else _CPU_BUILD)
-    if own.pci_gpus and own.mask is None:
-        text = f"the host has {own.pci_gpus}, but no driver gives this job access to them"
+    if software.launcher_gpus:
+        text = (
+            f"the host has {software.launcher_gpus}, but torch can use none: {software.cuda_error}"
+        )
+        return finding(Status.FAILED, text, _DRIVER if software.cuda else _CPU_BUILD)
+    if software.pci_gpus and software.mask is None:
+        text = f"the host has {software.pci_gpus}, but no driver gives this job access to them"
         return finding(Status.FAILED, text, _NO_ACCESS)
 
     text = "none"
-    if own.mask is not None:
-        text += f" with CUDA_VISIBLE_DEVICES={own.mask}"
+    if software.mask is not None:
+        text += f" with CUDA_VISIBLE_DEVICES={software.mask}"
     # An empty mask, or -1, is the usual way to ask for no GPU.
-    if own.installed_gpus and parse_mask(own.mask or ""):
+    if software.installed_gpus and parse_mask(software.mask or ""):
         advice = "Unset CUDA_VISIBLE_DEVICES, or name GPUs that exist. They are numbered from 0."
-        return finding(Status.FAILED, f"{text}, but the host has {own.installed_gpus}", advice)
+        return finding(Status.FAILED, f"{text}, but the host has {software.installed_gpus}", advice)
     if others_have_gpus:
         return finding(Status.WARNING, f"{text}, but other hosts have some", _MISSING_GPU)
     return finding(Status.OK, f"{text}, so the check uses the CPU and gloo")

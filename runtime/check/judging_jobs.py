@@ -146,7 +146,9 @@ def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
         slowest_s = max(result.values["round_trip_s"] for result in results)
         return finding("", value=slowest_s * 1000, unit="ms a round trip")
 
-    warnings = [warning for result in results for warning in result.values.get("warnings", [])]
+    warnings = []
+    for result in results:
+        warnings += result.values.get("warnings", [])
     if warnings:
         return Finding(check, results[0].host, Status.WARNING, warnings[0], _WARNED_ADVICE)
 

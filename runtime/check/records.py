@@ -25,7 +25,7 @@ class CheckStep(StrEnum):
 
 @dataclass(frozen=True)
 class StepResult:
-    """Holds one worker's report of one step: values, or an error."""
+    """One worker's report of one step: its values, or its error."""
 
     step: str
     host: str
@@ -124,7 +124,7 @@ class CheckJobRecord:
 
 @dataclass(frozen=True)
 class Versions:
-    """Holds the versions that a host reports before any job runs. `torch` is "" if it has none."""
+    """The versions that a host reports before any job runs. `torch` is "" if it has none."""
 
     python: str
     torch: str
@@ -133,7 +133,7 @@ class Versions:
 
 @dataclass
 class HostRecord:
-    """All that is known of one host."""
+    """The observations about one host."""
 
     name: str
     way: str
@@ -167,7 +167,7 @@ class HostRecord:
 
 @dataclass
 class Survey:
-    """All that a check has seen so far."""
+    """The observations of a check so far."""
 
     hosts: list[HostRecord]
     calls_between: CheckJobRecord | None = None
@@ -175,7 +175,7 @@ class Survey:
 
 
 class Status(StrEnum):
-    """How a check came out. Only `FAILED` changes the exit code."""
+    """The outcome of one check. Only `FAILED` changes the exit code."""
 
     FAILED = "failed"
     WARNING = "warning"
@@ -206,7 +206,7 @@ class Check(StrEnum):
 
 @dataclass(frozen=True)
 class Finding:
-    """How one check came out on one host.
+    """The outcome of one check on one host.
 
     A measured number stands apart from `text`, so that hosts that differ only in it share a row.
     """

@@ -6,7 +6,7 @@ import re
 import textwrap
 from collections import Counter, defaultdict
 from collections.abc import Sequence
-from itertools import zip_longest
+from itertools import chain, zip_longest
 from typing import NamedTuple
 
 from runtime.check.records import Check, Finding, Status
@@ -96,7 +96,7 @@ def _make_rows(findings: Sequence[Finding], host_count: int) -> list[_Row]:
     rows = []
     for group in groups[:_MAX_ROWS]:
         rows.append(_make_row(group, _describe(group), host_count))
-    rest = [finding for group in groups[_MAX_ROWS:] for finding in group]
+    rest = list(chain.from_iterable(groups[_MAX_ROWS:]))
     if rest:
         rows.append(_make_row(rest, f"{len(rest)} more; --json has the details", host_count))
     return rows
@@ -137,7 +137,7 @@ def _lay_out(rows: Sequence[_Row], width: int) -> list[str]:
     widths = [
         max(len(row.check) for row in rows),
         max(len(row.status) for row in rows),
-        max(len(line) for cell in host_cells for line in cell),
+        max(map(len, chain.from_iterable(host_cells))),
     ]
     details_width = max(_NARROWEST_DETAILS, width - sum(widths) - len(widths) * len(_GAP))
 

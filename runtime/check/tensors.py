@@ -51,8 +51,11 @@ def read_software() -> Software:
         cuda=torch.version.cuda or "",
         nccl=nccl,
         driver=host_facts.read_driver_version(),
-        gpus=[f"{one.name} ({one.total_memory / 2**30:.0f} GiB)" for one in properties],
-        gpu_memory=sum(one.total_memory for one in properties),
+        gpus=[
+            f"{gpu_properties.name} ({gpu_properties.total_memory / 2**30:.0f} GiB)"
+            for gpu_properties in properties
+        ],
+        gpu_memory=sum(gpu_properties.total_memory for gpu_properties in properties),
         launcher_gpus=count_gpus(),
         installed_gpus=gpu.count_installed(),
         pci_gpus=host_facts.count_pci_gpus(),
@@ -61,7 +64,7 @@ def read_software() -> Software:
     )
 
 
-def multiply() -> dict[str, Any]:
+def run_matmul() -> dict[str, Any]:
     """Do the matmul of the runtime's node check on this rank's device."""
     device = _use_own_device()
     rank_name = rank_setup.describe_rank(current_worker().actor_info)
@@ -77,14 +80,14 @@ def send_tensors(call_echo: Callable[[Any], Any]) -> dict[str, Any]:
     device = _use_own_device()
     expected = _draw_tensors(seed=0)
     returned = call_echo(_copy_to(expected, device)).result()
-    _compare(returned, expected, torch.device("cpu"), "after a call")
+    _check_bits(returned, expected, torch.device("cpu"), "after a call")
 
     if device.type == "cuda":
         # The first round allocates pinned memory, which may wait for the GPU and so hide a race.
         for seed in (1, 2):
             expected = _draw_tensors(seed)
             returned = asyncio.run(_send_from_busy_gpu(_copy_to(expected, device), call_echo))
-            _compare(returned, expected, torch.device("cpu"), "after a call from async code")
+            _check_bits(returned, expected, torch.device("cpu"), "after a call from async code")
     return {"device": str(device)}
 
 
@@ -148,7 +151,7 @@ def _save_twice_and_compare(device: torch.device) -> None:
 
     for step in steps:
         checkpoints.restore({"holder": holder}, step)
-        _compare(holder.tensors, _draw_tensors(seed=step), device, f"after save {step}")
+        _check_bits(holder.tensors, _draw_tensors(seed=step), device, f"after save {step}")
 
 
 class _WarningCollector(logging.Handler):
@@ -203,12 +206,12 @@ def _copy_to(tensors: Tensors, device: torch.device) -> Tensors:
     return {name: tensor.to(device, copy=True) for name, tensor in tensors.items()}
 
 
-def _compare(
-    found: Mapping[str, torch.Tensor], expected: Tensors, device: torch.device, when: str
+def _check_bits(
+    actual: Mapping[str, torch.Tensor], expected: Tensors, device: torch.device, when: str
 ) -> None:
     """Raise `RuntimeFault` unless all tensors are on `device` and have the expected bits."""
     for name, wanted in expected.items():
-        tensor = found[name]
+        tensor = actual[name]
         if tensor.device != device:
             raise RuntimeFault(f"{when}, a {name} tensor is on {tensor.device}, not on {device}")
         if tensor.dtype != wanted.dtype or not torch.equal(

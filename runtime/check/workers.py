@@ -40,23 +40,23 @@ ALL_REDUCE_STEPS = (CheckStep.GROUP, CheckStep.ALL_REDUCE)
 
 def inspect_host() -> None:
     """Test all that needs neither a process group nor another host."""
-    _attempt(CheckStep.LIMITS, lambda: asdict(host_facts.read_limits()))
-    _attempt(CheckStep.CALL, _time_calls)
+    _run_step(CheckStep.LIMITS, lambda: asdict(host_facts.read_limits()))
+    _run_step(CheckStep.CALL, _time_calls)
     # A broken torch ends the job, and calls that were still under way would get the blame.
     barrier("called")
 
     from runtime.check import tensors
 
-    _attempt(CheckStep.SOFTWARE, lambda: asdict(tensors.read_software()))
-    _attempt(CheckStep.DEVICE, tensors.multiply)
-    _attempt(CheckStep.TENSOR_CALL, lambda: tensors.send_tensors(_call_echo))
-    _attempt(CheckStep.CHECKPOINT, tensors.save_and_restore)
+    _run_step(CheckStep.SOFTWARE, lambda: asdict(tensors.read_software()))
+    _run_step(CheckStep.DEVICE, tensors.run_matmul)
+    _run_step(CheckStep.TENSOR_CALL, lambda: tensors.send_tensors(_call_echo))
+    _run_step(CheckStep.CHECKPOINT, tensors.save_and_restore)
     _wait_for_callers()
 
 
 def call_next_host() -> None:
     """Call the worker of the next host, so that the calls of all hosts form a ring."""
-    _attempt(CheckStep.CALL, _time_calls)
+    _run_step(CheckStep.CALL, _time_calls)
     _wait_for_callers()
 
 
@@ -67,8 +67,8 @@ def all_reduce() -> None:
     """
     from runtime.check import collectives
 
-    _report(CheckStep.GROUP, {})
-    _report(CheckStep.ALL_REDUCE, collectives.measure_all_reduce())
+    _report_step(CheckStep.GROUP, {})
+    _report_step(CheckStep.ALL_REDUCE, collectives.measure_all_reduce())
 
 
 @rpc
@@ -104,19 +104,19 @@ def _wait_for_callers() -> None:
     barrier("done")
 
 
-def _attempt(step: CheckStep, work: Callable[[], dict[str, Any]]) -> None:
+def _run_step(step: CheckStep, work: Callable[[], dict[str, Any]]) -> None:
     """Do one step and report it. Its failure does not keep the next steps from running."""
     try:
         values = work()
     except Exception as error:  # noqa: BLE001 - whatever it is, it is the step's result
         traceback.print_exc()
         first_line = str(error).strip().partition("\n")[0]
-        _report(step, {}, f"{type(error).__name__}: {first_line}")
+        _report_step(step, {}, f"{type(error).__name__}: {first_line}")
     else:
-        _report(step, values)
+        _report_step(step, values)
 
 
-def _report(step: CheckStep, values: dict[str, Any], error: str = "") -> None:
+def _report_step(step: CheckStep, values: dict[str, Any], error: str = "") -> None:
     me = current_worker().actor_info
     sys.stdout.write(StepResult(step, me.host, me.rank, values, error).to_line())
     sys.stdout.flush()

@@ -59,7 +59,7 @@ def take_failures(owner: object) -> list[BaseException]:
     return failures
 
 
-def unseen_failure() -> BaseException | None:
+def find_unseen_failure() -> BaseException | None:
     """Return the first error of a save in this process that the program has not seen, or None."""
     for written in list(_saves):
         failure = _get_failure(written)
@@ -78,6 +78,6 @@ def _get_failure(written: SafeFuture[None]) -> BaseException | None:
     return written.exception() if written.done() else None
 
 
-exit_checks.register(unseen_failure)
+exit_checks.register(find_unseen_failure)
 # The child of a fork is not responsible for the saves of its parent.
 os.register_at_fork(after_in_child=_saves.clear)

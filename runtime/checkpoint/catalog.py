@@ -141,6 +141,7 @@ class Catalog:
         raise self._explain_missing_state(step)
 
     def _restore_step(self, target: Any, rank: int, world: int, step: int) -> Any:
+        """Restore one step. If it is damaged, say whether it was deleted, or how to go on."""
         from runtime.checkpoint.restoring import StateRestorer  # This imports numpy.
 
         with self.use_store(f"restore step {step}") as store:
@@ -222,7 +223,9 @@ class Catalog:
 
     def _make_missing_error(self, step: int) -> FileNotFoundError:
         steps = self.list_steps()
-        hint = f"the newest is step {steps[-1]}" if steps else "there is no checkpoint at all"
+        hint = "there is no checkpoint at all"
+        if steps:
+            hint = f"the newest is step {steps[-1]}"
         return FileNotFoundError(f"no checkpoint of step {step} in {self.path}: {hint}")
 
 

@@ -101,6 +101,7 @@ def _summarize_state(store: Store, step: int) -> _StepSummary:
 
 
 def _summarize_bytes(store: Store) -> Iterator[_StepSummary]:
+    """Yield a row for each step that was saved as bytes."""
     names_by_step: dict[int, list[str]] = {}
     for name in store.list_files():
         file = layout.parse_file_name(name)
@@ -165,6 +166,7 @@ def _export_step(catalog: Catalog, arguments: Namespace) -> int:
 
 
 def _export_state(catalog: Catalog, step: int, arguments: Namespace) -> None:
+    """Export a state in the form that the name of the output asks for."""
     from runtime.checkpoint.export import Export  # This imports torch.
 
     export = Export(catalog, step, arguments.key, arguments.dtype)
@@ -177,6 +179,7 @@ def _export_state(catalog: Catalog, step: int, arguments: Namespace) -> None:
 
 
 def _export_bytes(catalog: Catalog, step: int, arguments: Namespace) -> None:
+    """Export a checkpoint of bytes as it is, and refuse the options for tensors."""
     out = arguments.out
     wants_tensors = arguments.key or arguments.dtype or _is_safetensors(out) or _is_folder(out)
     if wants_tensors and step in catalog.series.list_steps():

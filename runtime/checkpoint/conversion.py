@@ -111,4 +111,6 @@ def _as_array(values: Any) -> Any:
 
 
 def _name_dtype(dtype: Any) -> str:
-    return dtype.name if isinstance(dtype, np.dtype) else str(dtype).removeprefix("torch.")
+    if isinstance(dtype, np.dtype):
+        return dtype.name
+    return str(dtype).removeprefix("torch.")

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import lru_cache
+from itertools import chain
 from typing import Any, NamedTuple
 
 from runtime.base.geometry import Box, Flaw, find_flaws
@@ -58,7 +59,7 @@ class SavedTensor(NamedTuple):
         return self.mesh is not None or any(chunk.box.shape != self.shape for chunk in self.chunks)
 
     @property
-    def source(self) -> tuple[Any, ...]:
+    def storage_key(self) -> tuple[Any, ...]:
         """Return a key that is equal for tensors which are stored once, such as tied weights."""
         return self.dtype, self.shape, self.chunks
 
@@ -115,7 +116,7 @@ def _assemble_group(path: Path, group: list[Holding]) -> list[SavedTensor]:
 
     def make_copy(shards: list[tuple[int, tuple[TensorChunk, ...]]]) -> SavedTensor:
         ranks = tuple(sorted(rank for rank, _ in shards))
-        chunks = tuple(sorted(chunk for _, chunks in shards for chunk in chunks))
+        chunks = tuple(sorted(chain.from_iterable(rank_chunks for _, rank_chunks in shards)))
         return SavedTensor(path, leaf["dtype"], shape, leaf.get("mesh"), ranks, chunks)
 
     # Group the ranks by the boxes that they hold.

@@ -64,7 +64,7 @@ class DeviceMemory:
         """By device, the start, the end and the content of each claim."""
         self._contested: set[tuple[Any, int]] | None = None
         self._claimed_bytes = Counter[tuple[Any, int]]()
-        """How much of each storage is claimed, by its device and address."""
+        """The claimed bytes of each storage, by its device and address."""
         self._starts: set[tuple[Any, int]] = set()
 
     def claim(self, local: Any, leaf: Mapping[str, Any]) -> None:
@@ -151,7 +151,7 @@ class ObjectLoadPlan:
         self._memory = memory
         self._staged: list[StagedTensor] = []
 
-    def expect(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> StagedTensor:
+    def stage(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> StagedTensor:
         """Note that `host` will have the saved values of `own`, or of this rank's shard of it."""
         staged = StagedTensor(host, own)
         self._memory.claim(staged.local, leaf)

@@ -101,7 +101,7 @@ class Export:
         own_paths = self._step.list_paths(self._selection.rank)
         for tensor in tensors:
             if tensor.path not in own_paths:
-                self._insert(value, tensor)
+                self._insert_foreign_tensor(value, tensor)
         value = self._rename_and_convert(value, self._selection.path)
         with replace_atomically(path) as file:
             try:
@@ -218,7 +218,7 @@ class Export:
             reader.fetch()
             return finish()
 
-    def _insert(self, value: Any, tensor: SavedTensor) -> None:
+    def _insert_foreign_tensor(self, value: Any, tensor: SavedTensor) -> None:
         """Add a tensor that only other ranks have, such as a later pipeline stage's."""
         keys = tensor.path[len(self._selection.path) :]
         for key in keys[:-1]:
@@ -287,7 +287,7 @@ def _drop_tied(
     for name, tensor in named:
         # Blobs that happen to be equal have one id too. Only tied tensors have one blob's name.
         chunks = read_nodes(tensor.ranks[0])[tensor.path]["tensor"]["chunks"]
-        memory = (tensor.ranks, tensor.source, *(chunk["blob"] for chunk in chunks))
+        memory = (tensor.ranks, tensor.storage_key, *(chunk["blob"] for chunk in chunks))
         if memory not in seen or not chunks:
             kept.append((name, tensor))
         seen.add(memory)
@@ -299,13 +299,13 @@ def _find_key(step: SavedStep, key: str) -> KeySelection:
     failures = []
     for rank in range(len(step.ranks)):
         try:
-            return _descend(step.read_index(rank), KeySelection(rank, ()), key)
+            return _follow_key(step.read_index(rank), KeySelection(rank, ()), key)
         except LookupError as error:
             failures.append(error)
     raise CheckpointError(f"step {step.number} in {step.path}: {failures[0]}", step.number)
 
 
-def _descend(node: Any, reached: KeySelection, key: str) -> KeySelection:
+def _follow_key(node: Any, reached: KeySelection, key: str) -> KeySelection:
     """Follow a key with dots from a node. The keys of the state may have dots themselves."""
     kind, content = open_node(node)
     if kind not in (*DICTS, "list", "tuple"):
@@ -318,7 +318,7 @@ def _descend(node: Any, reached: KeySelection, key: str) -> KeySelection:
     for text in sorted(by_text, key=len, reverse=True):
         if key.startswith(f"{text}."):
             below = reached._replace(path=(*reached.path, by_text[text]))
-            return _descend(children[by_text[text]], below, key.removeprefix(f"{text}."))
+            return _follow_key(children[by_text[text]], below, key.removeprefix(f"{text}."))
 
     # The names in a module's state dict begin with those of its submodules.
     if any(_join_keys([text]).startswith(f"{key}.") for text in by_text):

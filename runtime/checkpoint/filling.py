@@ -27,7 +27,7 @@ Finish = Callable[[], Any]
 """A function that returns a restored value. Call it after the planned bytes have been fetched."""
 
 _NUMBER_KINDS = "biufc"
-"""numpy's kinds of dtypes that convert into each other."""
+"""The kinds of numpy's dtypes that can be converted into each other."""
 
 
 class _Fill(NamedTuple):
@@ -187,7 +187,7 @@ class TensorFiller:
             self._new_fills.append(
                 self._make_fill(own._replace(local=host), leaf, path, parameter_target)
             )
-            return live.load_plan.expect(host, live.value, leaf).hand_out
+            return live.load_plan.stage(host, live.value, leaf).hand_out
 
         host = torch.empty(leaf["shape"], dtype=dtype, device="cpu")
         is_new = parameter_target is None and live.value is None

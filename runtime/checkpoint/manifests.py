@@ -121,7 +121,9 @@ def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
     text = _wrap_with_checksum(json.dumps(manifest).encode())
     # A writer may freeze here, and wake when its successor has cleared its parts away and saved
     # the step anew. What was staged among the parts is gone then too, and replaces nothing.
-    staging = store.open_subfolder(manifest["folder"]) if store.is_file_system else store
+    staging = store
+    if store.is_file_system:
+        staging = store.open_subfolder(manifest["folder"])
     with store.lock():
         _check_parts(store, manifest)
         with staging.stage(name, [text]) as staged:

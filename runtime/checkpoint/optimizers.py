@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple
 
 from runtime.checkpoint.objects import ObjectPlan, Template
@@ -96,7 +97,7 @@ def plan_optimizer(
 
 def _list_params(groups: Sequence[Mapping[str, Any]]) -> list[Any]:
     """Return the "params" of all groups: tensors in an optimizer, and keys in its state dict."""
-    return [parameter for group in groups for parameter in group["params"]]
+    return list(chain.from_iterable(group["params"] for group in groups))
 
 
 def make_like(tensor: Any, dtype: Any) -> Any:
@@ -182,7 +183,7 @@ def _match_parameters(
     own_labels = []
     for group in optimizer.param_groups:
         own_labels.append([{_unwrap_name(name)} for name in group["param_names"]])
-    flat_labels = [label for labels in saved_labels for label in labels]
+    flat_labels = list(chain.from_iterable(saved_labels))
     if len(set(flat_labels)) < len(flat_labels):  # as when each of several models has a "weight"
         return by_position, False
     orders, renamed = _match_names(saved_labels, own_labels)
@@ -208,12 +209,13 @@ def _match_names(
     Return the saved position of each parameter by group, and the pairs of a saved name and a
     different own name that were matched by order.
     """
-    saved_places = {
-        name: (number, position)
-        for number, names in enumerate(saved_names)
-        for position, name in enumerate(names)
-        if name is not None
-    }
+    # Find the group and the position in which each name was saved.
+    saved_places = {}
+    for number, group_names in enumerate(saved_names):
+        for position, saved_name in enumerate(group_names):
+            if saved_name is not None:
+                saved_places[saved_name] = (number, position)
+
     orders = []
     renamed = []
     for number, group in enumerate(own_names):
@@ -262,7 +264,9 @@ def _refuse_other_kind(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
     )
     # Loading adds "differentiable" to the defaults of every optimizer.
     needed = optimizer.defaults.keys() - {"differentiable"}
-    missing = {key for group in filled for key in needed - group.keys()}
+    missing = set()
+    for group in filled:
+        missing |= needed - group.keys()
     if missing:
         raise LookupError(
             f"is {type(optimizer).__name__}, but was saved by another kind of optimizer, without "

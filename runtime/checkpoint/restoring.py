@@ -59,10 +59,10 @@ class StateRestorer:
         self._step = SavedStep(store, manifest)
         self._world = world
         self._index_rank = rank if rank < len(self._step.ranks) else 0
+        """The saved rank whose index this rank goes by."""
         self.tree = self._step.read_index(self._index_rank)
-        self._filler = TensorFiller(
-            self._step, ChunkChooser(self._step, self._index_rank, world, layers=set())
-        )
+        chooser = ChunkChooser(self._step, self._index_rank, world, layers=set())
+        self._filler = TensorFiller(self._step, chooser)
         self._targets: list[tuple[Path, Any]] = []
         """The tensors that are filled in place, among which optimizers find their parameters."""
         self._postponed: list[Callable[[], None]] = []
@@ -74,6 +74,7 @@ class StateRestorer:
             self._go_to_own_stage(target)
             positions.mark_differing(self.tree, self._step.list_positions)
 
+        # A dict as the target selects the top-level keys that are read.
         kind, saved = open_node(self.tree)
         is_selection = isinstance(target, Mapping) and target and find_stateful(target) is None
         with self._report_misfits():
@@ -130,6 +131,7 @@ class StateRestorer:
 
     def _plan(self, node: Any, target: Any, path: Path, live: LiveValue) -> Finish:
         """Plan to read a node. It goes into `target` where that has a place for it."""
+        # Plain data that has no target needs no plan.
         if target is None or isinstance(target, ParameterTarget):
             try:
                 value = decode_plain(node)
@@ -259,6 +261,7 @@ class StateRestorer:
             )
             pending.append(partial(load_plan.run, lambda: object_plan.load(state())))
 
+        # An optimizer is planned last, since it looks for its parameters among the other tensors.
         if is_torch_instance(owner, "Module") and kind in DICTS:
             plan(lambda: objects.plan_module(owner, saved, node.get("versions", {})))
         elif is_torch_instance(owner, "Optimizer") and kind in DICTS and "param_groups" in saved:

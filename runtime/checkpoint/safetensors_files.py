@@ -118,7 +118,12 @@ def _split_into_shards(
 
 
 def _make_index(shards: Mapping[str, Mapping[str, LazyTensor]]) -> bytes:
-    total_size = sum(tensor.nbytes for shard in shards.values() for tensor in shard.values())
-    weight_map = {name: file_name for file_name, shard in shards.items() for name in shard}
+    """Return the JSON file that says which shard has which tensor."""
+    total_size = 0
+    weight_map = {}
+    for file_name, shard in shards.items():
+        for name, tensor in shard.items():
+            total_size += tensor.nbytes
+            weight_map[name] = file_name
     index = {"metadata": {"total_size": total_size}, "weight_map": weight_map}
     return json.dumps(index, indent=2).encode() + b"\n"

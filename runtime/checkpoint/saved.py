@@ -78,24 +78,25 @@ class SavedStep:
             holdings = [holding for holding in holdings if holding.rank in ranks]
         return coverage.assemble(path, holdings)
 
-    def are_equal(self, one: SavedTensor, other: SavedTensor, boxes: Iterable[Box] = ()) -> bool:
+    def are_equal(self, first: SavedTensor, second: SavedTensor, boxes: Iterable[Box] = ()) -> bool:
         """Tell whether two copies have the same chunks with the same bytes.
 
         With `boxes`, only the chunks that reach into them count. Bytes are read only where the
         copies lie in different blobs, and only up to the first chunk that differs.
         """
-        if (one.dtype, one.shape) != (other.dtype, other.shape):
+        if (first.dtype, first.shape) != (second.dtype, second.shape):
             return False
-        if one.chunks == other.chunks:
+        if first.chunks == second.chunks:
             return True
-        boxes = list(boxes) or [Box.whole(one.shape)]
-        our_chunks = select_chunks(one.chunks, boxes)
-        their_chunks = select_chunks(other.chunks, boxes)
+        boxes = list(boxes) or [Box.whole(first.shape)]
+        our_chunks = select_chunks(first.chunks, boxes)
+        their_chunks = select_chunks(second.chunks, boxes)
         if [chunk.box for chunk in our_chunks] != [chunk.box for chunk in their_chunks]:
             return False
         return all(
             our_chunk == their_chunk
-            or self._hash_chunk(our_chunk, one.dtype) == self._hash_chunk(their_chunk, one.dtype)
+            or self._hash_chunk(our_chunk, first.dtype)
+            == self._hash_chunk(their_chunk, first.dtype)
             for our_chunk, their_chunk in zip(our_chunks, their_chunks, strict=True)
         )
 

@@ -199,9 +199,9 @@ def _have_stages_moved(copies: list[SavedTensor], world: int) -> bool:
     remaining = defaultdict[Any, set[Any]](set)
     for copy in copies:
         replica = copy.mesh or copy.ranks
-        saved[copy.source].add(replica)
+        saved[copy.storage_key].add(replica)
         if max(copy.ranks) < world:
-            remaining[copy.source].add(replica)
+            remaining[copy.storage_key].add(replica)
 
     saved_counts = {len(replicas) for replicas in saved.values()}
     # Copies that all differ may be replicas that train apart, and a job can do with fewer of them.

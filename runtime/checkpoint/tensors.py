@@ -23,7 +23,7 @@ class LocalShard(NamedTuple):
     """The position of its first element in the whole."""
     shape: list[int]
     interleaved: Sequence[Tile] = ()
-    """Its tiles, if it is not one box."""
+    """The tiles of the shard, if it is not one box."""
     mesh: str | None = None
     """For a DTensor, a label that is equal on the ranks which hold it together."""
     split: Sequence[int | None] = ()

@@ -95,8 +95,8 @@ class Blend(SampleSource):
             return [f"{len(saved_sources)} sources (now {len(self._sources)})"]
 
         # Each source judges its own facts, since not every change voids a position.
-        of_blend = {key: saved.get(key) for key in ("samples", "weights")}
-        differences = super().find_differences(self.describe() | of_blend)
+        blend_facts = {key: saved.get(key) for key in ("samples", "weights")}
+        differences = super().find_differences(self.describe() | blend_facts)
         saved_contents = json.loads(saved["content"])
         for number, source in enumerate(self._sources):
             saved_facts = saved_sources[number] | {"content": saved_contents[number]}
@@ -112,8 +112,8 @@ class Blend(SampleSource):
         # Each source is asked once for all that is needed of one of its epochs.
         requests = defaultdict[tuple[int, int], list[tuple[int, int]]](list)
         for slot, position in enumerate(positions):
-            number, given_before = self._order.locate(epoch * self._length + position)
-            own_epoch, own_position = divmod(given_before, self._sizes[number])
+            number, served_before = self._order.locate(epoch * self._length + position)
+            own_epoch, own_position = divmod(served_before, self._sizes[number])
             requests[number, own_epoch].append((slot, own_position))
 
         samples: list[Any] = [None] * len(positions)
@@ -195,7 +195,7 @@ def _check_weights(weights: Any, count: int) -> list[float]:
 def _open_member(dataset: Any, seed: int | None) -> SampleSource:
     """Return the source of one dataset of a blend. With a `seed` it must come out shuffled."""
     if isinstance(dataset, ShardedDataset):
-        source = _unwrap(dataset)
+        source = _unwrap_dataset(dataset)
     else:
         source = open_source(dataset, seed=seed)
     facts = source.describe()
@@ -207,7 +207,7 @@ def _open_member(dataset: Any, seed: int | None) -> SampleSource:
     return source
 
 
-def _unwrap(dataset: ShardedDataset) -> SampleSource:
+def _unwrap_dataset(dataset: ShardedDataset) -> SampleSource:
     """Return the samples of a `ShardedDataset`. The blend does not use its position."""
     source = dataset._source
     extras = [f".{kind}()" for kind, _ in dataset._stages if kind != "map"]

@@ -78,14 +78,14 @@ class BlendOrder:
                 pending.append((node.sides[1], dealt - went_left))
         return counts
 
-    def find_position(self, source: int, given: int) -> int:
-        """Find the position at which a source gives its next sample after `given` others."""
+    def find_position(self, source: int, served_count: int) -> int:
+        """Find the position at which a source gives its next sample after `served_count` others."""
         # The source is less than 2 samples behind its share, so the position is below `high`.
         low = 0
-        high = (given + 3) * self._root.parts // self.parts[source] + 1
+        high = (served_count + 3) * self._root.parts // self.parts[source] + 1
         while low < high:
             middle = (low + high) // 2
-            if self.count(middle + 1)[source] > given:
+            if self.count(middle + 1)[source] > served_count:
                 high = middle
             else:
                 low = middle + 1

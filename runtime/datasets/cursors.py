@@ -61,7 +61,7 @@ class Cursor:
         self.mark: tuple[ReadTask, int] | None = None
         """The task that the loop is in, and the position before which all is consumed."""
 
-    def tasks(self, size: int | None) -> Iterator[ReadTask]:
+    def deal_tasks(self, size: int | None) -> Iterator[ReadTask]:
         """Yield the rest of the epoch in batches of `size`, as far as it can be had now."""
         raise NotImplementedError
 
@@ -94,18 +94,18 @@ class Cursor:
         """Go to the beginning of epoch 0."""
         self.go_to_epoch(0)
 
-    def state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, Any]:
         """Return the position as plain data, for a checkpoint."""
         # torch's `dcp.load` refuses a checkpoint that lacks one of these keys, so add none.
         return {"format": _FORMAT, "mode": self.mode, **self.source.describe(), "epoch": self.epoch}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Go to a position that `state` has returned."""
-        self._check(state)
+        """Go to a position that `get_state` has returned."""
+        self._check_state(state)
         self.go_to_epoch(state["epoch"])
         self.resumed_epoch = self.epoch
 
-    def _check(self, state: Mapping[str, Any]) -> None:
+    def _check_state(self, state: Mapping[str, Any]) -> None:
         """Refuse a state that is no position in this source."""
         if "format" not in state:
             raise MisuseError(f"{state!r:.60} is not what a dataset's state_dict() gives")
@@ -183,7 +183,7 @@ class OrderedCursor(Cursor):
 
         return ReadTask(epoch, find_start(self.rank), find_start(self.rank + 1), first, last)
 
-    def tasks(self, size: int | None) -> Iterator[ReadTask]:
+    def deal_tasks(self, size: int | None) -> Iterator[ReadTask]:
         size = size or self.world
         if size != self.size and not self._is_between_steps():
             raise MisuseError(
@@ -239,16 +239,16 @@ class OrderedCursor(Cursor):
         self.rank = rank
         self.world = world
 
-    def state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, Any]:
         position, taken = self.get_position()
         # Within a step the position is this rank's alone, and needs these facts as well.
         own = []
         if not self._holds_for_all():
             own = [self.rank, self.world, self.size, taken, self.in_step]
-        return super().state() | {"position": position, "own": own}
+        return super().get_state() | {"position": position, "own": own}
 
     def load(self, state: Mapping[str, Any]) -> None:
-        self._check(state)
+        self._check_state(state)
         for_all = (self.rank, self.world, self.size, 0, True)
         rank, world, size, taken, in_step = state.get("own") or for_all
         if (rank, world) != (self.rank, self.world):

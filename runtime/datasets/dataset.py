@@ -86,7 +86,7 @@ class ShardedDataset(IterableDataset[Any]):
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the last item that the loop has got. In dynamic mode all ranks
         call it, unless `alone=True`."""
-        return self._progress.state()
+        return self._progress.get_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on from a saved position, also in a loop that is under way. In dynamic mode all ranks
@@ -108,7 +108,7 @@ class ShardedDataset(IterableDataset[Any]):
             return read_items(self._source, tasks, self._stages)
 
         def read_rest(cursor: Cursor) -> MarkedItems:
-            return read_tasks(cursor.tasks(self._size))
+            return read_tasks(cursor.deal_tasks(self._size))
 
         worker = get_worker_info()
         if worker is not None:

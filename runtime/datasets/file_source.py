@@ -75,7 +75,7 @@ class FileSource(SampleSource):
         samples = []
         for window, numbers in self._find_numbers(epoch, positions):
             if window is not self._window:
-                self._enter(window)
+                self._enter_window(window)
             samples += reader.read(numbers)
         return samples
 
@@ -104,7 +104,7 @@ class FileSource(SampleSource):
             yield window, window.find_numbers(positions[begin:end])
             begin = end
 
-    def _enter(self, window: Window) -> None:
+    def _enter_window(self, window: Window) -> None:
         """Go to a new window, and tell the reader which samples will be needed."""
         assert self._order is not None
         self._window = window

@@ -237,8 +237,8 @@ def _check_split(split: object) -> list[str] | None:
     if split is None:
         return None
     # `datasets.Split.TRAIN` is no string, but prints as one.
-    given = split if isinstance(split, list | tuple) else str(split).split("+")
-    names = [str(name).strip() for name in given]
+    given_names = split if isinstance(split, list | tuple) else str(split).split("+")
+    names = [str(name).strip() for name in given_names]
     if not names or not all(re.fullmatch(r"[\w.-]+", name) for name in names):
         raise MisuseError(
             f"split={split!r}: give a name such as 'train', a list of names, or 'all'. For a part "
@@ -270,13 +270,13 @@ def _find_all_splits(
 
     common_root = _find_common_folder([f"{root}/" for root in files_by_root])
     splits = {}
-    untold = []
+    files_without_split = []
     for root, files in files_by_root.items():
-        told = find_below(root, files)
-        splits.update(told)
-        if not told:
-            untold += files
-    return splits | find_below(common_root, untold)
+        own_splits = find_below(root, files)
+        splits.update(own_splits)
+        if not own_splits:
+            files_without_split += files
+    return splits | find_below(common_root, files_without_split)
 
 
 def _refuse_missing_splits(
@@ -288,12 +288,12 @@ def _refuse_missing_splits(
     for name in wanted:
         if name in present:
             continue
-        there = "no name of a file tells of a split"
+        hint = "no name of a file tells of a split"
         if splits:
-            there = f"there are {join_names(present)}"
+            hint = f"there are {join_names(present)}"
         subject = join_names(list(paths), _MAX_NAMED_FILES)
         raise DatasetError(
-            f"{subject} has no split {name!r}{suggest_name(name, present)}: {there}",
+            f"{subject} has no split {name!r}{suggest_name(name, present)}: {hint}",
             paths[0],
         )
 

@@ -22,7 +22,7 @@ from runtime.errors import MisuseError
 log = logging.getLogger(__name__)
 
 _MAX_COMPARED = 100
-"""Each comparison is remembered, and a program may make a new loader in every step."""
+"""The most sources that are compared. Each is remembered, and a program may make one each step."""
 
 
 def find_group(link: ControlLink, options: Mapping[str, Any]) -> ReaderGroup:
@@ -74,7 +74,7 @@ def check_agreement(cursor: OrderedCursor, number: int) -> None:
     key = f"source {number} of {cursor.world} ranks in attempt {attempt}"
     name = cursor.source.name
 
-    if _differs(key, facts, cursor.rank):
+    if _differs_from_other_ranks(key, facts, cursor.rank):
         message = (
             f"rank {cursor.rank} has {name!r} with {json.dumps(facts):.200}, but another rank has "
             "another length or seed. All ranks make the same loaders in the same order, over the "
@@ -87,7 +87,7 @@ def check_agreement(cursor: OrderedCursor, number: int) -> None:
             return
         raise MisuseError(message)
 
-    if _differs(f"content of {key}", content, cursor.rank):
+    if _differs_from_other_ranks(f"content of {key}", content, cursor.rank):
         log.warning(
             "%r has other samples on rank %d than on another rank, or has them in another order. "
             "The ranks share it by position, so some samples may come twice and others never. "
@@ -97,7 +97,7 @@ def check_agreement(cursor: OrderedCursor, number: int) -> None:
         )
 
 
-def _differs(key: str, value: Any, rank: int) -> bool:
+def _differs_from_other_ranks(key: str, value: Any, rank: int) -> bool:
     """Publish a value, and tell whether another rank has published another one under this key."""
     digest = str(stable_hash(json.dumps(value, sort_keys=True)))
     link = get_link(None)

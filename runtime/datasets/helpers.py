@@ -73,8 +73,9 @@ class _Helper:
         """Start the process, or its successor."""
         self._pipe, far_end = self._context.Pipe()
         # A stream must come again as it was; random changes to single samples should not.
-        is_stream = isinstance(self._settings["dataset"], IterableDataset)
-        seed = self._seed if is_stream else self._seed + self.delivered_count * self._count
+        seed = self._seed
+        if not isinstance(self._settings["dataset"], IterableDataset):
+            seed += self.delivered_count * self._count
         with far_end:
             self._process = self._context.Process(
                 target=_serve,

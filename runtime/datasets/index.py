@@ -18,7 +18,7 @@ from runtime.datasets.shares import MAX_SHARDS
 from runtime.errors import DatasetError
 
 _LEAST_PARQUET_ROWS = 1000
-"""Smaller row groups share a block, so that the cache gets no flood of small files."""
+"""The fewest rows of a block. Smaller row groups share one, to keep the cache's files few."""
 
 
 class _ScanResult(NamedTuple):
@@ -115,8 +115,8 @@ class Index:
         total = firsts[-1]
         if not total or self.total not in (0, total):
             others = " and the other files" if len(self.files) > 1 else ""
-            said = f", but total_samples={self.total}" if self.total else ""
-            raise DatasetError(f"{self.files[0]}{others}: {total} samples are there{said}")
+            expected_note = f", but total_samples={self.total}" if self.total else ""
+            raise DatasetError(f"{self.files[0]}{others}: {total} samples are there{expected_note}")
 
         facts = [f"{scan.samples} {scan.ends}" for scan in scans]
         index = replace(

@@ -187,7 +187,7 @@ class ShardIterator:
 
         In dynamic mode all ranks call it, unless `alone=True`.
         """
-        return self._cursor.state()
+        return self._cursor.get_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on from a saved state. In dynamic mode all ranks call it, which voids old leases."""
@@ -232,7 +232,7 @@ class ShardIterator:
 
     def _slice_steps(self) -> Iterator[Shard]:
         order = self._index.make_order(self.epoch)
-        for task in self._cursor.tasks(self._size):
+        for task in self._cursor.deal_tasks(self._size):
             for place, start, end in order.split_into_runs(task.start, task.end):
                 self._last = task
                 self._cursor.mark = (task, order.find_start(place) + end)

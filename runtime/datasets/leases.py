@@ -68,7 +68,7 @@ class DynamicCursor(Cursor):
         self.leases[task] = lease
         return task
 
-    def tasks(self, size: int | None) -> Iterator[ReadTask]:
+    def deal_tasks(self, size: int | None) -> Iterator[ReadTask]:
         step = size or _DEFAULT_TASK_SIZE
         while True:
             lease = self.dataset.link.ask(self.make_lease_request())
@@ -133,10 +133,10 @@ class DynamicCursor(Cursor):
             return False
         return super().finish()
 
-    def state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, Any]:
         self.acknowledge(partly=True)
         with self._pause_all_ranks("state_dict"):
-            return super().state() | {"ledger": self.dataset.ask(GetLeaseSnapshot)}
+            return super().get_state() | {"ledger": self.dataset.ask(GetLeaseSnapshot)}
 
     def load(self, state: Mapping[str, Any]) -> None:
         super().load(state)
@@ -147,7 +147,7 @@ class DynamicCursor(Cursor):
                 self.dataset.ask(RestoreLeases, snapshot=state["ledger"])
 
     def reset(self) -> None:
-        self.load(super().state() | {"epoch": 0, "ledger": []})
+        self.load(super().get_state() | {"epoch": 0, "ledger": []})
 
     @contextmanager
     def _pause_all_ranks(self, call: str) -> Iterator[None]:

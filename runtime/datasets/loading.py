@@ -46,15 +46,17 @@ def loader(
                 f"loader() takes no {name}: it shares the samples among the ranks itself"
             )
 
-    given = {name: options.pop(name, None) for name in _DATASET_OPTIONS}
-    given = {
-        name: value for name, value in given.items() if value is not None and value is not False
+    given_options = {name: options.pop(name, None) for name in _DATASET_OPTIONS}
+    given_options = {
+        name: value
+        for name, value in given_options.items()
+        if value is not None and value is not False
     }
     if not isinstance(dataset, ShardedDataset):
-        dataset = ShardedDataset(dataset, **given)
-    elif given:
+        dataset = ShardedDataset(dataset, **given_options)
+    elif given_options:
         raise MisuseError(
-            f"{min(given)}= goes to ShardedDataset(), not to its loader; "
+            f"{min(given_options)}= goes to ShardedDataset(), not to its loader; "
             "for files, shuffle= and seed= go to register()"
         )
 
@@ -145,7 +147,7 @@ class ShardedLoader(DataLoader[Any]):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the last batch that the loop has got."""
-        return self._progress.state()
+        return self._progress.get_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on from a saved position, also in a loop that is under way."""
@@ -203,7 +205,7 @@ class _TaskSampler:
         self._size = size
 
     def __iter__(self) -> Iterator[ReadTask]:
-        return self._cursor.tasks(self._size.get_global_size(self._cursor))
+        return self._cursor.deal_tasks(self._size.get_global_size(self._cursor))
 
 
 class _InProcessBatches:

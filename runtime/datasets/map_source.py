@@ -17,7 +17,7 @@ class MapSource(SampleSource):
     def __init__(self, dataset: Any, seed: int | None) -> None:
         self.name = type(dataset).__name__
         self._dataset = dataset
-        self._length = _measure(dataset)
+        self._length = _measure_length(dataset)
         self._seed = seed
         self._fingerprint = compute_fingerprint(dataset)
         self._order: Permutation | None = None
@@ -49,7 +49,7 @@ class MapSource(SampleSource):
         return self._order.look_up(positions)
 
 
-def _measure(dataset: Any) -> int:
+def _measure_length(dataset: Any) -> int:
     """Return the length of a map-style dataset, and refuse anything else."""
     from torch.utils.data import IterableDataset
 

@@ -15,7 +15,7 @@ from runtime.datasets.ring import stable_hash
 
 _ROUNDS = 8
 _BLOCK = 4096
-"""So many positions are computed at once, since each call of numpy has a fixed cost."""
+"""The number of positions that are computed at once, since each call of numpy has a fixed cost."""
 _MIN_HALF_BITS = 4
 """A Feistel network with narrower halves prefers some orders to others."""
 

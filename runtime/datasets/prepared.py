@@ -36,11 +36,11 @@ class PreparedLoader(ShardedLoader):
     """A loader that does what accelerate expects of a prepared one."""
 
     use_stateful_dataloader = True
-    """Makes `save_state` and `load_state` include the position."""
+    """This makes `save_state` and `load_state` include the position."""
     end_of_dataloader = False
-    """Makes `accumulate` step the optimizer at the epoch's last batch."""
+    """This makes `accumulate` step the optimizer at the epoch's last batch."""
     remainder = 0
-    """Tells `gather_for_metrics` that no batch is padded."""
+    """This tells `gather_for_metrics` that no batch is padded."""
     device: Any = None
     non_blocking = False
 
@@ -66,13 +66,13 @@ class PreparedLoader(ShardedLoader):
             with closing(super().__iter__()) as batches:
                 for batch in batches:
                     self.end_of_dataloader = self._progress.cursor.is_spent()
-                    yield self._place(batch)
+                    yield self._move_to_device(batch)
         finally:
             # A loop that was left early may be collected after accelerate has reset its state.
             if gradient_state.initialized:
                 gradient_state._remove_dataloader(self)
 
-    def _place(self, batch: Any) -> Any:
+    def _move_to_device(self, batch: Any) -> Any:
         from accelerate.utils import send_to_device
 
         if self.device is None:
@@ -103,12 +103,12 @@ def prepare(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs:
         )
     elif _is_left_to_accelerate(dataloader, group, settings):
         return original(dataloader, **settings)
-    elif _EVALUATING.intersection(list_callers()) and _only_maps(dataset):
+    elif _EVALUATING.intersection(list_callers()) and _has_only_map_stages(dataset):
         return original(_make_evaluation_loader(dataloader), **settings)
     else:
-        prepared = _convert(dataloader, bool(settings.get("split_batches")))
+        prepared = _convert_loader(dataloader, bool(settings.get("split_batches")))
 
-    _join(dataset, group)
+    _join_group(dataset, group)
     prepared.device = device
     prepared.non_blocking = bool(settings.get("non_blocking"))
     # DeepSpeed's configuration is filled in from this. `DataLoader` forbids setting it.
@@ -150,14 +150,14 @@ def _is_left_to_accelerate(
         return cursor.is_group_given and cursor.world == 1
     # Alone, accelerate loses nothing. It keeps batches full after a filter, and torchdata's states
     # can be loaded only by torchdata.
-    return not _only_maps(dataset) or bool(settings.get("use_stateful_dataloader"))
+    return not _has_only_map_stages(dataset) or bool(settings.get("use_stateful_dataloader"))
 
 
-def _only_maps(dataset: ShardedDataset) -> bool:
+def _has_only_map_stages(dataset: ShardedDataset) -> bool:
     return all(kind in ("map", "prefetch") for kind, _ in dataset._stages)
 
 
-def _convert(dataloader: Any, split_batches: bool) -> PreparedLoader:
+def _convert_loader(dataloader: Any, split_batches: bool) -> PreparedLoader:
     """Return our loader with the settings of a plain `DataLoader`."""
     dataset = dataloader.dataset
     if dataloader.batch_size is None:
@@ -171,7 +171,7 @@ def _convert(dataloader: Any, split_batches: bool) -> PreparedLoader:
     return PreparedLoader(dataset, batch_size, dataloader.collate_fn, options)
 
 
-def _join(dataset: ShardedDataset, group: ReaderGroup) -> None:
+def _join_group(dataset: ShardedDataset, group: ReaderGroup) -> None:
     """Share the dataset among accelerate's data-parallel ranks."""
     cursor = dataset._progress.cursor
     if not isinstance(cursor, OrderedCursor):

@@ -23,12 +23,18 @@ log = logging.getLogger(__name__)
 
 _MAX_WORKERS = 256
 
-# The places in the shared memory. From `_FINISHED` on each worker has one, which holds the epoch
-# that it has finished, plus one.
-_EPOCH, _POSITION, _TAKEN, _USE, _FINISHED = range(5)
+# The slots of the shared memory. The first three hold the cursor's epoch and position.
+_EPOCH = 0
+_POSITION = 1
+_TAKEN = 2
+_WORKER_STATUS = 3
+_FINISHED = 4
+"""From this slot on, each worker has one with the epoch that it has finished, plus one."""
 
-# The values at `_USE`: no worker has begun, they are within an epoch, or they have read it all.
-_UNUSED, _READING, _READ = range(3)
+# The values of the slot `_WORKER_STATUS`.
+_UNUSED = 0  # No worker has begun.
+_READING = 1  # The workers are within an epoch.
+_READ = 2  # The workers have read the whole epoch.
 
 _source_numbers = count()
 
@@ -42,7 +48,7 @@ class ReadProgress:
 
     def __init__(self, cursor: Cursor) -> None:
         self._cursor = cursor
-        self._reading = weakref.WeakSet[Any]()
+        self._open_loops = weakref.WeakSet[Any]()
         self._stages: object = None
         """The stages of the loop that reads."""
         self._shared = torch.zeros(_FINISHED + _MAX_WORKERS, dtype=torch.int64, device="cpu")
@@ -52,24 +58,24 @@ class ReadProgress:
         """True if the program has read or set the epoch since a state was loaded."""
         self._is_read_ahead = False
         """True if the loop is one of accelerate's, which are one batch ahead of the program."""
-        self._unchecked_number = next(_source_numbers) if _needs_agreement(cursor) else None
-        self._publish()
+        self._unchecked_source_number = next(_source_numbers) if _needs_agreement(cursor) else None
+        self._mirror_cursor()
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_reading": None, "_stages": None}
+        return vars(self) | {"_open_loops": None, "_stages": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update(state, _reading=weakref.WeakSet())
+        vars(self).update(state, _open_loops=weakref.WeakSet())
 
     @property
     def cursor(self) -> Cursor:
         """Return the cursor, brought up to date with the process group and the loader's workers."""
         self._follow_torch_group()
-        if self._shared[_USE] != _UNUSED and get_worker_info() is None:
+        if self._shared[_WORKER_STATUS] != _UNUSED and get_worker_info() is None:
             epoch_of_workers = int(self._shared[_EPOCH])
             if epoch_of_workers != self._cursor.epoch:
                 self._cursor.go_to_epoch(epoch_of_workers)
-        if not self._reading:
+        if not self._open_loops:
             self._leave_spent_epoch()
         return self._cursor
 
@@ -96,12 +102,12 @@ class ReadProgress:
 
     def move(self, change: Callable[[Any], object] = lambda cursor: None) -> None:
         """End what reads ahead, give the leases back, and let `change` set the cursor."""
-        for items in list(self._reading):
+        for items in list(self._open_loops):
             items.close()
         self.cursor.release()
         self._cursor.jump_count += 1
         change(self._cursor)
-        self._publish()
+        self._mirror_cursor()
 
     def regroup(self, rank: int, world: int) -> None:
         """Share the samples among these ranks from now on. For ordered mode only."""
@@ -109,16 +115,16 @@ class ReadProgress:
         self.move(lambda cursor: cursor.regroup(rank, world))
         self._cursor.is_group_given = True
 
-    def state(self) -> dict[str, Any]:
+    def get_state(self) -> dict[str, Any]:
         """Return the position for a checkpoint, or refuse where it would not be exact."""
         if get_worker_info() is not None:  # torchdata's StatefulDataLoader asks each worker
             return {"worker": self._worker_state or {}}
-        if self._shared[_USE] != _UNUSED:
+        if self._shared[_WORKER_STATUS] != _UNUSED:
             raise MisuseError(
                 "the workers of a plain DataLoader do not tell how far they are: "
                 "use runtime.data.loader(dataset, num_workers=...)"
             )
-        if self._is_read_ahead and self._reading and not callers.is_called_by_accelerate():
+        if self._is_read_ahead and self._open_loops and not callers.is_called_by_accelerate():
             log.warning(
                 "accelerate has read ahead in %r, so a resume from this position skips samples: "
                 "prepare runtime.data.loader(dataset) instead of a DataLoader",
@@ -126,14 +132,14 @@ class ReadProgress:
             )
         if self._cursor.mode == "dynamic":  # or a rank that waits for our shards could not join in
             self.move()
-        return self.cursor.state()
+        return self.cursor.get_state()
 
     def load(self, state: Mapping[str, Any]) -> None:
-        """Go to a position that `state` has returned."""
+        """Go to a position that `get_state` has returned."""
         if get_worker_info() is not None:
             self._worker_state = state["worker"] and {**state["worker"], "resumes": True}
             return
-        if self._shared[_USE] == _READING:
+        if self._shared[_WORKER_STATUS] == _READING:
             raise MisuseError(
                 "the workers of a plain DataLoader have read ahead: "
                 "load before iter(), or use runtime.data.loader(dataset, ...)"
@@ -170,7 +176,7 @@ class ReadProgress:
         self, read: Callable[[Cursor], MarkedItems], in_step: bool, stages: object
     ) -> Iterator[Any]:
         """Yield the rest of the epoch. If the cursor is set meanwhile, go on from there."""
-        if self._reading and self._stages != stages:
+        if self._open_loops and self._stages != stages:
             raise MisuseError(
                 "two loops read from one position: make a ShardedDataset for each, "
                 "and call map or filter on that"
@@ -185,7 +191,7 @@ class ReadProgress:
             cursor = self._cursor
             jumps = cursor.jump_count
             with closing(read(cursor)) as items:
-                self._reading.add(items)
+                self._open_loops.add(items)
                 for mark, item in items:
                     cursor.mark = mark
                     cursor.in_step &= in_step
@@ -195,7 +201,7 @@ class ReadProgress:
                 continue
             self._warn_of_empty_loop()
             if cursor.finish():
-                self._publish()
+                self._mirror_cursor()
                 return
 
     def read_in_worker(
@@ -220,7 +226,7 @@ class ReadProgress:
             begin = self._worker_state["begin"]
             done = self._worker_state["done"]
         else:
-            begin = shared[:_USE].tolist()
+            begin = shared[:_WORKER_STATUS].tolist()
             done = 0
         self._worker_state = {"begin": begin, "done": done}
 
@@ -228,12 +234,12 @@ class ReadProgress:
         cursor.epoch = epoch
         cursor.begin = (begin[_POSITION], begin[_TAKEN])
         cursor.mark = None
-        shared[_USE] = _READING
+        shared[_WORKER_STATUS] = _READING
         finished = shared[_FINISHED:][:workers]
         finished[worker] = 0
 
         def read_share() -> Iterator[Any]:
-            share = islice(cursor.tasks(size), worker, None, workers)
+            share = islice(cursor.deal_tasks(size), worker, None, workers)
             tasks = (
                 task._replace(start=max(task.start, done)) for task in share if task.end > done
             )
@@ -249,7 +255,7 @@ class ReadProgress:
     def _follow_torch_group(self) -> None:
         """Take over the ranks of a process group, which may be younger than the dataset."""
         cursor = self._cursor
-        if isinstance(cursor, OrderedCursor) and not cursor.is_group_given and not self._reading:
+        if isinstance(cursor, OrderedCursor) and not cursor.is_group_given and not self._open_loops:
             group = groups.find_torch_group()
             if group is not None:
                 cursor.regroup(group.rank, group.world)
@@ -258,12 +264,12 @@ class ReadProgress:
         """Compare the source with the other ranks', at the first loop. By then they are known."""
         cursor = self.cursor
         if (
-            self._unchecked_number is not None
+            self._unchecked_source_number is not None
             and isinstance(cursor, OrderedCursor)
             and cursor.world > 1
         ):
-            groups.check_agreement(cursor, self._unchecked_number)
-            self._unchecked_number = None
+            groups.check_agreement(cursor, self._unchecked_source_number)
+            self._unchecked_source_number = None
 
     def _warn_of_empty_loop(self) -> None:
         """Warn a program that may have taken the empty rest of an epoch for a whole one.
@@ -286,16 +292,18 @@ class ReadProgress:
     def _leave_spent_epoch(self) -> None:
         """End the epoch for a loop that stopped at its last item, as `zip` does."""
         in_main_process = get_worker_info() is None
-        if in_main_process and self._cursor.is_spent() and self._shared[_USE] == _UNUSED:
+        if in_main_process and self._cursor.is_spent() and self._shared[_WORKER_STATUS] == _UNUSED:
             self._cursor.go_to_next_epoch()
-            self._publish()
+            self._mirror_cursor()
 
-    def _publish(self) -> None:
+    def _mirror_cursor(self) -> None:
         """Mirror the cursor in the shared memory, and forget what workers have noted there."""
-        where = self._cursor.get_position() if isinstance(self._cursor, OrderedCursor) else (0, 0)
+        position = (0, 0)
+        if isinstance(self._cursor, OrderedCursor):
+            position = self._cursor.get_position()
         shared = self._shared.numpy()
-        shared[:_USE] = (self._cursor.epoch, *where)
-        shared[_USE:] = 0
+        shared[:_WORKER_STATUS] = (self._cursor.epoch, *position)
+        shared[_WORKER_STATUS:] = 0
 
 
 def _needs_agreement(cursor: Cursor) -> bool:

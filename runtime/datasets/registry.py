@@ -146,8 +146,8 @@ class DatasetRegistry:
                 f"path is a dict with the keys {list(path)}: register each split under an id of "
                 "its own, with its files as the path"
             )
-        given = [path] if isinstance(path, str | os.PathLike) else path
-        paths = [os.fspath(given_path) for given_path in given] or [""]
+        given_paths = [path] if isinstance(path, str | os.PathLike) else path
+        paths = [os.fspath(given_path) for given_path in given_paths] or [""]
         listed_files = find_files(paths, format, split, needed=not total)
         if dataset_id == "":
             listed_files.warnings.append("it is under an empty id: give it a name, such as 'train'")
@@ -190,7 +190,7 @@ class DatasetRegistry:
             if is_our_turn:
                 if not index.total:
                     index = index.scan()
-                compressed_index = zlib.compress(_encode(index))
+                compressed_index = zlib.compress(_encode_index(index))
                 registration = RegisterDataset(name, facts, compressed_index, index.shards)
         finally:
             if is_our_turn:
@@ -305,7 +305,7 @@ class DatasetRegistry:
         return RegisteredDataset(name, self._link, description.version, description.epoch, index)
 
     def _list_members(self, worker: int | str, epoch: str) -> WeightChanges:
-        """Return the members as changes: first the ranks, then those by hand, then the absent."""
+        """Return the members as changes: first the ranks, then manual ones, then the absent."""
         manual_changes = self._ask(ListWeightChanges())
         rank_ids, absent_ids = self._link.list_members(worker, epoch, bool(manual_changes))
         joined = [(rank_id, 1) for rank_id in rank_ids]
@@ -326,11 +326,11 @@ def announce(line: str) -> None:
 
 
 def _digest_facts(index: Index) -> str:
-    """Make the digest by which the ledger knows a dataset that has not been scanned yet."""
-    digest = hashlib.sha256(_encode(index))
+    """Make the digest by which the master knows a dataset that has not been scanned yet."""
+    digest = hashlib.sha256(_encode_index(index))
     if index.total:
         return digest.hexdigest()  # With `total_samples`, the files need not even exist.
-    # A ledger may outlive a change of the files, and sizes do not show a swap of equal ones.
+    # A coordinator may outlive a change of the files, and sizes do not show a swap of equal ones.
     files_of_size = Counter(index.sizes)
     files = zip(index.files, index.sizes, strict=True)
     alike = [(path, size) for path, size in files if files_of_size[size] > 1]
@@ -340,5 +340,5 @@ def _digest_facts(index: Index) -> str:
     return digest.hexdigest()
 
 
-def _encode(index: Index) -> bytes:
+def _encode_index(index: Index) -> bytes:
     return json.dumps(vars(index), sort_keys=True).encode()

@@ -87,8 +87,8 @@ class ConsistentHash:
     def from_json(cls, text: str) -> ConsistentHash:
         """Make a ring of what `to_json` has returned. Raises `MisuseError` for other text."""
         try:
-            found = json.loads(text)
-            return cls((), found["vnodes"], dict(found["nodes"]))
+            fields = json.loads(text)
+            return cls((), fields["vnodes"], dict(fields["nodes"]))
         except (ValueError, KeyError, TypeError):
             raise MisuseError(f"{text!r:.60} is not what to_json() gives") from None
 

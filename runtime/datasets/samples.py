@@ -132,7 +132,7 @@ class SampleReader:
         self._versions: dict[str, tuple[int | str, ...]] = {}
         """The version of each file that samples were last read from, by its path."""
         self._next_touch = 0.0
-        self._wanted: Sequence[range] = ()
+        self._prefetched_ranges: Sequence[range] = ()
         self._prefetching = SerialExecutor("dataset-prefetch")
         weakref.finalize(self, fetching.close_files)
 
@@ -152,10 +152,10 @@ class SampleReader:
             for ready in (*self._earlier.values(), *self._ready)
             if any(ready.first < numbers.stop and numbers.start < ready.stop for numbers in soon)
         }
-        self._start_anew()
+        self._forget_loaded_parts()
         if self._is_remote:
-            self._wanted = [*soon, *later]
-            self._prefetching.submit(self._prefetch, self._wanted)
+            self._prefetched_ranges = [*soon, *later]
+            self._prefetching.submit(self._prefetch, self._prefetched_ranges)
 
     def read(self, numbers: Sequence[int]) -> list[Any]:
         """Return new samples with these numbers. Raises `DatasetError`."""
@@ -171,9 +171,9 @@ class SampleReader:
                     path = ready.loaded.path
                     problem = f"{path}, or its cache, changes while it is read"
                     raise DatasetError(problem, path) from None
-                self._start_anew()
+                self._forget_loaded_parts()
 
-    def _start_anew(self) -> None:
+    def _forget_loaded_parts(self) -> None:
         """Make the next read look which version of each file is there."""
         self._layouts.clear()
         self._ready.clear()
@@ -190,7 +190,7 @@ class SampleReader:
             else:
                 missing.append(number)
         if missing:
-            self._load(missing)
+            self._load_parts(missing)
             return self._find_ready(numbers)
 
         if time.monotonic() >= self._next_touch:
@@ -236,7 +236,7 @@ class SampleReader:
     def _make_layout(self, file: int) -> _FileLayout:
         return _FileLayout(self._index, file, self._cache)
 
-    def _load(self, numbers: Sequence[int]) -> None:
+    def _load_parts(self, numbers: Sequence[int]) -> None:
         """Make the parts of these samples ready."""
         files = list(map(self._index.locate, numbers))
         new_files = sorted(set(files).difference(self._layouts))
@@ -250,7 +250,7 @@ class SampleReader:
         for span, file in spans.items():
             earlier = self._earlier.pop(span.part.key, None)
             if earlier is not None and earlier.first == span.numbers.start:
-                self._add(earlier)
+                self._add_ready_part(earlier)
             else:
                 missing[span.part] = file, span.numbers
 
@@ -263,7 +263,7 @@ class SampleReader:
                     part.file.path,
                 )
             self._warn_of_edit(part.file)
-            self._add(
+            self._add_ready_part(
                 _ReadyPart(samples.start, samples.stop, loaded, self._make_decoder(file, loaded))
             )
 
@@ -279,7 +279,7 @@ class SampleReader:
             )
         self._versions[file.path] = version
 
-    def _add(self, ready: _ReadyPart) -> None:
+    def _add_ready_part(self, ready: _ReadyPart) -> None:
         place = bisect(self._firsts, ready.first)
         self._firsts.insert(place, ready.first)
         self._ready.insert(place, ready)
@@ -304,11 +304,13 @@ class SampleReader:
 
         def is_still_wanted() -> bool:
             # The interpreter's exit waits for this thread.
-            return wanted is self._wanted and threading.main_thread().is_alive()
+            return wanted is self._prefetched_ranges and threading.main_thread().is_alive()
 
         def fetch(part: FilePart) -> None:
             with suppress(EntryBusy):
-                self._cache.make(part.key, lambda writer: part.build(writer, _ignore), wait=False)
+                self._cache.make(
+                    part.key, lambda writer: part.build(writer, _ignore_progress), wait=False
+                )
 
         # The read that needs a part meets the same error again, and raises it to the user.
         with suppress(DatasetError, CacheUnwritable):
@@ -319,5 +321,5 @@ class SampleReader:
             list(map_on_threads(fetch, missing, S3_THREADS))
 
 
-def _ignore(done: int) -> None:
+def _ignore_progress(done: int) -> None:
     """Take the progress of work in the background, which is not shown."""

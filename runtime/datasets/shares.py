@@ -18,7 +18,7 @@ from runtime.errors import MisuseError, join_names
 
 MAX_SHARDS = 1_000_000
 _MAX_PASSED_GIVERS = 16
-"""A new worker stops taking once it has passed over about so many others, whose smallest item was
+"""About how many others a new worker passes over before it stops, because their smallest item is
 too large for it."""
 WeightChanges = tuple[tuple[str, float], ...]
 """Workers with their weights in the order of their coming; weight 0 removes one."""
@@ -53,29 +53,29 @@ class _Division:
         self.shares[new] = own
         self._weight[new] = weight
         self._load[new] = sum(self._sizes) if own else 0
-        passed = [new]
-        while self._givers and len(passed) < _MAX_PASSED_GIVERS:
+        passed_over = [new]
+        while self._givers and len(passed_over) < _MAX_PASSED_GIVERS:
             negated_fullness, _, giver = heapq.heappop(self._givers)
             size = self._sizes[self.shares[giver][-1]]
             if (self._load[new] + size) / weight >= -negated_fullness:
-                passed.append(giver)
+                passed_over.append(giver)
                 continue
             own.append(self.shares[giver].pop())
             self._load[new] += size
             self._load[giver] -= size
-            self._offer(giver)
+            self._offer_as_giver(giver)
         own.sort()
-        for worker in passed:
-            self._offer(worker)
+        for worker in passed_over:
+            self._offer_as_giver(worker)
 
-    def _remove(self, gone: str) -> None:
+    def _remove(self, removed_worker: str) -> None:
         """Remove a worker, and give each of its items to the emptiest of the others."""
-        left = self.shares.pop(gone)
-        del self._weight[gone]
+        orphaned_items = self.shares.pop(removed_worker)
+        del self._weight[removed_worker]
         takers = sorted(
             (self._measure_fullness(worker), self._number[worker], worker) for worker in self.shares
         )
-        for item in left if takers else ():
+        for item in orphaned_items if takers else ():
             _, number, taker = takers[0]
             self.shares[taker].append(item)
             self._load[taker] += self._sizes[item]
@@ -83,9 +83,9 @@ class _Division:
         self._givers = []
         for worker, share in self.shares.items():
             share.sort()
-            self._offer(worker)
+            self._offer_as_giver(worker)
 
-    def _offer(self, worker: str) -> None:
+    def _offer_as_giver(self, worker: str) -> None:
         """Put a worker on the heap of givers, if it can spare an item."""
         if len(self.shares[worker]) > 1:
             giver = (-self._measure_fullness(worker), -self._number[worker], worker)

@@ -46,9 +46,13 @@ def read_items(
 
 
 def _batch(items: MarkedItems, size: int, drop_last: bool) -> MarkedItems:
+    """Yield lists of `size` items, each with the mark of its last item."""
     smallest = size if drop_last else 1
-    while len(taken := list(islice(items, size))) >= smallest:
-        last_mark = taken[-1][0]
+    while True:
+        taken = list(islice(items, size))
+        if len(taken) < smallest:
+            return
+        last_mark, _ = taken[-1]
         yield last_mark, [item for _, item in taken]
 
 

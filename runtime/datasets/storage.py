@@ -60,9 +60,11 @@ def _cut_at_wildcards(pattern: str) -> str:
     return re.split(r"[*?\[]", pattern)[0]
 
 
-def _list_disk(given: str) -> Listing:
+def _list_disk(given_path: str) -> Listing:
     """List a local file, folder or pattern."""
-    path = given if os.path.exists(given) else os.path.expandvars(os.path.expanduser(given))
+    path = given_path
+    if not os.path.exists(path):
+        path = os.path.expandvars(os.path.expanduser(path))
     is_folder = os.path.isdir(path)
     if is_folder:
         root = path
@@ -75,7 +77,7 @@ def _list_disk(given: str) -> Listing:
         root = os.path.dirname(_cut_at_wildcards(path))
         names = glob.glob(path, recursive=True)
     sizes = {os.path.abspath(name): _read_size(name) for name in names if not os.path.isdir(name)}
-    return Listing(given, os.path.abspath(root), sizes, is_folder)
+    return Listing(given_path, os.path.abspath(root), sizes, is_folder)
 
 
 def _read_size(path: str) -> int:
@@ -153,11 +155,9 @@ class _S3File(io.RawIOBase):
         return self._position
 
     def readinto(self, buffer: Any) -> int:
-        data = (
-            self._bucket.read(self._key, self._position, len(buffer))
-            if self._position < self._size
-            else b""
-        )
+        if self._position >= self._size:
+            return 0
+        data = self._bucket.read(self._key, self._position, len(buffer))
         buffer[: len(data)] = data
         self._position += len(data)
         return len(data)
@@ -174,18 +174,19 @@ class _BufferedS3File(io.BufferedReader):
 @contextmanager
 def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
     """Open a file, if it still has that size. S3 is asked for `ahead` bytes at least."""
-    with (
-        _explain_errors(path),
-        _BufferedS3File(_S3File(path), ahead)
-        if path.startswith("s3://")
-        else open(path, "rb") as file,
-    ):
+    with _explain_errors(path), _open_binary(path, ahead) as file:
         if file.seek(0, os.SEEK_END) != size:
             raise DatasetError(
                 f"{path} has changed since it was registered; register the dataset again", path
             )
         file.seek(0)
         yield file
+
+
+def _open_binary(path: str, ahead: int) -> IO[bytes]:
+    if path.startswith("s3://"):
+        return _BufferedS3File(_S3File(path), ahead)
+    return open(path, "rb")
 
 
 def read_stamp(path: str) -> tuple[int | str, ...]:
@@ -196,7 +197,7 @@ def read_stamp(path: str) -> tuple[int | str, ...]:
             return bucket.read_stamp(key)
         status = os.stat(path)
     except OSError as error:
-        raise explain(error, path) from error
+        raise make_dataset_error(error, path) from error
     return status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
@@ -206,9 +207,9 @@ def _explain_errors(path: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise explain(error, path) from error
+        raise make_dataset_error(error, path) from error
 
 
-def explain(error: OSError, path: str) -> DatasetError:
+def make_dataset_error(error: OSError, path: str) -> DatasetError:
     """Return the error that tells the user of a failed access to a dataset's file."""
     return DatasetError(f"{error.filename or path}: {error.strerror or error}", path)

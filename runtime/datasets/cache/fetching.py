@@ -81,7 +81,7 @@ class LoadedEntry:
             return os.pread(file.descriptor, size, offset)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):
-                raise storage.explain(error, self._place) from error
+                raise storage.make_dataset_error(error, self._place) from error
             raise DamagedEntry from None
 
     def _read_original(self, size: int, offset: int) -> bytes:
@@ -89,7 +89,7 @@ class LoadedEntry:
             file = _open(self.path, self._owner)
             return os.pread(file.descriptor, size, offset)
         except OSError as error:
-            raise storage.explain(error, self.path) from error
+            raise storage.make_dataset_error(error, self.path) from error
 
 
 def load_parts(cache: Cache, parts: Sequence[FilePart]) -> Iterator[tuple[FilePart, LoadedEntry]]:
@@ -100,7 +100,7 @@ def load_parts(cache: Cache, parts: Sequence[FilePart]) -> Iterator[tuple[FilePa
     """
     missing = []
     for part in parts:
-        loaded = _find(cache, part)
+        loaded = _find_entry(cache, part)
         if loaded is None:
             missing.append(part)
         else:
@@ -112,11 +112,14 @@ def load_parts(cache: Cache, parts: Sequence[FilePart]) -> Iterator[tuple[FilePa
 
         def load(part: FilePart) -> LoadedEntry | None:
             with suppress(EntryBusy):
-                return _make(cache, part, bar, wait=False)
+                return _make_entry(cache, part, bar, wait=False)
             return None
 
-        is_parallel = missing[0].file.is_remote and len(missing) > 1
-        results = map_on_threads(load, missing, S3_THREADS) if is_parallel else map(load, missing)
+        results: Iterator[LoadedEntry | None]
+        if missing[0].file.is_remote and len(missing) > 1:
+            results = map_on_threads(load, missing, S3_THREADS)
+        else:
+            results = map(load, missing)
         postponed = []
         for part, loaded in zip(missing, results, strict=True):
             if loaded is None:
@@ -125,7 +128,7 @@ def load_parts(cache: Cache, parts: Sequence[FilePart]) -> Iterator[tuple[FilePa
                 yield part, loaded
 
         for part in postponed:
-            yield part, _make(cache, part, bar, wait=True)
+            yield part, _make_entry(cache, part, bar, wait=True)
 
 
 def fill_cache(cache: Cache, parts: Sequence[FilePart]) -> None:
@@ -136,16 +139,18 @@ def fill_cache(cache: Cache, parts: Sequence[FilePart]) -> None:
     with _show_progress(missing) as bar, suppress(CacheUnwritable):
         for part in missing:
             with suppress(EntryBusy):
-                _store(cache, part, bar, wait=False)
+                _store_entry(cache, part, bar, wait=False)
 
 
 def _show_progress(parts: Sequence[FilePart]) -> ProgressBar:
     paths = {part.file.path for part in parts}
-    subject = os.path.basename(paths.pop()) if len(paths) == 1 else f"{len(paths)} files"
+    subject = f"{len(paths)} files"
+    if len(paths) == 1:
+        subject = os.path.basename(paths.pop())
     return ProgressBar(f"indexing {subject}", sum(part.size for part in parts))
 
 
-def _find(cache: Cache, part: FilePart) -> LoadedEntry | None:
+def _find_entry(cache: Cache, part: FilePart) -> LoadedEntry | None:
     """Return the cached entry of a part, or None. Remove an entry that is damaged."""
     path = cache.find(part.key)
     if path is None:
@@ -157,27 +162,29 @@ def _find(cache: Cache, part: FilePart) -> LoadedEntry | None:
         return None
 
 
-def _store(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> str:
-    path = cache.make(part.key, _bind(part, bar), wait=wait)
+def _store_entry(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> str:
+    path = cache.make(part.key, _bind_builder(part, bar), wait=wait)
     bar.report(part, part.size)  # Another process may have made it.
     return path
 
 
-def _bind(part: FilePart, bar: ProgressBar) -> BuildEntry:
+def _bind_builder(part: FilePart, bar: ProgressBar) -> BuildEntry:
     return partial(part.build, report=partial(bar.report, part))
 
 
-def _make(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> LoadedEntry:
+def _make_entry(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> LoadedEntry:
     """Build the entry of a part in the cache, or in memory if no folder takes it."""
     try:
-        return LoadedEntry(part, _store(cache, part, bar, wait=wait))
+        return LoadedEntry(part, _store_entry(cache, part, bar, wait=wait))
     except CacheUnwritable as error:
         reason = str(error)
     except DamagedEntry:
         reason = "has lost the entry"
 
     try:
-        return LoadedEntry(part, folders.build_in_memory(_bind(part, bar), part.memory_limit))
+        return LoadedEntry(
+            part, folders.build_in_memory(_bind_builder(part, bar), part.memory_limit)
+        )
     except CacheUnwritable:
         raise DatasetError(
             f"{part.file.path} has to be converted, and is too large to do that in memory. The "

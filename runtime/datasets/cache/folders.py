@@ -31,16 +31,16 @@ BuildEntry = Callable[[EntryWriter], None]
 
 ADVICE = "set RUNTIME_DATASET_CACHE_DIR to a folder with room"
 IN_USE_S = 120.0
-"""An entry that was touched so recently is not evicted. Readers touch theirs more often."""
+"""How long an entry is safe from eviction after a touch. Readers touch theirs more often."""
 
 _ABANDONED_S = 24 * 3600.0
-"""After so long, an unfinished entry is taken for that of a dead process."""
+"""The age at which an unfinished entry is taken for that of a dead process."""
 _SWEEP_BYTES = 128 << 20
-"""A process looks at the folder's room whenever it has written so much."""
+"""The number of bytes after which a process checks the folder's free space again."""
 _RESERVE_BYTES = 2 << 30
 _BUFFER_BYTES = 256 << 10
 _OUR_FILE = re.compile(r"[0-9a-f]{32}\.(entry|lock|.+\.part)")
-"""The folder may be the user's choice, and hold other files."""
+"""The names of the cache's own files. A folder that the user has chosen may hold others."""
 
 
 class CacheUnwritable(Exception):
@@ -245,7 +245,7 @@ _get_folder = cache(_CacheFolder)
 
 
 class _GuardedFile(io.FileIO):
-    """A file that asks its folder for room, and whose errors are `CacheUnwritable`."""
+    """A file that reserves space in its folder, and whose errors are `CacheUnwritable`."""
 
     def __init__(self, folder: _CacheFolder, descriptor: int) -> None:
         super().__init__(descriptor, "r+")
@@ -263,8 +263,12 @@ class _GuardedFile(io.FileIO):
 
 
 def _take_lock(descriptor: int, *, wait: bool) -> bool:
+    """Lock a file. Return False if its file system has no locks, or raise `EntryBusy`."""
+    operation = fcntl.LOCK_EX
+    if not wait:
+        operation |= fcntl.LOCK_NB
     try:
-        fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+        fcntl.flock(descriptor, operation)
     except BlockingIOError:
         raise EntryBusy from None
     except OSError:

@@ -127,7 +127,7 @@ def scan(
     """
     file_scan = FileScan(file, path, decoding, create_copy)
     file_scan.refuse_other_content(format)
-    codec = compression.detect(file_scan.read_head())
+    codec = compression.detect_codec(file_scan.read_head())
     if codec and format != "arrow":
         compression.unpack(file_scan, codec)
 
@@ -164,7 +164,9 @@ def reconcile(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
     tables.hide_uneven_index(decodings)
     _refuse_different_columns(paths, decodings)
 
-    warnings = [warning for decoding in decodings for warning in decoding.get("warnings", ())]
+    warnings = []
+    for decoding in decodings:
+        warnings += decoding.get("warnings", ())
     for warning in warnings[:_MAX_WARNINGS]:
         log.warning("%s", warning)
     if len(warnings) > _MAX_WARNINGS:
@@ -174,6 +176,7 @@ def reconcile(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
 
 
 def _refuse_different_columns(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
+    """Raise `DatasetError` if two files of a dataset have different columns."""
     path_by_columns: dict[frozenset[str], str] = {}
     for path, decoding in zip(paths, decodings, strict=True):
         if decoding.get("columns"):

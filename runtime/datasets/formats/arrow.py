@@ -16,7 +16,7 @@ def scan(file_scan: FileScan) -> Iterator[int]:
     """Convert the file to a copy, and yield the marks of its rows."""
     ipc = import_package("pyarrow.ipc")
     size = file_scan.file.seek(0, os.SEEK_END)
-    compression.refuse(file_scan)
+    compression.refuse_compressed_table(file_scan)
 
     with tables.report_damage(file_scan, "it as Arrow (it may be cut off)"):
         if file_scan.read_head().startswith(_FILE_BEGINNING):

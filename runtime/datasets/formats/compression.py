@@ -24,7 +24,7 @@ _ZSTD_WINDOW_BYTES = 1 << 31
 """The window of `zstd --long=31`, with which large corpora are packed."""
 
 
-def detect(head: bytes) -> str | None:
+def detect_codec(head: bytes) -> str | None:
     """Return the codec of a file that begins so, if it has one."""
     for codec, beginning in _BEGINNINGS.items():
         if re.match(beginning, head):
@@ -32,11 +32,11 @@ def detect(head: bytes) -> str | None:
     return None
 
 
-def refuse(scan: FileScan) -> None:
+def refuse_compressed_table(scan: FileScan) -> None:
     """Refuse a compressed table. Tables have compression of their own, within the file."""
-    codec = detect(scan.read_head())
+    codec = detect_codec(scan.read_head())
     if codec:
-        raise scan.error(f"is compressed with {codec} as a whole: unpack it")
+        raise scan.make_error(f"is compressed with {codec} as a whole: unpack it")
 
 
 def unpack(scan: FileScan, codec: str) -> None:
@@ -48,9 +48,9 @@ def unpack(scan: FileScan, codec: str) -> None:
 
     head = scan.read_head(512)
     if head[257:263] in (b"ustar\0", b"ustar ") and b"\0" in head[:257]:
-        raise scan.error("is a tar archive: unpack it")
-    if detect(head):
-        raise scan.error("is compressed twice: unpack it once")
+        raise scan.make_error("is a tar archive: unpack it")
+    if detect_codec(head):
+        raise scan.make_error("is compressed twice: unpack it once")
 
 
 def _read_chunks(scan: FileScan, codec: str) -> Iterator[bytes]:
@@ -76,11 +76,13 @@ def _read_chunks(scan: FileScan, codec: str) -> Iterator[bytes]:
             row += chunk.count(b"\n")
             yield chunk
     except EOFError:
-        raise scan.error(f"the {codec} data is cut off here; copy the file again", row) from None
+        raise scan.make_error(
+            f"the {codec} data is cut off here; copy the file again", row
+        ) from None
     except (damage, gzip.BadGzipFile) as error:
         if is_system_error(error):
             raise
-        raise scan.error(f"the {codec} data is damaged about here: {error}", row) from None
+        raise scan.make_error(f"the {codec} data is damaged about here: {error}", row) from None
 
 
 def _read_gzip(file: IO[bytes]) -> Iterator[bytes]:

@@ -40,7 +40,7 @@ def scan(file_scan: FileScan) -> Iterator[int]:
         # While the file may have to be read again, no mark can be given out.
         yield from array("q", table.scan()) if may_fall_back else table.scan()
     except _QuoteError as error:
-        refusal = file_scan.error(
+        refusal = file_scan.make_error(
             f'has a quote that is not closed, or text after it ({error}); within quotes write "". '
             "If quotes mean nothing in this file, register it with quoting=False",
             error.row,
@@ -70,7 +70,7 @@ def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
         for _ in _split_rows(lines, file_scan.decoding["delimiter"], file_scan.decoding["quoting"]):
             yield lines.end
     except csv.Error as error:
-        raise lines.error(str(error)) from None
+        raise lines.make_error(str(error)) from None
 
 
 def make_decoder(decoding: Decoding) -> Decoder:
@@ -161,7 +161,7 @@ class _Table:
         lines = iter(self._lines)
         for _ in range(self._skipped_lines):
             next(lines)
-        rows = _split_rows(self._remember(lines), self.delimiter, self.quoting)
+        rows = _split_rows(self._track_row_lines(lines), self.delimiter, self.quoting)
         try:
             self.columns = self.columns or self._read_names(rows)
             self._row_lines.clear()
@@ -177,7 +177,7 @@ class _Table:
         except csv.Error as error:
             raise _QuoteError(str(error), self._first_row) from None
 
-    def _remember(self, lines: Iterator[str]) -> Iterator[str]:
+    def _track_row_lines(self, lines: Iterator[str]) -> Iterator[str]:
         for line in lines:
             if not self._row_lines:
                 self._first_row = self._lines.row
@@ -234,10 +234,10 @@ class _Table:
         columns = self.columns
         if row == columns and (len(row) > 1 or (is_first and self._has_given_columns)):
             advice = ", or leave columns= out" if self._has_given_columns else ""
-            raise self._lines.error(f"has the names of the columns: remove the row{advice}")
+            raise self._lines.make_error(f"has the names of the columns: remove the row{advice}")
 
         if any(row[number].strip(BLANK) for number in unnamed if number < len(row)):
-            raise self._lines.error(
+            raise self._lines.make_error(
                 f"has a value in a column without a name: {columns!s:.100}. "
                 "If that is a title, remove it"
             )
@@ -249,7 +249,7 @@ class _Table:
                 advice = f"A quote in row {self._first_row} goes on to here; see quoting=False"
             else:
                 advice = f"Text with {self.delimiter!r} goes in quotes; delimiter= chooses another"
-            raise self._lines.error(
+            raise self._lines.make_error(
                 f"has {len(row)} cells, but there are {len(columns)} columns: {columns!s:.100}. "
                 + advice
             )
@@ -270,7 +270,7 @@ class _Table:
 
             is_prose = titles > 0 and any(cell.startswith(" ") for cell in row)
             if is_prose or names[0].startswith('{"'):
-                raise self._lines.error(
+                raise self._lines.make_error(
                     f"{row!s:.80} are no names of columns. "
                     "For one column, or JSON, give delimiter= or another format"
                 )
@@ -278,7 +278,7 @@ class _Table:
             return names
 
         if self._width > 1 or next(rows, None):
-            raise self._lines.error(f"no row up to here names the columns; {_NO_NAMES_ADVICE}")
+            raise self._lines.make_error(f"no row up to here names the columns; {_NO_NAMES_ADVICE}")
         return []
 
     def _check_names(self, names: list[str]) -> None:
@@ -287,7 +287,7 @@ class _Table:
         has_numbers = any(re.fullmatch(_NUMBER, name) for name in named)
         is_counted = named == [str(number) for number in range(len(named))]  # pandas does this.
         if (has_numbers and not is_counted) or len(set(named)) < len(named):
-            raise self._lines.error(
+            raise self._lines.make_error(
                 f"{names!s:.100} has numbers, or a name twice: is it the names of the columns? "
                 f"Rename them; for a file without names, {_NO_NAMES_ADVICE}"
             )

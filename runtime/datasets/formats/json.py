@@ -30,7 +30,9 @@ def scan(file_scan: FileScan) -> Iterator[int]:
     elif "field" in decoding:
         yield from _scan_field(file_scan, decoding["field"])
     elif "orient" in decoding and first != "{":
-        raise file_scan.error("is no JSON object, so its rows need no orient: leave orient= out")
+        raise file_scan.make_error(
+            "is no JSON object, so its rows need no orient: leave orient= out"
+        )
     elif first == "[" and _is_array_of_rows(file_scan):
         stream = JsonStream(file_scan)
         yield from _scan_items(stream)
@@ -86,7 +88,9 @@ def _scan_values(file_scan: FileScan) -> Iterator[int]:
     stream.has_passed_line_end = True
     while stream.peek():
         if not stream.has_passed_line_end:
-            raise stream.error("has text after its JSON value; jsonl has one value in each line")
+            raise stream.make_error(
+                "has text after its JSON value; jsonl has one value in each line"
+            )
         stream.read_value()
         stream.has_passed_line_end = False
         yield stream.tell()
@@ -101,7 +105,7 @@ def _scan_items(stream: JsonStream) -> Iterator[int]:
 
 def _expect_end(stream: JsonStream, advice: str) -> None:
     if stream.peek():
-        raise stream.error(f"has text after the end of the JSON document. {advice}")
+        raise stream.make_error(f"has text after the end of the JSON document. {advice}")
 
 
 def _is_array_of_rows(file_scan: FileScan) -> bool:
@@ -142,7 +146,9 @@ def _scan_field(file_scan: FileScan, field: str) -> Iterator[int]:
     """Yield the marks of the items of the array that the document has under the key `field`."""
     stream = JsonStream(file_scan)
     if stream.peek() != "{":
-        raise stream.error(f"is no JSON object, so it has no field {field!r}: leave field= out")
+        raise stream.make_error(
+            f"is no JSON object, so it has no field {field!r}: leave field= out"
+        )
 
     keys = []
     is_found = False
@@ -151,14 +157,16 @@ def _scan_field(file_scan: FileScan, field: str) -> Iterator[int]:
             keys.append(key)
             _skip(stream)
         elif is_found:
-            raise stream.error(f"has the field {field!r} a second time")
+            raise stream.make_error(f"has the field {field!r} a second time")
         elif stream.peek() != "[":
-            raise stream.error(f"the field {field!r} is no array of rows")
+            raise stream.make_error(f"the field {field!r} is no array of rows")
         else:
             is_found = True
             yield from _scan_items(stream)
     if not is_found:
-        raise file_scan.error(f"has no field {field!r}, but {join_names(list(map(repr, keys)), 8)}")
+        raise file_scan.make_error(
+            f"has no field {field!r}, but {join_names(list(map(repr, keys)), 8)}"
+        )
     _expect_end(stream, "field= is for a file with one document; for jsonl, leave it out")
 
 
@@ -166,7 +174,7 @@ def _skip(stream: JsonStream) -> None:
     try:
         stream.skip_value()
     except RecursionError:
-        raise stream.error("has JSON that is nested too deeply") from None
+        raise stream.make_error("has JSON that is nested too deeply") from None
 
 
 def _scan_objects(file_scan: FileScan) -> Iterator[int]:
@@ -202,7 +210,7 @@ def _refuse_large_wrapper(file_scan: FileScan) -> None:
         start = stream.count_characters()
         for _ in stream.read_items():
             if stream.count_characters() - start > LONGEST_ROW:
-                raise stream.error(
+                raise stream.make_error(
                     f"has a JSON object of more than {LONGEST_ROW >> 20} MiB. "
                     f"If the rows are under {key!r}, register with field={key!r}"
                 )
@@ -246,7 +254,7 @@ def _extract_rows(file_scan: FileScan, document: dict[str, Any], orient: str) ->
         first: Any = next(iter(document.values()), [])
         labels = first if isinstance(first, dict) else range(len(first))
         return ({name: column[label] for name, column in document.items()} for label in labels)
-    raise file_scan.error(f"is not laid out as DataFrame.to_json(orient={orient!r}) writes it")
+    raise file_scan.make_error(f"is not laid out as DataFrame.to_json(orient={orient!r}) writes it")
 
 
 def _warn_of_document(file_scan: FileScan, document: dict[str, Any]) -> None:
@@ -258,7 +266,9 @@ def _warn_of_document(file_scan: FileScan, document: dict[str, Any]) -> None:
     else:
         advice = "If its values are the rows, register with orient='index'"
     if file_scan.decoding.get("lines") is False:
-        raise file_scan.error(f"is one JSON object, and lines=False asks for its rows. {advice}")
+        raise file_scan.make_error(
+            f"is one JSON object, and lines=False asks for its rows. {advice}"
+        )
 
     doubt = f"the whole file is one JSON object, and is taken for one sample. {advice}"
     file_scan.warn("document", f"{doubt}. lines=True confirms that it is one sample")

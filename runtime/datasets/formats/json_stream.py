@@ -18,7 +18,7 @@ from runtime.errors import DatasetError
 
 _CHUNK_CHARACTERS = 1 << 18
 _LONGEST_TOKEN = 16
-"""This close to the buffer's end, a number, an escape or "-Infinity" may be cut in two."""
+"""The distance from the buffer's end within which a number or an escape may be cut in two."""
 
 _match_blank = re.compile(f"[{BLANK}]*").match
 _parse = json.JSONDecoder().raw_decode
@@ -81,7 +81,7 @@ class JsonStream:
                 if self._has_ended or not self._may_be_incomplete(error.pos):
                     raise self._make_syntax_error(error) from None
             except (ValueError, RecursionError) as error:
-                raise self.error(f"has JSON that Python cannot read: {error}") from None
+                raise self.make_error(f"has JSON that Python cannot read: {error}") from None
             else:
                 if self._has_ended or end + _LONGEST_TOKEN < len(self._buffer):
                     self._position = end
@@ -90,7 +90,7 @@ class JsonStream:
 
     def read_items(self) -> Iterator[Any]:
         """Enter the array at the position, and return an iterator over its items."""
-        self._take("[")
+        self._consume_sign("[")
         return (self.read_value() for _ in self._visit_members("]"))
 
     def read_remaining_values(self) -> Iterator[Any]:
@@ -103,12 +103,12 @@ class JsonStream:
 
     def read_keys(self) -> Iterator[str]:
         """Yield the keys of the object at the position. The caller reads or skips each value."""
-        self._take("{")
+        self._consume_sign("{")
         for _ in self._visit_members("}"):
             if self.peek() != '"':
-                raise self._make_surprise_error("a key in double quotes")
+                raise self._make_unexpected_text_error("a key in double quotes")
             key = self.read_value()
-            self._take(":")
+            self._consume_sign(":")
             yield key
 
     def skip_value(self) -> None:
@@ -123,10 +123,10 @@ class JsonStream:
         else:
             self.read_value()
 
-    def error(self, problem: str) -> DatasetError:
+    def make_error(self, problem: str) -> DatasetError:
         """Return an error about the row of the position."""
         row, _ = self._locate(self._position)
-        return self._scan.error(problem, row)
+        return self._scan.make_error(problem, row)
 
     def _visit_members(self, closing: str) -> Iterator[None]:
         """Stop before each member of an array or object, and step over its closing bracket."""
@@ -134,15 +134,15 @@ class JsonStream:
             self._position += 1
             return
         yield
-        while self._take("," + closing) == ",":
+        while self._consume_sign("," + closing) == ",":
             if self.peek() == closing:
-                raise self.error(f"has a comma before {closing!r}, which JSON does not allow")
+                raise self.make_error(f"has a comma before {closing!r}, which JSON does not allow")
             yield
 
-    def _take(self, signs: str) -> str:
+    def _consume_sign(self, signs: str) -> str:
         sign = self.peek()
         if not sign or sign not in signs:
-            raise self._make_surprise_error(" or ".join(map(repr, signs)))
+            raise self._make_unexpected_text_error(" or ".join(map(repr, signs)))
         self._position += 1
         return sign
 
@@ -165,7 +165,7 @@ class JsonStream:
         """Drop what has been passed, and at least double the rest."""
         held = len(self._buffer) - self._position
         if held > LONGEST_ROW + _LONGEST_TOKEN:
-            raise self.error(
+            raise self.make_error(
                 f"has a JSON value of more than {LONGEST_ROW >> 20} MiB. If it holds many rows, "
                 "save them as jsonl or as one array, as DataFrame.to_json(orient='records') does"
             )
@@ -205,11 +205,13 @@ class JsonStream:
         problem = f"{beginning!r} is no JSON ({error.msg}: row {row}, column {column})"
         if error.pos == len(self._buffer) or self._is_open_string(error.pos):
             problem += "; is the file cut off?"
-        return self.error(problem)
+        return self.make_error(problem)
 
-    def _make_surprise_error(self, expected: str) -> DatasetError:
+    def _make_unexpected_text_error(self, expected: str) -> DatasetError:
         _, column = self._locate(self._position)
-        found = self._buffer[self._position : self._position + 20]
-        if not found:
-            return self.error(f"the file ends where JSON needs {expected}; is it cut off?")
-        return self.error(f"has {found!r} in column {column}, where JSON needs {expected}")
+        unexpected = self._buffer[self._position : self._position + 20]
+        if not unexpected:
+            return self.make_error(f"the file ends where JSON needs {expected}; is it cut off?")
+        return self.make_error(
+            f"has {unexpected!r} in column {column}, where JSON needs {expected}"
+        )

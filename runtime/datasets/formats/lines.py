@@ -48,10 +48,10 @@ def _detect_encoding(scan: FileScan) -> tuple[str, int]:
         if head.startswith(byte_order_mark):
             return encoding, len(byte_order_mark)
 
-    given = codecs.lookup(scan.decoding.get("encoding") or "utf-8").name
-    if given.startswith("utf"):
+    given_encoding = codecs.lookup(scan.decoding.get("encoding") or "utf-8").name
+    if given_encoding.startswith("utf"):
         return json.detect_encoding(head), 0
-    return given, 0
+    return given_encoding, 0
 
 
 def _detect_cr_ends(scan: FileScan) -> bool:
@@ -68,7 +68,7 @@ def make_encoding_error(scan: FileScan, row: int) -> DatasetError:
         advice = "if it is text at all, save it as UTF-8"
     else:
         advice = "save it as UTF-8, or register it with encoding=, such as 'cp1252'"
-    return scan.error(f"is not {scan.decoding['encoding']}; {advice}", row)
+    return scan.make_error(f"is not {scan.decoding['encoding']}; {advice}", row)
 
 
 class LineReader:
@@ -94,15 +94,15 @@ class LineReader:
                 self.row = next_row
                 self.end += len(line.encode(encoding))
                 if "\0" in line:
-                    raise self.error("has zero bytes; is this text?")
+                    raise self.make_error("has zero bytes; is this text?")
                 if len(line) == LONGEST_ROW:
-                    raise self.error(f"has more than {LONGEST_ROW >> 20} MiB; is this text?")
+                    raise self.make_error(f"has more than {LONGEST_ROW >> 20} MiB; is this text?")
                 if self.ends_with_cr or line[-1] == "\n":
                     next_row += 1
                 yield line
         except UnicodeError:
             raise make_encoding_error(self._scan, next_row) from None
 
-    def error(self, problem: str) -> DatasetError:
+    def make_error(self, problem: str) -> DatasetError:
         """Return an error about the line that was given last."""
-        return self._scan.error(problem, self.row)
+        return self._scan.make_error(problem, self.row)

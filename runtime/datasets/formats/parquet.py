@@ -29,7 +29,7 @@ def count_rows(file: IO[bytes], path: str, decoding: Decoding) -> int:
     """
     file_scan = FileScan(file, path, decoding, BytesIO)
     file_scan.refuse_other_content("parquet")
-    compression.refuse(file_scan)
+    compression.refuse_compressed_table(file_scan)
     counts = _count_by_group(_open(file_scan))
     decoding["ends"] = list(accumulate(counts))
     return sum(counts)
@@ -58,6 +58,7 @@ def _warn_once(warning: str) -> None:
 
 
 def _open(file_scan: FileScan) -> Any:
+    """Open a parquet file with pyarrow, and choose its columns."""
     parquet = import_package("pyarrow.parquet")
     with tables.report_damage(file_scan, "it as parquet"):
         parquet_file = parquet.ParquetFile(

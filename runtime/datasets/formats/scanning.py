@@ -50,7 +50,7 @@ class FileScan:
                 raise DatasetError(f"{self.path} {problem}", self.path)
         for beginning, actual in _TABLE_BEGINNINGS.items():
             if head.startswith(beginning) and actual != format:
-                raise self.error(f"is not {format}, but {actual}: register it as {actual!r}")
+                raise self.make_error(f"is not {format}, but {actual}: register it as {actual!r}")
 
     def has_ending(self, ending: str) -> bool:
         """Tell whether the name has this ending, such as ".tsv", also before that of a codec."""
@@ -74,7 +74,7 @@ class FileScan:
             self._copy = self._create_copy()
         return self._copy
 
-    def error(self, problem: str, row: int | None = None) -> DatasetError:
+    def make_error(self, problem: str, row: int | None = None) -> DatasetError:
         """Return an error that names the file and the row."""
         place = self.path if row is None else f"{self.path}, row {row}"
         return DatasetError(f"{place}: {problem}", self.path, row)
@@ -83,7 +83,7 @@ class FileScan:
         """Note a warning, unless the file has one of this kind already."""
         if kind not in self._warned:
             self._warned.add(kind)
-            self.decoding.setdefault("warnings", []).append(str(self.error(doubt, row)))
+            self.decoding.setdefault("warnings", []).append(str(self.make_error(doubt, row)))
 
     def forget_warnings(self) -> None:
         """Drop the warnings of a reading that was given up."""

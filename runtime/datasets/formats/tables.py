@@ -18,7 +18,7 @@ from runtime.datasets.formats.scanning import (
 from runtime.errors import DatasetError, RuntimeFault
 
 BATCH_BYTES = 2 << 20
-"""About this much of a table becomes Python objects at a time, which can take ten times more."""
+"""The bytes of a table that are converted at a time. As Python objects they can grow tenfold."""
 
 _PANDAS_INDEX = re.compile(r"__index_level_\d+__")
 
@@ -30,9 +30,9 @@ def choose_columns(scan: FileScan, names: list[str]) -> None:
         if column not in names:
             outer = str(column).partition(".")[0]
             advice = f"; of a nested column, take the whole: {outer!r}" if outer in names else ""
-            raise scan.error(f"has no column {column!r}, but {names}{advice}")
+            raise scan.make_error(f"has no column {column!r}, but {names}{advice}")
         if names.count(column) > 1:
-            raise scan.error(f"has two columns named {column!r}; choose others with columns=")
+            raise scan.make_error(f"has two columns named {column!r}; choose others with columns=")
     scan.decoding["columns"] = columns
 
 
@@ -60,7 +60,7 @@ def report_damage(scan: FileScan, what: str, row: int | None = None) -> Iterator
     except (arrow_error, OSError, ValueError, OverflowError, KeyError) as error:
         if is_system_error(error):
             raise
-        raise scan.error(f"cannot read {what}: {str(error).strip():.300}", row) from None
+        raise scan.make_error(f"cannot read {what}: {str(error).strip():.300}", row) from None
 
 
 def read_rows(scan: FileScan, batches: Iterator[Any], row: int = 1) -> Iterator[dict[str, Any]]:

@@ -29,7 +29,7 @@ def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
             unwrap(file.read(length + _CHECKSUM_BYTES))
         except ValueError:
             problem = "the record is damaged or cut off, or this is no TFRecord file"
-            raise file_scan.error(problem, row) from None
+            raise file_scan.make_error(problem, row) from None
         yield file.tell()
         row += 1
 

@@ -25,7 +25,7 @@ def test_the_first_failure_that_nobody_asked_for_is_found() -> None:
     second.set_exception(OSError("second"))
     good.set_result(None)
     first.set_exception(OSError("first"))
-    assert str(background_saves.unseen_failure()) == "first"
+    assert str(background_saves.find_unseen_failure()) == "first"
 
 
 def test_a_failure_is_told_once_and_to_its_owner_only() -> None:
@@ -33,15 +33,15 @@ def test_a_failure_is_told_once_and_to_its_owner_only() -> None:
         save(owner, 1).set_exception(OSError(owner))
     assert [str(failure) for failure in background_saves.take_failures("a")] == ["a"]
     assert background_saves.take_failures("a") == []
-    assert str(background_saves.unseen_failure()) == "b"
+    assert str(background_saves.find_unseen_failure()) == "b"
     background_saves.take_failures("b")
-    assert background_saves.unseen_failure() is None
+    assert background_saves.find_unseen_failure() is None
 
 
 def test_what_is_still_being_written_is_no_failure_yet() -> None:
     written = save("a", 7)
     assert background_saves.find_unfinished("a") == {written: 7}
     assert background_saves.find_unfinished("b") == {}
-    assert background_saves.unseen_failure() is None
+    assert background_saves.find_unseen_failure() is None
     written.set_result(None)
     assert background_saves.find_unfinished("a") == {}

@@ -55,7 +55,7 @@ class Rank:
 
     def step(self):
         self.cursor.acknowledge()
-        self.tasks = self.tasks or self.cursor.tasks(self.run.size)
+        self.tasks = self.tasks or self.cursor.deal_tasks(self.run.size)
         self.ahead += islice(self.tasks, self.run.dice.randint(1, 3))
         if not self.ahead:
             self.tasks = None
@@ -91,7 +91,7 @@ class Run:
         first = Rank(self, 0, 1)
         first.ask(RegisterDataset("d", facts="", index=b"", shards=self.index.shards))
         self.ranks = []
-        self.saved = [(first.cursor.state(), [])]
+        self.saved = [(first.cursor.get_state(), [])]
         self.restart()
 
     def restart(self):
@@ -121,7 +121,7 @@ class Run:
             self.used += rank.step() if rank.cursor.epoch < 2 else []
 
     def save(self):
-        states = [rank.cursor.state() for rank in self.ranks * 2][
+        states = [rank.cursor.get_state() for rank in self.ranks * 2][
             len(self.ranks) :
         ]  # twice: the barrier
         assert self.dynamic or states.count(states[0]) == len(states)

@@ -16,6 +16,7 @@ from typing import Any
 
 from runtime.agent.session import AgentSession
 from runtime.calls.endpoint import Endpoint
+from runtime.control.messages import GetHeartbeats
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
 from runtime.transport.settings import SocketSettings
@@ -39,41 +40,43 @@ async def agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> Agen
         address="127.0.0.1",
         entry=entry,
     )
-    await (tie := AgentSession(assignment, endpoint, first)).start()
+    await (session := AgentSession(assignment, endpoint, first)).start()
     steps = {f"trainer-{8 * rank + n}": 1000 for n in range(8)}
-    tie.spawn(tie.run(SimpleNamespace(want=len, steps=steps.copy, ended=asyncio.Future())), "run")
-    return tie
+    session.spawn(
+        session.run(SimpleNamespace(apply=id, read_steps=steps.copy, ended=asyncio.Future())), "run"
+    )
+    return session
 
 
 async def others(count: int, keys: Any, pipe: Any) -> None:
     first = pipe.recv()
-    ties = [await agent(rank, keys, first, {}) for rank in range(1, count)]
-    pipe.send(len(ties))
+    sessions = [await agent(rank, keys, first, {}) for rank in range(1, count)]
+    pipe.send(len(sessions))
     await asyncio.to_thread(pipe.poll, None)
     os._exit(0)
 
 
 async def master(count: int, keys: Any, pipe: Any) -> None:
-    tie = await agent(
+    session = await agent(
         0,
         keys,
         None,
         {"settings": {}, "roles": [], "nodes": [{"name": f"h{n}"} for n in range(count)]},
     )
-    pipe.send(tie.client.address)
+    pipe.send(session.client.address)
     await asyncio.to_thread(pipe.recv)
     await asyncio.sleep(3)
     before = time.process_time()
     await asyncio.sleep(10)
     share, quiet = (
         (time.process_time() - before) / 10,
-        (await tie.ask("master", {"op": "heard"}))["quiet_s"],
+        (await session.ask(GetHeartbeats())).quiet_s,
     )
     print(
         f"{len(quiet)} agents, none silent for more than {max(quiet.values()):.1f} s: {share:.0%} of a core",
         flush=True,
     )
-    pipe.send(tie.is_master)
+    pipe.send(session.is_master)
     os._exit(0)
 
 

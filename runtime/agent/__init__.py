@@ -1,6 +1,37 @@
-"""The agent: the process on each host that starts and watches the workers of that host.
+"""Run the agent: the process on each host that starts and watches the workers of that host.
 
-Begin with `process.py`, which puts its parts together.
+An agent decides nothing about the job. It follows the *desired state* that the master sends for its
+host, and reports what its workers do. Up to three agents also replicate the control plane, and one
+of those is the master. An agent imports neither torch nor boto3.
+
+Begin with `process.py`, which puts the parts together. To follow a worker's death and restart, read
+the head of `supervisor.py`.
+
+The agent and the launcher:
+    process.py              the agent's life, from its assignment to its final report
+    launcher_connection.py  the agent's end of the pipe to the launcher
+    messages.py             the commands and events on that pipe
+    handshake.py            describes this host before the job starts
+    probe.py                finds the addresses at which the hosts reach each other
+
+The agent and other agents:
+    session.py              its session with the control plane: desired states and heartbeats
+    rendezvous.py           lets a host join without ssh; `applicants.py` decides who may
+    death_notice.py         tells the others that this agent has died
+
+The workers of this host:
+    supervisor.py           starts and stops workers, and reports their exits
+    starting.py             turns a desired worker into a process
+    supervised.py           one running worker
+    exits.py                collects evidence about a worker's death
+    leftovers.py            ends the processes that workers leave behind
+    adopted.py              watches ranks that torchrun, srun or mpirun has started
+    saves.py                runs checkpoint writers; `idle_writers.py` keeps them between saves
+    save_messages.py        the messages between a trainer, its agent and its writer
+
+The agent and the user's commands:
+    admin_server.py         serves the admin endpoint
+    record.py               keeps the job's record up to date
 """
 
 from typing import Any

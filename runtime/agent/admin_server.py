@@ -1,13 +1,9 @@
-"""What an agent answers at the door (`status/admin.py`): a unix socket in the job's private folder.
+"""Serve the job's admin endpoint, a unix socket in the job's private folder.
 
-Questions:
+Commands such as `status` and `stop` connect to it, and so do programs that attach to the job.
+`status/messages.py` declares the requests and answers, and `status/admin.py` is the client.
 
-    status{}               the job as the control plane knows it, and the processes of each host
-    nodes{}                its hosts only
-    stop{reason, force}    end the job
-    restart{role}          start all workers of a role anew (None: of all)
-    welcome{}              what a host needs to join the job
-    attach{host, owner}    make the visitor an actor until it hangs up; gives its `WorkerSpec`, pickled
+This module also exports the `agent.*` methods, which workers and other agents call.
 """
 
 from __future__ import annotations
@@ -20,26 +16,38 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
-from runtime.agent.starting import ControlAccess, make_basic_spec
+from runtime.agent.session import ControlAccess
+from runtime.agent.starting import list_all_actors, make_basic_spec
 from runtime.agent.supervisor import Supervisor
 from runtime.base import aio
-from runtime.base.version import UNSTATED, VERSION, describe_mismatch
+from runtime.base.messages import Payload, decode, encode, get_tag
+from runtime.base.version import VERSION, describe_mismatch
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.failures import STOPPED
+from runtime.control.membership.messages import (
+    AttachProgram,
+    GetMembershipStatus,
+    KillJob,
+    ReportExit,
+    RestartRoles,
+    StopJob,
+)
+from runtime.control.membership.records import JobNode
+from runtime.control.messages import GetHeartbeats
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.assignment import Assignment
-from runtime.plan.planning import list_actors
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.ports import PortReservations
+from runtime.status import messages
 
-_ANSWER_S = 2.0
+_AGENT_ANSWER_TIMEOUT_S = 2.0
 
 
-class Views(aio.Service):
-    """Serves the socket, one question of a visitor after the other."""
+class AdminServer(aio.Service):
+    """Answers the requests of each admin connection, one after the other."""
 
     def __init__(
         self,
@@ -47,128 +55,173 @@ class Views(aio.Service):
         assignment: Assignment,
         control: ControlAccess,
         supervisor: Supervisor,
-        voters: Callable[[], list[str]],
+        get_voters: Callable[[], list[str]],
     ) -> None:
-        super().__init__("views")
-        self._endpoint, self._assignment, self._ask = endpoint, assignment, control.ask
-        self._supervisor, self._voters = supervisor, voters
+        super().__init__("admin server")
+        self._endpoint = endpoint
+        self._assignment = assignment
         self._control = control
+        self._supervisor = supervisor
+        self._get_voters = get_voters
         self._server: asyncio.Server | None = None
-        self._ports = PortReservations()
-        for method in (
-            self._processes,
-            self._status,
-            supervisor.last_lines,
-            self._ports.reserve,
-            self._ports.release,
-        ):
-            endpoint.export(f"agent.{method.__name__.lstrip('_')}", method)
+        ports = PortReservations()
+        endpoint.export("agent.processes", self._serve_processes)
+        endpoint.export("agent.status", self._serve_status)
+        endpoint.export("agent.last_lines", supervisor.read_last_lines)
+        endpoint.export("agent.reserve", ports.reserve)
+        endpoint.export("agent.release", ports.release)
 
     async def _on_start(self) -> None:
-        def visited(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            if self.running:
-                self.spawn(self._visit(Channel(reader, writer.transport, writer)), "visit")
-
-        self._server = await asyncio.start_unix_server(
-            visited, locate_admin_socket(self._assignment.job_dir)
-        )
+        path = locate_admin_socket(self._assignment.job_dir)
+        self._server = await asyncio.start_unix_server(self._accept, path)
 
     async def _on_close(self) -> None:
         if self._server is not None:
             self._server.close()
 
-    async def _visit(self, channel: Channel) -> None:
-        async with AsyncExitStack() as visit:
-            visit.push_async_callback(channel.close)
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self.running:
+            channel = Channel(reader, writer.transport, writer)
+            self.spawn(self._serve_connection(channel), "admin connection")
+
+    async def _serve_connection(self, channel: Channel) -> None:
+        """Answer requests until the client hangs up, or one of them fails."""
+        async with AsyncExitStack() as on_disconnect:
+            on_disconnect.push_async_callback(channel.close)
             try:
                 while (frame := await channel.receive()) is not None:
-                    channel.send_message(FrameKind.EVENT, await self._answer(frame.unpack(), visit))
-            except Exception as error:  # noqa: BLE001 - it ends this visit, not the agent
-                channel.send_message(FrameKind.EVENT, {"problem": str(error) or repr(error)})
+                    request = self._decode_request(frame.unpack())
+                    answer = await self._answer(request, on_disconnect)
+                    channel.send_message(FrameKind.EVENT, answer)
+            except Exception as error:  # noqa: BLE001 - it ends this connection, not the agent
+                channel.send_message(FrameKind.EVENT, messages.Problem(str(error) or repr(error)))
 
-    async def _answer(self, question: Mapping[str, Any], visit: AsyncExitStack) -> dict[str, Any]:
-        version = question.get("version", UNSTATED)
-        if version != VERSION and question["op"] != "stop":
+    def _decode_request(self, data: dict[str, Any]) -> messages.AgentRequest:
+        """Decode a request. Refuse one from another version, unless it is to stop the job."""
+        version = decode(data, messages.SenderVersion).version
+        if version != VERSION and data.get("op") != get_tag(messages.StopJobRequest):
             job = f"job {self._assignment.job_id} on {self._assignment.host}"
             raise MisuseError(describe_mismatch("this program", version, job))
-        match question["op"]:
-            case "status":
-                return await self._status()
-            case "nodes":
-                return {"nodes": (await self._ask("membership", {"op": "status"}))["nodes"]}
-            case "stop":
-                op = "kill" if question["force"] else "stop"
-                nodes = (await self._ask("membership", {"op": "status"}))["nodes"]
-                await self._ask(
-                    "membership", {"op": op, "reason": question["reason"], "code": STOPPED}
-                )
-                return {
-                    "lost": [number for number, node in enumerate(nodes) if node["state"] == "lost"]
-                }
-            case "restart":
-                await self._ask("membership", {"op": "restart", "role": question["role"]})
-            case "welcome":
-                return welcome(self._assignment, self._control, self._assignment.env)
-            case "attach":
-                spec = await self._attach(question["host"], question["owner"])
-                visit.push_async_callback(self._left, spec)
-                return {"spec": pickle.dumps(spec)}
-            case op:
-                raise MisuseError(f"the agent knows no question {op!r}")
-        return {}
+        request: messages.AgentRequest = decode(data, messages.AgentRequest)
+        return request
 
-    async def _attach(self, host: str, owner: bool) -> WorkerSpec:
-        who = await self._ask("membership", {"op": "attach", "host": host, "owner": owner})
-        actors = list_actors(self._assignment.job, who["layout"]["roles"])
-        spec = make_basic_spec(self._assignment, self._control, who, actors, who["layout"])
+    async def _answer(
+        self, request: messages.AgentRequest, on_disconnect: AsyncExitStack
+    ) -> Payload:
+        """Carry out one request, and return its answer."""
+        match request:
+            case messages.StatusRequest():
+                return await self._collect_status()
+            case messages.NodesRequest():
+                return messages.NodesAnswer(await self._fetch_nodes())
+            case messages.StopJobRequest():
+                return await self._stop_job(request)
+            case messages.RestartRequest():
+                await self._control.ask(RestartRoles(request.role))
+                return messages.RestartAnswer()
+            case messages.WelcomeRequest():
+                return make_welcome(self._assignment, self._control, self._assignment.env)
+            case messages.AttachRequest():
+                spec = await self._attach_program(request)
+                on_disconnect.push_async_callback(self._detach_program, spec)
+                return messages.AttachAnswer(pickle.dumps(spec))
+
+    async def _fetch_nodes(self) -> list[JobNode]:
+        status = await self._control.ask(GetMembershipStatus())
+        return status.nodes
+
+    async def _stop_job(self, request: messages.StopJobRequest) -> messages.StopAnswer:
+        nodes = await self._fetch_nodes()
+        request_class = KillJob if request.force else StopJob
+        await self._control.ask(request_class(request.reason, STOPPED))
+        lost = [number for number, node in enumerate(nodes) if node.state == "lost"]
+        return messages.StopAnswer(lost)
+
+    # -- attached programs ------------------------------------------------------------------------
+
+    async def _attach_program(self, request: messages.AttachRequest) -> WorkerSpec:
+        """Make the connected program an actor of the job, and return its spec."""
+        attachment = await self._control.ask(AttachProgram(request.host, request.owner))
+        layout = attachment.layout
+        actors = list_all_actors(self._assignment.job, layout)
+        spec = make_basic_spec(self._assignment, self._control, attachment, actors, layout)
         arena = self._supervisor.arena
         return replace(spec, arena=arena.claim_slot() if arena else None)
 
-    async def _left(self, spec: WorkerSpec) -> None:
+    async def _detach_program(self, spec: WorkerSpec) -> None:
+        """Take a program out of the job, because its connection has closed."""
         if self._supervisor.arena and spec.arena:
             self._supervisor.arena.release_slot(spec.arena[1])
         if self.running:
             with suppress(RuntimeFault):
-                await self._ask(
-                    "membership",
-                    {"op": "exited", "peer": spec.peer, "cause": "its program has left"},
-                )
+                await self._control.ask(ReportExit(spec.peer, "its program has left"))
 
-    async def _status(self) -> dict[str, Any]:
-        nodes = (await self._ask("membership", {"op": "status"}))["nodes"]
-        others = [node for node in nodes if node["state"] == "up"]
-        hosts = dict(await asyncio.gather(*map(self._processes_of, others)))
-        of_master = hosts.get(self._control.address.host)
-        return {
-            "voters": of_master["voters"] if isinstance(of_master, dict) else [],
-            **await self._ask("master", {"op": "heard"}),
-            **await self._ask("membership", {"op": "status"}),
-            "hosts": hosts,
-            "master": self._control.address.peer,
-        }
+    # -- status -----------------------------------------------------------------------------------
 
-    async def _processes(self) -> dict[str, Any]:
-        return {"pid": os.getpid(), "workers": self._supervisor.workers(), "voters": self._voters()}
+    async def _collect_status(self) -> messages.StatusAnswer:
+        """Ask the master about the job, and the agent of each host about its processes."""
+        live_nodes = [node for node in await self._fetch_nodes() if node.state == "up"]
+        answers = await asyncio.gather(*(self._fetch_processes(node) for node in live_nodes))
+        hosts = {node.name: answer for node, answer in zip(live_nodes, answers, strict=True)}
 
-    async def _processes_of(self, node: Mapping[str, Any]) -> tuple[str, Any]:
-        there = PeerAddress(node["agent"], node["address"], "@agent", host=node["name"])
+        # Only the master's list of voters is current.
+        voters = []
+        master_host = hosts.get(self._control.get_master().host)
+        if isinstance(master_host, messages.HostProcesses):
+            voters = master_host.voters
+        heartbeats = await self._control.ask(GetHeartbeats())
+        # The job is asked for again, since a silent host may have held this up for a while.
+        job = await self._control.ask(GetMembershipStatus())
+        return messages.StatusAnswer(
+            job=job,
+            quiet_s=heartbeats.quiet_s,
+            steps=heartbeats.steps,
+            hosts=hosts,
+            master=self._control.get_master().peer,
+            voters=voters,
+        )
+
+    async def _fetch_processes(self, node: JobNode) -> messages.HostProcesses | str:
+        """Return the processes of a host, or a text that says why they are not known."""
+        agent = PeerAddress(node.agent, node.address, "@agent", host=node.name)
         try:
-            found = await self._endpoint.call(there, "agent.processes", timeout=_ANSWER_S)
+            data = await self._endpoint.call(
+                agent, "agent.processes", timeout=_AGENT_ANSWER_TIMEOUT_S
+            )
+            return decode(data, messages.HostProcesses)
         except RuntimeFault:
-            found = f"the agent of {there.host} does not answer"
-        return there.host, found
+            return f"the agent of {node.name} does not answer"
+
+    async def _serve_status(self) -> Any:
+        return encode(await self._collect_status())
+
+    async def _serve_processes(self) -> Any:
+        workers = self._supervisor.list_workers()
+        return encode(messages.HostProcesses(os.getpid(), workers, self._get_voters()))
 
 
-def welcome(
+def make_welcome(
     assignment: Assignment, control: ControlAccess, env: Mapping[str, str]
-) -> dict[str, Any]:
-    """For a host that joins: the first host's versions, and the pickled assignment that it starts from."""
-    common = replace(
-        assignment, node_rank=-1, control=(control.address.peer, control.address.address), env=env,
-        first_host=control.address.host, entry={}, stdin={}, ports=(), mask=None, endpoint=None, detached=False, clock_ahead_s=0.0,
-    )  # fmt: skip
-    return {
-        "hello": assignment.hello,
-        "slots": assignment.slots,
-        "assignment": pickle.dumps(common, protocol=5),
-    }
+) -> messages.WelcomeAnswer:
+    """Return what a host needs to join: the first host's versions, and an assignment to adapt."""
+    master = control.get_master()
+    template = replace(
+        assignment,
+        node_rank=-1,
+        control=(master.peer, master.address),
+        first_host=master.host,
+        env=env,
+        # The remaining fields applied only to this host.
+        entry=None,
+        stdin={},
+        ports=(),
+        mask=None,
+        endpoint=None,
+        detached=False,
+        clock_ahead_s=0.0,
+    )
+    return messages.WelcomeAnswer(
+        hello=dict(assignment.hello),
+        slots=assignment.slots,
+        assignment=pickle.dumps(template, protocol=5),
+    )

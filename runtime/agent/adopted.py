@@ -1,11 +1,13 @@
-"""The agent of a host whose workers somebody else has started (torchrun, srun, mpirun): it tells them where things
-are and watches them.
+"""Be the agent for ranks that another launcher has started, such as torchrun, srun or mpirun.
 
-Each rank of the host gets its `WorkerSpec` as a file in the job's folder, mode 0600, which it removes when it has
-read it: by that no key goes through the outer launcher's store. A rank that dies is told to the control plane with
-its cause, so that others need not guess. Nobody is started, stopped or killed here, and the end of the rank that
-started this agent is not its end: it ends when the last rank of its host has gone. The one that holds the control plane
-waits for the ranks of other hosts besides, at most the drain timeout.
+This agent tells its ranks where things are, and watches them. It starts, stops and kills nobody.
+
+Each rank gets its `WorkerSpec` as a file with mode 0600 in the job's folder, and removes the file
+after reading it. So no key passes through the other launcher's store. When a rank dies, the agent
+reports the cause to the control plane, so that other ranks need not guess.
+
+The agent outlives the rank that has started it, and ends with the last rank of its host. The agent
+that holds the control plane also waits for the ranks of other hosts, up to the drain timeout.
 """
 
 from __future__ import annotations
@@ -17,33 +19,48 @@ import os
 import pickle
 import signal
 import struct
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from runtime.agent.messages import (
+    AgentEvent,
+    DrainingEvent,
+    ListeningEvent,
+    MessageEvent,
+    ReadyEvent,
+)
 from runtime.agent.saves import Saves
-from runtime.agent.session import AgentSession
-from runtime.agent.starting import ControlAccess, make_basic_spec
+from runtime.agent.session import AgentSession, ControlAccess
+from runtime.agent.starting import create_arena, make_basic_spec
 from runtime.base import aio, syscalls
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
+from runtime.control.membership.messages import (
+    DesiredState,
+    DesiredWorker,
+    ListActors,
+    ReportExit,
+    WaitForEnd,
+)
 from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
-from runtime.processes import spawn
 from runtime.processes.jobdir import locate_arena_socket, locate_spec_file
+from runtime.processes.spawn import ExitStatus
 from runtime.status.progress import read_steps
-from runtime.transport.arena import ArenaTable
 from runtime.transport.unix_listener import UnixListener
 
 logger = logging.getLogger(__name__)
 
-Notify = Callable[[dict[str, Any]], None]
+_REPORT_TIMEOUT_S = 5.0
 
-_TELL_S = 5.0
 _EXIT_CODE_FIELD = 49
-"""Of /proc/PID/stat, counted from the one after the name."""
+"""The index of the exit code in /proc/PID/stat, counted from the field after the name."""
+
+# These three come from linux/pidfd.h.
 _PIDFD_GET_INFO = 0xC040FF0B
 _PIDFD_INFO = struct.Struct("=Q52xi")
 _PIDFD_INFO_EXIT = 8
@@ -52,126 +69,145 @@ _PIDFD_INFO_EXIT = 8
 async def run(
     assignment: Assignment,
     endpoint: Endpoint,
-    notify: Notify,
-    told_control: Callable[[], Awaitable[PeerAddress | None]],
+    send_event: Callable[[AgentEvent], None],
+    wait_for_master_address: Callable[[], Awaitable[PeerAddress | None]],
 ) -> None:
-    """Be the agent of this host until its ranks have gone. `notify` gets the events "listening" (of the control plane)
-    and "ready"; `told_control` gives the control plane's address to the others, None where nobody will."""
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # sent to all of a job: its ranks decide
+    """Be the agent of this host until all its ranks have exited.
+
+    `send_event` reaches the rank that has started this agent. `wait_for_master_address` returns
+    None if that rank gives up first.
+    """
+    # SIGTERM is sent to all processes of a job. The ranks decide what follows from it.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
     is_first = assignment.node_rank == 0
-    master = None if is_first else await told_control()
-    if master is None and not is_first:
-        return
-    tie = AgentSession(assignment, endpoint, master)
-    saves = Saves(assignment.job_dir, tie.client.ask, _log_event)
-    async with tie, saves, Adopted(assignment, tie.control, notify) as adopted:
-        adopted.spawn(tie.run(adopted), "wanted")
+    master = None
+    if not is_first:
+        master = await wait_for_master_address()
+        if master is None:
+            return
+
+    session = AgentSession(assignment, endpoint, master)
+    saves = Saves(assignment.job_dir, session.client.ask, _log_event)
+    async with session, saves, AdoptedRanks(assignment, session.control, send_event) as ranks:
+        ranks.spawn(session.run(ranks), "desired state")
         if is_first:
-            address = endpoint.address.address
-            notify({"event": "listening", "peer": endpoint.peer, "address": address})
-        await adopted.ended
+            send_event(ListeningEvent(endpoint.peer, endpoint.address.address))
+        await ranks.ended
         if is_first:
-            await _wait_for_other_hosts(tie, assignment.drain_timeout_s)
+            await _wait_for_other_hosts(session, assignment.drain_timeout_s)
         await saves.drain(assignment.drain_timeout_s, of_all=is_first)
 
 
-async def _wait_for_other_hosts(tie: AgentSession, timeout: float) -> None:
+async def _wait_for_other_hosts(session: AgentSession, timeout: float) -> None:
     try:
-        await tie.client.ask("membership", {"op": "end", "quiet": True}, timeout)
+        await session.client.ask(WaitForEnd(), timeout, quiet=True)
     except TimeoutError:
-        members = await tie.client.ask("membership", {"op": "members"})
-        left = [member["name"] for member in members if member["code"] is None]
-        logger.warning("the control plane leaves %s behind", ", ".join(left))
+        actors = await session.client.ask(ListActors())
+        running = [actor.name for actor in actors if actor.code is None]
+        logger.warning("the control plane leaves %s behind", ", ".join(running))
 
 
-def _log_event(event: Mapping[str, Any]) -> None:
-    logger.warning("%s", event["text"])
+def _log_event(event: AgentEvent) -> None:
+    """Log a message for the user, since there is no launcher that would show it."""
+    if isinstance(event, MessageEvent | DrainingEvent):
+        logger.warning("%s", event.text)
 
 
-class _Rank(NamedTuple):
-    """A process that somebody else has started. `place`: its own in the arena."""
+class _AdoptedRank(NamedTuple):
+    """A process that another launcher has started."""
 
     spec: WorkerSpec
     pid: int
     pidfd: int
-    place: int
+    """A pidfd for the process, or -1 if it was gone before one could be opened."""
+    arena_slot: int
 
 
-class Adopted(aio.Service):
-    """The ranks of this host. `ended` is set when the last of them has gone and the control plane knows it."""
+class AdoptedRanks(aio.Service):
+    """Watches the ranks of this host. It takes the place of the `Supervisor`."""
 
-    def __init__(self, assignment: Assignment, control: ControlAccess, notify: Notify) -> None:
+    def __init__(
+        self,
+        assignment: Assignment,
+        control: ControlAccess,
+        send_event: Callable[[AgentEvent], None],
+    ) -> None:
         super().__init__("adopted ranks")
         assert assignment.embedded is not None
-        self._assignment, self._control, self._notify = assignment, control, notify
-        self._pids, self._everyone = assignment.embedded
-        mine = [info for info in self._everyone if info.node_rank == assignment.node_rank]
-        self._mine = sorted(mine, key=lambda info: info.local_rank)
-        shared = assignment.arena if assignment.transport == "auto" else 0
-        self._arena = ArenaTable.create(shared, len(mine))
+        self._assignment = assignment
+        self._control = control
+        self._send_event = send_event
+        self._pids = assignment.embedded.pids
+        self._all_actors = assignment.embedded.actors
+        local_actors = [info for info in self._all_actors if info.node_rank == assignment.node_rank]
+        self._local_actors = sorted(local_actors, key=lambda info: info.local_rank)
+        self._arena = create_arena(assignment, len(local_actors))
         self._arena_listener: UnixListener | None = None
-        self._ranks: dict[str, _Rank] = {}
-        self.ended: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
+        self._ranks: dict[str, _AdoptedRank] = {}
+        self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        """Done when the last rank has exited, and the control plane has been told."""
 
-    def want(self, wanted: Mapping[str, Any]) -> None:
-        """The first wanted state names the ranks' processes: watch them, and write down what each is to know."""
+    def apply(self, desired: DesiredState) -> None:
+        """Watch the ranks and write their specs, when the first desired state gives their names."""
         if self._ranks or self.ended.done():
             return
-        who = {w["name"]: w for role in wanted["roles"].values() for w in role["workers"]}
-        for place, (info, pid) in enumerate(zip(self._mine, self._pids, strict=True)):
-            spec = make_basic_spec(
-                self._assignment,
-                self._control,
-                who[info.name],
-                self._everyone,
-                wanted["layout"],
-            )
-            spec = replace(spec, arena=self._arena.make_spec(place) if self._arena else None)
-            self._watch(_Rank(spec, pid, _open(pid), place))
-            _write(locate_spec_file(self._assignment.job_dir, info.local_rank), spec)
-        self._notify({"event": "ready"})
+        assert desired.layout is not None
+        workers: dict[str, DesiredWorker] = {}
+        for role in desired.roles.values():
+            workers |= {worker.name: worker for worker in role.workers}
 
-    def steps(self) -> dict[str, int]:
-        """What the ranks here have reported, by name."""
+        for slot, (info, pid) in enumerate(zip(self._local_actors, self._pids, strict=True)):
+            worker = workers[info.name]
+            spec = make_basic_spec(
+                self._assignment, self._control, worker, self._all_actors, desired.layout
+            )
+            if self._arena:
+                spec = replace(spec, arena=self._arena.make_spec(slot))
+            self._watch(_AdoptedRank(spec, pid, _open_pidfd(pid), slot))
+            _write_spec(locate_spec_file(self._assignment.job_dir, info.local_rank), spec)
+        self._send_event(ReadyEvent())
+
+    def read_steps(self) -> dict[str, int]:
+        """Return the last step that each rank has reported, by the rank's name."""
         return read_steps(rank.spec for rank in self._ranks.values())
 
     async def leave(self, grace_s: float) -> None:
-        """The control plane is lost: the ranks go on without it, and so does this agent, for the arena."""
+        """Wait for the ranks. They go on without the control plane, and still need the arena."""
         await asyncio.wait({self.ended})
 
-    # -- their ends ---------------------------------------------------------------------------
-
-    def _watch(self, rank: _Rank) -> None:
+    def _watch(self, rank: _AdoptedRank) -> None:
         self._ranks[rank.spec.info.name] = rank
         loop = asyncio.get_running_loop()
         if rank.pidfd >= 0:
-            loop.add_reader(rank.pidfd, self._gone, rank)
+            loop.add_reader(rank.pidfd, self._handle_exit, rank)
         else:
-            loop.call_soon(self._gone, rank)
+            loop.call_soon(self._handle_exit, rank)
 
-    def _gone(self, rank: _Rank) -> None:
-        exit = read_exit_status(rank.pid, rank.pidfd)
+    def _handle_exit(self, rank: _AdoptedRank) -> None:
+        status = read_exit_status(rank.pid, rank.pidfd)
         if rank.pidfd >= 0:
             asyncio.get_running_loop().remove_reader(rank.pidfd)
             os.close(rank.pidfd)
         if self._arena is not None:
-            self._arena.release_slot(rank.place)
-        self.spawn(self._tell(rank, exit), f"end of {rank.spec.info.name}")
+            self._arena.release_slot(rank.arena_slot)
+        self.spawn(self._report_exit(rank, status), f"end of {rank.spec.info.name}")
 
-    async def _tell(self, rank: _Rank, exit: spawn.ExitStatus | None) -> None:
-        spec = rank.spec
-        name, code = spec.info.name, exit.shell_code if exit else -1
-        cause = exit.cause if exit else f"its process {rank.pid} is gone"
-        logger.info("%s has ended: %s", name, cause)
+    async def _report_exit(self, rank: _AdoptedRank, status: ExitStatus | None) -> None:
+        """Tell the master that a rank has exited, and set `ended` if it was the last one."""
+        name = rank.spec.info.name
+        if status is None:
+            report = ReportExit(rank.spec.peer, f"its process {rank.pid} is gone", code=-1)
+        else:
+            report = ReportExit(rank.spec.peer, status.cause, code=status.shell_code)
+        logger.info("%s has ended: %s", name, report.cause)
         try:
-            async with asyncio.timeout(_TELL_S):
-                told = {"op": "exited", "peer": spec.peer, "cause": cause, "code": code}
-                await self._control.ask("membership", told)
+            async with asyncio.timeout(_REPORT_TIMEOUT_S):
+                await self._control.ask(report)
         except (RuntimeFault, TimeoutError) as error:
             logger.info("the end of %s was not heard: %s", name, error)
         del self._ranks[name]
         if not self._ranks and not self.ended.done():
-            self.ended.set_result({})
+            self.ended.set_result(None)
 
     async def _on_start(self) -> None:
         if self._arena is not None:
@@ -186,33 +222,35 @@ class Adopted(aio.Service):
                 os.close(rank.pidfd)
 
 
-def _open(pid: int) -> int:
-    """-1 when it has gone by now."""
+def _open_pidfd(pid: int) -> int:
+    """Return a pidfd for a process, or -1 if the process is gone."""
     try:
         return syscalls.pidfd_open(pid)
     except ProcessLookupError:
         return -1
 
 
-def _write(path: str, spec: WorkerSpec) -> None:
+def _write_spec(path: str, spec: WorkerSpec) -> None:
     with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
         pickle.dump(spec, file)
 
 
-def read_exit_status(pid: int, pidfd: int) -> spawn.ExitStatus | None:
-    """How somebody else's child ended. Until its parent has collected it, /proc says it, afterwards the kernel
-    from 6.15 on by its pidfd; None where neither does."""
-    try:
+def read_exit_status(pid: int, pidfd: int) -> ExitStatus | None:
+    """Return how a process that is not our child has ended, or None if that cannot be known."""
+    # /proc has the status until the process's parent has reaped it.
+    with suppress(OSError, IndexError):
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
         if fields[0] in (b"Z", b"X"):
-            return spawn.ExitStatus.from_status(int(fields[_EXIT_CODE_FIELD]))
-    except (OSError, IndexError):
-        pass
+            return ExitStatus.from_status(int(fields[_EXIT_CODE_FIELD]))
+
+    # After that the pidfd has it, from Linux 6.15 on.
     info = bytearray(_PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0))
     try:
         fcntl.ioctl(pidfd, _PIDFD_GET_INFO, info)
     except (OSError, ValueError):
         return None
-    mask, status = _PIDFD_INFO.unpack(info)
-    return spawn.ExitStatus.from_status(status) if mask & _PIDFD_INFO_EXIT else None
+    filled_fields, status = _PIDFD_INFO.unpack(info)
+    if not filled_fields & _PIDFD_INFO_EXIT:
+        return None
+    return ExitStatus.from_status(status)

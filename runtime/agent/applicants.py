@@ -1,6 +1,6 @@
-"""Decides whether a node that knocks at the endpoint means this job, or has met it by accident.
+"""Decide whether a node at the rendezvous endpoint means this job, or has met it by accident.
 
-Two launches that use one port would otherwise become one job. A node says itself who it is, so
+Two launches that use one port would otherwise become one job. A node describes itself, so
 this is no protection against an attacker: `RUNTIME_JOB_KEY` is.
 """
 
@@ -8,25 +8,24 @@ from __future__ import annotations
 
 import os
 import pwd
-from collections.abc import Mapping
 from pathlib import PurePath
-from typing import NamedTuple
 
+from runtime.base.messages import Payload
 from runtime.job import Entry, JobSpec
 from runtime.plan.hosts import JOB_KEY_VARIABLE
 
 
-class Applicant(NamedTuple):
-    """Who runs what on a node."""
+class Applicant(Payload):
+    """A node's description of itself: which user runs which programs there."""
 
     host: str
     uid: int
     user: str
-    """Empty where the uid has no name, as in many containers."""
-    programs: Mapping[str, str]
-    """By role. `peer-runtime join` has none: it runs the job's."""
+    """The user's name. It is empty where the uid has none, as in many containers."""
+    programs: dict[str, str]
+    """The name of each role's program. `peer-runtime join` has none, since it runs the job's."""
     job_id: str | None = None
-    """The id or name of the job that it has asked for."""
+    """The id or name of the job that the node has asked for."""
 
 
 def describe_applicant(host: str, job: JobSpec | None, job_id: str | None = None) -> Applicant:
@@ -50,7 +49,7 @@ def name_program(entry: Entry) -> str:
 
 
 def find_refusal(node: Applicant, first: Applicant, *, has_key: bool) -> str:
-    """Return why `node` may not join the job of `first`, and what to do; "" if it may."""
+    """Return why `node` may not join the job of the `first` node, and what to do; "" if it may."""
     if has_key:
         return ""
     other_port = "Give each job a port of its own"

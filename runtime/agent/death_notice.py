@@ -1,7 +1,8 @@
 """Tell the job that an agent has died, so that nobody waits for its heartbeats.
 
-The agent leaves a `Notice` with its guard (`processes/reaper.py`). The guard sends it only once it
-has reaped the agent and all that the agent started. That is evidence; a broken connection is none.
+The agent leaves a `DeathNotice` with its reaper (`processes/reaper.py`). The reaper sends it only
+once it has reaped the agent and all that the agent started. That is evidence of a death, which a
+broken connection is not.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
+from runtime.base.messages import Payload, encode
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.errors import RuntimeFault
@@ -19,44 +21,51 @@ from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_transport import ZmqTransport
 
 METHOD = "control.agent_died"
+"""The method of an agent's endpoint that takes an `AgentDeath`."""
 
-_SEND_S = 2.0
-"""An agent that has not heard of it by then is left to the heartbeat timeout."""
+_SEND_TIMEOUT_S = 2.0
+"""An agent that has not got the notice by then is left to the heartbeat timeout."""
 
 
-class Notice(NamedTuple):
-    """Whom to tell of the death of `agent`.
+class AgentDeath(Payload):
+    """A reaper's message to other agents that its own agent has died."""
 
-    `ends_job` says that it was a master whom nobody can replace.
-    """
+    agent: str
+    cause: str
+    ends_job: bool
+    """True if the agent was a master that no other can replace."""
+
+
+class DeathNotice(NamedTuple):
+    """An `AgentDeath` that is drafted in advance, and so has its recipients but no cause yet."""
 
     agent: str
     recipients: list[PeerAddress]
     ends_job: bool
 
 
-class Sender(NamedTuple):
+class DeathNoticeSender(NamedTuple):
     """Sends a notice from the IP address `host`. The other fields are those of an `Assignment`."""
 
-    notice: Notice
+    notice: DeathNotice
     host: str
     security: tuple[bytes, bytes, frozenset[bytes]] | None
     port_range: tuple[int, int] | None
 
     def send(self, cause: str) -> None:
-        """Tell each recipient that can be reached. This runs in the guard."""
+        """Send the notice to each recipient that can be reached. This runs in the reaper."""
         with suppress(RuntimeFault, OSError):
-            asyncio.run(self._send(cause))
+            asyncio.run(self._send_async(cause))
 
-    async def _send(self, cause: str) -> None:
+    async def _send_async(self, cause: str) -> None:
         keys = Security(*self.security) if self.security else None
         settings = SocketSettings(security=keys, ports=self.port_range, accept_from=(self.host,))
         address = str(Address("tcp", self.host))
-        transport = ZmqTransport(f"@guard{self.notice.agent}", address, settings)
-        arguments = (self.notice.agent, cause, self.notice.ends_job)
+        transport = ZmqTransport(f"@reaper{self.notice.agent}", address, settings)
+        death = encode(AgentDeath(self.notice.agent, cause, self.notice.ends_job))
         async with Endpoint(transport) as endpoint:
             calls = [
-                endpoint.call(recipient, METHOD, arguments, timeout=_SEND_S)
+                endpoint.call(recipient, METHOD, (death,), timeout=_SEND_TIMEOUT_S)
                 for recipient in self.notice.recipients
             ]
             await asyncio.gather(*calls, return_exceptions=True)

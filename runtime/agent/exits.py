@@ -1,4 +1,4 @@
-"""What is known about a worker's end beside its exit status: its own report, and the kernel's."""
+"""Collect evidence about a worker's death beyond its exit status: its error file, and /proc."""
 
 from __future__ import annotations
 
@@ -18,17 +18,24 @@ from runtime.plan.worker_spec import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
+_FLAGS_FIELD = 6
+"""The index of the kernel's flags in /proc/PID/stat, counted from the field after the name."""
+
 _PF_EXITING = 0x4
-"""Among the kernel's flags of a process, which are the 9th field of /proc/PID/stat."""
+
+_MEMORY_CGROUP_LINE = re.compile(r"^\d+:(memory|):(.*)", re.MULTILINE)
+"""Matches the controller ("memory" in version 1, empty in version 2) and the cgroup's path."""
+
+_OOM_KILL_LINE = re.compile(r"^oom_kill (\d+)", re.MULTILINE)
 
 
-def wall_clock() -> float:
+def read_wall_clock() -> float:
     """Return the seconds since the epoch, by this host's clock."""
     return datetime.now(UTC).timestamp()
 
 
 def is_exiting(pid: int) -> bool:
-    """Tell whether the kernel is already ending a process.
+    """Return whether the kernel is already ending a process.
 
     That takes long for a large one, and others can see its connections close before it is gone.
     """
@@ -36,12 +43,15 @@ def is_exiting(pid: int) -> bool:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
         return True
-    after_name = stat.rpartition(b")")[2].split()
-    return bool(int(after_name[6]) & _PF_EXITING)
+    fields_after_name = stat.rpartition(b")")[2].split()
+    return bool(int(fields_after_name[_FLAGS_FIELD]) & _PF_EXITING)
 
 
-def with_error_file(death: Death, path: str) -> Death:
-    """`death` with the time, error and step of torchelastic's error file, if there is one that can be read."""
+def add_error_file(death: Death, path: str) -> Death:
+    """Return `death` with the error, step and time from a worker's error file, if it is readable.
+
+    The file has torchelastic's format, and may have been written by torch or by the program.
+    """
     try:
         with open(path, "rb") as file:
             record = json.load(file)
@@ -49,19 +59,28 @@ def with_error_file(death: Death, path: str) -> Death:
         message = record["message"]
         if isinstance(message, str):
             message = {"message": message}
-        extra = message.get("extraInfo") or {}
+        extra_info = message.get("extraInfo") or {}
+
         error: dict[str, Any] = {
             "type": str(record.get("type", "")),
             "message": str(message.get("message", "")),
-            "traceback": str(extra.get("py_callstack", "")),
+            "traceback": str(extra_info.get("py_callstack", "")),
         }
-        error |= {"final": True} if record.get("final") else {}
+        if record.get("final"):
+            error["final"] = True
+        blames = record.get("blames")
+        if blames and isinstance(blames, list):
+            error["blames"] = [str(name) for name in blames]
+        details = record.get("details")
+        if isinstance(details, dict):
+            error["details"] = details
         step = record.get("step")
-        death = replace(death, error=error, step=step if isinstance(step, int) else None)
+        death = replace(death, error=error, step=int(step) if isinstance(step, int) else None)
+
         if "monotonic" in record:
             return _backdate(death, float(record["monotonic"]))
-        if "timestamp" in extra:
-            return _backdate(death, _estimate_moment(float(extra["timestamp"]), modified))
+        if "timestamp" in extra_info:
+            return _backdate(death, _estimate_write_time(float(extra_info["timestamp"]), modified))
         return death
     except FileNotFoundError:
         return death
@@ -70,14 +89,14 @@ def with_error_file(death: Death, path: str) -> Death:
         return death
 
 
-def _estimate_moment(timestamp: float, modified: float) -> float:
+def _estimate_write_time(timestamp: float, modified: float) -> float:
     """Return when torchelastic's `record` wrote an error file, by the monotonic clock.
 
     Its `timestamp` is by this host's clock, but has whole seconds only. The time at which the
     file was `modified` may be a file server's, so it only places the error within that second.
     """
     written = min(max(modified, timestamp), timestamp + 1)
-    return time.monotonic() - (wall_clock() - written)
+    return time.monotonic() - (read_wall_clock() - written)
 
 
 def _backdate(death: Death, raised: float) -> Death:
@@ -87,29 +106,39 @@ def _backdate(death: Death, raised: float) -> Death:
     return replace(death, host_time=raised, at=death.at - (death.host_time - raised))
 
 
-def oom_kills() -> int:
-    """How often the kernel killed for memory in our cgroup (version 1 or 2); 0 where that cannot be seen."""
-    with suppress(OSError):
-        for old, own in re.findall(
-            r"(?m)^\d+:(memory|):(.*)", Path("/proc/self/cgroup").read_text()
-        ):
-            name = "memory.oom_control" if old else "memory.events"
-            for group in (own, ""):  # a container may have its own group at the root
-                with suppress(OSError, IndexError):
-                    counts = Path(f"/sys/fs/cgroup/{old}{group}/{name}").read_text()
-                    return int(re.findall(r"(?m)^oom_kill (\d+)", counts)[0])
+def count_oom_kills() -> int:
+    """Return how often the kernel has killed for lack of memory in our cgroup, or 0 if unknown."""
+    try:
+        own_cgroups = Path("/proc/self/cgroup").read_text()
+    except OSError:
+        return 0
+    for controller, own_group in _MEMORY_CGROUP_LINE.findall(own_cgroups):
+        file_name = "memory.oom_control" if controller else "memory.events"
+        # A container may have its own group mounted at the root.
+        for group in (own_group, ""):
+            with suppress(OSError):
+                counters = Path(f"/sys/fs/cgroup/{controller}{group}/{file_name}").read_text()
+                match = _OOM_KILL_LINE.search(counters)
+                if match:
+                    return int(match[1])
     return 0
 
 
-def above_memory_limit(spec: WorkerSpec, pid: int) -> str:
-    """In words, by how much; "" if it is not. Libraries and shared memory do not count."""
-    if limit := spec.job.roles[spec.info.role].resource.extra.get("memory_limit"):
-        import psutil
+def explain_memory_excess(spec: WorkerSpec, pid: int) -> str:
+    """Return the cause of death for a worker above its `memory_limit`, or "" if it is within it.
 
-        with suppress(psutil.Error):
-            found = psutil.Process(pid).memory_info()
-            if (used := found.rss - found.shared) > limit:
-                return (
-                    f"killed at {used >> 20} MiB, above its memory_limit of {int(limit) >> 20} MiB"
-                )
-    return ""
+    Libraries and shared memory do not count.
+    """
+    limit = spec.job.roles[spec.info.role].resource.extra.get("memory_limit")
+    if not limit:
+        return ""
+    import psutil
+
+    try:
+        memory = psutil.Process(pid).memory_info()
+    except psutil.Error:
+        return ""
+    used = memory.rss - memory.shared
+    if used <= limit:
+        return ""
+    return f"killed at {used >> 20} MiB, above its memory_limit of {int(limit) >> 20} MiB"

@@ -16,8 +16,7 @@ from collections.abc import Mapping
 from datetime import UTC, datetime
 
 from runtime.agent import probe
-from runtime.agent.messages import GreetCommand
-from runtime.agent.messages import Hello as Hello  # TRANSITIONAL
+from runtime.agent.messages import GreetCommand, Hello
 from runtime.base.version import VERSION
 from runtime.errors import WireError
 from runtime.plan.hosts import HostFailure

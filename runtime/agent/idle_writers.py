@@ -1,4 +1,4 @@
-"""Keeps a trainer's checkpoint writer for its next save, which spares the start of a process."""
+"""Keep a trainer's checkpoint writer for its next save, which spares the start of a process."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _POLL_S = 0.005
 
 
 class WriterProcess(NamedTuple):
-    """A child process that saves to `path` for the process `trainer`, and the link to it."""
+    """A child process that saves to `path` for the process `trainer`, and our socket to it."""
 
     pid: int
     link: socket.socket
@@ -24,14 +24,17 @@ class WriterProcess(NamedTuple):
     trainer: int
 
     async def wait(self) -> None:
-        """Wait for the end of a writer that is on its way out."""
+        """Wait for a writer that is about to exit, and reap it."""
         with suppress(ChildProcessError):
             while not os.waitpid(self.pid, os.WNOHANG)[0]:  # noqa: ASYNC110, ASYNC222
                 await asyncio.sleep(_POLL_S)
 
 
 class IdleWriters(aio.Service):
-    """At most one writer for each trainer. It holds no state's memory, and ends with its trainer."""
+    """Keeps at most one writer for each trainer, and kills it when the trainer exits.
+
+    An idle writer holds no checkpoint's memory.
+    """
 
     def __init__(self) -> None:
         super().__init__("idle writers")
@@ -40,48 +43,52 @@ class IdleWriters(aio.Service):
 
     def keep(self, writer: WriterProcess) -> None:
         """Take over a writer that waits for another save."""
-        self._dismiss(writer.trainer)
+        self._kill_writer_of(writer.trainer)
         try:
             pidfd = syscalls.pidfd_open(writer.trainer)
-        except OSError:  # the trainer has ended
-            self._end(writer)
+        except OSError:  # The trainer has exited.
+            self._kill(writer)
             return
         # A restore waits for all writers of dead trainers (`has_orphan`), so none may stay.
-        asyncio.get_running_loop().add_reader(pidfd, self._dismiss, writer.trainer)
+        asyncio.get_running_loop().add_reader(pidfd, self._kill_writer_of, writer.trainer)
         self._idle[writer.trainer] = writer, pidfd
 
     def take(self, memory: int, path: str, trainer: int) -> WriterProcess | None:
         """Send `memory` to the trainer's writer for `path`, and return that writer, if any."""
-        if trainer not in self._idle or self._idle[trainer][0].path != path:
+        if trainer not in self._idle:
             return None
-        writer = self._remove(trainer)
+        writer, _ = self._idle[trainer]
+        if writer.path != path:
+            return None
+        self._pop(trainer)
         try:
             descriptors.send(writer.link, memory)
-        except OSError:  # it has died meanwhile, and a new one will do
-            self._end(writer)
+        except OSError:  # The writer has died meanwhile, and a new one will do.
+            self._kill(writer)
             return None
         return writer
 
     async def _on_close(self) -> None:
         for trainer in list(self._idle):
-            self._dismiss(trainer)
+            self._kill_writer_of(trainer)
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _dismiss(self, trainer: int) -> None:
+    def _kill_writer_of(self, trainer: int) -> None:
         if trainer in self._idle:
-            self._end(self._remove(trainer))
+            self._kill(self._pop(trainer))
 
-    def _remove(self, trainer: int) -> WriterProcess:
+    def _pop(self, trainer: int) -> WriterProcess:
         writer, pidfd = self._idle.pop(trainer)
         asyncio.get_running_loop().remove_reader(pidfd)
         os.close(pidfd)
         return writer
 
-    def _end(self, writer: WriterProcess) -> None:
+    def _kill(self, writer: WriterProcess) -> None:
         writer.link.close()
         with suppress(ChildProcessError):
             # Only while the process is our living child is its pid surely not another's.
-            if not os.waitpid(writer.pid, os.WNOHANG)[0]:
+            reaped_pid, _ = os.waitpid(writer.pid, os.WNOHANG)
+            if not reaped_pid:
                 os.kill(writer.pid, signal.SIGKILL)
                 self.spawn(writer.wait(), "end of a writer")

@@ -17,12 +17,12 @@ from runtime.processes import proctable, spawn
 from runtime.processes.family import Family
 
 LIMIT_S = 30.0
-"""How long a process may take to exit after SIGKILL. One that hangs in a driver never does."""
-_LOOK_S = 0.02
+"""How long a process may take to exit after SIGKILL. One that hangs in a GPU driver never does."""
+_POLL_S = 0.02
 
 
 class Leftovers:
-    """The families of workers that have ended. `warn` gets a text for the user."""
+    """Keeps or kills the families of workers that have exited. `warn` gets texts for the user."""
 
     def __init__(self, service: aio.Service, warn: Callable[[str], None]) -> None:
         self._service = service
@@ -41,23 +41,25 @@ class Leftovers:
         """Kill a family. Return a task that ends when it is gone, or None if it is gone already."""
         if not family.kill():
             return None
-        ending = self._service.spawn(self._wait(worker, family), f"leftovers of {worker.name}")
+        ending = self._service.spawn(
+            self._kill_until_gone(worker, family), f"leftovers of {worker.name}"
+        )
         self._endings.add(ending)
         ending.add_done_callback(self._endings.discard)
         return ending
 
     async def make_room(
-        self, starting: Collection[str], hosts: Mapping[str, Sequence[str]]
+        self, starting: Collection[str], hosts: Mapping[str, Sequence[str] | None]
     ) -> None:
-        """Return when the workers named in `starting` can start.
+        """Kill the leftovers that stand in the way of the workers `starting`, and wait for that.
 
         `hosts` has the host of each rank, by role.
         """
         kept = self._kept
         self._kept = []
         for worker, family in kept:
-            ranks = hosts.get(worker.role, ())
-            has_place = worker.rank < len(ranks) and ranks[worker.rank] == worker.host
+            rank_hosts = hosts.get(worker.role) or ()
+            has_place = worker.rank < len(rank_hosts) and rank_hosts[worker.rank] == worker.host
             if has_place and worker.name not in starting:
                 self.keep(worker, family)
             else:
@@ -65,7 +67,8 @@ class Leftovers:
         if self._endings:
             await asyncio.wait(self._endings)
 
-    async def _wait(self, worker: ActorInfo, family: Family) -> None:
+    async def _kill_until_gone(self, worker: ActorInfo, family: Family) -> None:
+        """Kill and reap a family's members until none is left. Warn and give up after `LIMIT_S`."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + LIMIT_S
         trackers_deadline = loop.time() + spawn.TRACKER_S
@@ -74,20 +77,16 @@ class Leftovers:
                 self._warn(_describe_stuck(worker, members))
                 return
             # A resource tracker begins its work only when all its users have ended.
-            if any(_is_no_tracker(info) for info in members):
+            if not all(proctable.is_resource_tracker(info.pid) for info in members):
                 trackers_deadline = loop.time() + spawn.TRACKER_S
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
             _reap(members)
 
 
 def _reap(members: Sequence[proctable.ProcessInfo]) -> None:
     for info in members:
-        with suppress(ChildProcessError):  # its parent has not ended yet
+        with suppress(ChildProcessError):  # Its parent has not exited yet.
             os.waitpid(info.pid, os.WNOHANG)
-
-
-def _is_no_tracker(info: proctable.ProcessInfo) -> bool:
-    return not proctable.is_resource_tracker(info.pid)
 
 
 def _describe_stuck(worker: ActorInfo, members: Sequence[proctable.ProcessInfo]) -> str:

@@ -19,7 +19,8 @@ from typing import Any
 import msgspec
 
 from runtime.base.messages import Message
-from runtime.control.failures import Death
+from runtime.control.membership.events import ActorsRestarting
+from runtime.control.membership.records import JobNode
 from runtime.status.report import Outcome
 
 
@@ -44,7 +45,7 @@ class GreetCommand(AgentCommand, tag="greet"):
     """The files and folders that must exist, absolute or relative to `workdir`."""
 
 
-class Hello(AgentEvent, tag="hello", omit_defaults=False):
+class Hello(AgentEvent, tag="hello"):
     """The description of a host, with which its agent answers a `GreetCommand`."""
 
     hostname: str
@@ -73,12 +74,6 @@ class Hello(AgentEvent, tag="hello", omit_defaults=False):
     mask: str | None = None
     """The value of `CUDA_VISIBLE_DEVICES` in the agent's environment."""
 
-    def _asdict(self) -> dict[str, Any]:  # TRANSITIONAL
-        return msgspec.structs.asdict(self)
-
-    def _replace(self, **changes: Any) -> Hello:  # TRANSITIONAL
-        return msgspec.structs.replace(self, **changes)
-
 
 # -- the probe of addresses -----------------------------------------------------------------------
 
@@ -104,7 +99,7 @@ class ConnectCommand(AgentCommand, tag="try"):
     timeout_s: float = msgspec.field(name="patience")
 
 
-class ProbedEvent(AgentEvent, tag="probed", omit_defaults=False):
+class ProbedEvent(AgentEvent, tag="probed"):
     """The result of a `ListenCommand` (`opened`, `refused`) or a `ConnectCommand` (`attempts`)."""
 
     opened: dict[str, int] = msgspec.field(default_factory=dict)
@@ -311,23 +306,16 @@ class VotersEvent(AgentEvent, tag="voters"):
 class HostsEvent(AgentEvent, tag="hosts"):
     """Hosts have joined or were lost, or workers have moved."""
 
-    nodes: list[dict[str, Any]]
+    nodes: list[JobNode]
     """The control plane's record of each host, by its number."""
     placed: dict[str, int]
     """The number of each worker's host, by the worker's name."""
 
 
 class RestartingEvent(AgentEvent, tag="restarting"):
-    """The master restarts the workers `names` of a role."""
+    """The master restarts a gang of workers, or a single one."""
 
-    role: str
-    names: list[str]
-    hosts: list[str]
-    attempt: int
-    """How many restarts have been used, including this one."""
-    max_restarts: int = msgspec.field(name="max")
-    failure: Death | None
-    """The failure that caused the restart. None if there was none, as when hosts have joined."""
+    restart: ActorsRestarting
 
 
 AnyEvent = (

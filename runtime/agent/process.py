@@ -1,11 +1,8 @@
-"""The process per host: control plane, workers, their output. Composition only; the parts decide.
+"""Run an agent from its assignment to its final report, and put its parts together.
 
-An agent is told its job over standard input and says what happens over standard output, in frames
-(`processes/channel.py`). It is the subreaper of everything that it starts. When its input ends, the
-launcher is gone: it stops all workers and leaves nothing behind. It imports neither torch nor boto3.
-
-Standard error is the launcher's. What the agent logs goes there through the pipe, so that it does not
-break the lines of workers.
+The agent gets its assignment on standard input, and reports on standard output
+(`launcher_connection.py`). It is the subreaper of everything that it starts. When its input ends,
+the launcher is gone, and the agent stops all workers and leaves nothing behind.
 """
 
 from __future__ import annotations
@@ -14,402 +11,390 @@ import asyncio
 import gc
 import logging
 import os
-import pickle
 import secrets
 import signal
 import sys
-import threading
-import time
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
-from dataclasses import asdict, replace
+from dataclasses import replace
 from functools import partial
-from typing import Any
 
-from runtime.agent import adopted, death_notice
-from runtime.agent.admin_server import Views, welcome
+from runtime.agent import adopted, death_notice, messages
+from runtime.agent.admin_server import AdminServer, make_welcome
+from runtime.agent.launcher_connection import LauncherConnection
+from runtime.agent.messages import EndEvent, RefusedEvent
 from runtime.agent.record import RecordKeeper
 from runtime.agent.saves import Saves
-from runtime.agent.session import AgentSession
-from runtime.agent.starting import ControlAccess
+from runtime.agent.session import AgentSession, ControlAccess, UndecidedEnd, list_local_failures
 from runtime.agent.supervisor import Supervisor
 from runtime.base.logs import LogSpec, configure_logging
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
-from runtime.control.state_machine import Message
+from runtime.control.events import AgentJoined, MasterElected, VotersChanged
+from runtime.control.failures import Death
+from runtime.control.membership.events import ActorsRestarting, HostsChanged, JobBegun, UserNotice
+from runtime.control.membership.messages import JobEnd
+from runtime.control.state_machine import Event
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.processes import child, lease, proctable, reaper, spawn, zygote
-from runtime.processes.channel import Channel, Frame, FrameKind
 from runtime.processes.disks import make_log_folder, run_in_home, run_on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
-from runtime.processes.output import Outputs, StreamName
+from runtime.processes.output import Outputs
 from runtime.processes.ports import refuse_taken
 from runtime.processes.starter import Starter
 from runtime.status import jobs
 from runtime.status.outcome import build_outcome, store_outcome
-from runtime.status.report import Outcome, describe_restart
+from runtime.status.report import Outcome
 from runtime.transport.host import HostTransport
 from runtime.transport.settings import plan_listening
 
 logger = logging.getLogger(__name__)
 
 _KILL_TIMEOUT_S = 3.0
-_LAST_OUTPUT_S, _LAST_FILES_S = 1.0, 2.5
+_DRAIN_PIPES_TIMEOUT_S = 1.0
+_FLUSH_LOGS_TIMEOUT_S = 2.5
+_STORE_OUTCOME_TIMEOUT_S = 1.0
+
 _SIGTERM_HEAD_START_S = 0.2
+"""The time that a launcher, which got the same SIGTERM, has to stop the job before we react."""
+
 _LINK_HEAD_START_S = 3.0
-"""The launcher needs so long at most to tell the first agent why a link has ended."""
-_KINDS: dict[StreamName, FrameKind] = {"stdout": FrameKind.STDOUT, "stderr": FrameKind.STDERR}
+"""The longest that a launcher needs to tell the master why its link to a host has ended."""
 
 
-def main(patience_s: int = 0, first: zygote.StartedZygote | None = None) -> None:
-    """Run an agent until its job has ended; the process ends with 0 in any case but its own failure.
+def main(timeout_s: int = 0, first_zygote: zygote.StartedZygote | None = None) -> None:
+    """Run an agent until its job has ended. The exit code is 0 unless the agent itself fails.
 
-    `patience_s`: it waits so many seconds for its job (0: for ever). `first`: a zygote that was started before
-    this module was imported; none where somebody else starts the workers.
+    The agent waits `timeout_s` seconds for its assignment, or forever if that is 0. `first_zygote`
+    was started before this module was imported. An agent that adopts its workers has none.
     """
     child.restore_path()
     for number in (signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS):
-        signal.signal(number, signal.SIG_IGN)  # the launcher's business; it tells us
+        signal.signal(number, signal.SIG_IGN)  # The launcher handles these, and sends a command.
     spawn.become_subreaper()
-    gc.freeze()  # what was imported stays
-    asyncio.run(_Agent().run(patience_s, first))
-    # Threads that write log files may sit in a stuck disk: nobody waits for them.
+    gc.freeze()  # The imported modules stay, so the collector need not look at them.
+    asyncio.run(_run_agent(timeout_s, first_zygote))
+    # Threads that write log files may hang on a stuck disk, so the exit must not wait for them.
     sys.stdout.flush()
     os._exit(0)
 
 
+async def _run_agent(timeout_s: int, first_zygote: zygote.StartedZygote | None) -> None:
+    """Wait for the assignment, carry it out, and send the final report."""
+    starter = Starter()
+    cleanup_plan_fd = None
+    # On an unsupported system, the handshake reports what is missing.
+    if first_zygote is not None and not spawn.explain_unsupported_system():
+        starter.adopt(first_zygote)
+        cleanup_plan_fd = first_zygote.cleanup_plan_fd
+    launcher = await LauncherConnection.take_standard_streams()
+    configure_logging(LogSpec(), launcher.send_log_line)
+    try:
+        assignment = await launcher.receive_assignment(timeout_s or None)
+        if assignment is None:
+            return
+        agent = _Agent(assignment, launcher, starter, cleanup_plan_fd)
+        if assignment.embedded:
+            final_report = await agent.adopt_ranks()
+        else:
+            final_report = await agent.run_job()
+        launcher.send_final_report(final_report)
+    finally:
+        _kill_all_processes(starter)
+        await launcher.close()
+
+
 class _Agent:
-    """One job's agent, from its assignment to the end."""
+    """This host's part in one job."""
 
-    def __init__(self) -> None:
-        self._loop: asyncio.AbstractEventLoop
-        self._thread = threading.get_ident()
-        self._starter = Starter()
-        self._channel: Channel | None = None
-        self._detached = False
-        """The launcher has left us to ourselves."""
-        self._log_writer = ThreadPoolExecutor(1)
+    def __init__(
+        self,
+        assignment: Assignment,
+        launcher: LauncherConnection,
+        starter: Starter,
+        cleanup_plan_fd: int | None,
+    ) -> None:
+        self._assignment = assignment
+        self._launcher = launcher
+        self._starter = starter
+        self._cleanup_plan_fd = cleanup_plan_fd
         self._record = RecordKeeper()
-        self._tie: AgentSession | None = None
-        self._guard: int | None = None
-        self._greeted = False
-        """There are several hosts, or this is not the launcher's."""
-        self._pinged = False
-        """The launcher says each second that it is there, and its silence means that it is gone."""
-        self._silence_s = 30.0
+        self._session: AgentSession | None = None
 
-    async def run(self, patience_s: int, first: zygote.StartedZygote | None) -> None:
-        self._loop = asyncio.get_running_loop()
-        if (
-            first is not None and not spawn.explain_unsupported_system()
-        ):  # else the greeting says why
-            self._starter.adopt(first)
-            self._guard = first.cleanup_plan_fd
-        channel = self._channel = await Channel.open(os.dup(0), os.dup(1))
-        _free_standard_streams()
-        configure_logging(LogSpec(), self._log)
-        try:
-            frame = None
-            with suppress(TimeoutError):
-                async with asyncio.timeout(patience_s or None):
-                    frame = await self._told_job(channel)
-            if frame is not None and frame.kind is FrameKind.JOB:
-                assignment = pickle.loads(frame.body)
-                if self._greeted:
-                    assignment = _with_own_env(assignment)
-                self._silence_s = assignment.settings.coordinator.heartbeat_timeout_ms / 1000
-                work = self._adopt if assignment.embedded else self._job
-                self._channel.send_message(FrameKind.EVENT, await work(assignment))
-        finally:
-            self._end_everything()
-            await self._channel.close()
-
-    async def _told_job(self, channel: Channel) -> Frame | None:
-        """The launcher's first frame, or the one after the greeting."""
-        frame = await channel.receive()
-        if frame is not None and frame.kind is FrameKind.COMMAND:
-            self._greeted = True
-            from runtime.agent import handshake  # jobs of one host do without
-
-            frame = await handshake.answer_greeting(channel, frame)
-        return frame
-
-    async def _adopt(self, assignment: Assignment) -> dict[str, Any]:
-        """Be there for workers that somebody else has started; gives the last event."""
+    async def adopt_ranks(self) -> EndEvent | RefusedEvent:
+        """Serve workers that another launcher has started, and return the final report."""
+        assignment = self._assignment
         configure_logging(assignment.settings.log, sys.stderr)
         try:
             make_job_dir(assignment.job_dir)
-            async with _endpoint(assignment) as endpoint:
-                told = partial(self._told_control, assignment)
-                await adopted.run(assignment, endpoint, self._notify, told)
+            async with _make_endpoint(assignment) as endpoint:
+                await adopted.run(
+                    assignment, endpoint, self._launcher.send_event, self._wait_for_master_address
+                )
         except ConfigError as error:
-            return {"event": "refused", "text": str(error)}
+            return RefusedEvent(str(error))
         finally:
             remove_job_dir(assignment.job_dir)
-        return {"event": "end"}
+        return EndEvent()
 
-    async def _job(self, assignment: Assignment) -> dict[str, Any]:
-        """Run the job; gives the last event."""
-        configure_logging(assignment.settings.log, self._log)
+    async def run_job(self) -> EndEvent | RefusedEvent:
+        """Start and supervise this host's workers, and return the final report."""
+        assignment = self._assignment
+        configure_logging(assignment.settings.log, self._launcher.send_log_line)
         try:
             refuse_taken(assignment.ports)
             make_job_dir(assignment.job_dir)
-            self._leave_will(assignment)
+            self._update_cleanup_plan()
         except RuntimeFault as error:
-            return {"event": "refused", "text": str(error)}
+            return RefusedEvent(str(error))
+
         try:
-            # After the job's folder, since the logs of a traceless job lie in that.
-            folder = await make_log_folder(assignment.log_dir, assignment.job_id)
-            assignment = replace(assignment, log_dir=os.path.dirname(folder))
-            output = replace(assignment.output, log_dir=folder)
-            async with _endpoint(assignment) as endpoint, Outputs(output, self._show) as outputs:
-                end = await self._take_part(assignment, endpoint, outputs)
-                self._end_everything()
-                if not await outputs.drain(_LAST_OUTPUT_S):
+            # This comes after the job's folder, which holds the logs of a traceless job.
+            log_folder = await make_log_folder(assignment.log_dir, assignment.job_id)
+            self._assignment = replace(assignment, log_dir=os.path.dirname(log_folder))
+            output_settings = replace(assignment.output, log_dir=log_folder)
+            async with (
+                _make_endpoint(assignment) as endpoint,
+                Outputs(output_settings, self._launcher.send_output) as outputs,
+            ):
+                end, local_failures = await self._take_part(endpoint, outputs)
+                _kill_all_processes(self._starter)
+                if not await outputs.drain(_DRAIN_PIPES_TIMEOUT_S):
                     logger.warning("output of the workers is still held open by somebody else")
-                await outputs.flush(_LAST_FILES_S)
-                return await self._last_words(assignment, end, outputs.first_loss)
-        except ConfigError as error:  # of the logs or the sockets: nothing has been started
-            return {"event": "refused", "text": str(error)}
+                await outputs.flush(_FLUSH_LOGS_TIMEOUT_S)
+                if end is None:
+                    return EndEvent()
+                return await self._make_final_report(end, local_failures, outputs.first_loss)
+        except ConfigError as error:  # The logs or sockets cannot be made. No worker has started.
+            return RefusedEvent(str(error))
         finally:
             remove_job_dir(assignment.job_dir)
 
     async def _take_part(
-        self, assignment: Assignment, endpoint: Endpoint, outputs: Outputs
-    ) -> dict[str, Any]:
-        """Until the job has ended, or has lost this host."""
-        first = await self._told_control(assignment) if assignment.node_rank else None
-        if assignment.node_rank and first is None:
-            return {"first": None, "others": []}
-        self._tie = tie = AgentSession(
-            assignment, endpoint, first, partial(self._emitted, assignment)
+        self, endpoint: Endpoint, outputs: Outputs
+    ) -> tuple[JobEnd | None, list[Death]]:
+        """Take part in the job until it has ended, or has lost this host.
+
+        Return the job's end and the failures on this host. The end is None if the launcher has
+        called the job off before this agent could join it.
+        """
+        assignment = self._assignment
+        is_first = assignment.node_rank == 0
+        master = None
+        if not is_first:
+            master = await self._wait_for_master_address()
+            if master is None:
+                return None, []
+
+        session = AgentSession(
+            assignment, endpoint, master, self._handle_control_event, self._handle_join
         )
-        self._leave_will(assignment)
-        self._record.peer = (first or endpoint).peer
+        self._session = session
+        self._update_cleanup_plan()
+        self._record.first_peer = (master or endpoint).peer
         supervisor = Supervisor(
-            assignment, tie.control, starter=self._starter, outputs=outputs, notify=self._notify
+            assignment,
+            session.control,
+            starter=self._starter,
+            outputs=outputs,
+            send_event=self._launcher.send_event,
         )
-        # A question of a visitor that is refused does not mean that this host is cut off.
-        views = Views(
-            endpoint, assignment, tie.control._replace(ask=tie.client.ask), supervisor, tie.voters
+        # A refused admin request does not mean that this host is cut off. So those requests do not
+        # go through `session.ask`.
+        admin_control = session.control._replace(ask=session.client.ask)
+        admin_server = AdminServer(
+            endpoint, assignment, admin_control, supervisor, session.get_voters
         )
-
         async with (
-            tie,
+            session,
             supervisor,
-            views,
+            admin_server,
             self._record,
-            _reception(assignment, endpoint, tie.control),
+            _make_rendezvous_server(assignment, endpoint, session.control),
         ):
-            if first is None:
-                facts = {
-                    "peer": endpoint.peer,
-                    "address": endpoint.address.address,
-                    "process": proctable.identify_own_process(),
-                }
-                self._notify({"event": "listening", "log_dir": assignment.log_folder, **facts})
-            return await self._carry_out(assignment, tie, supervisor)
-
-    def _leave_will(self, assignment: Assignment) -> None:
-        """Tell the guard what to do if this agent dies."""
-        if self._guard is None:
-            return
-        will = reaper.CleanupPlan(assignment.job_dir)
-        # A launcher that has started all hosts, and stays, reports the end of an agent itself.
-        is_unwatched = assignment.detached or assignment.node_rank < 0 or assignment.endpoint
-        if self._tie is not None and is_unwatched:
-            notice = self._tie.draft_death_notice()
-            if notice.recipients:
-                sender = death_notice.Sender(
-                    notice, assignment.address, assignment.security, assignment.port_range
+            if is_first:
+                listening = messages.ListeningEvent(
+                    peer=endpoint.peer,
+                    address=endpoint.address.address,
+                    log_dir=assignment.log_folder,
+                    process=proctable.identify_own_process(),
                 )
-                will = will._replace(report_death=sender.send)
-        with suppress(OSError):  # Memory has run out. The heartbeats still tell of a death.
-            reaper.store_cleanup_plan(self._guard, will)
+                self._launcher.send_event(listening)
+            local_end = await self._supervise(session, supervisor)
+            return await session.share_end(local_end), list_local_failures(local_end)
 
-    async def _told_control(self, assignment: Assignment) -> PeerAddress | None:
-        """Where the control plane is, from the launcher. None when that ends the job first."""
-        first = assignment.first_host
-        if assignment.control is not None:
-            return PeerAddress(*assignment.control, "@agent", 0, first)
-        while (frame := await self._receive()) is not None:
-            command = frame.unpack()
-            if command["op"] == "control":
-                return PeerAddress(command["peer"], command["address"], "@agent", 0, first)
-            if command["op"] in ("leave", "kill"):
-                return None
-        return None
+    async def _wait_for_master_address(self) -> PeerAddress | None:
+        """Return the address of the job's master, or None if the launcher ends the job first."""
+        host = self._assignment.first_host
+        if self._assignment.control is not None:
+            peer, address = self._assignment.control
+            return PeerAddress(peer, address, "@agent", 0, host)
+        while True:
+            match await self._launcher.receive_command():
+                case messages.MasterAddressCommand(peer, address):
+                    return PeerAddress(peer, address, "@agent", 0, host)
+                case messages.LeaveCommand() | messages.KillCommand() | None:
+                    return None
 
-    async def _carry_out(
-        self,
-        assignment: Assignment,
-        tie: AgentSession,
-        supervisor: Supervisor,
-    ) -> dict[str, Any]:
+    async def _supervise(self, session: AgentSession, supervisor: Supervisor) -> JobEnd:
+        """Run the workers until the job has ended, and wait for their last checkpoints."""
+        assignment = self._assignment
         loop = asyncio.get_running_loop()
         terminated = asyncio.Event()
         loop.add_signal_handler(signal.SIGTERM, terminated.set)
-        # Slurm's SIGTERM is for the whole job; anybody else's takes this host out of it.
-        for number in (*spawn.WARNING_SIGNALS, *[signal.SIGTERM] * ("SLURM_JOB_ID" in os.environ)):
-            loop.add_signal_handler(number, supervisor.warned, number)
-        async with Saves(assignment.job_dir, tie.client.ask, self._notify) as saves:
-            supervisor.spawn(tie.run(supervisor), "wanted")
-            supervisor.serve(self._listen(tie, assignment, saves), "launcher")
-            supervisor.serve(_on_terminated(tie, assignment.host, terminated), "SIGTERM")
+        # Slurm's SIGTERM is meant for the whole job. Anybody else's takes this host out of it.
+        scheduler_signals: list[signal.Signals] = list(spawn.WARNING_SIGNALS)
+        if "SLURM_JOB_ID" in os.environ:
+            scheduler_signals.append(signal.SIGTERM)
+        for number in scheduler_signals:
+            loop.add_signal_handler(number, supervisor.handle_scheduler_signal, number)
+
+        saves = Saves(assignment.job_dir, session.client.ask, self._launcher.send_event)
+        async with saves:
+            supervisor.spawn(session.run(supervisor), "desired state")
+            supervisor.serve(self._handle_commands(session, saves), "launcher")
+            supervisor.serve(_handle_sigterm(session, assignment.host, terminated), "SIGTERM")
             if assignment.address:
-                supervisor.serve(_keep_lease(tie, assignment.job_dir), "lease")
-            if "undecided" not in (end := await supervisor.ended):
-                await saves.drain(assignment.drain_timeout_s, of_all=tie.is_master)
-        return await tie.last_word(end)
+                supervisor.serve(_keep_lease(session, assignment.job_dir), "lease")
+            end = await supervisor.ended
+            if not isinstance(end, UndecidedEnd):
+                await saves.drain(assignment.drain_timeout_s, of_all=session.is_master)
+        return end
 
-    async def _listen(self, tie: AgentSession, assignment: Assignment, saves: Saves) -> None:
-        """Commands of the launcher; its end is the end of the job, unless it has detached us."""
-        while (frame := await self._receive()) is not None:
-            command = frame.unpack()
-            if command["op"] == "detach":
-                await self._detach(assignment)
-            elif command["op"] == "register":
-                self._record.take(jobs.decode_record(command["record"]), written=command["written"])
-                if assignment.address:
-                    self._record.share(tie.ask)
-            else:
-                if command["op"] == "kill":
+    async def _handle_commands(self, session: AgentSession, saves: Saves) -> None:
+        """Carry out the launcher's commands. Its end ends this host's part, unless it detached."""
+        assignment = self._assignment
+        while (command := await self._launcher.receive_command()) is not None:
+            match command:
+                case messages.DetachCommand():
+                    name = f"agent_{assignment.node_rank}.log"
+                    await self._launcher.detach(os.path.join(assignment.log_folder, name))
+                case messages.RegisterCommand():
+                    record = jobs.decode_record(command.record)
+                    self._record.set_record(record, written=command.written)
+                    if assignment.address:
+                        self._record.share(session.ask)
+                case messages.KillCommand():
                     saves.abandon()
-                await tie.command(command)
-        if not self._detached:
-            # Maybe the launcher lives and tells it to somebody: the guard was killed, or sshd's session.
-            gone = f"the link of {assignment.host} to the launcher has ended"
-            await tie.launcher_gone(gone, _LINK_HEAD_START_S)
-        await asyncio.Event().wait()
+                    await session.handle_command(command)
+                case _:
+                    await session.handle_command(command)
 
-    async def _receive(self) -> Frame | None:
-        """The next frame of the launcher that is no mere sign of life. None: it has ended, or has been
-        silent for the heartbeat timeout although it pings."""
-        assert self._channel is not None
-        while True:
-            try:
-                async with asyncio.timeout(self._silence_s if self._pinged else None):
-                    frame = await self._channel.receive()
-            except TimeoutError:
-                logger.error("no sign of life of the launcher for %g s", self._silence_s)
-                return None
-            command = frame.unpack() if frame and frame.kind is FrameKind.COMMAND else {}
-            op = command.get("op")
-            if op == "ping":
-                self._pinged = command["vital"]
-                self._notify({"event": "pong"})
-            elif op == "suspended":
-                self._pinged = False
-            else:
-                return frame
+        if not self._launcher.is_detached:
+            # The launcher may be alive and know the cause, as when sshd's session was killed.
+            reason = f"the link of {assignment.host} to the launcher has ended"
+            await session.handle_launcher_gone(reason, _LINK_HEAD_START_S)
+        await asyncio.Event().wait()  # The supervisor cancels this task.
 
-    async def _detach(self, assignment: Assignment) -> None:
-        """From now on the end of our input is nobody's, and what we say goes to a file."""
-        path = os.path.join(assignment.log_folder, f"agent_{assignment.node_rank}.log")
-        try:
-            fd = await run_on_disk(os.open, path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
-        except OSError as error:
-            logger.warning("no log file %s: %s", path, error.strerror)
-            fd = os.open(os.devnull, os.O_WRONLY)
-        os.dup2(fd, 2)
-        os.close(fd)
-        self._notify({"event": "detached"})
-        self._detached = True
+    def _handle_control_event(self, event: Event) -> None:
+        """Act on an event of the control plane, and pass it on if it concerns the launcher."""
+        session = self._session
+        assert session is not None
+        if isinstance(event, MasterElected | VotersChanged | AgentJoined | HostsChanged):
+            self._update_cleanup_plan()
 
-    async def _last_words(
-        self, assignment: Assignment, end: dict[str, Any], missing: str
-    ) -> dict[str, Any]:
-        """The last event: what became of the job or, where the master tells the launcher that, whether this host was lost."""
-        if (tie := self._tie) is None:
-            return {"event": "end", "lost": ""}
-        undecided = "undecided" in end
-        decides = tie.is_master and "lost" not in end and not (undecided and tie.is_doubtful)
-        has_joined, has_moved = assignment.node_rank < 0, tie.client.view > 0
-        if not (decides or has_joined or (has_moved and not undecided)):
-            return {"event": "end", "lost": end.get("lost", "")}
-        base = Outcome(
-            0, "finished", assignment.job_id, assignment.job.name,
-            detail=missing, log_dir=assignment.log_folder, restarts=end.get("restarts", 0),
-        )  # fmt: skip
-        outcome = build_outcome(end, base, end.get("added", ()))
-        if decides:
-            await _keep(outcome, self._record.peer)
-        elif not undecided:
-            await self._record.note_end(outcome)
-        facts = {
-            "decides": decides,
-            "lost_hosts": end.get("lost_hosts", []),
-            "undecided": undecided,
-        }
-        return {"event": "end", "outcome": asdict(outcome), **facts}
+        send_event = self._launcher.send_event
+        match event:
+            case MasterElected():
+                if session.is_master:
+                    self._record.inherit(session.ask)
+                send_event(messages.MasterEvent(event.view, node=session.client.address.rank))
+            case VotersChanged():
+                nodes = [session.get_node_number(peer) for peer in event.voters]
+                send_event(messages.VotersEvent(event.view, nodes))
+            case HostsChanged():
+                self._record.set_nodes(event.nodes)
+                send_event(messages.HostsEvent(event.nodes, event.placed))
+            case JobBegun():
+                send_event(messages.BegunEvent())
+            case ActorsRestarting():
+                send_event(messages.RestartingEvent(event))
+            case UserNotice():
+                send_event(messages.MessageEvent(event.text))
 
-    # -- what the parts say -------------------------------------------------------------------
+    def _handle_join(self) -> None:
+        """Make the job findable on this host, which has just joined it."""
+        assert self._session is not None
+        self._record.write_on_joined_host(self._session.client.ask)
 
-    def _emitted(self, assignment: Assignment, event: Message) -> None:
-        if event["kind"] in ("master", "voters", "agent", "hosts"):
-            self._leave_will(assignment)
-        if event["kind"] == "hosts":
-            self._record.update(event["nodes"])
-        if event["kind"] == "master" and self._tie and self._tie.is_master:
-            self._record.inherit(self._tie.ask)
-        if event["kind"] == "joined" and self._tie:
-            self._record.introduce(self._tie.client.ask)
-        if event["kind"] in ("master", "voters", "hosts", "begun", "restarting", "message"):
-            self._notify({"event": event["kind"], **event})
-
-    def _log(self, line: str) -> None:
-        """From any thread: those that write log files log, too, and the channel is the loop's."""
-        event = {"event": "log", "text": line}
-        if threading.get_ident() == self._thread:
-            self._notify(event)
-        else:
-            with suppress(RuntimeError):  # the loop has ended
-                self._loop.call_soon_threadsafe(self._notify, event)
-
-    def _notify(self, event: dict[str, Any]) -> None:
-        if self._detached:
-            text = (
-                describe_restart(event) if event["event"] == "restarting" else event.get("text", "")
-            )
-            if event["event"] == "exited":
-                text = f"{event['name']} has ended: {text}"
-            if text and event["event"] != "log":  # that has its time
-                text = f"{time.strftime('%F %T')} {text}"
-            if text:  # on a thread: its disk may be full, or hang
-                self._log_writer.submit(
-                    os.write, 2, f"{text.rstrip()}\n".encode(errors="backslashreplace")
-                )
+    def _update_cleanup_plan(self) -> None:
+        """Tell the reaper what to do if this agent dies now."""
+        if self._cleanup_plan_fd is None:
             return
-        assert self._channel is not None
-        self._channel.send_message(FrameKind.EVENT, event)
+        assignment = self._assignment
+        plan = reaper.CleanupPlan(assignment.job_dir)
+        # A launcher that has started all hosts, and stays, reports the death of an agent itself.
+        is_unwatched = assignment.detached or assignment.node_rank < 0 or assignment.endpoint
+        if self._session is not None and is_unwatched:
+            notice = self._session.draft_death_notice()
+            if notice.recipients:
+                sender = death_notice.DeathNoticeSender(
+                    notice, assignment.address, assignment.security, assignment.port_range
+                )
+                plan = plan._replace(report_death=sender.send)
+        with suppress(OSError):  # Memory has run out. The heartbeats still reveal a death.
+            reaper.store_cleanup_plan(self._cleanup_plan_fd, plan)
 
-    async def _show(self, stream: StreamName, lines: bytes) -> None:
-        assert self._channel is not None
-        self._channel.send(_KINDS[stream], lines)
-        await self._channel.drain()
+    async def _make_final_report(
+        self, end: JobEnd, local_failures: list[Death], output_loss: str
+    ) -> EndEvent:
+        """Return the agent's last event, and store the job's outcome if that is up to this agent.
 
-    def _end_everything(self) -> None:
-        """Kill whatever is below us. Blocks for a moment: there is nothing left to serve."""
-        self._starter.close()
-        left = spawn.kill_descendants(_KILL_TIMEOUT_S)
-        for info in left:
-            logger.error(
-                "process %d (%s) does not die: it is in state %s", info.pid, info.name, info.state
-            )
+        The event has the outcome unless the launcher is going to get that from the master.
+        """
+        assignment = self._assignment
+        session = self._session
+        assert session is not None
+        is_undecided = isinstance(end, UndecidedEnd)
+        why_lost = end.lost if isinstance(end, UndecidedEnd) else ""
+        may_go_on_elsewhere = is_undecided and session.may_be_succeeded
+        decides = session.is_master and not why_lost and not may_go_on_elsewhere
+
+        # The launcher of a host that has joined has no link to the master. Nor may any other
+        # launcher have one, once the master has moved.
+        has_joined = assignment.node_rank < 0
+        knows_end_of_new_master = session.client.view > 0 and not is_undecided
+        if not (decides or has_joined or knows_end_of_new_master):
+            return EndEvent(lost=why_lost)
+
+        base = Outcome(
+            job_id=assignment.job_id,
+            job_name=assignment.job.name,
+            detail=output_loss,
+            log_dir=assignment.log_folder,
+            restarts=end.restarts,
+        )
+        outcome = build_outcome(end, base, local_failures)
+        if decides:
+            await _store_outcome(outcome, self._record.first_peer)
+        elif not is_undecided:
+            await self._record.store_outcome_if_sole_writer(outcome)
+        return EndEvent(outcome, decides=decides, undecided=is_undecided, lost_hosts=end.lost_hosts)
 
 
-async def _on_terminated(tie: AgentSession, host: str, terminated: asyncio.Event) -> None:
+def _kill_all_processes(starter: Starter) -> None:
+    """Kill all descendants of the agent. This may block, since nothing is left to serve."""
+    starter.close()
+    for survivor in spawn.kill_descendants(_KILL_TIMEOUT_S):
+        logger.error(
+            "process %d (%s) does not die: it is in state %s",
+            survivor.pid,
+            survivor.name,
+            survivor.state,
+        )
+
+
+async def _handle_sigterm(session: AgentSession, host: str, terminated: asyncio.Event) -> None:
     await terminated.wait()
-    await tie.terminated(f"the agent of {host} got SIGTERM", _SIGTERM_HEAD_START_S)
-    await asyncio.Event().wait()
+    await session.handle_termination(f"the agent of {host} got SIGTERM", _SIGTERM_HEAD_START_S)
+    await asyncio.Event().wait()  # The supervisor cancels this task.
 
 
-async def _keep_lease(tie: AgentSession, job_dir: str) -> None:
+async def _keep_lease(session: AgentSession, job_dir: str) -> None:
     """Let this host's processes change checkpoints for as long as its heartbeats are answered."""
     path = lease.locate(job_dir)
     while True:
-        end = await tie.wait_for_lease()
+        end = await session.wait_for_lease()
         try:
             await run_on_disk(lease.renew, path, end)
         except TimeoutError:
@@ -419,19 +404,22 @@ async def _keep_lease(tie: AgentSession, job_dir: str) -> None:
             lease.renew(path, end)
 
 
-async def _keep(outcome: Outcome, me: str) -> None:
+async def _store_outcome(outcome: Outcome, first_peer: str) -> None:
     """Write the outcome into the log folder, or else beside the job's record."""
     with suppress(OSError):
-        return await run_on_disk(store_outcome, outcome, me, timeout_s=_LAST_OUTPUT_S)
+        await run_on_disk(store_outcome, outcome, first_peer, timeout_s=_STORE_OUTCOME_TIMEOUT_S)
+        return
+    store_in_home = partial(jobs.store_outcome_in_home, outcome, first_peer)
     try:
-        await run_in_home(partial(jobs.store_outcome_in_home, outcome, me), _LAST_OUTPUT_S)
+        await run_in_home(store_in_home, _STORE_OUTCOME_TIMEOUT_S)
     except (OSError, ConfigError) as error:
         logger.warning("the outcome could not be written down: %s", error)
 
 
-def _endpoint(assignment: Assignment) -> Endpoint:
-    """Of this agent: in the job's folder, and where others reach this host."""
-    peer = f"@agent-{assignment.node_rank}.{secrets.token_hex(4)}"  # no role can be called "@agent"
+def _make_endpoint(assignment: Assignment) -> Endpoint:
+    """Make the agent's endpoint. It listens in the job's folder, and where other hosts reach it."""
+    # No role can be called "@agent", so this name is never a worker's.
+    peer = f"@agent-{assignment.node_rank}.{secrets.token_hex(4)}"
     address, settings = plan_listening(
         f"ipc://{assignment.job_dir}/agent",
         assignment.address,
@@ -443,26 +431,12 @@ def _endpoint(assignment: Assignment) -> Endpoint:
     return Endpoint(transport, role="@agent", rank=assignment.node_rank)
 
 
-def _reception(
+def _make_rendezvous_server(
     assignment: Assignment, endpoint: Endpoint, control: ControlAccess
 ) -> AbstractAsyncContextManager[object]:
-    """Listens for hosts that join, if the job has an endpoint for that."""
+    """Return a service that listens for joining hosts, if the job has a rendezvous endpoint."""
     if assignment.endpoint is None:
         return nullcontext()
-    from runtime.agent.rendezvous import Reception
+    from runtime.agent.rendezvous import RendezvousServer
 
-    return Reception(assignment, endpoint, partial(welcome, assignment, control, {}))
-
-
-def _with_own_env(assignment: Assignment) -> Assignment:
-    """With what the launcher could not know: this host's own environment."""
-    own = {name: value for name, value in os.environ.items() if not name.startswith("SSH_")}
-    return replace(assignment, env={**own, **assignment.env})
-
-
-def _free_standard_streams() -> None:
-    """Nothing of ours, nor a library's print, may come between the frames."""
-    null = os.open(os.devnull, os.O_RDWR)
-    os.dup2(null, 0)
-    os.dup2(2, 1)
-    os.close(null)
+    return RendezvousServer(assignment, endpoint, partial(make_welcome, assignment, control, {}))

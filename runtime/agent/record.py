@@ -1,112 +1,116 @@
-"""Keeps the job's record on this host, so that commands find hosts that join and workers that move.
+"""Keep the job's record up to date, so that commands find hosts that join and workers that move.
 
-The master keeps its record up to date. A host that joins writes one once: it leads to its agent.
+The master rewrites its record whenever the hosts change. A host that joins writes a record once,
+which leads commands to its own agent.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
-from runtime.agent.starting import Ask
 from runtime.base import aio
+from runtime.control.client import Ask
+from runtime.control.directory import LookUpName, RegisterName
+from runtime.control.membership.messages import GetMembershipStatus
+from runtime.control.membership.records import JobNode
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.processes.disks import run_in_home
 from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
 
-_NAME = "@record"
+_DIRECTORY_NAME = "@record"
+"""The name under which the control plane's directory keeps the record."""
+
+_WRITE_TIMEOUT_S = 1.0
 
 
 class RecordKeeper(aio.Service):
-    """Writes one version after the other, and skips those that are out of date by then."""
+    """Writes one version of the record at a time, and skips versions that are already outdated."""
 
     def __init__(self) -> None:
         super().__init__("record")
+        self.first_peer = ""
+        """The peer name of the job's first agent. It tells this job from others with its id."""
         self._record: JobRecord | None = None
         self._written: JobRecord | None = None
-        self._nodes: Sequence[Mapping[str, Any]] = ()
-        self.peer = ""
-        """The job's first agent, which tells it from others of its id."""
+        self._nodes: Sequence[JobNode] = ()
         self._is_sole_writer = False
-        """This host has joined, and shares its home with no host that was in the job before."""
-        self._writing = asyncio.Lock()
+        """True if this host has joined, and shares its home with no earlier host of the job."""
+        self._write_lock = asyncio.Lock()
 
-    def take(self, record: JobRecord, *, written: bool) -> None:
-        """The launcher's record; `written`: it is on this host already."""
-        self._record, self._written = record, record if written else None
-        self.update(self._nodes)
+    def set_record(self, record: JobRecord, *, written: bool) -> None:
+        """Start from this record. `written` says that it is already on this host's disk."""
+        self._record = record
+        self._written = record if written else None
+        self._write_soon()
+
+    def set_nodes(self, nodes: Sequence[JobNode]) -> None:
+        """Bring the record up to date with the control plane's list of hosts."""
+        self._nodes = nodes
+        self._write_soon()
 
     def share(self, ask: Ask) -> None:
-        """Keep the record in the control plane, for later masters."""
+        """Store the record in the control plane, for later masters and for hosts that join."""
         assert self._record is not None
-        self.spawn(
-            ask(
-                "directory",
-                {
-                    "op": "register",
-                    "name": _NAME,
-                    "last": True,
-                    "value": jobs.encode_record(self._record),
-                },
-            ),
-            "share",
-        )
+        request = RegisterName(_DIRECTORY_NAME, jobs.encode_record(self._record), last=True)
+        self.spawn(ask(request), "share")
 
     def inherit(self, ask: Ask) -> None:
-        """Take the record over from the last master."""
+        """Take the record over from the previous master."""
 
         async def fetch() -> None:
-            # It names only the first hosts, so it is not written before the nodes are known.
-            self.take(await self._fetch_shared(ask), written=True)
+            # The shared record names only the first hosts. It counts as written, so that it does
+            # not reach the disk before the current hosts are known.
+            self.set_record(await self._fetch_shared(ask), written=True)
 
         if self.running:
             self.spawn(fetch(), "inherit")
 
-    def introduce(self, ask: Ask) -> None:
-        """Let commands find the job on this host, which has joined it."""
+    def write_on_joined_host(self, ask: Ask) -> None:
+        """Write a record on this host, which has joined the job, so that commands find it here."""
 
         async def write() -> None:
             with suppress(RuntimeFault, OSError):
                 record = await self._fetch_shared(ask)
-                status = await ask("membership", {"op": "status"})
-                record = jobs.apply_nodes(record, status["nodes"])
+                status = await ask(GetMembershipStatus())
+                record = jobs.apply_nodes(record, status.nodes)
                 self._is_sole_writer = await run_in_home(partial(jobs.register_or_extend, record))
 
         if self.running:
-            self.spawn(write(), "introduce")
+            self.spawn(write(), "first record")
 
-    async def note_end(self, outcome: Outcome) -> None:
-        """Write down how the job ended, if no master will do that in this host's home."""
+    async def store_outcome_if_sole_writer(self, outcome: Outcome) -> None:
+        """Write down how the job has ended, if no master will do that in this host's home."""
         if self._is_sole_writer:
+            store = partial(jobs.store_outcome_in_home, outcome, self.first_peer)
             with suppress(ConfigError, OSError):
-                await run_in_home(partial(jobs.store_outcome_in_home, outcome, self.peer), 1.0)
+                await run_in_home(store, _WRITE_TIMEOUT_S)
 
     async def _fetch_shared(self, ask: Ask) -> JobRecord:
-        entry = await ask("directory", {"op": "lookup", "name": _NAME, "quiet": True})
-        record = jobs.decode_record(entry["value"])
-        self.peer = record.peer
+        entry = await ask(LookUpName(_DIRECTORY_NAME), quiet=True)
+        record = jobs.decode_record(entry.value)
+        self.first_peer = record.peer
         return record
 
-    def update(self, nodes: Sequence[Mapping[str, Any]]) -> None:
-        """The control plane's nodes have changed."""
-        self._nodes = nodes
+    def _write_soon(self) -> None:
         if self.running:
             self.spawn(self._write(), "write")
 
     async def _write(self) -> None:
-        async with self._writing:
-            if (
-                self._record
-                and (new := jobs.apply_nodes(self._record, self._nodes)) != self._written
-            ):
-                self._written = new
-                with suppress(ConfigError, OSError):
-                    await run_in_home(partial(jobs.register, new), 1.0)
+        """Write the record with the current hosts, unless that is on the disk already."""
+        async with self._write_lock:
+            if self._record is None:
+                return
+            current = jobs.apply_nodes(self._record, self._nodes)
+            if current == self._written:
+                return
+            self._written = current
+            with suppress(ConfigError, OSError):
+                await run_in_home(partial(jobs.register, current), _WRITE_TIMEOUT_S)
 
     async def _on_close(self) -> None:
         await self._write()

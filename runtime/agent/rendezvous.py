@@ -1,13 +1,14 @@
-"""The exchange at `--rdzv-endpoint`, by which a node gets into a job without ssh.
+"""Let a node join a job without ssh, through an exchange at `--rdzv-endpoint`.
 
-1. The first agent sends the job's id, version and public key.
-2. The node makes a key pair, listens with it for that key alone, and sends its address,
-   its public key, its version, and who runs what there (`membership.py`).
-3. The first agent calls the node there, encrypted, and hands over the job with its secret key.
-   Then it says so, or why it has refused.
+1. The first agent sends a `JobOffer`, with the job's id, version and public key.
+2. The node makes a key pair, and listens with it for the job's key alone. It sends a `JoinRequest`,
+   with its address, its version, and who runs what there (`applicants.py`).
+3. The first agent calls the node at that address, encrypted, and hands over the job with its secret
+   key. Then it sends a `JoinResult`, which says so, or says why it has refused the node.
 
-Steps 1 and 2 are lines of JSON on plain TCP, each with an HMAC under `RUNTIME_JOB_KEY`. A line that is replayed is of no
-use without the secret half of its key. Without `RUNTIME_JOB_KEY`, whoever reaches the endpoint can join.
+The three messages are lines of JSON on plain TCP, each with an HMAC under `RUNTIME_JOB_KEY`. A line
+that is replayed is of no use without the secret half of its key. Without `RUNTIME_JOB_KEY`, whoever
+reaches the endpoint can join. Other versions read these messages, so their keys must not change.
 """
 
 from __future__ import annotations
@@ -24,10 +25,11 @@ from typing import Any
 from runtime.agent import applicants
 from runtime.agent.applicants import Applicant
 from runtime.base import aio
+from runtime.base.messages import Payload, decode, encode
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
-from runtime.errors import ConfigError, RendezvousError, RuntimeFault
+from runtime.errors import ConfigError, RendezvousError, RuntimeFault, WireError
 from runtime.plan.assignment import Assignment
 from runtime.plan.hostinfo import find_source_address
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
@@ -37,65 +39,127 @@ from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
 logger = logging.getLogger(__name__)
 
-_LINE_S, _WELCOME_S = 10.0, 30.0
-_AT_ONCE = 128
+_LINE_TIMEOUT_S = 10.0
+_WELCOME_TIMEOUT_S = 30.0
+_MAX_CONNECTIONS = 128
+_LINE_PREFIX = b"peer-runtime"
 
 
-def seal_line(step: int, message: Mapping[str, Any], key: str) -> bytes:
-    """The line for a step of the exchange."""
-    body = json.dumps(message).encode()
-    return b"peer-runtime %s %s\n" % (_seal(step, body, key), body)
+class JobOffer(Payload):
+    """Step 1: the first agent's description of its job."""
+
+    job: str
+    """The job's id."""
+    name: str
+    key: str
+    """The job's public key, in hexadecimal."""
+    ip: str
+    """The address from which the first agent is going to call the node."""
+    version: str = UNSTATED
+
+
+class _JoinRequestHead(Payload, kw_only=True):
+    """The part of a `JoinRequest` that every version sends."""
+
+    address: str
+    """The address at which the node listens, which includes its public key."""
+    version: str = UNSTATED
+
+
+class JoinRequest(_JoinRequestHead):
+    """Step 2: a node's request to be let into the job."""
+
+    token: str
+    """The random part of the peer name under which the node listens."""
+    applicant: Applicant
+
+
+class JoinResult(Payload):
+    """Step 3: the first agent's report of whether it has handed the job over."""
+
+    problem: str
+    """Why it has not, or "" if it has."""
+    refused: bool = False
+    """True if the node may not join, and False if the handover itself has failed."""
+
+
+# -- lines ----------------------------------------------------------------------------------------
+
+
+def seal_line(step: int, message: Payload | Mapping[str, Any], key: str) -> bytes:
+    """Return the line for one step of the exchange, authenticated with `key`."""
+    body = json.dumps(encode(message)).encode()
+    return b"%s %s %s\n" % (_LINE_PREFIX, _compute_hmac(step, body, key), body)
 
 
 def unseal_line(step: int, line: bytes, key: str) -> dict[str, Any]:
-    """What `seal_line` was given. Raises `ConfigError` for another key, `ConnectionError` for a line that is not ours."""
-    name, seal, body = [*line.rstrip(b"\n").split(b" ", 2), b"", b""][:3]
-    if name != b"peer-runtime":
-        raise ConnectionError(
-            "another program answers there" if line else "it closed the connection"
-        )
-    if hmac.compare_digest(seal, _seal(step, body, key)):
+    """Verify a line that `seal_line` has made, and return its message.
+
+    Raise `ConfigError` if it was made with another key, and `ConnectionError` if it is not ours.
+    """
+    if not line:
+        raise ConnectionError("it closed the connection")
+    prefix, _, rest = line.rstrip(b"\n").partition(b" ")
+    if prefix != _LINE_PREFIX:
+        raise ConnectionError("another program answers there")
+    seal, _, body = rest.partition(b" ")
+    if hmac.compare_digest(seal, _compute_hmac(step, body, key)):
         return dict(json.loads(body))
+
     if not key:
-        how = "is set on the first node, but not here"
-    elif hmac.compare_digest(seal, _seal(step, body, "")):
-        how = "is set here, but not on the first node"
+        mismatch = "is set on the first node, but not here"
+    elif hmac.compare_digest(seal, _compute_hmac(step, body, "")):
+        mismatch = "is set here, but not on the first node"
     else:
-        how = "differs between this node and the first one"
-    raise ConfigError(f"{JOB_KEY_VARIABLE} {how}; set the same on all")
+        mismatch = "differs between this node and the first one"
+    raise ConfigError(f"{JOB_KEY_VARIABLE} {mismatch}; set the same on all")
 
 
-def _seal(step: int, body: bytes, key: str) -> bytes:
-    return hmac.new(os.fsencode(key.strip()), b"%d%s" % (step, body), "sha256").hexdigest().encode()
+def _compute_hmac(step: int, body: bytes, key: str) -> bytes:
+    digest = hmac.new(os.fsencode(key.strip()), b"%d%s" % (step, body), "sha256")
+    return digest.hexdigest().encode()
 
 
-async def _line(reader: asyncio.StreamReader, limit: float) -> bytes:
-    async with asyncio.timeout(limit):
+async def _receive_step(
+    reader: asyncio.StreamReader, step: int, key: str, timeout_s: float = _LINE_TIMEOUT_S
+) -> dict[str, Any]:
+    """Read and verify the line for one step of the exchange, and return its message."""
+    async with asyncio.timeout(timeout_s):
         try:
-            return await reader.readline()
-        except ValueError:
+            line = await reader.readline()
+        except ValueError:  # The line is too long to be ours.
             raise ConnectionError("another program answers there") from None
+    return unseal_line(step, line, key)
 
 
-class Reception(aio.Service):
-    """The first agent's side. `welcome` gives what each node gets. Starting raises `ConfigError` if the port is taken."""
+# -- the first agent's side -----------------------------------------------------------------------
+
+
+class RendezvousServer(aio.Service):
+    """Listens for nodes, and hands each the result of `make_welcome`.
+
+    Starting it raises `ConfigError` if the port is taken.
+    """
 
     def __init__(
-        self, assignment: Assignment, endpoint: Endpoint, welcome: Callable[[], Mapping[str, Any]]
+        self, assignment: Assignment, endpoint: Endpoint, make_welcome: Callable[[], Payload]
     ) -> None:
-        super().__init__("reception")
-        self._assignment, self._endpoint, self._welcome = assignment, endpoint, welcome
+        super().__init__("rendezvous")
+        self._assignment = assignment
+        self._endpoint = endpoint
+        self._make_welcome = make_welcome
         self._key = assignment.env.get(JOB_KEY_VARIABLE, "")
-        self._first = applicants.describe_applicant(assignment.host, assignment.job)
+        self._first_node = applicants.describe_applicant(assignment.host, assignment.job)
         self._server: asyncio.Server | None = None
 
     async def _on_start(self) -> None:
         assert self._assignment.endpoint is not None
         host, port = self._assignment.endpoint
-        try:  # on all addresses: the name may stand for another one here than on other nodes
-            self._server = await asyncio.start_server(
-                self._connected, host if is_local(host, ()) else None, port
-            )
+        # A host name may stand for another address here than on other nodes. So the server
+        # listens on all addresses, unless the endpoint is a loopback address.
+        listen_host = host if is_local(host, ()) else None
+        try:
+            self._server = await asyncio.start_server(self._accept, listen_host, port)
         except OSError as error:
             raise ConfigError(f"cannot listen at {host}:{port}: {error.strerror}") from None
 
@@ -103,97 +167,112 @@ class Reception(aio.Service):
         if self._server is not None:
             self._server.close()
 
-    def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if self.running and len(self._tasks) < _AT_ONCE:
-            self.spawn(self._receive(reader, writer), "node")
+    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if self.running and len(self._tasks) < _MAX_CONNECTIONS:
+            self.spawn(self._serve_node(reader, writer), "node")
         else:
-            writer.close()  # a node tries again
+            writer.close()  # A node tries again.
 
-    async def _receive(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _serve_node(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Go through the three steps with one node."""
         assert self._assignment.security is not None
-        offer = {
-            "job": self._assignment.job_id,
-            "name": self._assignment.job.name,
-            "key": self._assignment.security[0].hex(),
-            "ip": self._assignment.address,
-            "version": VERSION,
-        }
+        public_key = self._assignment.security[0]
+        offer = JobOffer(
+            job=self._assignment.job_id,
+            name=self._assignment.job.name,
+            key=public_key.hex(),
+            ip=self._assignment.address,
+            version=VERSION,
+        )
         with closing(writer):
             writer.write(seal_line(1, offer, self._key))
             try:
-                node = unseal_line(2, await _line(reader, _LINE_S), self._key)
-                if refusal := self._examine(node):
-                    logger.warning("a node was refused: %s", refusal)
-                    writer.write(seal_line(3, {"problem": refusal, "refused": True}, self._key))
-                    return
-                if parse(node["address"]).scheme != "tcp":
-                    return
-                there = PeerAddress(f"@joining.{node['token']}", node["address"])
-                await self._endpoint.call(there, "welcome", (self._welcome(),), timeout=_WELCOME_S)
-                problem = ""
+                result = await self._admit(await _receive_step(reader, 2, self._key))
             except Exception as error:  # noqa: BLE001 - anybody may have sent anything
                 logger.info("%s has not joined: %r", writer.get_extra_info("peername"), error)
-                problem = str(error) if isinstance(error, RuntimeFault) else "not understood"
-            writer.write(seal_line(3, {"problem": problem}, self._key))
+                is_explained = isinstance(error, RuntimeFault) and not isinstance(error, WireError)
+                result = JoinResult(str(error) if is_explained else "not understood")
+            if result is not None:
+                writer.write(seal_line(3, result, self._key))
 
-    def _examine(self, node: Mapping[str, Any]) -> str:
-        """Return why the node that has sent this is refused; "" if it is not."""
-        version = node.get("version", UNSTATED)
-        if version != VERSION:
-            there = f"the node at {parse(node['address']).target}"
-            return describe_mismatch(there, version, f"the job on {self._first.host}")
-        applicant = Applicant(**node["applicant"])
-        refusal = applicants.find_refusal(applicant, self._first, has_key=bool(self._key.strip()))
-        difference = applicants.compare_programs(applicant, self._first)
-        if difference and not refusal:
+    async def _admit(self, data: dict[str, Any]) -> JoinResult | None:
+        """Hand the job to the node that sent this request, or refuse it. None means no answer."""
+        head = decode(data, _JoinRequestHead)
+        if head.version != VERSION:
+            node = f"the node at {parse(head.address).target}"
+            job = f"the job on {self._first_node.host}"
+            return _refuse(describe_mismatch(node, head.version, job))
+
+        request = decode(data, JoinRequest)
+        has_key = bool(self._key.strip())
+        refusal = applicants.find_refusal(request.applicant, self._first_node, has_key=has_key)
+        if refusal:
+            return _refuse(refusal)
+        difference = applicants.compare_programs(request.applicant, self._first_node)
+        if difference:
             logger.warning("%s; it joins, since it has the job's id or key", difference)
-        return refusal
+
+        if parse(request.address).scheme != "tcp":
+            return None
+        node_address = PeerAddress(f"@joining.{request.token}", request.address)
+        welcome = encode(self._make_welcome())
+        await self._endpoint.call(node_address, "welcome", (welcome,), timeout=_WELCOME_TIMEOUT_S)
+        return JoinResult("")
+
+
+def _refuse(reason: str) -> JoinResult:
+    logger.warning("a node was refused: %s", reason)
+    return JoinResult(reason, refused=True)
+
+
+# -- the joining node's side ----------------------------------------------------------------------
 
 
 async def request_welcome(
-    at: tuple[str, int], me: Applicant, key: str, ports: tuple[int, int] | None
+    rendezvous: tuple[str, int], me: Applicant, key: str, ports: tuple[int, int] | None
 ) -> dict[str, Any]:
-    """Ask the first node for the welcome.
+    """Ask the first node at `rendezvous` to let this node in. Return the encoded `WelcomeAnswer`.
 
-    Raises `OSError` where trying again may help, else `RuntimeFault`.
+    Raise `OSError` where trying again may help, and `RuntimeFault` where it cannot.
     """
-    async with asyncio.timeout(_LINE_S):
-        reader, writer = await asyncio.open_connection(*at)
+    host, port = rendezvous
+    async with asyncio.timeout(_LINE_TIMEOUT_S):
+        reader, writer = await asyncio.open_connection(host, port)
+    welcome: dict[str, Any] = {}
+
+    async def receive_welcome(data: dict[str, Any]) -> None:
+        welcome.update(data)
+
     with closing(writer):
-        offer = unseal_line(1, await _line(reader, _LINE_S), key)
-        job = f"the job at {at[0]}:{at[1]}"
-        if me.job_id not in (None, offer["job"], offer["name"]):
-            raise ConfigError(
-                f"{job} has the id {offer['job']}, not {me.job_id}; "
-                "each job needs a port of its own"
-            )
-        version = offer.get("version", UNSTATED)
-        if version != VERSION:
-            raise ConfigError(f"{describe_mismatch(job, version)}; install the same on all nodes")
-        keys = generate_keys()._replace(allowed=frozenset([bytes.fromhex(offer["key"])]))
-        token, got = os.urandom(8).hex(), dict[str, Any]()
-        address = str(Address("tcp", find_source_address(offer["ip"])))
-        transport = ZmqTransport(
-            f"@joining.{token}", address, SocketSettings(security=keys, ports=ports)
-        )
+        offer = decode(await _receive_step(reader, 1, key), JobOffer)
+        _check_offer(offer, me, f"the job at {host}:{port}")
 
-        async def welcome(given: dict[str, Any]) -> None:
-            got.update(given)
-
-        async with Endpoint(transport) as endpoint:
-            endpoint.export("welcome", welcome)
-            request = {
-                "token": token,
-                "address": endpoint.address.address,
-                "version": VERSION,
-                "applicant": me._asdict(),
-            }
+        token = os.urandom(8).hex()
+        keys = generate_keys()._replace(allowed=frozenset([bytes.fromhex(offer.key)]))
+        address = str(Address("tcp", find_source_address(offer.ip)))
+        settings = SocketSettings(security=keys, ports=ports)
+        async with Endpoint(ZmqTransport(f"@joining.{token}", address, settings)) as endpoint:
+            endpoint.export("welcome", receive_welcome)
+            request = JoinRequest(token, me, address=endpoint.address.address, version=VERSION)
             writer.write(seal_line(2, request, key))
-            said = unseal_line(3, await _line(reader, _WELCOME_S + _LINE_S), key)
-    if said.get("refused"):
-        raise ConfigError(f"{at[0]}:{at[1]} has refused this node: {said['problem']}")
-    if not got:
+            data = await _receive_step(reader, 3, key, _WELCOME_TIMEOUT_S + _LINE_TIMEOUT_S)
+
+    result = decode(data, JoinResult)
+    if result.refused:
+        raise ConfigError(f"{host}:{port} has refused this node: {result.problem}")
+    if not welcome:
         raise RendezvousError(
-            f"the first node cannot call this one ({said['problem']}); nodes must reach each other on all ports, or on those of --port-range"
+            f"the first node cannot call this one ({result.problem}); "
+            "nodes must reach each other on all ports, or on those of --port-range"
         )
-    return got
+    return welcome
+
+
+def _check_offer(offer: JobOffer, me: Applicant, job: str) -> None:
+    """Raise `ConfigError` if the offer is for another job, or comes from another version."""
+    if me.job_id not in (None, offer.job, offer.name):
+        raise ConfigError(
+            f"{job} has the id {offer.job}, not {me.job_id}; each job needs a port of its own"
+        )
+    if offer.version != VERSION:
+        raise ConfigError(f"{describe_mismatch(job, offer.version)}; install the same on all nodes")

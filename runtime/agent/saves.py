@@ -28,7 +28,6 @@ from runtime.agent.save_messages import (
     unpack_line,
 )
 from runtime.base import aio, limits
-from runtime.base.messages import encode
 from runtime.control.client import Ask
 from runtime.control.commits.messages import GetSaveOutcome, ReportSaveFailed, WaitForSaves
 from runtime.control.state_machine import ControlRequest
@@ -46,13 +45,13 @@ _ANNOUNCE_DRAIN_AFTER_S = 1.0
 class Saves(aio.Service):
     """The service that takes the saves of this host's trainers.
 
-    `ask` must raise if the control plane is out of reach. `notify` gets events for the launcher.
+    `ask` must raise if the control plane is out of reach. `send_event` reaches the launcher.
     """
 
-    def __init__(self, job_dir: str, ask: Ask, notify: Callable[[dict[str, Any]], None]) -> None:
+    def __init__(self, job_dir: str, ask: Ask, send_event: Callable[[AgentEvent], None]) -> None:
         super().__init__("saves")
         self._ask = ask
-        self._notify: Callable[[AgentEvent], None] = lambda event: notify(encode(event))
+        self._send_event = send_event
         self._listener = UnixListener(locate_saves_socket(job_dir), self._on_connection)
         self._idle_writers = IdleWriters()
         self._abandoned = asyncio.Event()
@@ -81,14 +80,14 @@ class Saves(aio.Service):
         # Only the agent that waits for all hosts reports, so that the user sees each line once.
         if of_all:
             text = f"a checkpoint is still being written: waiting up to {limit_s:g} s"
-            self._notify(DrainingEvent(text))
+            self._send_event(DrainingEvent(text))
         has_ended = await ends_within(limit_s - _ANNOUNCE_DRAIN_AFTER_S)
         if of_all and not has_ended:
             text = (
                 f"a checkpoint was not written within {limit_s:g} s (--drain-timeout) "
                 "and is given up"
             )
-            self._notify(MessageEvent(text))
+            self._send_event(MessageEvent(text))
 
     def abandon(self) -> None:
         """Make `drain` return at once, now and from now on."""
@@ -151,7 +150,7 @@ class Saves(aio.Service):
         if ended.error and from_trainer.at_eof():
             step = request.begin.step
             text = f"step {step} of {request.trainer_name} is not saved: {ended.error}"
-            self._notify(MessageEvent(text))
+            self._send_event(MessageEvent(text))
 
     def _hand_to_writer(self, order: SaveOrder, memory_fd: int | None) -> WriterProcess:
         """Hand the memory to the writer of the trainer's last save, or to a new one."""

@@ -1,8 +1,9 @@
-"""An agent's tie to the control plane, whichever agent is its master.
+"""Keep an agent's session with the control plane, whichever agent is its master.
 
-It hands the wanted state of its host to a `Supervisor`, and it beats. When that is refused, or not answered for the
-heartbeat timeout, it ends its workers, for the job goes on without it or not at all.
-It also takes the notices of other agents' deaths (`death_notice.py`).
+The session hosts this agent's replica of the control plane, hands each desired state of this host
+to the supervisor, and sends heartbeats. If a heartbeat is refused, or is not answered for the
+heartbeat timeout, the session ends the host's workers: the job goes on without them or not at all.
+It also receives the notices of other agents' deaths (`death_notice.py`).
 """
 
 from __future__ import annotations
@@ -11,167 +12,186 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from runtime.agent import death_notice
-from runtime.agent.starting import Ask, ControlAccess
+from runtime.agent.messages import (
+    HoldCommand,
+    HostGoneCommand,
+    JobCommand,
+    KillCommand,
+    LeaveCommand,
+    StopCommand,
+)
 from runtime.base.aio import Service
+from runtime.base.messages import AnswerT, decode, get_tag
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
-from runtime.control.client import ControlClient
-from runtime.control.failures import HOST_LOST, STOPPED
+from runtime.control.client import Ask, ControlClient
+from runtime.control.events import MasterElected, ProcessLost
+from runtime.control.failures import HOST_LOST, STOPPED, Death
 from runtime.control.leader import VOTER_COUNT
 from runtime.control.master import Master
+from runtime.control.membership.messages import (
+    BeginJob,
+    DesiredState,
+    GetDesiredState,
+    HoldJob,
+    JobEnd,
+    KillJob,
+    RegisterAgent,
+    ReportExit,
+    ReportHostGone,
+    ReportHostLeaving,
+    ReportNewMaster,
+    StopJob,
+    WaitForEnd,
+)
+from runtime.control.messages import Heartbeat
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.replica import ELECTION_S, Replica
 from runtime.control.service import ControlService
+from runtime.control.state_machine import ControlRequest, Event
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.plan.assignment import Assignment
+from runtime.plan.job_setup import HostDescription, JobSetup
 from runtime.processes import lease
 from runtime.status.outcome import list_failures
 
 logger = logging.getLogger(__name__)
 
 _LEAVE_GRACE_S = 2.0
-"""Short: the job may be starting these workers elsewhere by now."""
-_LAST_WORD_S = 0.7
-_END_S = 1.0
-_OTHERS_S = 2.5
-_THAWED_S = 1.5
-_FIRST_NODES_HEAD_START_S = 1.0
+"""The workers' time to stop when their host leaves. The job may be restarting them elsewhere."""
+
+_KILL_WAIT_S = 1.0
+"""How long a master waits for the job's end after it has had all workers killed."""
+
+_FINAL_REPORT_S = 0.7
+"""The time that an agent which leaves spends on telling the master so."""
+
+_OTHER_REPORTS_S = 2.5
+"""How long the master waits for the final reports of the other agents."""
+
+_COMMAND_WAIT_S = 0.1
+"""How long a command of the launcher may hold up the next one. There may be an election."""
+
+_MIN_HEARTBEAT_WAIT_S = 1.5
+"""The time that a host gets, after it has stood still, to find out what it has missed."""
+
+_MASTER_HEAD_START_S = 1.0
+"""The time that the master gets to stop the whole job, before a joined host leaves by itself."""
 
 
-class Hands(Protocol):
-    """What is needed of a `Supervisor`, or of what stands in its place."""
+class UndecidedEnd(JobEnd):
+    """The end of this host's part in a job, where the master has not said how the job has ended."""
 
-    ended: asyncio.Future[dict[str, Any]]
-
-    def want(self, wanted: Mapping[str, Any]) -> None: ...
-
-    async def leave(self, grace_s: float) -> None: ...
-
-    def steps(self) -> Mapping[str, int]:
-        """How far the workers here are, by name."""
-        ...
+    lost: str = ""
+    """Why this host is out of the job. It is empty if the launcher or the user wanted that."""
 
 
-async def _follow(ask: Ask, node: int, want: Callable[[Mapping[str, Any]], None]) -> None:
-    """Hand on each wanted state of a node, until the job has ended."""
-    wanted = {"version": 0, "end": None}
-    while wanted["end"] is None:
-        with suppress(PeerLostError):  # the heartbeat decides when the plane is lost
-            wanted = await ask(
-                "membership",
-                {"op": "wanted", "node": node, "since": wanted["version"], "quiet": True},
-            )
-            want(wanted)
+class SupervisorLike(Protocol):
+    """What a session needs of the `Supervisor`, or of the `AdoptedRanks` in its place."""
+
+    ended: asyncio.Future[Any]
+    """Done when this host's part is over. The session may set it to an `UndecidedEnd`."""
+
+    def apply(self, desired: DesiredState) -> None:
+        """Make the workers of this host match the newest desired state."""
+
+    async def leave(self, grace_s: float) -> None:
+        """End all workers within `grace_s`, and report none of their exits."""
+
+    def read_steps(self) -> Mapping[str, int]:
+        """Return the last step that each worker has reported, by the worker's name."""
 
 
-def _known_here(end: Mapping[str, Any]) -> list[dict[str, Any]]:
-    return [failure for failure in list_failures(end) if failure.get("log_dir")]
+class ControlAccess(NamedTuple):
+    """What the other parts of an agent need in order to reach the control plane."""
+
+    get_master: Callable[[], PeerAddress]
+    """Returns the address of the agent that is the master now."""
+    ask: Ask
+    home: tuple[str, str, float] | None = None
+    """This agent's peer name, address and heartbeat timeout, if the master can move.
+
+    Workers get it in their `WorkerSpec`, and ask this agent where the master has moved.
+    """
+
+
+def list_local_failures(end: JobEnd) -> list[Death]:
+    """Return the failures to which this host's supervisor has added log folders and last lines."""
+    return [failure for failure in list_failures(end) if failure.log_dir]
 
 
 class AgentSession(Service):
-    """`first`: the job's master, unless the job begins here. `emitted` gets the plane's events while this is the master."""
+    """One agent's session with the control plane.
+
+    `master` is None if the job begins at this agent. `on_event` gets the events of this agent's
+    replica. `on_join` is called when this host has joined a job that was launched without it.
+    """
 
     def __init__(
         self,
         assignment: Assignment,
         endpoint: Endpoint,
-        first: PeerAddress | None,
-        emitted: Callable[[Mapping[str, Any]], object] = lambda event: None,
+        master: PeerAddress | None,
+        on_event: Callable[[Event], object] = lambda event: None,
+        on_join: Callable[[], object] = lambda: None,
     ) -> None:
-        super().__init__("tie")
-        self._assignment, self._emitted = assignment, emitted
+        super().__init__("session")
+        self._assignment = assignment
+        self._on_event = on_event
+        self._on_join = on_join
         self._address = endpoint.address.address
-        beat = assignment.settings.coordinator
-        self._limit = beat.heartbeat_timeout_ms / 1000
-        can_move = self._can_move = assignment.address and not assignment.embedded
-        self._election_s = min(ELECTION_S, self._limit / 2)
-        master = Master(ControlPlane(build_state_machines(assignment.job.driver_role)), self._limit)
+        timing = assignment.settings.coordinator
+        self._heartbeat_interval_s = timing.heartbeat_interval_ms / 1000
+        self._heartbeat_timeout_s = timing.heartbeat_timeout_ms / 1000
+        self._master_can_move = bool(assignment.address) and not assignment.embedded
+        self._election_s = min(ELECTION_S, self._heartbeat_timeout_s / 2)
+
+        plane = ControlPlane(build_state_machines(assignment.job.driver_role))
         self._replica = Replica(
             endpoint.peer,
-            master,
-            self._election_s if can_move else None,
-            first=first is None,
+            Master(plane, self._heartbeat_timeout_s),
+            self._election_s if self._master_can_move else None,
+            first=master is None,
         )
         self._service = ControlService(
             endpoint,
             self._replica,
-            on_emit=self._note,
-            heartbeat_interval=beat.heartbeat_interval_ms / 1000,
+            on_event=self._handle_event,
+            heartbeat_interval=self._heartbeat_interval_s,
         )
         self.client = ControlClient(
             endpoint,
-            first or endpoint.address._replace(host=assignment.host),
+            master or endpoint.address._replace(host=assignment.host),
             me=None,
-            unreachable_timeout=self._limit,
+            unreachable_timeout=self._heartbeat_timeout_s,
         )
-        self.control = ControlAccess(
-            lambda: self.client.address,
-            self.ask,
-            (endpoint.peer, self._address, self._limit) if can_move else None,
-        )
+        home = None
+        if self._master_can_move:
+            home = (endpoint.peer, self._address, self._heartbeat_timeout_s)
+        self.control = ControlAccess(lambda: self.client.address, self.ask, home)
+
+        self._supervisor: SupervisorLike
         self._node = assignment.node_rank
-        self._cut_off = asyncio.Event()
-        self._directed = asyncio.Event()
-        """A wanted state has come."""
-        self._may_report = asyncio.Event()
-        """Cleared while workers may be ending because their host does."""
-        self._may_report.set()
-        self._moved = asyncio.Event()
-        self._answered = 0.0
-        """When the last heartbeat that was answered was sent."""
-        self._was_answered = asyncio.Event()
+        """This host's number in the job. It is -1 until a joining host has been given one."""
+        self._job_is_stopping = False
+        self._got_desired_state = asyncio.Event()
+        self._master_moved = asyncio.Event()
+        self._may_report_exits = asyncio.Event()
+        """Cleared while workers may be exiting only because their host shuts down."""
+        self._may_report_exits.set()
+        self._lease_start = 0.0
+        """The loop time at which the last answered heartbeat was sent."""
+        self._heartbeat_answered = asyncio.Event()
         self._dead_agents: dict[str, str] = {}
-        """The cause of each death that a guard has told of. A voter keeps it until it is master."""
-        self._why = ""
-        """Why this host is out of the job; the first reason stays."""
-        self._stopping = False
-        self._supervisor: Hands
-        endpoint.export("control.master", self._next_master)
-        endpoint.export(death_notice.METHOD, self._agent_died)
-
-    @property
-    def is_master(self) -> bool:
-        return self._replica.leader is not None
-
-    def voters(self) -> list[str]:
-        """As far as this agent knows; the master's list counts."""
-        return self._replica.voters
-
-    @property
-    def is_doubtful(self) -> bool:
-        """Whether the job may go on elsewhere though this master ends: a majority has not confirmed that it stops."""
-        return not (self._is_alone or self._stopping)
-
-    def draft_death_notice(self) -> death_notice.Notice:
-        """Say who must hear of it if this agent dies now: the master and who may succeed it."""
-        me = self._replica.me
-        agents = self._replica.master.plane.agents
-        ends_job = self._is_alone and len(agents) < VOTER_COUNT
-        peers = list(agents) if ends_job else self._replica.voters
-        known = {peer: self._service.get_agent_address(peer) for peer in peers}
-        known[self.client.address.peer] = self.client.address
-        recipients = [agent for agent in known.values() if agent.address and agent.peer != me]
-        return death_notice.Notice(me, recipients, ends_job)
-
-    async def _agent_died(self, agent: str, cause: str, ends_job: bool) -> None:
-        if ends_job:
-            self._lose(cause)
-        else:
-            self._dead_agents[agent] = cause
-            self._declare_dead_agents()
-
-    def _declare_dead_agents(self) -> None:
-        """As the master, declare the hosts lost whose agents are known to be dead."""
-        if not self.is_master:
-            return
-        for agent, cause in self._dead_agents.items():
-            about = self._replica.master.plane.agents.get(agent)
-            if about is not None:
-                gone = {"op": "gone", "node": about.node, "cause": cause}
-                self.spawn(self.ask("membership", gone), "dead agent")
+        """The cause of each death that a reaper has reported, kept until this agent is master."""
+        self._is_cut_off = asyncio.Event()
+        self._why_out = ""
+        """Why this host is out of the job. The first reason stands."""
+        endpoint.export("control.master", self._wait_for_next_master)
+        endpoint.export(death_notice.METHOD, self._receive_death_notice)
 
     async def _on_start(self) -> None:
         await self._service.start()
@@ -180,245 +200,383 @@ class AgentSession(Service):
     async def _on_close(self) -> None:
         await self._service.close()
 
-    def _note(self, event: Mapping[str, Any]) -> None:
-        was_master = self.client.address.peer == self._replica.me
-        if event["kind"] == "master" and self.client.switch_master(
-            event["view"], self._service.get_agent_address(event["peer"])
-        ):
-            if not was_master:
-                # Its new lease began with the election, however late it hears of that.
-                now = asyncio.get_running_loop().time()
-                self._answered = min(now, self._answered + self._election_s)
-            self._moved.set()
-            self._moved = asyncio.Event()
-            if self.is_master:
-                self.spawn(self.ask("membership", {"op": "moved"}), "moved")
-                self._declare_dead_agents()
-            self._emitted({**event, "node": self.client.address.rank})
-        elif event["kind"] == "voters":
-            self._emitted(
-                {
-                    **event,
-                    "voters": [
-                        self._service.get_agent_address(peer).rank for peer in event["voters"]
-                    ],
-                }
-            )
-        elif event["kind"] == "lost" and event["peer"] == self._replica.me and self._is_alone:
-            # It sends no heartbeat that could be refused.
-            self._lose(f"it was declared lost ({event['cause']})")
-        elif event["kind"] != "master":
-            self._emitted(event)
-
-    async def _next_master(self, view: int) -> list[Any]:
-        while self.client.view <= view:
-            await self._moved.wait()
-        return [self.client.view, *self.client.address]
-
-    async def ask(self, machine: str, message: Mapping[str, Any]) -> Any:
-        """As `ControlClient.ask`. Does not return where this agent is cut off: it ends by that."""
-        if message.get("op") == "exited":
-            await self._may_report.wait()
-        try:
-            return await self.client.ask(machine, message)
-        except (PeerLostError, MisuseError, Closed) as error:
-            self._lose(f"{message.get('op')}: {error.reason}")
-            await asyncio.Event().wait()
-
-    async def run(self, supervisor: Hands) -> None:
-        """Begin the job or report to it, and have `supervisor` do this host's part."""
-        self._supervisor, self._service.steps = supervisor, supervisor.steps
-        entry = self._assignment.entry
-        self.spawn(self._end_cut_off(), "cut off")
-        where = {"address": self._address, "ip": self._assignment.address}
-        if self._node == 0:
-            await self.ask("membership", {"op": "begin", **entry, **where})
-        else:
-            # A new master tells only the agents that it knows, and a deposed one does not answer.
-            following = self.spawn(self.client.follow_master(self.client.address), "master")
-            self._node = await self.ask(
-                "membership", {"op": "agent", "node": self._node, "joins": entry, **where}
-            )
-            following.cancel()
-            if self._assignment.node_rank < 0:
-                self._emitted({"kind": "joined"})
-        self.serve(self._beat(), "heartbeat")
-        try:
-            await _follow(self.client.ask, self._node, self._want)
-        except RuntimeFault as error:
-            self._lose(error.reason)
-
-    def _want(self, wanted: Mapping[str, Any]) -> None:
-        self._supervisor.want(wanted)
-        self._stopping = wanted["code"] is not None
-        if self._stopping:
-            self._may_report.set()
-        self._directed.set()
-
-    async def last_word(self, end: Mapping[str, Any]) -> dict[str, Any]:
-        """The job's end. The master waits for what the other hosts know of its failures."""
-        if "undecided" in end:
-            return dict(end)
-        if not self.is_master:
-            await self._tell("gone", {"failures": _known_here(end)})
-            return dict(end)
-        for alone in (True, False):
-            with suppress(RuntimeFault):
-                return {
-                    **await self.client.ask("membership", {"op": "end", "alone": alone}, _OTHERS_S),
-                    "added": _known_here(end),
-                }
-        return dict(end)
-
-    async def command(self, message: Mapping[str, Any]) -> None:
-        has_joined = self._assignment.node_rank < 0
-        if message["op"] == "leave":
-            await asyncio.wait({self._supervisor.ended}, timeout=message["after_s"])
-            await self._leave(message["reason"], 0.0)
-        elif message["op"] in ("stop", "kill") and has_joined and not self._is_alone:
-            self.spawn(self._withdraw(message), "withdraw")
-        elif message["op"] in ("stop", "kill", "hold", "gone"):
-            asking = self.spawn(self.ask("membership", message), "command")
-            await asyncio.wait({asking}, timeout=0.1)  # no longer: there may be an election
-
-    async def _withdraw(self, message: Mapping[str, Any]) -> None:
-        """Take this host out of the job, which goes on."""
-        if message["op"] == "stop" and message["code"] == STOPPED:
-            # Kubernetes signals all pods of a job at once. Then the master's order of stops holds.
-            await asyncio.sleep(_FIRST_NODES_HEAD_START_S)
-            if self._stopping:
-                return
-        grace_s = message.get("grace_s") or self._assignment.shutdown_timeout_s
-        self.spawn(self._tell("leaving", {"grace_s": grace_s}), "leaving")
-        await self._supervisor.leave(grace_s * (message["op"] == "stop"))
-        self._why = message["reason"]  # to be refused from now on is no news
-        await self._tell("gone", {"cause": message["reason"]})
-        if len(self._replica.voters) > 1:
-            await asyncio.sleep(_LAST_WORD_S)  # until it is replaced: another voter may leave, too
-        await self._leave(f"is left by this host, {message['reason']}", 0.0, code=message["code"])
-
-    async def launcher_gone(self, reason: str, others_s: float) -> None:
-        """The master ends the job then, any other agent its own part."""
-        if not self.is_master or self._assignment.node_rank < 0:
-            return await self._resign(reason, others_s)
-        if len(self._replica.voters) > 1:
-            # A launcher that lives has another agent declare this host lost meanwhile.
-            await asyncio.sleep(_LAST_WORD_S)
-        await self._end_job(reason)
-
-    async def terminated(self, reason: str, others_s: float) -> None:
-        """This agent is to end. The job goes on if it can.
-
-        A host that shuts down signals the workers, too: they are lost with it, and have neither failed nor finished."""
-        if not (self._is_alone or self._stopping):
-            self._may_report.clear()
-        # Who ends all processes of a job signals the launcher, too: its word goes first.
-        await asyncio.sleep(others_s)
-        if self._stopping:
-            return  # The workers keep the time that this stop gives them.
-        await (self._end_job(reason) if self._is_alone else self._resign(reason, others_s))
+    # -- this agent's place in the control plane --------------------------------------------------
 
     @property
-    def _is_alone(self) -> bool:
+    def is_master(self) -> bool:
+        """Return whether this agent is the master."""
+        return self._replica.leader is not None
+
+    @property
+    def may_be_succeeded(self) -> bool:
+        """Return whether the job may go on under another master when this one ends.
+
+        That is so if there are other voters, and they have not confirmed that the job stops.
+        """
+        return not (self._is_sole_voter or self._job_is_stopping)
+
+    @property
+    def _is_sole_voter(self) -> bool:
         return self.is_master and len(self._replica.voters) == 1
 
+    @property
+    def _has_joined(self) -> bool:
+        """Return whether this host has joined by itself, and was not named at the launch."""
+        return self._assignment.node_rank < 0
+
+    def get_voters(self) -> list[str]:
+        """Return the voters as far as this agent knows them. Only the master's list is current."""
+        return self._replica.voters
+
+    def get_node_number(self, agent: str) -> int:
+        """Return the number of the host on which an agent runs."""
+        return self._service.get_agent_address(agent).rank
+
+    def _handle_event(self, event: Event) -> None:
+        """Act on an event of this agent's replica, and pass it on."""
+        match event:
+            case MasterElected():
+                self._follow_new_master(event)
+            case ProcessLost() if event.peer == self._replica.me and self._is_sole_voter:
+                # A sole voter sends no heartbeats, so no refusal would tell it of this.
+                self._lose_control_plane(f"it was declared lost ({event.cause})")
+            case _:
+                self._on_event(event)
+
+    def _follow_new_master(self, election: MasterElected) -> None:
+        """Send all requests to the elected master, unless a newer election is known."""
+        was_master = self.client.address.peer == self._replica.me
+        master = self._service.get_agent_address(election.peer)
+        if not self.client.switch_master(election.view, master):
+            return
+        if not was_master:
+            # This host's new lease began with the election, however late it learns of that.
+            now = asyncio.get_running_loop().time()
+            self._lease_start = min(now, self._lease_start + self._election_s)
+        self._master_moved.set()
+        self._master_moved = asyncio.Event()
+        if self.is_master:
+            self.spawn(self.ask(ReportNewMaster()), "moved")
+            self._report_dead_agents()
+        self._on_event(election)
+
+    async def _wait_for_next_master(self, view: int) -> list[Any]:
+        """Answer with the view and the address of the first master after `view`."""
+        while self.client.view <= view:
+            await self._master_moved.wait()
+        return [self.client.view, *self.client.address]
+
+    # -- the deaths of agents ---------------------------------------------------------------------
+
+    def draft_death_notice(self) -> death_notice.DeathNotice:
+        """Return the notice to send if this agent dies now.
+
+        It goes to the master and its possible successors or, if the job would end, to all agents.
+        """
+        me = self._replica.me
+        agents = self._replica.master.plane.agents
+        ends_job = self._is_sole_voter and len(agents) < VOTER_COUNT
+        peers = list(agents) if ends_job else self._replica.voters
+        addresses = {peer: self._service.get_agent_address(peer) for peer in peers}
+        addresses[self.client.address.peer] = self.client.address
+        recipients = [agent for agent in addresses.values() if agent.address and agent.peer != me]
+        return death_notice.DeathNotice(me, recipients, ends_job)
+
+    async def _receive_death_notice(self, data: object) -> None:
+        death = decode(data, death_notice.AgentDeath)
+        if death.ends_job:
+            self._lose_control_plane(death.cause)
+        else:
+            self._dead_agents[death.agent] = death.cause
+            self._report_dead_agents()
+
+    def _report_dead_agents(self) -> None:
+        """Declare the hosts of dead agents lost, if this agent is the master."""
+        if not self.is_master:
+            return
+        for peer, cause in self._dead_agents.items():
+            agent = self._replica.master.plane.agents.get(peer)
+            if agent is not None:
+                self.spawn(self.ask(ReportHostGone(agent.node, cause)), "dead agent")
+
+    # -- requests and desired states --------------------------------------------------------------
+
+    async def ask(
+        self, request: ControlRequest[AnswerT], timeout: float | None = None, *, quiet: bool = False
+    ) -> AnswerT:
+        """Send a request to the master, and return the answer.
+
+        If the master refuses it or cannot be reached, this host is out of the job. Then the call
+        never returns, and its task is cancelled when the agent ends.
+        """
+        if isinstance(request, ReportExit):
+            await self._may_report_exits.wait()
+        try:
+            return await self.client.ask(request, timeout, quiet=quiet)
+        except (PeerLostError, MisuseError, Closed) as error:
+            self._lose_control_plane(f"{get_tag(request)}: {error.reason}")
+            never: asyncio.Future[AnswerT] = asyncio.get_running_loop().create_future()
+            return await never
+
+    async def run(self, supervisor: SupervisorLike) -> None:
+        """Begin the job or register with it, and then give `supervisor` each desired state."""
+        self._supervisor = supervisor
+        self._service.steps = supervisor.read_steps
+        self.spawn(self._leave_when_cut_off(), "cut off")
+        if self._node == 0:
+            setup = decode(self._assignment.entry, JobSetup)
+            await self.ask(BeginJob.from_setup(setup, self._address, self._assignment.address))
+        else:
+            await self._register()
+        self.serve(self._send_heartbeats(), "heartbeat")
+        try:
+            await self._follow_desired_state()
+        except RuntimeFault as error:
+            self._lose_control_plane(error.reason)
+
+    async def _register(self) -> None:
+        """Register this agent with the master, and learn this host's number."""
+        entry = self._assignment.entry
+        request = RegisterAgent(
+            self._address,
+            ip=self._assignment.address,
+            node=self._node,
+            joins=decode(entry, HostDescription) if entry else None,
+        )
+        # The master may move meanwhile. A new one announces itself only to the agents that it
+        # knows, and a deposed one does not answer. So the first master is asked for its successor.
+        following = self.spawn(self.client.follow_master(self.client.address), "master")
+        self._node = await self.ask(request)
+        following.cancel()
+        if self._has_joined:
+            self._on_join()
+
+    async def _follow_desired_state(self) -> None:
+        """Hand each new desired state to the supervisor, until the job has ended."""
+        version = 0
+        while True:
+            try:
+                desired = await self.client.ask(GetDesiredState(self._node, version), quiet=True)
+            except PeerLostError:
+                continue  # Only the heartbeats decide when the control plane counts as lost.
+            version = desired.version
+            self._supervisor.apply(desired)
+            self._job_is_stopping = desired.code is not None
+            if self._job_is_stopping:
+                self._may_report_exits.set()
+            self._got_desired_state.set()
+            if desired.end is not None:
+                return
+
+    async def share_end(self, end: JobEnd) -> JobEnd:
+        """Pool what the hosts know about the job's failures, and return the job's end.
+
+        Other agents send their last lines and log folders to the master, which waits for them.
+        """
+        if isinstance(end, UndecidedEnd):
+            return end
+        if not self.is_master:
+            await self._try_to_report(ReportHostGone(self._node, failures=list_local_failures(end)))
+            return end
+        # If some agent does not report in time, the second request does without it.
+        for waits_for_others in (True, False):
+            with suppress(RuntimeFault):
+                return await self.client.ask(WaitForEnd(alone=waits_for_others), _OTHER_REPORTS_S)
+        return end
+
+    # -- commands and signals ---------------------------------------------------------------------
+
+    async def handle_command(self, command: JobCommand) -> None:
+        """Carry out a command of the launcher, or pass it on to the master."""
+        match command:
+            case LeaveCommand():
+                await asyncio.wait({self._supervisor.ended}, timeout=command.after_s)
+                await self._end_own_part(command.reason)
+            case StopCommand() | KillCommand() if self._has_joined and not self._is_sole_voter:
+                self.spawn(self._withdraw(command), "withdraw")
+            case StopCommand():
+                await self._pass_on(StopJob(command.reason, command.code, command.grace_s))
+            case KillCommand():
+                await self._pass_on(KillJob(command.reason, command.code))
+            case HoldCommand():
+                await self._pass_on(HoldJob(command.held))
+            case HostGoneCommand():
+                await self._pass_on(ReportHostGone(command.node, command.cause))
+
+    async def _pass_on(self, request: ControlRequest[None]) -> None:
+        asking = self.spawn(self.ask(request), "command")
+        await asyncio.wait({asking}, timeout=_COMMAND_WAIT_S)
+
+    async def handle_launcher_gone(self, reason: str, head_start_s: float) -> None:
+        """End the job if this is the master of the launch, and else only this host's part.
+
+        A launcher that is still alive has `head_start_s` to give the master a better reason.
+        """
+        if not self.is_master or self._has_joined:
+            await self._resign(reason, head_start_s)
+            return
+        if len(self._replica.voters) > 1:
+            # A launcher that is alive has another agent declare this host lost meanwhile.
+            await asyncio.sleep(_FINAL_REPORT_S)
+        await self._end_job(reason)
+
+    async def handle_termination(self, reason: str, head_start_s: float) -> None:
+        """End this agent's part because it got SIGTERM. The job goes on if it can."""
+        # A host that shuts down signals its workers, too. They are lost with the host, and have
+        # neither failed nor finished.
+        if not (self._is_sole_voter or self._job_is_stopping):
+            self._may_report_exits.clear()
+        # Whoever signals all processes of a job signals the launcher, too. Its stop goes first.
+        await asyncio.sleep(head_start_s)
+        if self._job_is_stopping:
+            return  # The workers keep the time that this stop gives them.
+        if self._is_sole_voter:
+            await self._end_job(reason)
+        else:
+            await self._resign(reason, head_start_s)
+
+    # -- leaving ----------------------------------------------------------------------------------
+
+    async def _withdraw(self, command: StopCommand | KillCommand) -> None:
+        """Take this host, which has joined the job, out of it again. The job goes on."""
+        announced_grace_s = self._assignment.shutdown_timeout_s
+        grace_s = 0.0
+        if isinstance(command, StopCommand):
+            if command.code == STOPPED:
+                # Kubernetes signals all pods of a job at once. Then the master's order of stops
+                # applies.
+                await asyncio.sleep(_MASTER_HEAD_START_S)
+                if self._job_is_stopping:
+                    return
+            announced_grace_s = command.grace_s or announced_grace_s
+            grace_s = announced_grace_s
+
+        self.spawn(self._try_to_report(ReportHostLeaving(self._node, announced_grace_s)), "leaving")
+        await self._supervisor.leave(grace_s)
+        self._why_out = command.reason  # From now on a refusal by the master is expected.
+        await self._try_to_report(ReportHostGone(self._node, command.reason))
+        if len(self._replica.voters) > 1:
+            # Vote until this voter is replaced, since another one may be leaving, too.
+            await asyncio.sleep(_FINAL_REPORT_S)
+        await self._end_own_part(f"is left by this host, {command.reason}", code=command.code)
+
     async def _end_job(self, reason: str) -> None:
-        for op, seconds in (("stop", _LEAVE_GRACE_S), ("kill", _END_S)):
-            self.spawn(self.ask("membership", {"op": op, "code": HOST_LOST, "reason": reason}), op)
-            await asyncio.sleep(seconds)
-        await self._leave(reason, 0.0)  # some host cannot be reached: that is not waited for
+        """Stop the whole job, then kill it, and then leave in any case. Only a master does this."""
+        self.spawn(self.ask(StopJob(reason, HOST_LOST)), "stop")
+        await asyncio.sleep(_LEAVE_GRACE_S)
+        self.spawn(self.ask(KillJob(reason, HOST_LOST)), "kill")
+        await asyncio.sleep(_KILL_WAIT_S)
+        await self._end_own_part(reason)  # A host that cannot be reached is not waited for.
 
-    async def _resign(self, reason: str, others_s: float) -> None:
-        """The launcher may know better why, and has `others_s` seconds to say so."""
-        lost = f"its agent: {reason}"
-        clock = asyncio.get_running_loop().time
-        until = clock() + others_s + _LAST_WORD_S
-        self._directed.clear()
-        told = self.spawn(self._tell_lost(lost, others_s), "last word")
+    async def _resign(self, reason: str, head_start_s: float) -> None:
+        """Stop this host's workers and report the host as lost. The job may go on without it."""
+        cause = f"its agent: {reason}"
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + head_start_s + _FINAL_REPORT_S
+        self._got_desired_state.clear()
+        reporting = self.spawn(self._report_own_loss(cause, head_start_s), "final report")
         await self._supervisor.leave(_LEAVE_GRACE_S)
-        over: list[asyncio.Future[Any]] = [told, self._supervisor.ended]
-        await asyncio.wait(over, timeout=until - clock(), return_when=asyncio.FIRST_COMPLETED)
-        await self._leave(reason, 0.0, lost=lost)
+        either: list[asyncio.Future[Any]] = [reporting, self._supervisor.ended]
+        await asyncio.wait(
+            either, timeout=deadline - loop.time(), return_when=asyncio.FIRST_COMPLETED
+        )
+        await self._end_own_part(reason, lost=cause)
 
-    async def _tell_lost(self, cause: str, others_s: float) -> None:
+    async def _report_own_loss(self, cause: str, head_start_s: float) -> None:
+        # The launcher may know the cause better. A new desired state shows that the master has
+        # heard from it, or has lost it as well.
         with suppress(TimeoutError):
-            async with asyncio.timeout(others_s):
-                await self._directed.wait()  # by now the master knows why, or has lost it, too
-        await self._tell("gone", {"cause": cause})
+            async with asyncio.timeout(head_start_s):
+                await self._got_desired_state.wait()
+        await self._try_to_report(ReportHostGone(self._node, cause))
 
-    async def _tell(self, op: str, words: Mapping[str, Any]) -> None:
+    async def _try_to_report(self, report: ReportHostLeaving | ReportHostGone) -> None:
+        """Send the master a report about this host, and give up soon if it does not answer."""
+        if report.node < 0:
+            return  # This host has not joined yet.
         with suppress(RuntimeFault, TimeoutError):
-            async with asyncio.timeout(_LAST_WORD_S):
-                if self._node >= 0:  # else it has not joined yet
-                    await self.client.ask("membership", {"op": op, "node": self._node, **words})
+            async with asyncio.timeout(_FINAL_REPORT_S):
+                await self.client.ask(report)
 
-    async def _leave(self, reason: str, grace_s: float, **more: Any) -> None:
+    async def _end_own_part(self, reason: str, *, code: int = HOST_LOST, lost: str = "") -> None:
+        """End this host's workers at once, and let the agent exit, unless the job has ended."""
         ended = self._supervisor.ended
         if not ended.done():
-            await self._supervisor.leave(grace_s)
+            await self._supervisor.leave(0.0)
         if not ended.done():
-            end = {"code": HOST_LOST, "reason": reason, "first": None, "others": []}
-            ended.set_result(end | {"undecided": True} | more)
+            end = UndecidedEnd(
+                code, reason, first=None, others=[], restarts=0, lost_hosts=[], lost=lost
+            )
+            ended.set_result(end)
 
-    # -- the heartbeat ------------------------------------------------------------------------
+    def _lose_control_plane(self, cause: str) -> None:
+        if self.is_master:
+            what = "its place as master"
+        else:
+            master_host = self.client.address.host or self._assignment.first_host
+            what = f"the control plane on {master_host}"
+        self._mark_cut_off(f"{self._assignment.host} lost {what}: {cause}")
+
+    def _mark_cut_off(self, reason: str) -> None:
+        """Have this host leave the job, unless it is already leaving for another reason."""
+        if not self._why_out:
+            self._why_out = reason
+            self._is_cut_off.set()
+
+    async def _leave_when_cut_off(self) -> None:
+        await self._is_cut_off.wait()
+        # After the job's end it is no error that the control plane is gone.
+        if not self._supervisor.ended.done():
+            logger.error("%s", self._why_out)
+        await self._end_own_part(self._why_out, lost=self._why_out)
+
+    # -- heartbeats -------------------------------------------------------------------------------
 
     async def wait_for_lease(self) -> float:
         """Wait for the next answer to a heartbeat. Return the end of this host's `lease`.
 
-        It lasts for half the timeout only, since a launcher counts a host's silence on its own.
+        It lasts for only half the timeout, since a launcher counts a host's silence on its own.
         """
-        await self._was_answered.wait()
-        self._was_answered.clear()
+        await self._heartbeat_answered.wait()
+        self._heartbeat_answered.clear()
         # In this order, a freeze between the two readings can only shorten the lease.
         now = lease.read_clock()
-        age_s = asyncio.get_running_loop().time() - self._answered
-        return now - age_s + self._limit / 2
+        age_s = asyncio.get_running_loop().time() - self._lease_start
+        return now - age_s + self._heartbeat_timeout_s / 2
 
-    async def _beat(self) -> None:
-        """Until it is refused, or unanswered for too long. One at a time: each is repeated until then.
+    async def _send_heartbeats(self) -> None:
+        """Send one heartbeat at a time, and cut this host off if one is refused or too late.
 
-        The lease counts from the sending, so it ends here before it does at the master, which counts from the arrival.
-        A host that stood still for that long has a moment to find out what it has missed.
+        The lease counts from the sending of a heartbeat. So it ends here before it ends at the
+        master, which counts from the arrival.
         """
-        beat = self._assignment.settings.coordinator
-        limit, clock = self._limit, asyncio.get_running_loop().time
-        self._answered, agents = clock(), 0
+        loop = asyncio.get_running_loop()
+        self._lease_start = loop.time()
+        agent_count = 0
         while True:
-            sent = clock()
+            sent = loop.time()
+            lease_end = self._lease_start + self._heartbeat_timeout_s
             try:
-                async with asyncio.timeout_at(max(self._answered + limit, sent + _THAWED_S)):
-                    if not self._is_alone:
-                        told = await self.client.ask(
-                            "master",
-                            {"op": "heartbeat", "steps": self._supervisor.steps(), "quiet": True},
-                        )
-                        agents = told["agents"]
-                self._answered = max(self._answered, sent)
-                self._was_answered.set()
+                async with asyncio.timeout_at(max(lease_end, sent + _MIN_HEARTBEAT_WAIT_S)):
+                    if not self._is_sole_voter:
+                        heartbeat = Heartbeat(dict(self._supervisor.read_steps()))
+                        answer = await self.client.ask(heartbeat, quiet=True)
+                        agent_count = answer.agents
+                self._lease_start = max(self._lease_start, sent)
+                self._heartbeat_answered.set()
             except TimeoutError:
-                if clock() >= self._answered + limit:
-                    moves = self._can_move and max(agents, len(self._replica.voters)) >= VOTER_COUNT
-                    no_majority = "; QuorumLost, unless only this host is cut off" if moves else ""
-                    self._lose(f"its heartbeat was not answered for {limit:g} s{no_majority}")
+                # An election may have extended the lease meanwhile.
+                if loop.time() >= self._lease_start + self._heartbeat_timeout_s:
+                    self._lose_control_plane(self._describe_silence(agent_count))
             except MisuseError as refusal:
-                self._cut(f"{self._assignment.host} is out of the job: {refusal.reason}")
+                self._mark_cut_off(f"{self._assignment.host} is out of the job: {refusal.reason}")
             except RuntimeFault as error:
-                self._lose(f"its heartbeat was not taken: {error.reason}")
-            await asyncio.sleep(sent + beat.heartbeat_interval_ms / 1000 - clock())
+                self._lose_control_plane(f"its heartbeat was not taken: {error.reason}")
+            await asyncio.sleep(sent + self._heartbeat_interval_s - loop.time())
 
-    def _lose(self, why: str) -> None:
-        first = self.client.address.host or self._assignment.first_host
-        what = "its place as master" if self.is_master else f"the control plane on {first}"
-        self._cut(f"{self._assignment.host} lost {what}: {why}")
-
-    def _cut(self, why: str) -> None:
-        """End this host's part in the job, unless it is ending for another reason."""
-        if not self._why:
-            self._why = why
-            self._cut_off.set()
-
-    async def _end_cut_off(self) -> None:
-        await self._cut_off.wait()
-        if not self._supervisor.ended.done():  # else the plane has ended as it was to
-            logger.error("%s", self._why)
-        await self._leave(self._why, 0.0, lost=self._why)
+    def _describe_silence(self, agent_count: int) -> str:
+        text = f"its heartbeat was not answered for {self._heartbeat_timeout_s:g} s"
+        is_replicated = max(agent_count, len(self._replica.voters)) >= VOTER_COUNT
+        if self._master_can_move and is_replicated:
+            return f"{text}; QuorumLost, unless only this host is cut off"
+        return text

@@ -1,6 +1,7 @@
-"""From a wanted actor to a running process: its environment, its pipes, its pid.
+"""Turn a worker that the master desires into a process: make its spec, its pipes and its pid.
 
-A start can be given up at any moment: what was made for it by then is closed, what runs is killed.
+A start can be cancelled at any moment. What was made for it by then is closed, and what already
+runs is killed.
 """
 
 from __future__ import annotations
@@ -11,14 +12,21 @@ import pickle
 import secrets
 import signal
 import sys
-from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
+from runtime.agent.session import ControlAccess
 from runtime.base import aio
-from runtime.calls.directory import PeerAddress
-from runtime.job import ActorInfo, Entry, RoleSpec
+from runtime.control.membership.messages import (
+    Attachment,
+    DesiredRole,
+    DesiredWorker,
+    GetProgram,
+    JobLayout,
+)
+from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment
 from runtime.plan.devices import compute_masks
 from runtime.plan.plan import Facts
@@ -31,38 +39,24 @@ from runtime.processes.output import Capture, Outputs, OutputSource
 from runtime.processes.starter import NewWorker, Starter, close_streams
 from runtime.transport.arena import ArenaTable
 
-Ask = Callable[[str, Mapping[str, Any]], Coroutine[Any, Any, Any]]
-"""Ask a machine of the control plane: its name and a message."""
-
-WORKER = "runtime.worker.main:main"
-PROGRAM = "runtime.processes.child:exec_program"
-_SHARING = 256
-"""So many processes of a host get shared memory; others use sockets."""
+_WORKER_MAIN = "runtime.worker.main:main"
+_PROGRAM_MAIN = "runtime.processes.child:exec_program"
 _LOOPBACK = "127.0.0.1"
 
+_ARENA_SLOTS = 256
+"""How many processes of a host get shared memory. Any others use sockets."""
 
-class Prepared(NamedTuple):
+
+class PreparedWorker(NamedTuple):
     """A worker that is ready to be started. Its pipes are open."""
 
     spec: WorkerSpec
     capture: Capture
-    worker: NewWorker
+    new_worker: NewWorker
 
 
-class ControlAccess(NamedTuple):
-    """The way to the control plane. `master` gives the agent that holds it; `home` is for a `WorkerSpec`."""
-
-    master: Callable[[], PeerAddress]
-    ask: Ask
-    home: tuple[str, str, float] | None = None
-
-    @property
-    def address(self) -> PeerAddress:
-        return self.master()
-
-
-class Starting:
-    """Starts workers of this host. `service` owns the tasks that must not be cut short."""
+class WorkerFactory:
+    """Prepares and starts this host's workers. `service` owns the tasks that must finish."""
 
     def __init__(
         self,
@@ -73,66 +67,67 @@ class Starting:
         outputs: Outputs,
         service: aio.Service,
     ) -> None:
-        self._assignment, self._control = assignment, control
-        self._starter, self._outputs, self._service = starter, outputs, service
-        shared = assignment.arena if assignment.transport == "auto" else 0
-        self.arena = ArenaTable.create(shared, _SHARING)
-        """For large buffers between the workers."""
+        self._assignment = assignment
+        self._control = control
+        self._starter = starter
+        self._outputs = outputs
+        self._service = service
+        self.arena = create_arena(assignment, _ARENA_SLOTS)
+        """The shared memory through which workers of this host pass large buffers."""
 
-    async def assignment_of(self, added: int) -> Assignment:
-        """This host's, with the roles of that addition (0: none)."""
-        own, job = self._assignment, self._assignment.job
+    async def fetch_assignment(self, added: int) -> Assignment:
+        """Return this host's assignment, extended by roles that were added to the running job.
+
+        `added` is the number of that addition, or 0 for the roles of the launch.
+        """
         if not added:
-            return own
-        more, path = pickle.loads(
-            await self._control.ask("membership", {"op": "program", "added": added})
+            return self._assignment
+        program = await self._control.ask(GetProgram(added))
+        assert program is not None
+        addition, import_path = pickle.loads(program)
+        job = self._assignment.job
+        extended_job = replace(
+            job,
+            roles={**job.roles, **addition.roles},
+            config=addition.config or job.config,
+            global_env={**job.global_env, **addition.global_env},
         )
-        job = replace(job, roles={**job.roles, **more.roles}, config=more.config or job.config)
-        return replace(
-            own, job=replace(job, global_env={**job.global_env, **more.global_env}), path=path
-        )
+        return replace(self._assignment, job=extended_job, path=import_path)
 
     def prepare(
         self,
         assignment: Assignment,
         role: RoleSpec,
-        wanted: Mapping[str, Any],
-        layout: Mapping[str, Any],
-    ) -> list[Prepared]:
-        """Make pipes and orders for the `wanted` workers of a role, and begin to read the pipes. Give them to
-        `processes`."""
-        job, workers = assignment.job, {worker["name"]: worker for worker in wanted["workers"]}
-        actors = [
-            replace(info, local_rank=workers[info.name]["local_rank"])
-            if info.name in workers
-            else info
-            for info in list_actors(job, layout["roles"])
-        ]
-        own = compute_masks(job, {role.name: [("", devices) for devices in wanted["devices"]]})
-        seen = {
-            n: own.get((role.name, w["local_rank"]), assignment.mask) for n, w in workers.items()
-        }
-        ranks = [info for info in actors if info.role != job.driver_role]
-        envs = plan_worker_envs(job, ranks, seen, Facts(assignment.job_id, env=assignment.env))
-        address, port = wanted["master"] or (None, None)
-        prepared: list[Prepared] = []
-        for name, worker in workers.items():
+        desired: DesiredRole,
+        workers: Sequence[DesiredWorker],
+        layout: JobLayout,
+    ) -> list[PreparedWorker]:
+        """Make the specs and pipes of some workers of a role, and begin to read the pipes."""
+        actors = _list_actors_with_local_ranks(assignment.job, layout, workers)
+        envs = _plan_envs(assignment, role, desired, workers, actors)
+        colour = list(layout.roles).index(role.name)
+        master_address = None
+        master_port = None
+        if desired.master is not None:
+            ip, master_port = desired.master
+            master_address = ip or _LOOPBACK
+
+        prepared = []
+        for worker in workers:
             spec = make_basic_spec(assignment, self._control, worker, actors, layout)
-            info, colour = spec.info, list(layout["roles"]).index(role.name)
-            capture = self._outputs.capture(
-                OutputSource(
-                    info.role, info.rank, info.local_rank, info.host, spec.incarnation, colour
-                )
+            info = spec.info
+            source = OutputSource(
+                info.role, info.rank, info.local_rank, info.host, spec.incarnation, colour
             )
-            error_file = (
-                f"{capture.folder}/error.json"
-                if capture.folder
-                else f"{assignment.job_dir}/{name}.json"
-            )
-            start = WorkerStart(spec.incarnation, error_file, port and (address or _LOOPBACK), port)
+            capture = self._outputs.capture(source)
+            if capture.folder:
+                error_file = f"{capture.folder}/error.json"
+            else:
+                error_file = f"{assignment.job_dir}/{worker.name}.json"
+            start = WorkerStart(spec.incarnation, error_file, master_address, master_port)
             spec = replace(
                 spec,
-                env=make_worker_env(envs[name], assignment.env, start),
+                env=make_worker_env(envs[worker.name], assignment.env, start),
                 workdir=role.workdir or assignment.workdir,
                 error_file=error_file,
                 preload=(*zygote.WORKER_MODULES, *(role.preload or ())),
@@ -140,82 +135,91 @@ class Starting:
                 node_check=role.checks_node,
                 arena=self.arena.claim_slot() if self.arena else None,
             )
-            new = NewWorker(_order(spec), *capture.open(), assignment.stdin.get(name))
-            prepared.append(Prepared(spec, capture, new))
+            child_spec = _make_child_spec(spec)
+            stdout, stderr = capture.open()
+            new_worker = NewWorker(child_spec, stdout, stderr, assignment.stdin.get(worker.name))
+            prepared.append(PreparedWorker(spec, capture, new_worker))
             capture.run(self._outputs)
         return prepared
 
-    def release(self, spec: WorkerSpec) -> None:
-        """That process has ended, or is not started after all."""
-        if self.arena is not None and spec.arena is not None:
-            self.arena.release_slot(spec.arena[1])
+    async def start(self, role: RoleSpec, prepared: Sequence[PreparedWorker]) -> list[int]:
+        """Start prepared workers and return their pids. Raise `OSError` if that fails.
 
-    async def processes(self, role: RoleSpec, prepared: Sequence[Prepared]) -> list[int]:
-        """Start them; their pids. May be cancelled: what runs by then is killed. Raises `OSError`."""
-        workers = [item.worker for item in prepared]
-        starter = self._starter
-        forked = role.start_method == "fork" and role.python is None
+        If this is cancelled, it kills the workers that have been started by then.
+        """
+        workers = [worker.new_worker for worker in prepared]
+        is_forked = role.start_method == "fork" and role.python is None
         try:
             with suppress(OSError):
-                await run_on_disk(_remove_error_files, prepared)
-            if forked:
-                await starter.prepare([worker.spec for worker in workers])
+                await run_on_disk(_remove_old_error_files, prepared)
+            if is_forked:
+                await self._starter.prepare([worker.spec for worker in workers])
         except BaseException:
             close_streams(workers)
             raise
-        work = (
-            starter.fork(workers)
-            if forked
-            else starter.exec(role.python or sys.executable, workers)
-        )
-        starting = self._service.spawn(_pids_or_error(work), f"processes of {role.name}")
+
+        if is_forked:
+            start = self._starter.fork(workers)
+        else:
+            start = self._starter.exec(role.python or sys.executable, workers)
+        starting = self._service.spawn(_return_pids_or_error(start), f"processes of {role.name}")
         try:
-            pids = await asyncio.shield(starting)
+            result = await asyncio.shield(starting)
         except asyncio.CancelledError:
-            started = await starting  # a matter of milliseconds: nothing is imported in it
-            for pid in started if isinstance(started, list) else []:
-                spawn.send_signal(pid, signal.SIGKILL)
+            result = await starting  # This takes milliseconds, since nothing is imported in it.
+            if not isinstance(result, OSError):
+                for pid in result:
+                    spawn.send_signal(pid, signal.SIGKILL)
             raise
-        if isinstance(pids, OSError):
-            raise pids
-        return pids
+        if isinstance(result, OSError):
+            raise result
+        return result
+
+    def release(self, spec: WorkerSpec) -> None:
+        """Free the shared memory of a worker that has exited, or is not started after all."""
+        if self.arena is not None and spec.arena is not None:
+            self.arena.release_slot(spec.arena[1])
 
 
-def _remove_error_files(prepared: Sequence[Prepared]) -> None:
-    """Those of an earlier job that had the same id, or of an earlier role of the same name."""
-    for item in prepared:
-        with suppress(OSError):
-            os.unlink(item.spec.error_file)
+def create_arena(assignment: Assignment, slots: int) -> ArenaTable | None:
+    """Create the table of this host's shared memory, or return None if the job uses none."""
+    size = assignment.arena if assignment.transport == "auto" else 0
+    return ArenaTable.create(size, slots)
 
 
 def make_basic_spec(
     assignment: Assignment,
     control: ControlAccess,
-    who: Mapping[str, Any],
+    identity: DesiredWorker | Attachment,
     actors: Sequence[ActorInfo],
-    layout: Mapping[str, Any],
+    layout: JobLayout,
 ) -> WorkerSpec:
-    """What a process is told however it is started. `who`: its name, peer and incarnation; `actors`: those of the job
-    as of `layout`, which is an answer of the control plane."""
+    """Return the part of a worker's spec that does not depend on who starts the process.
+
+    `actors` are all actors of the job, as of `layout`.
+    """
     job = assignment.job
-    info = next(info for info in actors if info.name == who["name"])
-    info = replace(info, restart_count=who["incarnation"])
+    info = next(actor for actor in actors if actor.name == identity.name)
+    info = replace(info, restart_count=identity.incarnation)
+    # A program that has attached belongs to none of the job's roles.
+    entry = job.roles[info.role].entry if info.role in job.roles else Entry("script", "-")
+    master = control.get_master()
     return WorkerSpec(
         job_id=assignment.job_id,
         job=job,
         info=info,
-        entry=job.roles[info.role].entry if info.role in job.roles else Entry("script", "-"),
+        entry=entry,
         env={},
         actors=tuple(actors),
-        version=layout["version"],
-        lost=tuple(layout["lost"]),
-        peer=who["peer"],
+        version=layout.version,
+        lost=tuple(layout.lost),
+        peer=identity.peer,
         address=f"ipc://{assignment.job_dir}/{info.rank}.{secrets.token_hex(4)}",
-        agent_peer=control.address.peer,
-        agent_address=control.address.address,
-        agent_host=control.address.host,
+        agent_peer=master.peer,
+        agent_address=master.address,
+        agent_host=master.host,
         agent_pid=os.getpid(),
-        incarnation=info.restart_count,
+        incarnation=identity.incarnation,
         workdir="",
         error_file="",
         transport=assignment.transport,
@@ -229,23 +233,74 @@ def make_basic_spec(
     )
 
 
-def _order(spec: WorkerSpec) -> child.ChildSpec:
-    program = spec.entry.form == "program"
-    argument: Any = (spec.entry.target, *spec.entry.args) if program else spec
+def list_all_actors(job: JobSpec, layout: JobLayout) -> list[ActorInfo]:
+    """Return all actors of a complete layout, which has the hosts of every role."""
+    hosts = {role: hosts for role, hosts in layout.roles.items() if hosts is not None}
+    return list(list_actors(job, hosts))
+
+
+def _list_actors_with_local_ranks(
+    job: JobSpec, layout: JobLayout, workers: Sequence[DesiredWorker]
+) -> list[ActorInfo]:
+    """Return all actors of the job, with the local ranks that the master gave to `workers`."""
+    local_ranks = {worker.name: worker.local_rank for worker in workers}
+    actors = list_all_actors(job, layout)
+    for index, actor in enumerate(actors):
+        if actor.name in local_ranks:
+            actors[index] = replace(actor, local_rank=local_ranks[actor.name])
+    return actors
+
+
+def _plan_envs(
+    assignment: Assignment,
+    role: RoleSpec,
+    desired: DesiredRole,
+    workers: Sequence[DesiredWorker],
+    actors: Sequence[ActorInfo],
+) -> dict[str, dict[str, str]]:
+    """Return the planned environment of each of `workers`, by its name."""
+    job = assignment.job
+    places = [("", devices) for devices in desired.devices]
+    role_masks = compute_masks(job, {role.name: places})
+    # A worker without devices of its own sees all the GPUs that the job may use on this host.
+    masks = {
+        worker.name: role_masks.get((role.name, worker.local_rank), assignment.mask)
+        for worker in workers
+    }
+    ranks = [actor for actor in actors if actor.role != job.driver_role]
+    return plan_worker_envs(job, ranks, masks, Facts(assignment.job_id, env=assignment.env))
+
+
+def _make_child_spec(spec: WorkerSpec) -> child.ChildSpec:
+    """Return the instructions with which a new process becomes this worker."""
+    argument: object
+    if spec.entry.form == "program":
+        function = _PROGRAM_MAIN
+        argument = (spec.entry.target, *spec.entry.args)
+    else:
+        function = _WORKER_MAIN
+        argument = spec
     return child.ChildSpec(
-        PROGRAM if program else WORKER,
-        pickle.dumps(argument, protocol=5),
-        dict(spec.env),
-        spec.workdir,
-        spec.agent_pid,
-        spec.preload,
-        spec.info.name,
+        function=function,
+        argument=pickle.dumps(argument, protocol=5),
+        env=dict(spec.env),
+        workdir=spec.workdir,
+        agent_pid=spec.agent_pid,
+        preload=spec.preload,
+        title=spec.info.name,
     )
 
 
-async def _pids_or_error(work: Awaitable[list[int]]) -> list[int] | OSError:
-    """A program that cannot be executed is the role's failure, not that of the service it runs in."""
+def _remove_old_error_files(prepared: Sequence[PreparedWorker]) -> None:
+    """Remove the error files of an earlier job with the same id, or role with the same name."""
+    for worker in prepared:
+        with suppress(OSError):
+            os.unlink(worker.spec.error_file)
+
+
+async def _return_pids_or_error(start: Awaitable[list[int]]) -> list[int] | OSError:
+    """Return an `OSError` instead of raising it, so that it fails the role and not the service."""
     try:
-        return await work
+        return await start
     except OSError as error:
         return error

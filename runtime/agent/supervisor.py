@@ -1,91 +1,94 @@
-"""Starts, watches and ends the workers of one host, so that they match its wanted state.
+"""Start, watch and stop the workers of one host, so that they match the host's desired state.
 
-Who restarts, and when the job ends, is decided in `control/membership/restart.py`. Here "run" becomes environments, pipes and a
-process; "stop" becomes SIGTERM, and SIGKILL after a while; an exit, seen through a pidfd, becomes a report with what the
-worker wrote about its error.
+The supervisor decides nothing. "run" becomes an environment, pipes and a process. "stop" becomes
+SIGTERM, and SIGKILL after a while. An exit becomes a report to the master.
 
-Exits that are seen in one pass of the event loop are told with causes before their consequences.
-Each report says whether the worker failed before it was asked to stop. Only its host can know.
+A worker's death takes this path:
+
+1. `_handle_exit` sees it through a pidfd, and makes a `Death`.
+2. `_send_reports` adds the worker's error file. It orders the exits that were seen together, with
+   causes before their consequences.
+3. `_report_exit` sends a `ReportExit` to the master, through `AgentSession.ask`. The report says
+   whether the worker had been asked to stop before it failed, which only its own host can know.
+4. The master passes it from `control/membership/state_machine.py` to `restart.py` beside that,
+   which decides who is restarted, or that the job ends.
+5. The decision comes back to the agents as a new `DesiredState`, which `apply` carries out.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import signal
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
-from typing import Any
+from dataclasses import replace
+from typing import NamedTuple
+
+import msgspec
 
 from runtime.agent.exits import (
-    above_memory_limit,
-    is_exiting,
-    oom_kills,
-    wall_clock,
-    with_error_file,
+    add_error_file,
+    count_oom_kills,
+    explain_memory_excess,
+    read_wall_clock,
 )
 from runtime.agent.leftovers import Leftovers
-from runtime.agent.starting import ControlAccess, Starting
+from runtime.agent.messages import AgentEvent, ExitedEvent, MessageEvent, StartedEvent
+from runtime.agent.session import ControlAccess
+from runtime.agent.starting import PreparedWorker, WorkerFactory
+from runtime.agent.supervised import SupervisedProcess
 from runtime.base import aio
+from runtime.base.messages import decode
 from runtime.control.failures import Death, sort_causes_first
+from runtime.control.membership.messages import (
+    DesiredRole,
+    DesiredState,
+    DesiredWorker,
+    JobEnd,
+    JobLayout,
+    OfferPort,
+    ReportExit,
+    StopJob,
+)
 from runtime.errors import RuntimeFault
 from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
-from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
 from runtime.processes.disks import run_on_disk
 from runtime.processes.family import Family
-from runtime.processes.jobdir import locate_stop_note
 from runtime.processes.output import Capture, Outputs
 from runtime.processes.ports import PortChooser
 from runtime.processes.starter import Starter
 from runtime.processes.watch import ChildWatcher
+from runtime.status.messages import WorkerProcessStatus
 from runtime.status.progress import read_progress, read_steps
 
 logger = logging.getLogger(__name__)
 
 _LAST_OUTPUT_S = 1.0
-_LOOK_S = 0.02
+"""How long the pipes of a worker that has exited may take to close."""
+
+_LAST_LINES_S = 0.1
+"""The same, where a caller waits for the worker's last lines."""
+
+_SHELL_POLL_S = 0.02
+_PATROL_INTERVAL_S = 1.0
+
 _DRIVERS_SHARE = 0.8
 """The share of a leaving host's time that its drivers may take before the others are asked."""
 
 
-@dataclass
-class _Process:
-    """One worker process of ours."""
+class _SeenExit(NamedTuple):
+    """A process that has exited, and the record of its death."""
 
-    spec: WorkerSpec
-    capture: Capture
-    watch: ChildWatcher
-    family: Family
-    oom_kills: int
-    kill_timer: asyncio.TimerHandle | None = None
-    asked: Sequence[proctable.ProcessInfo] = ()
-    killed_for: str = ""
-    dismissed: bool = False
-    """True once the process has been asked to stop, or killed."""
-    stopped_at: float | None = None
-    """The monotonic time at which the master's stop reached it, unless it was ending by then."""
-
-    def note_stop(self) -> None:
-        """Remember that whatever the process does from now on is the stop's doing."""
-        if self.stopped_at is None and not is_exiting(self.watch.pid):
-            self.stopped_at = time.monotonic()
-
-    def has_obeyed(self, death: Death) -> bool:
-        """Tell whether the process raised or died only after the stop had reached it."""
-        assert death.host_time is not None
-        return self.stopped_at is not None and self.stopped_at <= death.host_time
+    process: SupervisedProcess
+    death: Death
 
 
 class Supervisor(aio.Service):
-    """`ended` is set to the job's end, with what only this host knows of its failures.
-
-    `notify` gets events for the launcher (plain data): started, exited, message.
-    """
+    """Supervises the workers of this host. `send_event` gets the events for the launcher."""
 
     def __init__(
         self,
@@ -94,372 +97,405 @@ class Supervisor(aio.Service):
         *,
         starter: Starter,
         outputs: Outputs,
-        notify: Callable[[dict[str, Any]], None],
+        send_event: Callable[[AgentEvent], None],
     ) -> None:
         super().__init__("supervisor")
-        self._assignment, self._ask = assignment, control.ask
-        self._starter, self._outputs, self._notify = starter, outputs, notify
-        self._starting = Starting(
+        self._assignment = assignment
+        self._ask = control.ask
+        self._starter = starter
+        self._outputs = outputs
+        self._send_event = send_event
+        self._factory = WorkerFactory(
             assignment, control, starter=starter, outputs=outputs, service=self
         )
-        self.arena = self._starting.arena
+        self.arena = self._factory.arena
         self._ports = PortChooser(assignment.port_range)
         self._leftovers = Leftovers(self, self._warn)
-        self._done: dict[str, str] = {}
-        """By process, the last thing that was done for it: "port", "run", "stop" or "kill"."""
+
+        self._last_actions: dict[str, str] = {}
+        """By peer name, the last action for that process: "", "port", "run", "stop" or "kill"."""
         self._drivers: set[str] = set()
         """The names of the workers here that may need the others until they have returned."""
-        self._left = False
-        self._fewer = asyncio.Event()
-        self._ahead_s = assignment.clock_ahead_s
-        self._processes: dict[str, _Process] = {}
         self._starts: dict[str, asyncio.Task[None]] = {}
-        self._tails: dict[tuple[str, int], Capture] = {}
-        self._seen: list[tuple[_Process, Death]] = []
-        self._reports: asyncio.Queue[list[tuple[_Process, Death]] | dict[str, Any]] = (
-            asyncio.Queue()
-        )
-        self.ended: asyncio.Future[dict[str, Any]] = asyncio.get_running_loop().create_future()
+        """By worker name, the task that is starting it."""
+        self._processes: dict[str, SupervisedProcess] = {}
+        """By worker name, its running process."""
+        self._captures: dict[tuple[str, int], Capture] = {}
+        """By worker name and incarnation, the output of each process that runs or has failed."""
+        self._process_exited = asyncio.Event()
+        self._new_exits: list[_SeenExit] = []
+        """The exits that were seen in this pass of the event loop."""
+        self._reports: asyncio.Queue[list[_SeenExit] | JobEnd] = asyncio.Queue()
+        """Batches of exits to report, and finally the job's end."""
+        self._has_left = False
+        self.ended: asyncio.Future[JobEnd] = asyncio.get_running_loop().create_future()
+        """The job's end, with what only this host knows about its failures."""
 
-    # -- from outside -------------------------------------------------------------------------
+    async def _on_start(self) -> None:
+        self.serve(self._send_reports(), "reports")
+        self.serve(self._patrol(), "orphans")
 
-    def want(self, wanted: Mapping[str, Any]) -> None:
-        """Take the newest wanted state (`control.answers.wanted`); earlier ones may have been skipped."""
-        peers = {worker["peer"] for role in wanted["roles"].values() for worker in role["workers"]}
-        self._done = {peer: self._done.get(peer, "") for peer in peers}
-        driving = [role for role in wanted["roles"].values() if role["drives"]]
-        self._drivers = {worker["name"] for role in driving for worker in role["workers"]}
-        for name, role in wanted["roles"].items() if not self._left else ():
-            changed = [w for w in role["workers"] if w["want"] != self._done[w["peer"]]]
-            if new := [worker for worker in changed if worker["want"] == "run"]:
-                self._begin_start(name, {**role, "workers": new}, wanted["layout"])
-            for worker in (worker for worker in changed if worker["want"] != "run"):
-                if self._done[worker["peer"]] in ("", "port"):
-                    self._report_unstarted([worker])
-                elif worker["want"] == "stop":
-                    logger.info("asking %s to stop: %s", worker["name"], role["why"])
-                    code = wanted["code"] or 0
-                    self._ask_to_stop(worker["name"], role["grace_s"], code, role["limit_s"])
-                else:
-                    self._kill(worker["name"])
-                self._done[worker["peer"]] = worker["want"]
-        if wanted["draining"]:
-            self._tell_to_stay()
-        if wanted["end"] is not None:
-            self._reports.put_nowait(dict(wanted["end"]))
+    # -- the desired state ------------------------------------------------------------------------
 
-    def workers(self) -> list[dict[str, Any]]:
-        """The worker processes that run here now."""
-        return [
-            {
-                "name": p.spec.info.name,
-                "incarnation": p.spec.incarnation,
-                "pid": p.watch.pid,
-                **read_progress(p.spec),
-            }
-            for p in self._processes.values()
+    def apply(self, desired: DesiredState) -> None:
+        """Make the workers match the newest desired state. Earlier states may have been skipped."""
+        earlier_actions = self._last_actions
+        self._last_actions = {}
+        self._drivers = set()
+        for role in desired.roles.values():
+            for worker in role.workers:
+                self._last_actions[worker.peer] = earlier_actions.get(worker.peer, "")
+                if role.drives:
+                    self._drivers.add(worker.name)
+
+        if not self._has_left:
+            for role_name, role in desired.roles.items():
+                self._apply_role(role_name, role, desired)
+        if desired.draining:
+            self._ask_all_to_stay()
+        if desired.end is not None:
+            self._reports.put_nowait(desired.end)
+
+    def _apply_role(self, role_name: str, role: DesiredRole, desired: DesiredState) -> None:
+        """Start, stop or kill those workers of a role whose desired state has changed."""
+        changed = [
+            worker for worker in role.workers if worker.desired != self._last_actions[worker.peer]
         ]
+        to_start = [worker for worker in changed if worker.desired == "run"]
+        to_end = [worker for worker in changed if worker.desired != "run"]
+        if to_start:
+            assert desired.layout is not None
+            self._begin_start(role_name, role, to_start, desired.layout)
+        for worker in to_end:
+            if self._last_actions[worker.peer] in ("", "port"):
+                self._report_unstarted([worker])
+            elif worker.desired == "stop":
+                logger.info("asking %s to stop: %s", worker.name, role.why)
+                self._ask_to_stop(worker.name, role.grace_s, desired.code or 0, role.limit_s)
+            else:
+                self._kill(worker.name)
+            self._last_actions[worker.peer] = worker.desired
 
-    def steps(self) -> dict[str, int]:
-        """What they have reported, by name."""
+    # -- queries ----------------------------------------------------------------------------------
+
+    def list_workers(self) -> list[WorkerProcessStatus]:
+        """Return the status of each worker process that runs on this host."""
+        workers = []
+        for name, process in self._processes.items():
+            fields = {
+                "name": name,
+                "incarnation": process.spec.incarnation,
+                "pid": process.watcher.pid,
+                **read_progress(process.spec),
+            }
+            workers.append(decode(fields, WorkerProcessStatus))
+        return workers
+
+    def read_steps(self) -> dict[str, int]:
+        """Return the last step that each worker has reported, by the worker's name."""
         return read_steps(process.spec for process in self._processes.values())
 
-    async def last_lines(self, name: str) -> list[str]:
-        """Of a worker that has died."""
-        living = [process.capture for process in self._processes.values()]
-        for (other, _), capture in reversed(self._tails.copy().items()):
-            if other == name and capture not in living:
-                await capture.wait(_LOOK_S * 5)
-                return list(capture.list_last_lines())
+    async def read_last_lines(self, name: str) -> list[str]:
+        """Return the last lines of the latest process of the worker `name` that has failed."""
+        running = [process.capture for process in self._processes.values()]
+        for (worker_name, _), capture in reversed(list(self._captures.items())):
+            if worker_name == name and capture not in running:
+                await capture.wait(_LAST_LINES_S)
+                return capture.list_last_lines()
         return []
 
-    def warned(self, number: signal.Signals) -> None:
-        """The scheduler has signalled this host: the whole job stops, as if the launcher had got the signal."""
-        if self.running:
-            stop = {"op": "stop", "reason": f"stopped by {number.name}", "code": 128 + number}
-            stop |= {"grace_s": self._assignment.notice_s, "by_scheduler": True}
-            self._tell_to_stay()
-            self.spawn(self._ask("membership", stop), number.name)
+    # -- starting ---------------------------------------------------------------------------------
 
-    async def leave(self, grace_s: float) -> None:
-        """The job is over for this host, for whatever reason: end all workers within `grace_s` seconds and
-        tell nobody. What starts or lives after that is the caller's to kill."""
-        self._left = True
-        clock = asyncio.get_running_loop().time
-        until = clock() + grace_s
-        everybody = {*self._starts, *self._processes}
-        # Without a process there is nobody whom the others could serve.
-        drivers = self._drivers & self._processes.keys()
-        if drivers and grace_s:
-            for name in drivers:
-                self._ask_to_stop(name, grace_s)
-            self._tell_to_stay()
-            await self._wait_for_ends(drivers, grace_s * _DRIVERS_SHARE)
-            everybody -= drivers
-        for name in everybody:
-            self._ask_to_stop(name, until - clock(), limit_s=grace_s)
-        await self._wait_for_ends(everybody | drivers, until - clock())
+    def _begin_start(
+        self, role_name: str, role: DesiredRole, workers: list[DesiredWorker], layout: JobLayout
+    ) -> None:
+        """Start `workers` in a task, unless their role still lacks the port of its rank 0."""
+        if role.master is not None:
+            _, port = role.master
+            if not port:
+                # The host of rank 0 chooses the port, and the next desired state has it.
+                first = workers[0]
+                is_rank_0 = first.name == format_actor_name(role_name, 0)
+                if is_rank_0 and not self._last_actions[first.peer]:
+                    self._offer_port(first)
+                return
 
-    async def _wait_for_ends(self, names: set[str], timeout_s: float) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                while names & self._processes.keys():
-                    self._fewer.clear()
-                    await self._fewer.wait()
-
-    # -- starting -----------------------------------------------------------------------------
-
-    def _begin_start(self, role: str, wanted: Mapping[str, Any], layout: Mapping[str, Any]) -> None:
-        workers = wanted["workers"]
-        if wanted["master"] and not wanted["master"][1]:
-            if (
-                workers[0]["name"] == format_actor_name(role, 0)
-                and not self._done[workers[0]["peer"]]
-            ):
-                self._offer_port(workers[0])
-            return
-
-        def over(task: asyncio.Task[None]) -> None:
+        def forget_start(task: asyncio.Task[None]) -> None:
             self._starts = {
                 name: other for name, other in self._starts.items() if other is not task
             }
             if task.cancelled():
                 self._report_unstarted(workers)
 
-        task = self.spawn(self._start(role, wanted, layout), f"start of {role}")
-        task.add_done_callback(over)
+        task = self.spawn(self._start(role_name, role, workers, layout), f"start of {role_name}")
+        task.add_done_callback(forget_start)
         for worker in workers:
-            self._starts[worker["name"]], self._done[worker["peer"]] = task, "run"
+            self._starts[worker.name] = task
+            self._last_actions[worker.peer] = "run"
 
-    def _offer_port(self, worker: Mapping[str, Any]) -> None:
-        self._done[worker["peer"]] = "port"
+    def _offer_port(self, worker: DesiredWorker) -> None:
+        self._last_actions[worker.peer] = "port"
         try:
-            offer = {"op": "port", "peer": worker["peer"], "port": self._ports.choose()}
-            self.spawn(self._ask("membership", offer), "port")
+            offer = OfferPort(worker.peer, self._ports.choose())
+            self.spawn(self._ask(offer), "port")
         except RuntimeFault as error:
             self._report_unstarted([worker], error)
 
-    async def _start(self, name: str, wanted: Mapping[str, Any], layout: Mapping[str, Any]) -> None:
-        """Start some actors of one role. What cannot be started is reported as having failed."""
-        prepared, pids, kills = [], [], oom_kills()
+    async def _start(
+        self, role_name: str, role: DesiredRole, workers: list[DesiredWorker], layout: JobLayout
+    ) -> None:
+        """Start some workers of one role. If that is impossible, report them as failed."""
+        prepared: list[PreparedWorker] = []
+        pids: list[int] = []
+        oom_kills = count_oom_kills()
         try:
-            names = [worker["name"] for worker in wanted["workers"]]
-            await self._leftovers.make_room(names, layout["roles"])
-            assignment = await self._starting.assignment_of(wanted["added"])
-            role = assignment.job.roles[name]
-            prepared = self._starting.prepare(assignment, role, wanted, layout)
-            pids = await self._starting.processes(role, prepared)
+            await self._leftovers.make_room([worker.name for worker in workers], layout.roles)
+            assignment = await self._factory.fetch_assignment(role.added)
+            role_spec = assignment.job.roles[role_name]
+            prepared = self._factory.prepare(assignment, role_spec, role, workers, layout)
+            pids = await self._factory.start(role_spec, prepared)
         except (OSError, RuntimeFault) as error:
-            self._warn(f"cannot start {name}: {error}")
-            return self._report_unstarted(wanted["workers"], error)
+            self._warn(f"cannot start {role_name}: {error}")
+            self._report_unstarted(workers, error)
+            return
         finally:
-            for unused in prepared[len(pids) :]:
-                self._starting.release(unused.spec)
+            for unstarted in prepared[len(pids) :]:
+                self._factory.release(unstarted.spec)
+
         for pid, (spec, capture, _) in zip(pids, prepared, strict=True):
+            name = spec.info.name
             capture.pid = pid
-            process = _Process(spec, capture, ChildWatcher(pid, self._exited), Family(pid), kills)
-            self._processes[spec.info.name] = process
-            self._tails[spec.info.name, spec.incarnation] = capture
-            started = {"name": spec.info.name, "pid": pid, "incarnation": spec.incarnation}
-            self._notify({"event": "started", **started})
-            logger.info("%s runs as process %d", spec.info.name, pid)
+            watcher = ChildWatcher(pid, self._handle_exit)
+            process = SupervisedProcess(spec, capture, watcher, Family(pid), oom_kills)
+            self._processes[name] = process
+            self._captures[name, spec.incarnation] = capture
+            self._send_event(StartedEvent(name, pid, spec.incarnation))
+            logger.info("%s runs as process %d", name, pid)
 
-    # -- stopping -----------------------------------------------------------------------------
+    # -- stopping ---------------------------------------------------------------------------------
 
-    def _tell_to_stay(self) -> None:
-        """Have workers that serve ignore a SIGTERM that was sent to all processes of the job."""
+    def handle_scheduler_signal(self, number: signal.Signals) -> None:
+        """Stop the whole job, as if the launcher had got this signal from the scheduler."""
+        if not self.running:
+            return
+        stop = StopJob(
+            reason=f"stopped by {number.name}",
+            code=128 + number,
+            grace_s=self._assignment.notice_s,
+            by_scheduler=True,
+        )
+        self._ask_all_to_stay()
+        self.spawn(self._ask(stop), number.name)
+
+    async def leave(self, grace_s: float) -> None:
+        """End all workers within `grace_s`, and report none of their exits.
+
+        The job is over for this host. The caller must kill whatever is left afterwards.
+        """
+        self._has_left = True
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + grace_s
+        everybody = {*self._starts, *self._processes}
+        others = everybody
+        # Drivers go first, since they may need the others. One that has no process yet does not.
+        drivers = self._drivers & self._processes.keys()
+        if drivers and grace_s:
+            for name in drivers:
+                self._ask_to_stop(name, grace_s)
+            self._ask_all_to_stay()
+            await self._wait_for_exits(drivers, grace_s * _DRIVERS_SHARE)
+            others = everybody - drivers
+        for name in others:
+            self._ask_to_stop(name, deadline - loop.time(), limit_s=grace_s)
+        await self._wait_for_exits(everybody, deadline - loop.time())
+
+    async def _wait_for_exits(self, names: set[str], timeout_s: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                while names & self._processes.keys():
+                    self._process_exited.clear()
+                    await self._process_exited.wait()
+
+    def _ask_all_to_stay(self) -> None:
         for process in self._processes.values():
-            if not process.dismissed:
-                _leave_note(process.spec, deadline=0.0, code=0)
+            process.ask_to_stay()
 
     def _ask_to_stop(
         self, name: str, grace_s: float, code: int = 0, limit_s: float | None = None
     ) -> None:
-        """Send a worker SIGTERM, and kill it after `grace_s`.
+        """Ask a worker to stop, and kill it after `grace_s`. If it is still starting, cancel that.
 
-        `code` is what the job is going to exit with, which names the signal that has stopped it.
-        `limit_s` is the time that the whole stop has, if the drivers have used some of it.
+        `code` is the job's exit code. `limit_s` is the time that the whole stop has, if the drivers
+        have used some of it.
         """
-        if process := self._processes.get(name):
-            process.dismissed = True
-            if process.watch.exit is None:
-                process.note_stop()
-                _leave_note(process.spec, time.monotonic() + grace_s, code)
-                number = code - 128 if code - 128 in spawn.WARNING_SIGNALS else signal.SIGTERM
-                process.asked = spawn.ask_to_stop(process.watch.pid, number)
+        if name in self._processes:
+            process = self._processes[name]
+            process.ask_to_stop(grace_s, code)
             process.kill_timer = asyncio.get_running_loop().call_later(
-                grace_s, self._too_slow, name, limit_s or grace_s
+                grace_s, self._kill_overdue, name, limit_s or grace_s
             )
-        elif task := self._starts.get(name):
-            task.cancel()
+        elif name in self._starts:
+            self._starts[name].cancel()
 
-    def _too_slow(self, name: str, limit_s: float) -> None:
-        flags = {
+    def _kill_overdue(self, name: str, limit_s: float) -> None:
+        """Kill a worker that has not stopped in time. Warn if an option could give it more time."""
+        options = {
             self._assignment.drain_timeout_s: "--drain-timeout",
             self._assignment.shutdown_timeout_s: "--shutdown-timeout",
         }
-        if limit_s in flags and name in self._processes:
-            text = f"{name} has not stopped within {limit_s:g} s ({flags[limit_s]}) and is killed"
-            self._warn(text)
+        if limit_s in options and name in self._processes:
+            option = options[limit_s]
+            self._warn(f"{name} has not stopped within {limit_s:g} s ({option}) and is killed")
         self._kill(name)
 
-    def _warn(self, text: str) -> None:
-        self._notify({"event": "message", "text": text})
-
     def _kill(self, name: str) -> None:
-        if process := self._processes.get(name):
-            process.dismissed = True
-            if process.watch.exit is None and not process.killed_for:
-                process.note_stop()
-            process.family.kill()
-            process.asked = ()
-        elif task := self._starts.get(name):
-            task.cancel()
+        if name in self._processes:
+            self._processes[name].kill()
+        elif name in self._starts:
+            self._starts[name].cancel()
 
-    # -- ends ---------------------------------------------------------------------------------
+    def _warn(self, text: str) -> None:
+        self._send_event(MessageEvent(text))
 
-    def _exited(self, watch: ChildWatcher, exit: spawn.ExitStatus) -> None:
-        process = next(p for p in self._processes.values() if p.watch is watch)
-        if any(
-            map(proctable.is_alive, process.asked)
-        ):  # a shell has ended, and its program still saves
-            asyncio.get_running_loop().call_later(_LOOK_S, self._exited, watch, exit)
+    async def _patrol(self) -> None:
+        """Reap orphans regularly, and kill the workers that exceed their memory limit."""
+        while True:
+            await asyncio.sleep(_PATROL_INTERVAL_S)
+            worker_pids = [process.watcher.pid for process in self._processes.values()]
+            spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
+            for process in self._processes.values():
+                excess = explain_memory_excess(process.spec, process.watcher.pid)
+                if excess:
+                    process.kill_reason = excess
+                    process.kill()
+
+    # -- exits ------------------------------------------------------------------------------------
+
+    def _handle_exit(self, watcher: ChildWatcher, status: spawn.ExitStatus) -> None:
+        """Record that a worker's process has exited, and have that reported soon."""
+        loop = asyncio.get_running_loop()
+        process = next(other for other in self._processes.values() if other.watcher is watcher)
+        if any(proctable.is_alive(info) for info in process.signalled):
+            # A shell has exited, and its program is still saving.
+            loop.call_later(_SHELL_POLL_S, self._handle_exit, watcher, status)
             return
+
         del self._processes[process.spec.info.name]
-        self._fewer.set()
-        if process.kill_timer is not None:
-            process.kill_timer.cancel()
-        with suppress(OSError):
-            os.unlink(locate_stop_note(process.spec.address))
-        self._starting.release(process.spec)
-        if not self._seen:
-            asyncio.get_running_loop().call_soon(self._report_seen)
-        info = process.spec.info
-        death = Death(
-            info.name,
-            info.role,
-            info.rank,
-            info.host,
-            watch.pid,
-            incarnation=process.spec.incarnation,
-            code=exit.code,
-            signal=exit.signal,
-            cause=process.killed_for or exit.cause,
-            at=wall_clock() - self._ahead_s,
-            host_time=time.monotonic(),
-        )
-        if exit.signal == signal.SIGKILL and oom_kills() > process.oom_kills:
-            death = replace(death, evidence="out of memory: the cgroup's oom_kill count rose")
-        self._seen.append((process, death))
+        self._process_exited.set()
+        process.clean_up()
+        self._factory.release(process.spec)
+        if not self._new_exits:
+            loop.call_soon(self._queue_new_exits)
+        death = process.describe_death(status, self._read_job_clock())
+        self._new_exits.append(_SeenExit(process, death))
 
-    def _report_seen(self) -> None:
+    def _queue_new_exits(self) -> None:
+        # Workers that have died in the same moment belong in the same batch.
         for process in list(self._processes.values()):
-            process.watch.poll()  # who died in the same moment belongs to the same report
-        ended, self._seen = self._seen, []
-        self._reports.put_nowait(ended)
+            process.watcher.poll()
+        self._reports.put_nowait(self._new_exits)
+        self._new_exits = []
 
-    async def _on_start(self) -> None:
-        self.serve(self._report(), "reports")
-        self.serve(self._reap(), "orphans")
-
-    async def _report(self) -> None:
+    async def _send_reports(self) -> None:
+        """Report each batch of exits, causes first. Handle the job's end after all of them."""
         while True:
             item = await self._reports.get()
-            if isinstance(item, dict):
+            if isinstance(item, JobEnd):
                 await self._finish(item)
                 continue
-            ended = await asyncio.gather(*(_with_error(*end) for end in item))
-            processes = {death.name: process for process, death in ended}
-            for death in sort_causes_first([death for _, death in ended]):
-                await self._tell(processes[death.name], death)
+            processes = {death.name: process for process, death in item}
+            deaths = await asyncio.gather(*(_add_error_details(seen) for seen in item))
+            for death in sort_causes_first(deaths):
+                await self._report_exit(processes[death.name], death)
 
-    async def _tell(self, process: _Process, death: Death) -> None:
-        if self._left:
+    async def _report_exit(self, process: SupervisedProcess, death: Death) -> None:
+        """Deal with what a worker has left behind, and tell the launcher and the master."""
+        if self._has_left:
             return
-        name, incarnation, cause = death.name, death.incarnation, death.cause
-        report = {"op": "exited", **asdict(death), "stopped": process.has_obeyed(death)}
-        report["peer"] = process.spec.peer
-        ending = None
+        leftovers_ending = None
         if death.exit_code or process.dismissed:
-            ending = self._leftovers.end(process.spec.info, process.family)
+            leftovers_ending = self._leftovers.end(process.spec.info, process.family)
         else:
             self._leftovers.keep(process.spec.info, process.family)
-        self._notify({"event": "exited", "name": name, "text": cause})
-        logger.info("%s has ended: %s", name, cause)
+
+        self._send_event(ExitedEvent(death.name, death.cause))
+        logger.info("%s has ended: %s", death.name, death.cause)
         if not death.exit_code:
-            self._tails.pop((name, incarnation), None)
-        self.spawn(self._last_output(process.capture), f"last output of {name}")
-        if ending is not None and process.dismissed:
+            self._captures.pop((death.name, death.incarnation), None)
+        self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
+
+        if leftovers_ending is not None and process.dismissed:
             # Whoever has removed a role takes the report to mean that its GPUs are free.
-            self.spawn(self._tell_after(ending, report), f"report of {name}")
+            reporting = self._tell_master_after(leftovers_ending, process, death)
+            self.spawn(reporting, f"report of {death.name}")
         else:
-            # A failure is told at once, since others wait for it. The next start waits instead.
-            await self._send_report(report)
+            # A failure is reported at once, since others wait for it. The next start waits for the
+            # leftovers instead.
+            await self._tell_master(process, death)
 
-    async def _tell_after(self, ending: asyncio.Task[None], report: dict[str, Any]) -> None:
-        await asyncio.wait([ending])
-        if not self._left:
-            await self._send_report(report)
+    async def _tell_master_after(
+        self, leftovers_ending: asyncio.Task[None], process: SupervisedProcess, death: Death
+    ) -> None:
+        await asyncio.wait([leftovers_ending])
+        if not self._has_left:
+            await self._tell_master(process, death)
 
-    async def _send_report(self, report: dict[str, Any]) -> None:
-        await self._ask("membership", report | {"sent": time.monotonic()})
+    async def _tell_master(self, process: SupervisedProcess, death: Death) -> None:
+        report = ReportExit.from_death(
+            process.spec.peer, death, stopped=process.has_obeyed(death), sent=time.monotonic()
+        )
+        await self._ask(report)
 
-    async def _last_output(self, capture: Capture) -> None:
+    async def _read_last_output(self, capture: Capture) -> None:
         await capture.wait(_LAST_OUTPUT_S)
         self._outputs.forget(capture)
 
     def _report_unstarted(
-        self, workers: Sequence[Mapping[str, Any]], error: Exception | None = None
+        self, workers: Sequence[DesiredWorker], error: Exception | None = None
     ) -> None:
-        how: dict[str, Any] = {"signal": int(signal.SIGTERM), "stopped": True}
-        if error is not None:
-            how = {"code": 127 if isinstance(error, FileNotFoundError) else 126}
-        how |= {
-            "cause": str(error or "stopped before it was started"),
-            "at": wall_clock() - self._ahead_s,
-        }
-        for worker in workers if self.running and not self._left else ():
-            self.spawn(
-                self._ask("membership", {"op": "exited", "peer": worker["peer"], **how}), "report"
-            )
-
-    async def _reap(self) -> None:
-        while True:
-            await asyncio.sleep(1.0)
-            known = [process.watch.pid for process in self._processes.values()]
-            spawn.reap_orphans([*known, *self._starter.zygote_pids])
-            for name, process in self._processes.items():
-                if why := above_memory_limit(process.spec, process.watch.pid):
-                    process.killed_for = why
-                    self._kill(name)
-
-    async def _finish(self, end: dict[str, Any]) -> None:
-        """Add what only this host knows to the job's end: last lines and where the logs are."""
-        for failure in [end["first"], *end["others"]]:
-            capture = failure and self._tails.get((failure["name"], failure["incarnation"]))
-            if capture:
-                await capture.wait(_LAST_OUTPUT_S)
-                failure.update(log_dir=capture.folder or "", last_lines=capture.list_last_lines())
-        if not self.ended.done():
-            self.ended.set_result(end)
-
-
-def _leave_note(spec: WorkerSpec, deadline: float, code: int) -> None:
-    """Write the note that `worker/signals.py` reads. Without a `deadline` it tells the worker to stay.
-
-    The first deadline stands, since its timer runs.
-    """
-    link = locate_stop_note(spec.address)
-    with suppress(OSError):
-        if float(os.readlink(link).split()[0]):
+        """Report the end of workers that never ran, because of `error` or else of a stop."""
+        if not self.running or self._has_left:
             return
-    with suppress(OSError):
-        os.symlink(f"{deadline} {code}", f"{link}.new")
-        os.replace(f"{link}.new", link)
+        now = self._read_job_clock()
+        for worker in workers:
+            report = ReportExit(worker.peer, at=now)
+            if error is None:
+                report.cause = "stopped before it was started"
+                report.signal = int(signal.SIGTERM)
+                report.stopped = True
+            else:
+                report.cause = str(error)
+                # A shell gives these codes for "not found" and "cannot execute".
+                report.code = 127 if isinstance(error, FileNotFoundError) else 126
+            self.spawn(self._ask(report), "report")
+
+    def _read_job_clock(self) -> float:
+        """Return the time of day, corrected to the clock of the launcher's host."""
+        return read_wall_clock() - self._assignment.clock_ahead_s
+
+    # -- the job's end ----------------------------------------------------------------------------
+
+    async def _finish(self, end: JobEnd) -> None:
+        """Add what only this host knows about the job's failures, and set `ended`."""
+        first = None
+        if end.first is not None:
+            first = await self._add_output(end.first)
+        others = [await self._add_output(failure) for failure in end.others]
+        if not self.ended.done():
+            self.ended.set_result(msgspec.structs.replace(end, first=first, others=others))
+
+    async def _add_output(self, failure: Death) -> Death:
+        """Return `failure` with its last lines and its log folder, if it happened on this host."""
+        capture = self._captures.get((failure.name, failure.incarnation))
+        if capture is None:
+            return failure
+        await capture.wait(_LAST_OUTPUT_S)
+        return replace(failure, log_dir=capture.folder or "", last_lines=capture.list_last_lines())
 
 
-async def _with_error(process: _Process, death: Death) -> tuple[_Process, Death]:
-    if death.exit_code:
+async def _add_error_details(seen: _SeenExit) -> Death:
+    """Return the death with the contents of the worker's error file, if the worker has failed."""
+    if seen.death.exit_code:
         with suppress(OSError):
-            death = await run_on_disk(with_error_file, death, process.spec.error_file)
-    return process, death
+            return await run_on_disk(add_error_file, seen.death, seen.process.spec.error_file)
+    return seen.death

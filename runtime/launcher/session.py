@@ -46,7 +46,7 @@ from runtime.agent.messages import (
     VotersEvent,
 )
 from runtime.base import aio
-from runtime.base.messages import decode, encode
+from runtime.base.messages import decode
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.leader import VOTER_COUNT
 from runtime.errors import ConfigError, WireError
@@ -289,7 +289,7 @@ class LaunchSession(aio.Service):
                 await self._listener(LaunchEvent("exited", event.cause, event.name))
             case RestartingEvent():
                 self._restart_count += 1
-                text = report.describe_restart(encode(event))  # TRANSITIONAL
+                text = report.describe_restart(event.restart)  # TRANSITIONAL
                 await self._listener(LaunchEvent("restarting", text))
             case MessageEvent():
                 await self._show_message(event.text)

@@ -12,7 +12,7 @@ Starting and ending processes:
     tunables.py     the C library's settings for workers
     reaper.py       the agent's parent, which cleans up if the agent is killed
     guard.py        the reaper's name in version 0.1
-    writers.py      starts checkpoint writers; `writer_messages.py` declares their messages
+    writers.py      starts checkpoint writers
 
 Watching processes:
     watch.py        reports a child's exit to the event loop

@@ -20,7 +20,7 @@ stand still before each of them.
 
 @asynccontextmanager
 async def timeout_awake(seconds: float) -> AsyncIterator[None]:
-    """Raise `TimeoutError` once the block has taken `seconds` in which this event loop could run."""
+    """Raise `TimeoutError` once the block has taken `seconds` while this loop could run."""
     loop = asyncio.get_running_loop()
     step_s = seconds / _STEPS
     timer: asyncio.TimerHandle

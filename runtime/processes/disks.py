@@ -10,7 +10,9 @@ import asyncio
 import errno
 import os
 from collections.abc import Callable
+from concurrent.futures import Executor, Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, TypeVar
 from zlib import crc32
 
@@ -27,19 +29,29 @@ _HOME = "~/.runtime"
 DEFAULT_LOGS = f"{_HOME}/logs"
 
 
+class _DaemonExecutor(Executor):
+    """Runs each call on a daemon thread of its own. Python would join a pool's threads at exit.
+
+    An executor lets the event loop know of the work, which a loop with simulated time relies on.
+    """
+
+    def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
+        try:
+            return threads.run_on_thread("runtime-disk", partial(fn, *args, **kwargs))
+        except RuntimeError as error:  # The process may start no more threads, or is exiting.
+            raise OSError(errno.EAGAIN, str(error)) from None
+
+
 async def run_on_disk(work: Callable[..., T], *args: Any, timeout_s: float = STUCK_S) -> T:
     """Return `work(*args)`, which runs on a daemon thread.
 
     Raise `TimeoutError`, which is an `OSError`, after `timeout_s` seconds. Raise another `OSError`
     if no thread can be started.
     """
-    try:
-        future = threads.run_on_thread("runtime-disk", work, *args)
-    except RuntimeError as error:  # The limit of processes is reached, or the interpreter exits.
-        raise OSError(errno.EAGAIN, str(error)) from None
+    loop = asyncio.get_running_loop()
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            return await asyncio.wrap_future(future)
+            return await loop.run_in_executor(_DaemonExecutor(), work, *args)
     raise TimeoutError(errno.ETIMEDOUT, f"the disk does not answer within {timeout_s:g} s")
 
 

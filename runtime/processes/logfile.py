@@ -18,8 +18,8 @@ _MAX_BUFFERED_BYTES = 1024 * 1024
 _GAP_MARKER = "\n[runtime: output is missing here: {}]\n"
 
 
-class LogFile:
-    """A buffered log file. `write` fills the buffer, and `run` empties it on a thread.
+class BufferedLogFile:
+    """A log file whose buffer `write` fills, and `run` empties on a thread.
 
     `on_loss` is called with a text for the user the first time that output goes missing.
     """

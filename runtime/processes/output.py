@@ -21,7 +21,7 @@ from typing import Literal, NamedTuple
 
 from runtime.base import aio
 from runtime.processes.lines import LineFormatter, OutputTail
-from runtime.processes.logfile import LogFile
+from runtime.processes.logfile import BufferedLogFile
 
 logger = logging.getLogger(__name__)
 
@@ -78,7 +78,7 @@ class Capture:
         source: OutputSource,
         settings: OutputSettings,
         sink: ConsoleSink,
-        open_log_file: Callable[[str], LogFile],
+        open_log_file: Callable[[str], BufferedLogFile],
     ) -> None:
         self._source = source
         self._settings = settings
@@ -234,8 +234,8 @@ class Outputs(aio.Service):
                 f"output may be missing in {self._settings.log_dir}: the disk does not answer"
             )
 
-    def _open_log_file(self, path: str) -> LogFile:
-        file = LogFile(path, self._executor, self._report_loss)
+    def _open_log_file(self, path: str) -> BufferedLogFile:
+        file = BufferedLogFile(path, self._executor, self._report_loss)
         task = self.spawn(file.run(), path)
         self._file_tasks.add(task)
         task.add_done_callback(self._file_tasks.discard)

@@ -8,7 +8,8 @@ import subprocess
 import sys
 import threading
 
-from runtime.agent.process import _Agent
+from runtime.agent.launcher_connection import LauncherConnection
+from runtime.agent.messages import ExitedEvent, LogEvent, MessageEvent
 
 LOADED = """
 import json, sys
@@ -33,15 +34,13 @@ async def test_what_other_threads_log_goes_to_the_launcher_from_the_loop() -> No
     sent: list[tuple[int, str]] = []
 
     class Sent:
-        def send_message(self, kind: object, event: dict[str, str]) -> None:
-            sent.append((threading.get_ident(), event["text"]))
+        def send_message(self, kind: object, event: LogEvent) -> None:
+            sent.append((threading.get_ident(), event.text))
 
-    agent = _Agent()
-    agent._loop = asyncio.get_running_loop()
-    agent._channel = Sent()  # type: ignore[assignment]
-    await asyncio.to_thread(agent._log, "disk full\n")
+    launcher = LauncherConnection(Sent())  # type: ignore[arg-type]
+    await asyncio.to_thread(launcher.send_log_line, "disk full\n")
     await asyncio.sleep(0)  # a thread that was done at once has not let the loop run
-    agent._log("here\n")
+    launcher.send_log_line("here\n")
     assert sent == [(threading.get_ident(), text) for text in ("disk full\n", "here\n")]
 
 
@@ -59,11 +58,11 @@ def test_the_launcher_imports_neither_torch_nor_zmq_for_a_plan() -> None:
 
 
 async def test_the_log_of_a_detached_agent_says_when_and_who(capfd) -> None:
-    agent = _Agent()
-    agent._detached = True
-    agent._notify({"event": "exited", "name": "w-1", "text": "exit 143"})
-    agent._notify({"event": "message", "text": "host h1 is lost"})
-    await asyncio.to_thread(agent._log_writer.shutdown)
+    launcher = LauncherConnection(None)  # type: ignore[arg-type]
+    launcher.is_detached = True
+    launcher.send_event(ExitedEvent("w-1", "exit 143"))
+    launcher.send_event(MessageEvent("host h1 is lost"))
+    await asyncio.to_thread(launcher._log_writer.shutdown)
     lines = [line.split(" ", 2) for line in capfd.readouterr().err.splitlines()]
     assert [text for _, _, text in lines] == ["w-1 has ended: exit 143", "host h1 is lost"]
     assert all(time.count(":") == 2 for _, time, _ in lines)

@@ -1,12 +1,13 @@
 """Which nodes the first node lets into its job."""
 
 import pytest
+from msgspec.structs import replace
 
 from runtime.agent.applicants import Applicant, find_refusal, name_program
 from runtime.job import Entry
 
 FIRST = Applicant("node1", 1000, "ada", {"default": "train"})
-NODE = FIRST._replace(host="node2")
+NODE = replace(FIRST, host="node2")
 
 
 @pytest.mark.parametrize(
@@ -27,10 +28,10 @@ def test_a_program_is_the_same_whatever_its_path_and_arguments(entry):
     "node",
     [
         NODE,
-        NODE._replace(uid=1001),
-        NODE._replace(user=""),
-        NODE._replace(programs={}),
-        NODE._replace(programs={"default": "serve"}, job_id="j"),
+        replace(NODE, uid=1001),
+        replace(NODE, user=""),
+        replace(NODE, programs={}),
+        replace(NODE, programs={"default": "serve"}, job_id="j"),
     ],
 )
 def test_a_node_of_the_same_user_that_means_the_job_is_let_in(node):
@@ -40,10 +41,10 @@ def test_a_node_of_the_same_user_that_means_the_job_is_let_in(node):
 @pytest.mark.parametrize(
     ("node", "words"),
     [
-        (NODE._replace(user="bob"), "another user's"),
-        (NODE._replace(user="bob", job_id="123"), "another user's"),
-        (NODE._replace(user="", uid=1001), "another user's"),
-        (NODE._replace(programs={"default": "serve"}), "node2 runs the program 'serve'"),
+        (replace(NODE, user="bob"), "another user's"),
+        (replace(NODE, user="bob", job_id="123"), "another user's"),
+        (replace(NODE, user="", uid=1001), "another user's"),
+        (replace(NODE, programs={"default": "serve"}), "node2 runs the program 'serve'"),
     ],
 )
 def test_another_user_or_program_needs_the_key(node, words):

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from runtime.agent.exits import is_exiting, oom_kills, wall_clock, with_error_file
+from runtime.agent.exits import add_error_file, count_oom_kills, is_exiting, read_wall_clock
 from runtime.control.failures import Death
 
 DEATH = Death("a-0", "a", 0)
@@ -28,7 +28,7 @@ def test_the_report_has_the_error_the_step_and_the_moment_of_raising(tmp_path: P
     record = {"message": {"message": "bad", "extraInfo": extra}, "type": "ValueError"}
     path = written(tmp_path / "e", record | {"step": 7, "monotonic": 48.0})
     error = {"type": "ValueError", "message": "bad", "traceback": "line 3"}
-    found = with_error_file(replace(DEATH, at=1000.0, host_time=50.0), path)
+    found = add_error_file(replace(DEATH, at=1000.0, host_time=50.0), path)
     assert found == replace(DEATH, at=998.0, host_time=48.0, error=error, step=7)
 
 
@@ -36,11 +36,11 @@ def test_the_report_has_the_error_the_step_and_the_moment_of_raising(tmp_path: P
 def test_a_file_servers_clock_moves_an_error_of_torchelastic_within_its_second_only(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, modified: float, raised: float
 ) -> None:
-    monkeypatch.setattr("runtime.agent.exits.wall_clock", lambda: 150.0)
+    monkeypatch.setattr("runtime.agent.exits.read_wall_clock", lambda: 150.0)
     monkeypatch.setattr("runtime.agent.exits.time", SimpleNamespace(monotonic=lambda: 50.0))
     path = written(tmp_path / "e", {"message": {"extraInfo": {"timestamp": "100"}}})
     os.utime(path, (modified, modified))
-    assert with_error_file(replace(DEATH, host_time=50.0), path).host_time == raised
+    assert add_error_file(replace(DEATH, host_time=50.0), path).host_time == raised
 
 
 def test_a_process_that_runs_is_not_exiting() -> None:
@@ -48,12 +48,18 @@ def test_a_process_that_runs_is_not_exiting() -> None:
 
 
 def test_torchelastics_short_form_is_read(tmp_path: Path) -> None:
-    found = with_error_file(DEATH, written(tmp_path / "e", {"message": "bad"}))
+    found = add_error_file(DEATH, written(tmp_path / "e", {"message": "bad"}))
     assert found == replace(DEATH, error={"type": "", "message": "bad", "traceback": ""}, step=None)
 
 
+@pytest.mark.parametrize(("blames", "copied"), [(["w-1"], ["w-1"]), ([], None), ("w-1", None)])
+def test_the_actors_that_an_error_blames_are_copied(tmp_path: Path, blames, copied) -> None:
+    path = written(tmp_path / "e", {"message": "bad", "blames": blames})
+    assert add_error_file(DEATH, path).error.get("blames") == copied
+
+
 def test_no_file_is_no_report(tmp_path: Path) -> None:
-    assert with_error_file(DEATH, str(tmp_path / "none")) == DEATH
+    assert add_error_file(DEATH, str(tmp_path / "none")) == DEATH
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", "3", '{"message": 5}', "{}"])
@@ -61,14 +67,14 @@ def test_half_a_file_is_no_report_and_is_told(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, text: str
 ) -> None:
     with caplog.at_level(logging.WARNING, "runtime"):
-        assert with_error_file(DEATH, written(tmp_path / "e", text)) == DEATH
+        assert add_error_file(DEATH, written(tmp_path / "e", text)) == DEATH
     assert "cannot read" in caplog.text
 
 
 def test_the_wall_clock_is_that_of_files(tmp_path: Path) -> None:
     (tmp_path / "now").write_text("")
-    assert abs((tmp_path / "now").stat().st_mtime - wall_clock()) < 5
+    assert abs((tmp_path / "now").stat().st_mtime - read_wall_clock()) < 5
 
 
 def test_kills_for_memory_are_counted_from_0() -> None:
-    assert oom_kills() >= 0
+    assert count_oom_kills() >= 0

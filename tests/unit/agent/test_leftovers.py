@@ -16,7 +16,7 @@ class StuckFamily:
 
 async def test_a_stuck_process_is_named_and_the_start_goes_on(monkeypatch):
     monkeypatch.setattr(leftovers, "LIMIT_S", 0.01)
-    monkeypatch.setattr(leftovers.spawn, "is_tracker", lambda pid: False)
+    monkeypatch.setattr(leftovers.proctable, "is_resource_tracker", lambda pid: False)
     warnings = []
     async with aio.Service("host") as service:
         left = leftovers.Leftovers(service, warnings.append)

@@ -10,7 +10,7 @@ from runtime.processes import lease
 
 
 class OneHeartbeat:
-    """A tie that gives one lease, and then ends the task that asks."""
+    """A session that gives one lease, and then ends the task that asks."""
 
     def __init__(self, end: float) -> None:
         self._ends = [end]

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
-from runtime.agent.starting import ControlAccess, make_basic_spec
+from runtime.agent.session import ControlAccess
+from runtime.agent.starting import make_basic_spec
 from runtime.calls.directory import PeerAddress
+from runtime.control.membership.messages import DesiredWorker, JobLayout
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
@@ -15,7 +14,7 @@ KEYS = (b"p" * 32, b"s" * 32, frozenset([b"p" * 32]))
 INFO = ActorInfo("w-3", "w", 3, host="h2", node_rank=1, restart_count=2)
 
 
-async def _ask(machine: str, message: Mapping[str, Any]) -> None:
+async def _ask(request: object) -> None:
     raise AssertionError("nobody is asked")
 
 
@@ -30,9 +29,9 @@ def spec() -> WorkerSpec:
     return make_basic_spec(
         assignment,
         ControlAccess(lambda: first, _ask),
-        {"name": "w-3", "peer": "w-3.2", "incarnation": 2},
+        DesiredWorker("w-3", "w-3.2", incarnation=2, local_rank=0, desired="run"),
         [INFO],
-        {"version": 0, "lost": []},
+        JobLayout(version=0, roles={}, lost=[]),
     )
 
 
@@ -46,7 +45,8 @@ def test_a_worker_is_told_where_it_listens_with_which_keys_and_for_whom() -> Non
 
 
 def test_each_start_of_a_worker_is_at_another_address() -> None:
-    one, again = spec(), spec()
+    one = spec()
+    again = spec()
     assert one.peer.startswith("w-3.")
     assert one.address.startswith("ipc:///run/j/3.")
     assert one.address != again.address

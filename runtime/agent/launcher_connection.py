@@ -1,0 +1,194 @@
+"""Receive the launcher's commands, and send it the agent's events, log and workers' output.
+
+The agent's standard error is the launcher's. Still its log goes through the pipe, so that it does
+not break into the lines of workers. After the launcher has detached, events go to a file instead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import pickle
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import replace
+
+from runtime.agent.messages import (
+    AgentEvent,
+    DetachedEvent,
+    DrainingEvent,
+    ExitedEvent,
+    JobCommand,
+    LogEvent,
+    MessageEvent,
+    PingCommand,
+    PongEvent,
+    RestartingEvent,
+    SuspendedCommand,
+)
+from runtime.errors import WireError
+from runtime.plan.assignment import Assignment
+from runtime.processes.channel import Channel, FrameKind
+from runtime.processes.disks import run_on_disk
+from runtime.processes.output import StreamName
+from runtime.status.report import describe_restart
+
+logger = logging.getLogger(__name__)
+
+_FRAME_KINDS: dict[StreamName, FrameKind] = {"stdout": FrameKind.STDOUT, "stderr": FrameKind.STDERR}
+
+
+class LauncherConnection:
+    """The agent's end of the pipe to the launcher. Create it on the event loop's thread."""
+
+    def __init__(self, channel: Channel) -> None:
+        self._channel = channel
+        self._loop = asyncio.get_running_loop()
+        self._loop_thread = threading.get_ident()
+        self._log_writer = ThreadPoolExecutor(1)
+        self.is_detached = False
+        """True once the launcher has told the agent to go on without it."""
+        self._expects_pings = False
+        """True while the launcher's silence means that it is gone."""
+        self._silence_timeout_s = 30.0
+
+    @classmethod
+    async def take_standard_streams(cls) -> LauncherConnection:
+        """Move the pipe away from standard input and output, and return the connection."""
+        channel = await Channel.open(os.dup(0), os.dup(1))
+        # No print, not even a library's, may come between the frames.
+        null = os.open(os.devnull, os.O_RDWR)
+        os.dup2(null, 0)
+        os.dup2(2, 1)
+        os.close(null)
+        return cls(channel)
+
+    async def close(self) -> None:
+        """Flush the events that are queued, and close the pipe."""
+        await self._channel.close()
+
+    # -- receiving --------------------------------------------------------------------------------
+
+    async def receive_assignment(self, timeout_s: float | None) -> Assignment | None:
+        """Go through the handshake, if the launcher begins one, and return the assignment.
+
+        Return None if the launcher ends first, or sends none within `timeout_s`.
+        """
+        was_greeted = False
+        try:
+            async with asyncio.timeout(timeout_s):
+                frame = await self._channel.receive()
+                if frame is not None and frame.kind is FrameKind.COMMAND:
+                    from runtime.agent import handshake  # A job with one host does without it.
+
+                    was_greeted = True
+                    frame = await handshake.answer_greeting(self._channel, frame)
+        except TimeoutError:
+            return None
+        if frame is None or frame.kind is not FrameKind.JOB:
+            return None
+
+        assignment: Assignment = pickle.loads(frame.body)
+        self._silence_timeout_s = assignment.settings.coordinator.heartbeat_timeout_ms / 1000
+        if was_greeted:
+            return _add_own_env(assignment)
+        return assignment
+
+    async def receive_command(self) -> JobCommand | None:
+        """Return the launcher's next command, and answer its pings meanwhile.
+
+        Return None if the launcher has ended, or its pings have stopped for the heartbeat timeout.
+        """
+        while True:
+            timeout_s = self._silence_timeout_s if self._expects_pings else None
+            try:
+                async with asyncio.timeout(timeout_s):
+                    frame = await self._channel.receive()
+            except TimeoutError:
+                logger.error("no sign of life of the launcher for %g s", self._silence_timeout_s)
+                return None
+            if frame is None:
+                return None
+
+            try:
+                command: JobCommand = frame.decode(JobCommand)
+            except WireError as error:
+                logger.warning("a command of the launcher is ignored: %s", error)
+                continue
+            match command:
+                case PingCommand():
+                    self._expects_pings = command.vital
+                    self.send_event(PongEvent())
+                case SuspendedCommand():
+                    self._expects_pings = False
+                case _:
+                    return command
+
+    # -- sending ----------------------------------------------------------------------------------
+
+    def send_event(self, event: AgentEvent) -> None:
+        """Send an event to the launcher. Once that has detached, write it to the agent's log."""
+        if not self.is_detached:
+            self._channel.send_message(FrameKind.EVENT, event)
+            return
+        line = _format_for_log(event)
+        if line:
+            # This happens on a thread, because the disk may be full or may hang.
+            data = f"{line.rstrip()}\n".encode(errors="backslashreplace")
+            self._log_writer.submit(os.write, 2, data)
+
+    def send_final_report(self, event: AgentEvent) -> None:
+        """Send the last event. A launcher that is detaching just now still gets it."""
+        self._channel.send_message(FrameKind.EVENT, event)
+
+    def send_log_line(self, line: str) -> None:
+        """Send a line of the agent's log. Any thread may call this."""
+        event = LogEvent(line)
+        if threading.get_ident() == self._loop_thread:
+            self.send_event(event)
+        else:
+            with suppress(RuntimeError):  # The loop has ended.
+                self._loop.call_soon_threadsafe(self.send_event, event)
+
+    async def send_output(self, stream: StreamName, lines: bytes) -> None:
+        """Send lines that workers have printed, and wait until the pipe has room for more."""
+        self._channel.send(_FRAME_KINDS[stream], lines)
+        await self._channel.drain()
+
+    async def detach(self, log_path: str) -> None:
+        """Go on without the launcher, and make `log_path` the agent's standard error."""
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
+        try:
+            fd = await run_on_disk(os.open, log_path, flags, 0o666)
+        except OSError as error:
+            logger.warning("no log file %s: %s", log_path, error.strerror)
+            fd = os.open(os.devnull, os.O_WRONLY)
+        os.dup2(fd, 2)
+        os.close(fd)
+        self.send_event(DetachedEvent())
+        self.is_detached = True
+
+
+def _add_own_env(assignment: Assignment) -> Assignment:
+    """Add this host's environment, which a launcher on another host could not know."""
+    own_env = {name: value for name, value in os.environ.items() if not name.startswith("SSH_")}
+    return replace(assignment, env={**own_env, **assignment.env})
+
+
+def _format_for_log(event: AgentEvent) -> str:
+    """Return the line that an event gets in the log of a detached agent, or "" for none."""
+    match event:
+        case LogEvent():
+            return event.text  # It has its time already.
+        case MessageEvent() | DrainingEvent():
+            text = event.text
+        case ExitedEvent():
+            text = f"{event.name} has ended: {event.cause}"
+        case RestartingEvent():
+            text = describe_restart(event.restart)
+        case _:
+            return ""
+    return f"{time.strftime('%F %T')} {text}"

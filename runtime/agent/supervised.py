@@ -1,0 +1,121 @@
+"""Keep the state of one running worker process, and ask it to stop or kill it."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from runtime.agent.exits import count_oom_kills, is_exiting
+from runtime.control.failures import Death
+from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes import proctable, spawn
+from runtime.processes.family import Family
+from runtime.processes.jobdir import locate_stop_note
+from runtime.processes.output import Capture
+from runtime.processes.watch import ChildWatcher
+
+
+@dataclass
+class SupervisedProcess:
+    """One worker process that this agent has started."""
+
+    spec: WorkerSpec
+    capture: Capture
+    watcher: ChildWatcher
+    family: Family
+    oom_kills_at_start: int
+    """How often the kernel had killed for lack of memory when the process was started."""
+    kill_timer: asyncio.TimerHandle | None = None
+    """The timer that kills the process if it does not stop in time."""
+    signalled: Sequence[proctable.ProcessInfo] = ()
+    """The processes that were asked to stop: this one and, if it is a shell, its children."""
+    kill_reason: str = ""
+    """Why the agent has killed the process on its own account, such as for its memory limit."""
+    dismissed: bool = False
+    """True once the process has been asked to stop, or has been killed."""
+    stopped_at: float | None = None
+    """The monotonic time at which the master's stop reached it, unless it was exiting by then."""
+
+    def ask_to_stay(self) -> None:
+        """Make a worker that serves others ignore a SIGTERM that was sent to the whole job."""
+        if not self.dismissed:
+            self._write_stop_note(deadline=0.0, code=0)
+
+    def ask_to_stop(self, grace_s: float, code: int) -> None:
+        """Signal the process to stop, and let it know that it has `grace_s` for that.
+
+        `code` is the job's exit code. If that names a scheduler's warning signal, the process gets
+        this signal instead of SIGTERM.
+        """
+        self.dismissed = True
+        if self.watcher.exit is not None:
+            return
+        self._record_stop()
+        self._write_stop_note(time.monotonic() + grace_s, code)
+        number = code - 128
+        if number not in spawn.WARNING_SIGNALS:
+            number = signal.SIGTERM
+        self.signalled = spawn.ask_to_stop(self.watcher.pid, number)
+
+    def kill(self) -> None:
+        """Kill the process and everything that it has started."""
+        self.dismissed = True
+        if self.watcher.exit is None and not self.kill_reason:
+            self._record_stop()
+        self.family.kill()
+        self.signalled = ()
+
+    def clean_up(self) -> None:
+        """Cancel the kill timer and remove the stop note of a process that has exited."""
+        if self.kill_timer is not None:
+            self.kill_timer.cancel()
+        with suppress(OSError):
+            os.unlink(locate_stop_note(self.spec.address))
+
+    def describe_death(self, status: spawn.ExitStatus, job_clock: float) -> Death:
+        """Return the record of the process's exit, which was seen at the time `job_clock`."""
+        host_time = time.monotonic()
+        evidence = ""
+        if status.signal == signal.SIGKILL and count_oom_kills() > self.oom_kills_at_start:
+            evidence = "out of memory: the cgroup's oom_kill count rose"
+        info = self.spec.info
+        return Death(
+            info.name,
+            info.role,
+            info.rank,
+            info.host,
+            self.watcher.pid,
+            incarnation=self.spec.incarnation,
+            code=status.code,
+            signal=status.signal,
+            cause=self.kill_reason or status.cause,
+            at=job_clock,
+            evidence=evidence,
+            host_time=host_time,
+        )
+
+    def has_obeyed(self, death: Death) -> bool:
+        """Return whether the process raised or died only after the stop had reached it."""
+        assert death.host_time is not None
+        return self.stopped_at is not None and self.stopped_at <= death.host_time
+
+    def _record_stop(self) -> None:
+        """Remember that whatever the process does from now on is caused by the stop."""
+        if self.stopped_at is None and not is_exiting(self.watcher.pid):
+            self.stopped_at = time.monotonic()
+
+    def _write_stop_note(self, deadline: float, code: int) -> None:
+        """Write the note that `worker/signals.py` reads. A `deadline` of 0 means "stay"."""
+        path = locate_stop_note(self.spec.address)
+        with suppress(OSError):
+            earlier_deadline = float(os.readlink(path).split()[0])
+            if earlier_deadline:
+                return  # The first deadline stands, since its timer is running.
+        with suppress(OSError):
+            os.symlink(f"{deadline} {code}", f"{path}.new")
+            os.replace(f"{path}.new", path)

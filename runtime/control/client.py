@@ -12,7 +12,7 @@ import logging
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from random import Random
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from runtime.base.aio import Backoff, Service
 from runtime.base.messages import encode
@@ -31,7 +31,7 @@ from runtime.control.membership.messages import (
 )
 from runtime.control.messages import Command, GetHeartbeats
 from runtime.control.requester import Requester
-from runtime.control.state_machine import ControlRequest, RawRequest
+from runtime.control.state_machine import ControlRequest
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.job import ActorInfo, build_actor_infos
 
@@ -119,16 +119,7 @@ class ControlClient(Service):
 
     # -- requests ---------------------------------------------------------------------------------
 
-    @overload  # TRANSITION
     async def ask(
-        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
-    ) -> T: ...
-    @overload
-    async def ask(self, name: str, message: Any, /, timeout: float | None = None) -> Any: ...
-    async def ask(self, *arguments: Any, **options: Any) -> Any:
-        return await self._ask(*RawRequest.adapt(arguments, options), **options)
-
-    async def _ask(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> T:
         """Send a request to its state machine, and return the answer or raise the error.

@@ -16,7 +16,7 @@ from typing import Any
 
 from runtime.base import waits
 from runtime.base.aio import Backoff
-from runtime.base.messages import AnswerT, decode, decode_answer
+from runtime.base.messages import AnswerT, decode, decode_answer, encode
 from runtime.control.messages import (
     Answered,
     Command,
@@ -27,7 +27,7 @@ from runtime.control.messages import (
     Withdraw,
     decode_error,
 )
-from runtime.control.state_machine import ControlRequest, encode_request
+from runtime.control.state_machine import ControlRequest
 from runtime.errors import MisuseError, PeerLostError, Timeout
 
 _REPORT_TIMEOUT_S = 2.0
@@ -81,7 +81,7 @@ class Requester:
         """Send a request and return its answer. See `ControlClient.ask`."""
         if timeout is not None and not timeout >= 0:
             raise MisuseError(f"timeout={timeout!r}: allowed are seconds from 0 on, or None")
-        envelope = Envelope(request.state_machine, encode_request(request))
+        envelope = Envelope(request.state_machine, encode(request))
         number = self._open_next_number()
         wait = None if quiet else waits.Wait(lambda: repr(request))
         try:

@@ -42,7 +42,6 @@ from runtime.control.state_machine import (
     Fail,
     Reply,
     Send,
-    encode_request,
 )
 from runtime.errors import Closed, RuntimeFault, WireError
 
@@ -91,7 +90,6 @@ class ControlService(Service):
         master: Master | Replica,
         *,
         on_event: Callable[[Event], None] | None = None,
-        on_emit: Callable[[Mapping[str, Any]], None] | None = None,  # TRANSITION
         heartbeat_interval: float = 1.0,
     ) -> None:
         super().__init__("control")
@@ -101,7 +99,6 @@ class ControlService(Service):
         self._master = master
         self._replica = master if isinstance(master, Replica) else None
         self._on_event = on_event
-        self._on_emit = on_emit  # TRANSITION
         self._heartbeat_interval = heartbeat_interval
         self._known_agents: dict[str, AgentJoined | None] = {}
         """The agents that replication has dealt with.
@@ -150,7 +147,7 @@ class ControlService(Service):
     async def _send_own_heartbeats(self) -> None:
         call = CallId(self._endpoint.peer, 0)
         while True:
-            heartbeat = encode_request(Heartbeat(dict(self.steps())))
+            heartbeat = encode(Heartbeat(dict(self.steps())))
             self._get_runner().handle(Envelope(MASTER, heartbeat), call)
             await asyncio.sleep(self._heartbeat_interval)
 
@@ -249,8 +246,6 @@ class ControlService(Service):
                 self._settle(call, Failed(encode_error(error)))
             case Emit(event):
                 self._publish(event)
-                if self._on_emit is not None:  # TRANSITION
-                    self._on_emit(encode(event))
             case Send(peer, message):
                 self._send_to_replica(peer, message)
 

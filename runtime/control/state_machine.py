@@ -12,14 +12,12 @@ query. It returns `Later`, and `master.py` asks again when the topic has `Change
 from __future__ import annotations
 
 import functools
-import operator
 from collections.abc import Mapping
 from typing import Any, ClassVar, NamedTuple, Protocol, get_args
 
 import msgspec
 
-from runtime.base import messages
-from runtime.base.messages import AnswerT, Payload, Request, decode, get_tag
+from runtime.base.messages import AnswerT, Message, Payload, Request, decode, get_tag
 from runtime.errors import MisuseError, WireError
 
 _SCALARS = (str, int, float, bool)
@@ -92,7 +90,7 @@ class Send(NamedTuple):
     """The effect that sends a message to the replica of another agent. The message may be lost."""
 
     peer: str
-    message: messages.Message
+    message: Message
 
 
 Effect = Reply | Fail | Emit | Later | Changed | Send
@@ -164,31 +162,6 @@ class RequestReceiver(Protocol):
         """Return the union of its request classes."""
 
 
-def encode_request(request: ControlRequest[Any]) -> dict[str, Any]:
-    """Convert a request to plain data. Raise `MisuseError` for a value that cannot travel."""
-
-    if isinstance(request, RawRequest):  # TRANSITION
-        return request.data
-
-    def convert_unknown(value: Any) -> object:
-        """Convert a value that msgspec does not know, such as a NumPy number or string."""
-        if isinstance(value, str):
-            return str(value)
-        if isinstance(value, float):
-            return float(value)
-        if isinstance(value, Mapping):
-            return dict(value)
-        try:
-            return operator.index(value)
-        except TypeError:
-            raise MisuseError(f"{get_tag(request)!r} needs plain data, found {value!r}") from None
-
-    data: dict[str, Any] = msgspec.to_builtins(
-        request, builtin_types=(bytes, bytearray, memoryview), enc_hook=convert_unknown
-    )
-    return data
-
-
 def decode_request(receiver: RequestReceiver, data: Mapping[str, Any]) -> Any:
     """Convert plain data to one of the requests that `receiver` accepts, or raise `MisuseError`."""
     request_class = find_request_class(receiver, data)
@@ -239,25 +212,3 @@ def _describe_wrong_scalar(
             tag = get_tag(request_class)
             return f"{tag!r} needs {field.name!r} of type {scalar.__name__}, found {value!r}"
     return None
-
-
-# TRANSITION: all below goes when the last state machine is typed.
-Message = Mapping[str, Any]
-Machine = Any
-
-
-class RawRequest(ControlRequest[Any], tag="raw"):
-    name: str
-    data: dict[str, Any]
-
-    @property
-    def state_machine(self) -> str:  # type: ignore[override]
-        return self.name
-
-    @staticmethod
-    def adapt(arguments: Any, options: dict[str, Any]) -> Any:
-        if not arguments or not isinstance(arguments[0], str):
-            return arguments
-        name, data, *rest = arguments
-        options["quiet"] = "quiet" in data
-        return [RawRequest(name, dict(data)), *rest]

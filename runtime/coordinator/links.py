@@ -11,7 +11,7 @@ import os
 import threading
 import weakref
 from concurrent.futures import CancelledError, Future
-from typing import Any, TypeVar, overload
+from typing import Any, TypeVar
 
 from runtime.base import futures, ranks
 from runtime.base.messages import decode_answer, encode
@@ -21,10 +21,8 @@ from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import (
     CallId,
     ControlRequest,
-    RawRequest,
     Reply,
     decode_request,
-    encode_request,
 )
 from runtime.coordinator import access
 from runtime.coordinator.connection import CoordinatorConnection
@@ -47,31 +45,13 @@ class ControlLink:
         self.rank = ranks.get_rank()
         self.world_size = ranks.get_world_size()
 
-    @overload  # TRANSITION
     def submit(
-        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
-    ) -> Future[T]: ...
-    @overload
-    def submit(self, name: str, message: Any, /, timeout: float | None = None) -> Future[Any]: ...
-    def submit(self, *arguments: Any, **options: Any) -> Any:
-        return self._submit(*RawRequest.adapt(arguments, options), **options)
-
-    def _submit(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> Future[T]:
         """Start a request and return the future of its answer. Cancelling that withdraws it."""
         raise NotImplementedError
 
-    @overload  # TRANSITION
     def ask(
-        self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
-    ) -> T: ...
-    @overload
-    def ask(self, name: str, message: Any, /, timeout: float | None = None) -> Any: ...
-    def ask(self, *arguments: Any, **options: Any) -> Any:
-        return self._ask(*RawRequest.adapt(arguments, options), **options)
-
-    def _ask(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> T:
         """Send a request and block until it is answered. See `ControlClient.ask`."""
@@ -102,21 +82,18 @@ class InProcessLink(ControlLink):
         self._shard_leases = ShardLeases()
         self._lock = threading.Lock()
 
-    def _submit(
+    def submit(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> Future[T]:
         """Carry out a request at once, and return a future that is done."""
-        is_shared_lease = (
-            self.world_size > 1
-            and encode_request(request)["op"] == LeaseShard.__struct_config__.tag
-        )  # TRANSITION
+        is_shared_lease = self.world_size > 1 and isinstance(request, LeaseShard)
         if request.state_machine != LeaseShard.state_machine or is_shared_lease:
             raise MisuseError(
                 "several ranks share leases only in a job or at a coordinator: "
                 "call runtime.init() first"
             )
         # Request and answer are encoded as for another process, so both are checked and copied.
-        data = encode_request(request)
+        data = encode(request)
         with self._lock:
             checked_request = decode_request(self._shard_leases, data)
             effect, *_ = self._shard_leases.handle(checked_request, CallId("own.0", 0), 0.0)
@@ -142,7 +119,7 @@ class JobLink(ControlLink):
             self.rank = identity.info.rank
             self.world_size = identity.info.world_size
 
-    def _submit(
+    def submit(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> Future[T]:
         """Start a request on the runtime's loop, and return the future of its answer."""
@@ -185,7 +162,7 @@ class CoordinatorLink(ControlLink):
         self._lock = threading.Lock()
         self._connection: CoordinatorConnection | None = None
 
-    def _submit(
+    def submit(
         self, request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
     ) -> Future[T]:
         """Start a request on the connection's thread, and return the future of its answer."""

@@ -63,7 +63,8 @@ class Job:
         self.processes: dict[str, Process] = {}
         self.umpire = Umpire(world, self.processes)
         self.fragile = random.choice([0.0, 0.1, 0.5])
-        hosts, spares = random.randint(1, 3), random.choice([0, 0, 1, 2])
+        hosts = random.randint(1, 3)
+        spares = random.choice([0, 0, 1, 2])
         nodes = [_node(f"h{n}", spare=n >= hosts) for n in range(hosts + spares)]
         settings = {
             "stop_timeout_s": random.uniform(0.5, 1.5),
@@ -122,7 +123,9 @@ class Job:
         return AddRoles([self.role(name)], b"", wait=self.random.random() < 0.6)
 
     def _interfere(self) -> None:
-        random, first, kind = self.random, self.agents[0], self.random.random()
+        random = self.random
+        first = self.agents[0]
+        kind = self.random.random()
         victim = random.choice(self.agents[1:] or [None])
         if kind < 0.3 and victim:
             victim.die()
@@ -151,32 +154,32 @@ class Job:
         world.until(_FAULTS_S)
         world.quiet = True
         self._until(self._settled, "what runs is not what is wanted")
-        self.umpire.seen["went on"] += world.roster.stage == "running"
+        self.umpire.seen["went on"] += world.job_state.stage == "running"
         self._until(self._finish, "the job does not end on every host")
         world.check_empty()
 
     def _until(self, done: Any, complaint: str) -> None:
         limit = self.world.now + 70
         while not done():
-            demand(self.world.now < limit, complaint, self.world.roster)
+            demand(self.world.now < limit, complaint, self.world.job_state)
             self.world.until(self.world.now + 0.3)
 
     def _settled(self) -> bool:
-        roster = self.world.roster
+        job_state = self.world.job_state
         runs = {peer for peer, process in self.processes.items() if process.client.alive}
         wanted = {
             actor.peer
-            for actor in roster.iter_actors()
+            for actor in job_state.iter_actors()
             if actor.desired == "run" or actor.start_pending
         }
         return (
-            roster.stage in ("running", "ended")
+            job_state.stage in ("running", "ended")
             and runs == wanted
-            and not any(a.start_pending for a in roster.iter_actors())
+            and not any(a.start_pending for a in job_state.iter_actors())
         )
 
     def _finish(self) -> bool:
-        for role in self.world.roster.roles.values():
+        for role in self.world.job_state.roles.values():
             for actor in role.actors if role.driver else ():
                 if actor.peer in self.processes:
                     self.processes[actor.peer].ends({})
@@ -187,7 +190,9 @@ class Agent:
     """A simulated agent, which follows its desired state as the real one does."""
 
     def __init__(self, job: Job, number: int) -> None:
-        self.job, self.world, self.node = job, job.world, number
+        self.job = job
+        self.world = job.world
+        self.node = number
         self.client = Client(job.world, f"agent-{number}")
         self.done: dict[str, str] = {}
         self.answered = 0.0
@@ -215,7 +220,8 @@ class Agent:
     def _begun(self, answer: Any) -> None:
         if answer[0] == "error":
             return self.die()
-        self.node, self.answered = answer[1] or 0, self.world.now
+        self.node = answer[1] or 0
+        self.answered = self.world.now
         self.ask(GetDesiredState(self.node, since=0), self._want)
         return self._beat()
 
@@ -256,11 +262,12 @@ class Agent:
         self.ask(GetDesiredState(self.node, since=wanted["version"]), self._want)
 
     def _had_first_attempt(self) -> bool:
-        started = self.world.roster.nodes[self.node].started
+        started = self.world.job_state.nodes[self.node].started
         return any(name.startswith("t-") and attempt == 0 for name, attempt in started.items())
 
     def _obey(self, worker: dict[str, Any], role: dict[str, Any]) -> None:
-        peer, want = worker["peer"], worker["want"]
+        peer = worker["peer"]
+        want = worker["want"]
         if worker["name"].startswith("t-") and self._had_first_attempt():
             self.is_unfit = False
         if want == "run" and role["master"] and not role["master"][1]:
@@ -285,7 +292,9 @@ class Process:
     """One incarnation of an actor, doing what users do."""
 
     def __init__(self, agent: Agent, name: str, peer: str) -> None:
-        self.agent, self.world, self.name = agent, agent.world, name
+        self.agent = agent
+        self.world = agent.world
+        self.name = name
         self.client = Client(self.world, peer)
         self.asked = self.failed = False
         """The stop has reached it; it has failed before that."""
@@ -325,7 +334,8 @@ class Process:
             self.world.later(self.world.random.random() * 0.2, self.ends, how)
 
     def stop(self, grace_s: float) -> None:
-        self.asked, random = True, self.world.random
+        self.asked = True
+        random = self.world.random
         self.world.later(grace_s, self.ends, {"signal": 9})
         if not self.failed and random.random() < 0.8:
             self.world.later(
@@ -405,7 +415,7 @@ class Process:
             return ResolveActor(random.choice(["t-0", "t-2", "w-1", "x-0"]))
         if kind < 0.85:
             exit_cause = GetExitCause(random.choice(list(self.agent.job.processes)))
-            update = GetUpdate(since=self.world.roster.version, wait=True)
+            update = GetUpdate(since=self.world.job_state.version, wait=True)
             return random.choice([exit_cause, update, WaitForRemoval("w")])
         if kind < 0.9:
             return self.agent.job.change_of_roles()

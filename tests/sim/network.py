@@ -132,7 +132,8 @@ class MemoryTransport:
         if self.receiver is not None or self._closed:
             raise MisuseError(f"the transport of {self.peer} was started before")
         self.network.listen(self)
-        self.receiver, self.loop = receiver, asyncio.get_running_loop()
+        self.receiver = receiver
+        self.loop = asyncio.get_running_loop()
 
     def connect(
         self, peer: str, address: str, traffic_class: TrafficClass = TrafficClass.RPC
@@ -255,7 +256,7 @@ class MemoryLink:
         return loop
 
     def dial(self, address: str, deadline: float) -> None:
-        """Look for the peer now and, while nobody listens there, again and again until `deadline`."""
+        """Look for the peer now, and again until `deadline` while nobody listens there."""
         if self.ended.is_set():
             return
         found = self._transport.network.reachable(self._transport.peer, address)
@@ -268,7 +269,8 @@ class MemoryLink:
             self._loop.call_soon(self.cut_here, f"wrong peer: {address} is {found.peer}")
         else:
             twin = MemoryLink(found, self._transport.peer, self.traffic_class, outbound=False)
-            self.twin, twin.twin = twin, self
+            self.twin = twin
+            twin.twin = self
             found.links.append(twin)
             if self._waiting and self._flush is None:
                 self._flush = self._loop.call_soon(self._depart)
@@ -276,7 +278,8 @@ class MemoryLink:
     def _depart(self) -> None:
         """Everything of this loop pass leaves as one message."""
         self._flush = None
-        records, self._waiting = self._waiting, []
+        records = self._waiting
+        self._waiting = []
         if self.ended.is_set() or not records:
             return
         network = self._transport.network
@@ -368,7 +371,8 @@ class MemoryLink:
 
     def vanish(self) -> MemoryLink | None:
         """End this end in silence; gives the other end."""
-        other, self.ending = self.twin, True
+        other = self.twin
+        self.ending = True
         self.ended.set()
         self._forget_all()
         self._queued = 0

@@ -1,5 +1,4 @@
-"""What must hold whatever happens: models that are simpler than the machines, checked at every
-step.
+"""Check each step of the state machines against models that are simpler than they are.
 
 Each machine of a simulated plane is wrapped in a `Watched`, which tells the `Referee` what went in
 and what came out. The referee never forgets anything, so it sees what a bounded machine may get
@@ -36,7 +35,9 @@ class Watched:
     """A machine, and a referee who sees all that it is told and answers."""
 
     def __init__(self, name: str, machine: StateMachine, referee: Referee) -> None:
-        self.name, self.machine, self._referee = name, machine, referee
+        self.name = name
+        self.machine = machine
+        self._referee = referee
         self.accepts = machine.accepts
         self.listens_to = machine.listens_to
 

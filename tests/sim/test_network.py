@@ -22,8 +22,10 @@ class TestContract(TransportContract):
 
 
 async def _pair(network: MemoryNetwork):
-    a, b = network.transport("a.1"), network.transport("b.1")
-    at_a, at_b = Inbox(), Inbox(echo)
+    a = network.transport("a.1")
+    b = network.transport("b.1")
+    at_a = Inbox()
+    at_b = Inbox(echo)
     await a.start(at_a)
     await b.start(at_b)
     return a, at_a, b, at_b
@@ -33,7 +35,8 @@ async def _arrivals(seed: int) -> list[float]:
     network = MemoryNetwork(seed, NetworkSettings(delay_s=(0.5, 2.0)))
     a, at_a, b, _ = await _pair(network)
     link = a.connect("b.1", b.address)
-    start, times = asyncio.get_running_loop().time(), []
+    start = asyncio.get_running_loop().time()
+    times = []
     for i in range(10):
         link.send(Record(b"%d" % i))
         await at_a.until_count(i + 1)
@@ -44,7 +47,9 @@ async def _arrivals(seed: int) -> list[float]:
 
 
 async def test_delays_are_the_same_for_a_seed_and_pass_in_fake_time() -> None:
-    first, again, other = await _arrivals(3), await _arrivals(3), await _arrivals(4)
+    first = await _arrivals(3)
+    again = await _arrivals(3)
+    other = await _arrivals(4)
     assert first == again != other
     assert 10 <= first[-1] <= 40
 
@@ -78,7 +83,9 @@ async def _arrival_order(seed: int) -> list[bytes]:
 
 
 async def test_unordered_records_and_large_buffers_overtake_each_other_as_the_seed_says() -> None:
-    first, again, other = await _arrival_order(1), await _arrival_order(1), await _arrival_order(2)
+    first = await _arrival_order(1)
+    again = await _arrival_order(1)
+    other = await _arrival_order(2)
     assert first == again != other
     ordered = [header for header in first if header.startswith(b"in")]
     assert ordered == [b"in %d" % n for n in range(10)]
@@ -89,9 +96,11 @@ async def test_unordered_records_and_large_buffers_overtake_each_other_as_the_se
 async def test_parting_cuts_the_links_between_two_sides_only_until_it_heals() -> None:
     network = MemoryNetwork()
     a, at_a, b, at_b = await _pair(network)
-    c, at_c = network.transport("c.1"), Inbox(echo)
+    c = network.transport("c.1")
+    at_c = Inbox(echo)
     await c.start(at_c)
-    to_b, to_c = a.connect("b.1", b.address), a.connect("c.1", c.address)
+    to_b = a.connect("b.1", b.address)
+    to_c = a.connect("c.1", c.address)
     to_b.send(Record(b"x"))
     to_c.send(Record(b"x"))
     await at_a.until_count(2)

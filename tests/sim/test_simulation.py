@@ -25,7 +25,8 @@ def test_no_schedule_breaks_a_rule(part: str) -> None:
     if "SIM_SEED" in os.environ:
         play(int(os.environ["SIM_SEED"]))
         return
-    runs, seen = int(os.environ.get("SIM_RUNS", "1000")), Counter()
+    runs = int(os.environ.get("SIM_RUNS", "1000"))
+    seen = Counter()
     for seed in range(part == "odd", runs, 2):
         job = play(seed)
         seen += job.umpire.seen + Counter(released=job.world.referee.releases)
@@ -57,10 +58,10 @@ def test_a_seed_decides_everything() -> None:
 
 def _compare_with_true_clocks(seed: int) -> None:
     def decide(skew_s: float) -> object:
-        roster = play(seed, skew_s).world.roster
-        end = encode(queries.wait_for_end(roster))
+        job_state = play(seed, skew_s).world.job_state
+        end = encode(queries.wait_for_end(job_state))
         order = [failure["name"] for failure in list_failures(end)]
-        return end["code"], end["restarts"], order, roster.roles
+        return end["code"], end["restarts"], order, job_state.roles
 
     demand(decide(0.0) == decide(3600.0), "the clocks decide in seed", seed)
 

@@ -1,4 +1,4 @@
-"""The rules that the machine "membership" must keep.
+"""Check the decisions of the membership against the rules that it must keep.
 
 The `Umpire` reads its decisions after each entry, keeps accounts of its own, and knows what the
 processes really do.
@@ -26,8 +26,10 @@ class Seat(NamedTuple):
 
 class Umpire:
     def __init__(self, world: World, processes: dict[str, Any]) -> None:
-        self._world, self._processes = world, processes
-        world.check, world.referee.ears["membership"] = self._check, self._heard
+        self._world = world
+        self._processes = processes
+        world.check = self._check
+        world.referee.ears["membership"] = self._heard
         self.seen: Counter[Any] = Counter()
         """What has happened at all."""
         self._seats: dict[str, Seat] = {}
@@ -43,7 +45,9 @@ class Umpire:
         self._serving: set[str] = set()
         """The processes that were to run when the job was stopped from outside."""
         self._masters: dict[str, Any] = {}
-        self._stage, self._outside, self._news = "new", False, None
+        self._stage = "new"
+        self._outside = False
+        self._news = None
         self._fresh = False
 
     def _heard(self, message: Any) -> None:
@@ -72,11 +76,12 @@ class Umpire:
             self._failed_places.add((seat.peer.partition(".")[0], seat.node))
 
     def _check(self) -> None:
-        job = self._world.roster
+        job = self._world.job_state
         news = job.version, job.stage, [(node.version, node.state) for node in job.nodes]
         if not self._fresh and news == self._news:
             return
-        self._fresh, self._news = False, news
+        self._fresh = False
+        self._news = news
         for seat in self._seats.values():
             if job.nodes[seat.node].state == "lost":
                 self._causes[seat.unit].add("lost" if seat.desired else "was lost")
@@ -110,7 +115,8 @@ class Umpire:
     def _check_changes(self, job: Any, role: Any, seats: dict[str, Seat]) -> None:
         started = set()
         for name, seat in seats.items():
-            node, old = job.nodes[seat.node], self._seats.get(name)
+            node = job.nodes[seat.node]
+            old = self._seats.get(name)
             demand(
                 not seat.desired or (node.state == "up" and not node.spare),
                 seat,
@@ -144,7 +150,7 @@ class Umpire:
     def _check_failing_host(
         self, job: Any, role: Any, seats: dict[str, Seat], causes: set[str]
     ) -> None:
-        """Demand that the only rank that ever fails leaves its host at the second time, if it can."""
+        """Demand that the only rank that fails leaves its host the second time, if it can."""
         self.seen["left a failing host"] |= bool(role.failing_nodes)
         self.seen["dropped"] |= "unfit" in causes
         if role.name != "t" or role.collocation or causes - {"killed"} != {"failed"}:
@@ -247,7 +253,8 @@ class Umpire:
     def told_end(self, end: Any) -> None:
         self.seen[end["code"]] += 1
         if (first := end["first"]) and first["code"] != 69:
-            name, attempt = first["name"], f"{first['incarnation']:04x}"
+            name = first["name"]
+            attempt = f"{first['incarnation']:04x}"
             meant = [
                 p
                 for peer, p in self._processes.items()

@@ -26,7 +26,6 @@ from runtime.control.state_machine import (
     Fail,
     Later,
     Reply,
-    encode_request,
 )
 from runtime.errors import RuntimeFault
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Referee, Watched, demand
@@ -39,7 +38,8 @@ class World:
 
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
-        self.now, self.entries = 0.0, 0
+        self.now = 0.0
+        self.entries = 0
         self.quiet = False
         """No more faults and no new work: the end is near."""
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
@@ -62,7 +62,7 @@ class World:
         return Master(plane, HEARTBEAT_TIMEOUT)
 
     @property
-    def roster(self) -> Any:
+    def job_state(self) -> Any:
         return self.master.plane.state_machines["membership"].machine._job
 
     # -- time ---------------------------------------------------------------------------------
@@ -130,7 +130,7 @@ class World:
         self.clients[call.client].answered(call.id, answer)
 
     def _check_wait(self, call: CallId) -> None:
-        """A question that comes again while it waits has no answer yet: else a change was not told."""
+        """Demand that a waiting query has no answer yet. Otherwise a `Changed` is missing."""
         if question := self.master._waiting.get(call.client, {}).get(call.id):
             try:
                 (answer,) = question.state_machine.handle(question.request, call, self.now)
@@ -177,7 +177,7 @@ class World:
             plane._clients,
             self.master._waiting,
             self.master._by_topic,
-            self.roster.waiting_requests,
+            self.job_state.waiting_requests,
         )
         left += (
             plane.state_machines["barrier"].dump()["arrived"],
@@ -190,7 +190,9 @@ class Client:
     """Numbers, repeats, withdraws and acknowledges commands, as `control.requester` does."""
 
     def __init__(self, world: World, peer: str) -> None:
-        self.world, self.peer, self.alive = world, peer, True
+        self.world = world
+        self.peer = peer
+        self.alive = True
         self.last = 0
         self.open: dict[int, Done] = {}
         self.first: dict[int, list[Any]] = {}
@@ -199,7 +201,7 @@ class Client:
     def ask(self, request: ControlRequest[Any], done: Done, timeout: float | None = None) -> int:
         """Send a request, and return its number. `done` gets the outcome as plain data."""
         number = self._number(done)
-        self._send(number, encode(Envelope(request.state_machine, encode_request(request))))
+        self._send(number, encode(Envelope(request.state_machine, encode(request))))
         if timeout is not None:
             self.world.later(timeout, self._time_is_up, number)
         return number

@@ -99,6 +99,11 @@ def begin(plan: Sequence[ActorInfo]) -> dict[str, Any]:
     }
 
 
+def build_begin_request(plan: Sequence[ActorInfo]) -> BeginJob:
+    """Return `begin(plan)` as a typed request."""
+    return decode(begin(plan), BeginJob)
+
+
 @asynccontextmanager
 async def job(
     plan: Sequence[ActorInfo],
@@ -113,7 +118,7 @@ async def job(
         endpoint, Master(ControlPlane(build_state_machines())), on_event=events.append
     )
     async with endpoint, service:
-        await ask_own(endpoint, decode(begin(plan), BeginJob))
+        await ask_own(endpoint, build_begin_request(plan))
         yield Job(network, service, endpoint, plan, events)
 
 

@@ -46,7 +46,8 @@ class Start:
 
     def ask(self, client: str, op: str, machine: str = "membership", **fields: Any) -> None:
         self.questions += 1
-        unanswered, message = self._open.setdefault(client, {}), {"op": op, **fields}
+        unanswered = self._open.setdefault(client, {})
+        message = {"op": op, **fields}
         command = Envelope(machine, message, open=list(unanswered))
         unanswered[self.questions] = op
         self._plane.get_deadline()  # as the driver does before each entry

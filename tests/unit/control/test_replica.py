@@ -31,19 +31,19 @@ from runtime.coordinator.workers import WorkerRegistry
 from runtime.errors import VersionConflict
 from tests.sim.mutants import mutated
 
-CLIENTS, STORM_S = 2, 22.0
+CLIENTS = 2
+STORM_S = 22.0
 
 
 class Agent:
     def __init__(self, world, name):
-        self.world, self.name, self.alive, self.paused_until, self.due = (
-            world,
-            name,
-            True,
-            0.0,
-            None,
-        )
-        self.offset, self.pace = world.dice.uniform(0, 1e6), world.dice.uniform(0.8, 1.25)
+        self.world = world
+        self.name = name
+        self.alive = True
+        self.paused_until = 0.0
+        self.due = None
+        self.offset = world.dice.uniform(0, 1e6)
+        self.pace = world.dice.uniform(0.8, 1.25)
         control_plane = ControlPlane(
             {"workers": WorkerRegistry(), "barrier": Barrier(), "kv": KvStore(), "locks": Locks()}
         )
@@ -55,7 +55,8 @@ class Agent:
             return
         if world.now < self.paused_until:
             return world.at(self.paused_until + world.dice.random() / 100, self.do, method, *args)
-        now, effects = self.offset + world.now * self.pace, []
+        now = self.offset + world.now * self.pace
+        effects = []
         if method != "tick":
             effects = getattr(self.replica, method)(*args, now)
         elif args[0] == self.due:
@@ -74,8 +75,14 @@ class Client:
     """It repeats its command only when its agent tells of a master, as a worker does."""
 
     def __init__(self, world, rank):
-        self.world, self.name, self.master, self.number = world, f"w-{rank}.0", (0, "a"), 0
-        self.program, self.command, self.rounds, self.arrivals = self.run(rank), None, 0, 0
+        self.world = world
+        self.name = f"w-{rank}.0"
+        self.master = (0, "a")
+        self.number = 0
+        self.program = self.run(rank)
+        self.command = None
+        self.rounds = 0
+        self.arrivals = 0
 
     def run(self, rank):
         world = self.world
@@ -113,7 +120,8 @@ class Client:
                 )
             fence = yield "locks", {"op": "acquire", "name": "l", "claim": "c"}
             assert (world.holder, fence) == (None, world.fence + 1), "two hold the lock"
-            world.holder, world.fence = self, fence
+            world.holder = self
+            world.fence = fence
             yield "kv", {"op": "get", "key": "n"}
             world.holder = None
             yield "locks", {"op": "release", "name": "l", "claim": "c"}
@@ -125,7 +133,8 @@ class Client:
 
     def answered(self, number, answer):
         if number == self.number:
-            (machine, message), self.number = self.program.send(answer), number + 1
+            (machine, message) = self.program.send(answer)
+            self.number = number + 1
             self.command = Envelope(machine, message)
             self.send(self.world.dice.choice([0.01, 0.01, 1.5]))
 
@@ -146,22 +155,29 @@ class Client:
 
 class World:
     def __init__(self, seed):
-        self.dice, self.now, self.events, self.order = random.Random(seed), 0.0, [], count()
+        self.dice = random.Random(seed)
+        self.now = 0.0
+        self.events = []
+        self.order = count()
         self.agents = {name: Agent(self, name) for name in "abcdef"[: self.dice.randint(3, 6)]}
         self.clients = [Client(self, rank) for rank in range(CLIENTS)]
-        self.loss, self.slow, self.cuts = (
-            self.dice.choice([0, 0.05, 0.25]),
-            self.dice.choice([0, 0.05, 0.4]),
-            {},
-        )
-        self.masters, self.voters, self.seen = {0: "a"}, (0, ["a"]), Counter()
-        self.puts, self.tried, self.holder, self.fence = {}, Counter(), None, 0
+        self.loss = self.dice.choice([0, 0.05, 0.25])
+        self.slow = self.dice.choice([0, 0.05, 0.4])
+        self.cuts = {}
+        self.masters = {0: "a"}
+        self.voters = (0, ["a"])
+        self.seen = Counter()
+        self.puts = {}
+        self.tried = Counter()
+        self.holder = None
+        self.fence = 0
 
     def at(self, when, *call):
         heapq.heappush(self.events, (max(when, self.now), next(self.order), call))
 
     def perform(self, agent, effect):
-        dice, stormy = self.dice, self.now < STORM_S
+        dice = self.dice
+        stormy = self.now < STORM_S
         if type(effect) is Send:
             lost = (
                 self.cuts.get((agent.name, effect.peer), 0) > self.now or dice.random() < self.loss
@@ -196,10 +212,8 @@ class World:
 
     def disturb(self):
         dice = self.dice
-        victim, until = (
-            dice.choice([self.master, dice.choice([*self.agents.values()])]),
-            min(STORM_S, self.now + dice.uniform(1, 12)),
-        )
+        victim = dice.choice([self.master, dice.choice([*self.agents.values()])])
+        until = min(STORM_S, self.now + dice.uniform(1, 12))
         match dice.choice(["crash", "pause", "cut", "cut", "split", "one way"]):
             case "crash":
                 victim.alive = False
@@ -254,7 +268,8 @@ class World:
 
 @pytest.mark.timeout(900)
 def test_no_schedule_breaks_a_promise():
-    seen, first = Counter(), int(os.environ.get("SIM_SEED", "0"))
+    seen = Counter()
+    first = int(os.environ.get("SIM_SEED", "0"))
     for seed in range(first, first + int(os.environ.get("SIM_RUNS", "120"))):
         try:
             seen += World(seed).play()

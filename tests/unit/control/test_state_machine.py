@@ -6,9 +6,10 @@ from types import MappingProxyType
 import numpy as np
 import pytest
 
+from runtime.base.messages import encode
 from runtime.control.kv import GetKey, KvStore, PutKey
 from runtime.control.messages import Heartbeat
-from runtime.control.state_machine import decode_request, encode_request, is_query
+from runtime.control.state_machine import decode_request, is_query
 from runtime.errors import MisuseError
 
 
@@ -18,19 +19,19 @@ class Key(enum.StrEnum):
 
 def test_a_request_arrives_as_it_was_sent():
     request = PutKey("lr", [b"\x00\xff"], if_version=0, ttl_s=1.5)
-    assert decode_request(KvStore(), encode_request(request)) == request
+    assert decode_request(KvStore(), encode(request)) == request
 
 
 def test_the_scalars_of_other_libraries_become_plain():
     sent = PutKey(np.str_("lr"), None, np.int64(3), np.float64(1.5))
-    assert decode_request(KvStore(), encode_request(sent)) == PutKey("lr", None, 3, 1.5)
-    assert encode_request(GetKey(Key.LEARNING_RATE)) == {"op": "get", "key": "lr"}
-    assert encode_request(Heartbeat(MappingProxyType({"t-0": 1})))["steps"] == {"t-0": 1}
+    assert decode_request(KvStore(), encode(sent)) == PutKey("lr", None, 3, 1.5)
+    assert encode(GetKey(Key.LEARNING_RATE)) == {"op": "get", "key": "lr"}
+    assert encode(Heartbeat(MappingProxyType({"t-0": 1})))["steps"] == {"t-0": 1}
 
 
 def test_a_value_that_cannot_travel_is_the_callers_mistake():
-    with pytest.raises(MisuseError, match="'get' needs plain data, found <object"):
-        encode_request(GetKey(object()))
+    with pytest.raises(MisuseError, match="needs plain data, found <object"):
+        encode(GetKey(object()))
 
 
 @pytest.mark.parametrize(

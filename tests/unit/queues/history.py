@@ -78,7 +78,9 @@ class History:
     """A job with its queue while it runs."""
 
     def __init__(self, plan: Plan, job: cluster.Job) -> None:
-        self.plan, self.job, self.record = plan, job, Record()
+        self.plan = plan
+        self.job = job
+        self.record = Record()
         self.random = plan.random
         self.transports: dict[str, Any] = {}
 
@@ -126,7 +128,8 @@ class History:
 
     async def produce(self, number: int) -> None:
         async with self.process(f"producer-{number}") as worker:
-            queue, sent = self.queue(worker), 0
+            queue = self.queue(worker)
+            sent = 0
             while sent < self.plan.items:
                 count = min(self.random.randint(1, 4), self.plan.items - sent)
                 batch = [(number, sent + place) for place in range(count)]
@@ -217,7 +220,8 @@ async def _run(plan: Plan) -> Record:
 
 
 async def _play(history: History, plan: Plan) -> None:
-    record, random = history.record, plan.random
+    record = history.record
+    random = plan.random
     async with asyncio.TaskGroup() as group:
         started = asyncio.Event()
         late = random.random() < 0.3  # clients may be there before the owner

@@ -106,7 +106,8 @@ async def test_a_group_goes_in_whole_and_comes_out_whole() -> None:
 
 async def test_a_get_waits_for_as_many_as_it_wants_and_lets_others_pass() -> None:
     queue = Queue()
-    many, one = await started(queue.get(5, 3, None)), await started(queue.get(1, 1, None))
+    many = await started(queue.get(5, 3, None))
+    one = await started(queue.get(1, 1, None))
     await queue.put(1, 2)
     await asyncio.sleep(1)
     assert (one.result(), many.done()) == ([1], False)
@@ -183,10 +184,8 @@ async def test_consumers_of_a_closed_queue_wait_for_what_others_hold() -> None:
     await queue.put(1)
     await queue.get(peer="a", lease=True)
     queue.owner.close()
-    own, other = (
-        await started(queue.get(timeout=None, peer="a")),
-        await started(queue.get(timeout=None, peer="b")),
-    )
+    own = await started(queue.get(timeout=None, peer="a"))
+    other = await started(queue.get(timeout=None, peer="b"))
     with pytest.raises(Closed):
         await own
     assert not other.done()

@@ -166,7 +166,8 @@ async def test_blocking_forms_on_the_peer_loop_name_the_async_ones() -> None:
 
 async def test_a_get_whose_owner_has_died_still_ends_at_its_timeout() -> None:
     async with cluster.running(cluster.actors(("a", 2))) as (job, (one, other)):
-        owner, queue = _queue(one, is_master=True), _queue(other)
+        owner = _queue(one, is_master=True)
+        queue = _queue(other)
         await owner.put_async(1)
         assert await queue.get_async() == [1]
         begun = asyncio.get_running_loop().time()

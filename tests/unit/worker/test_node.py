@@ -21,7 +21,7 @@ from runtime.errors import Closed, MisuseError, PeerLostError, Timeout
 from runtime.job import ActorInfo
 from runtime.worker.node import Node, NodeIdentity
 from tests.sim.network import MemoryNetwork
-from tests.unit.control.cluster import ask_own, begin
+from tests.unit.control.cluster import ask_own, build_begin_request
 
 pytestmark = pytest.mark.looptime
 
@@ -47,7 +47,7 @@ class Host:
             async with ControlService(endpoint, Master(plane)):
                 self.agent = endpoint
 
-                await ask_own(self.agent, "membership", begin(self.actors))
+                await ask_own(self.agent, build_begin_request(self.actors))
                 yield self
 
     def node(self, rank: int, incarnation: int = 0) -> Node:

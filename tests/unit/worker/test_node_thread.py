@@ -24,7 +24,7 @@ from runtime.job import ActorInfo
 from runtime.worker.node import Node, NodeIdentity
 from runtime.worker.node_thread import NodeThread
 from tests.sim.network import MemoryNetwork
-from tests.unit.control.cluster import ask_own, begin
+from tests.unit.control.cluster import ask_own, build_begin_request
 
 AGENT = "agent-0.0000aaaa"
 PYTHONS_OWN = gc.get_threshold()  # no node has begun yet
@@ -46,7 +46,7 @@ class _WholeJob(Node):
     async def _on_start(self) -> None:
         await self._agent.start()
         await self._service.start()
-        await ask_own(self._agent, "membership", begin([ME]))
+        await ask_own(self._agent, build_begin_request([ME]))
         await super()._on_start()
 
     async def _on_close(self) -> None:

@@ -55,7 +55,6 @@ class AdminConnection:
         data = await self._send(request)
         if decode(data, AnswerCheck).gone:
             return None
-        data = {"job": data, **data}  # TRANSITIONAL
         return decode_answer(request, data)
 
     async def has_processes(self, wait_s: float = 0.0) -> bool:

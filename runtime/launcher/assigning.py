@@ -82,10 +82,9 @@ def build_assignments(
         assignments.append(assignment)
 
     # The first agent begins the job, and serves the rendezvous if there is one.
-    from runtime.base.messages import encode as _te  # TRANSITIONAL
 
     endpoint = _choose_rendezvous_endpoint(options, plan, facts)
-    assignments[0] = replace(assignments[0], entry=_te(plan.begin), endpoint=endpoint)
+    assignments[0] = replace(assignments[0], entry=plan.begin, endpoint=endpoint)
     return assignments
 
 

@@ -291,10 +291,9 @@ async def build_session(
         node = msgspec.structs.replace(plan.begin.nodes[0], has_launcher=False)
 
     job = build_record([link], [assignment], build_ssh_settings(options, facts))
-    from runtime.base.messages import encode as _te  # TRANSITIONAL
 
     node.record = job.hosts[0]._asdict()
-    assignment = replace(assignment, entry=_te(node))
+    assignment = replace(assignment, entry=node)
     notice = (
         f"{link.host.name} joins job {job.job_id} ({job.name}) of {common.first_host}; "
         f"logs in {job.log_dir}"

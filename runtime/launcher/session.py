@@ -289,7 +289,7 @@ class LaunchSession(aio.Service):
                 await self._listener(LaunchEvent("exited", event.cause, event.name))
             case RestartingEvent():
                 self._restart_count += 1
-                text = report.describe_restart(event.restart)  # TRANSITIONAL
+                text = report.describe_restart(event.restart)
                 await self._listener(LaunchEvent("restarting", text))
             case MessageEvent():
                 await self._show_message(event.text)

@@ -192,10 +192,7 @@ def adds_to(job: JobRecord, other: JobRecord) -> bool:
 
 def apply_nodes(job: JobRecord, nodes: Sequence[JobNode | Any]) -> JobRecord:
     """Return the record, updated with what the control plane knows of the job's hosts."""
-    from runtime.base.messages import decode  # TRANSITIONAL
-    from runtime.control.membership import records  # TRANSITIONAL
 
-    nodes = decode(nodes, list[records.JobNode])  # TRANSITIONAL
     new_nodes = nodes[len(job.hosts) :]
     hosts = [*job.hosts, *(_decode_host(node.record) for node in new_nodes)]
     for index, node in enumerate(nodes):

@@ -30,30 +30,20 @@ _SUMMARY_BY_CODE = {
 }
 
 
-def list_failures(end: JobEnd | Any) -> list[Any]:
+def list_failures(end: JobEnd) -> list[Death]:
     """Return the failure that has ended the job, and then those that followed it."""
-    if isinstance(end, Mapping):  # TRANSITIONAL
-        return [end["first"], *end["others"]] if end.get("first") else []  # TRANSITIONAL
     if end.first is None:
         return []
     return [end.first, *end.others]
 
 
-def build_outcome(
-    end: JobEnd | Any, base: Outcome, detailed_failures: Iterable[Death] = ()
-) -> Outcome:
+def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death] = ()) -> Outcome:
     """Convert the control plane's verdict to an outcome.
 
     `base` has the job's id, name, log folder and restarts. `detailed_failures` replace the same
     failures in `end`, since they also have the last lines, which only their own hosts know.
     """
-    if isinstance(end, Mapping):  # TRANSITIONAL
-        from runtime.base.messages import decode  # TRANSITIONAL
-        from runtime.control.membership import messages  # TRANSITIONAL
 
-        rest: Any = {"first": None, "others": [], "restarts": 0, "lost_hosts": []}  # TRANSITIONAL
-        end = decode(rest | dict(end), messages.JobEnd)  # TRANSITIONAL
-        detailed_failures = decode(detailed_failures, list[Death])  # TRANSITIONAL
     assert end.code is not None  # A job that has ended has an exit code.
     if end.code == 0:
         return base

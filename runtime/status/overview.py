@@ -41,7 +41,7 @@ def group_workers_by_role(
 ) -> dict[str, list[WorkerStatus]]:
     """Return the status of each worker in an agent's answer, which may still be encoded."""
     if not isinstance(answer, StatusAnswer):
-        answer = decode({"job": answer, **answer}, StatusAnswer)  # TRANSITIONAL
+        answer = decode(answer, StatusAnswer)
     processes: dict[str, WorkerProcessStatus] = {}
     for report in answer.hosts.values():
         if isinstance(report, HostProcesses):

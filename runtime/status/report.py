@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from runtime.control.failures import Death
 from runtime.errors import join_names
@@ -108,13 +108,9 @@ def describe_waiting(names: list[str], limit: int = 8) -> str:
     return f"waiting for {format_count(len(names), 'rank')}: {join_names(names, limit)}"
 
 
-def describe_restart(restart: ActorsRestarting | Any) -> str:
+def describe_restart(restart: ActorsRestarting) -> str:
     """Describe which workers are being restarted, and why."""
-    if isinstance(restart, dict):  # TRANSITIONAL
-        from runtime.base.messages import decode  # TRANSITIONAL
-        from runtime.control.membership import events  # TRANSITIONAL
 
-        restart = decode(restart, events.ActorsRestarting)  # TRANSITIONAL
     workers = f"all {len(restart.names)} of {restart.role}"
     if len(restart.names) == 1:
         workers = restart.names[0]

@@ -20,5 +20,5 @@ def assignments(hosts):
 def test_only_the_first_agent_is_told_of_the_other_hosts():
     few, many = assignments(2), assignments(512)
     assert [own.node_rank for own in many] == list(range(512))
-    assert len(many[0].entry["nodes"]) == 512
+    assert len(many[0].entry.nodes) == 512
     assert len(pickle.dumps(many[-1])) < len(pickle.dumps(few[-1])) + 20

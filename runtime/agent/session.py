@@ -30,7 +30,6 @@ from runtime.calls.endpoint import Endpoint
 from runtime.control.client import Ask, ControlClient
 from runtime.control.events import MasterElected, ProcessLost
 from runtime.control.failures import HOST_LOST, STOPPED, Death
-from runtime.control.leader import VOTER_COUNT
 from runtime.control.master import Master
 from runtime.control.membership.messages import (
     BeginJob,
@@ -49,6 +48,7 @@ from runtime.control.membership.messages import (
 )
 from runtime.control.messages import Heartbeat
 from runtime.control.plane import ControlPlane, build_state_machines
+from runtime.control.quorum import VOTER_COUNT
 from runtime.control.replica import ELECTION_S, Replica
 from runtime.control.service import ControlService
 from runtime.control.state_machine import ControlRequest, Event

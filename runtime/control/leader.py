@@ -16,11 +16,10 @@ from typing import NamedTuple
 
 from runtime.control.events import VotersChanged
 from runtime.control.master import Master
+from runtime.control.quorum import VOTER_COUNT
 from runtime.control.replica_messages import Append, AppendAck, LogPosition
 from runtime.control.state_machine import Effect, Emit, Send
 
-VOTER_COUNT = 3
-"""How many voters a job has, if it has that many agents. A smaller job has one."""
 BEATS_PER_ELECTION = 12
 """How many heartbeats the master sends to each backup within the election time."""
 _BEATS_PER_ANNOUNCEMENT = 4

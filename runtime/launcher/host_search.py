@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from runtime.control.failures import HOST_LOST
-from runtime.control.leader import VOTER_COUNT
+from runtime.control.quorum import VOTER_COUNT
 from runtime.errors import ConfigError, RuntimeFault, join_names
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import derive_remote_shell

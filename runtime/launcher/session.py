@@ -48,7 +48,7 @@ from runtime.agent.messages import (
 from runtime.base import aio
 from runtime.base.messages import decode
 from runtime.control.failures import HOST_LOST, USAGE
-from runtime.control.leader import VOTER_COUNT
+from runtime.control.quorum import VOTER_COUNT
 from runtime.errors import ConfigError, WireError
 from runtime.job import format_actor_name
 from runtime.launcher.agent_state import AgentState, describe_link_exit, explain_master_loss

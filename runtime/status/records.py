@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from runtime.base.version import VERSION, describe_mismatch
-from runtime.control.leader import VOTER_COUNT
+from runtime.control.quorum import VOTER_COUNT
 from runtime.status.report import Outcome
 
 

@@ -20,11 +20,11 @@ while not os.path.exists(os.path.dirname(__file__) + "/enough"):
 @pytest.fixture(autouse=True)
 def later_version_on_host2(hosts, tmp_path):
     (tmp_path / "version.py").write_text(
-        (ROOT / "runtime" / "version.py").read_text().replace(f'"{VERSION}"', '"99.0.0"')
+        (ROOT / "runtime" / "base" / "version.py").read_text().replace(f'"{VERSION}"', '"99.0.0"')
     )
-    hosts.mount("host2", tmp_path / "version.py", ROOT / "runtime" / "version.py")
+    hosts.mount("host2", tmp_path / "version.py", ROOT / "runtime" / "base" / "version.py")
     # Its compiled file must not be written where the other hosts find it.
-    compiled = ROOT / "runtime" / "__pycache__"
+    compiled = ROOT / "runtime" / "base" / "__pycache__"
     compiled.mkdir(exist_ok=True)
     (tmp_path / "compiled").mkdir()
     hosts.mount("host2", tmp_path / "compiled", compiled)

@@ -1,4 +1,4 @@
-"""Style as a test: nesting, parameters, docstrings, and tests that mirror the package.
+"""Style as a test: nesting, parameters, names, docstrings, and tests that mirror the package.
 
 There is no limit on lines, since such limits make code dense. `self` counts as no parameter.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
@@ -127,6 +128,44 @@ def test_every_file_says_what_it_is_for() -> None:
         if ast.get_docstring(tree(path)) is None and path.read_text().strip()
     ]
     assert silent == [], "\n".join(silent)
+
+
+def test_every_package_says_what_it_is_for() -> None:
+    packages = [path for path in PACKAGE if path.name == "__init__.py"]
+    assert [name(path) for path in packages if not ast.get_docstring(tree(path))] == []
+
+
+def test_a_class_name_is_used_once() -> None:
+    files_by_class = defaultdict(list)
+    for path in PACKAGE:
+        for node in ast.walk(tree(path)):
+            if isinstance(node, ast.ClassDef):
+                files_by_class[node.name.lstrip("_")].append(name(path))
+    assert {key: files for key, files in files_by_class.items() if len(files) > 1} == {}
+
+
+def test_no_message_is_written_as_a_dict() -> None:
+    places = [
+        f"{name(path)}:{node.lineno}"
+        for path in PACKAGE
+        for node in ast.walk(tree(path))
+        if isinstance(node, ast.Dict) and "op" in [getattr(key, "value", 0) for key in node.keys]
+    ]
+    assert places == [], "declare these as classes: see runtime/base/messages.py"
+
+
+_FILE_IN_PROSE = re.compile(r"`((?:\w+/)*\w+\.py)`")
+_USERS_FILES = {"remote_call.py", "script.py", "train.py", "setup.py"}
+
+
+def test_the_files_that_the_code_and_its_design_name_exist() -> None:
+    known = [f"/{name(path)}" for path in PACKAGE + AROUND]
+    missing = []
+    for path in [*PACKAGE, *(ROOT / "docs" / "contributing").glob("*.md")]:
+        for mentioned in set(_FILE_IN_PROSE.findall(path.read_text())) - _USERS_FILES:
+            if not any(file.endswith(f"/{mentioned}") for file in known):
+                missing.append(f"{name(path)}: {mentioned}")
+    assert missing == [], "\n".join(missing)
 
 
 _UNFINISHED = re.compile(r"\b(TO" + r"DO|FIX" + r"ME|X" + r"XX)\b")

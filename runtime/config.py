@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from runtime.base import ranks
 from runtime.base.checks import parse_choice, parse_int
 from runtime.base.logs import LogSpec
 from runtime.base.textfile import read_text
@@ -115,11 +114,6 @@ def read_config(path: str | None = None, env: Mapping[str, str] | None = None) -
         return load_config("", "", env)
     path = path or DEFAULT_FILE
     return load_config(_read_file(path), path, env)
-
-
-own_rank = ranks.get_rank
-own_world_size = ranks.get_world_size
-own_role = ranks.get_role
 
 
 def _read_file(name: str) -> str:

@@ -28,6 +28,7 @@ from runtime.plan.hostinfo import find_source_address
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.jobdir import choose_job_dir, make_job_dir, remove_job_dir
 from runtime.status import jobs
+from runtime.status.messages import AttachRequest
 from runtime.status.records import JobHost, JobRecord
 from runtime.transport.address import parse_all
 from runtime.worker.identity import set_identity
@@ -98,10 +99,10 @@ class AttachedProgram:
         """Run a node for as long as the job has an agent on `host`."""
         is_here = jobs.is_here(host)
         name = host.name if is_here else socket.gethostname()
-        answer = await admin("attach", host=name, owner=self._is_owner)
-        if "spec" not in answer:
+        answer = await admin.ask_agent(AttachRequest(host=name, owner=self._is_owner))
+        if answer is None:
             return
-        spec = pickle.loads(answer["spec"])
+        spec = pickle.loads(answer.spec)
         with ExitStack() as stack:
             if is_here:
                 node_thread = self._start_node(spec, stack)

@@ -45,16 +45,21 @@ def tree(path: Path) -> ast.Module:
     return ast.parse(path.read_text())
 
 
+@cache
+def nodes(path: Path) -> list[ast.AST]:
+    return list(ast.walk(tree(path)))
+
+
 def functions(path: Path) -> Iterator[tuple[Function, bool]]:
     """Every function of a file, and whether it is a method with a `self` or `cls`."""
     methods = {
         id(node)
-        for owner in ast.walk(tree(path))
+        for owner in nodes(path)
         if isinstance(owner, ast.ClassDef)
         for node in owner.body
         if isinstance(node, Function) and not has_decorator(node, "staticmethod")
     }
-    for node in ast.walk(tree(path)):
+    for node in nodes(path):
         if isinstance(node, Function):
             yield node, id(node) in methods
 
@@ -138,7 +143,7 @@ def test_every_package_says_what_it_is_for() -> None:
 def test_a_class_name_is_used_once() -> None:
     files_by_class = defaultdict(list)
     for path in PACKAGE:
-        for node in ast.walk(tree(path)):
+        for node in nodes(path):
             if isinstance(node, ast.ClassDef):
                 files_by_class[node.name.lstrip("_")].append(name(path))
     assert {key: files for key, files in files_by_class.items() if len(files) > 1} == {}
@@ -148,7 +153,7 @@ def test_no_message_is_written_as_a_dict() -> None:
     places = [
         f"{name(path)}:{node.lineno}"
         for path in PACKAGE
-        for node in ast.walk(tree(path))
+        for node in nodes(path)
         if isinstance(node, ast.Dict) and "op" in [getattr(key, "value", 0) for key in node.keys]
     ]
     assert places == [], "declare these as classes: see runtime/base/messages.py"

@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from runtime.calls.directory import Directory
-from runtime.calls.directory import PeerAddress as PeerAddress
 from runtime.calls.method import set_export_listener
 from runtime.errors import MisuseError
 from runtime.job import ActorInfo

@@ -1,10 +1,10 @@
 """What all measurements share: fair turns, fresh process trees, honest figures.
 
-Two sides are never measured one after the other in blocks: they take turns, each turn in new processes, and
-the side that begins changes from turn to turn, so that a machine that gets busier (or warmer) treats both
-alike. Before a turn the machine is given a moment to become quiet; if it does not, the turn runs anyway and
-is counted as disturbed. What is reported is the median with the least and the most beside it, and the ratio
-of medians.
+Two sides are never measured one after the other in blocks: they take turns, each turn in new
+processes, and the side that begins changes from turn to turn, so that a machine that gets busier
+(or warmer) treats both alike. Before a turn the machine is given a moment to become quiet; if it
+does not, the turn runs anyway and is counted as disturbed. What is reported is the median with the
+least and the most beside it, and the ratio of medians.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class Side:
 class Goal:
     """`metric` of `ours` is held against that of `theirs`: ratio at most (or at least) `ratio`.
 
-    `absolute`: a bound on our own median. Where both are given, both must hold; without either the ratio
-    is only shown. `plus` is added to what the ratio allows.
+    `absolute`: a bound on our own median. Where both are given, both must hold; without either the
+    ratio is only shown. `plus` is added to what the ratio allows.
     """
 
     metric: str
@@ -149,7 +149,10 @@ def shown(value: float) -> str:
 def take_turns(
     title: str, sides: Sequence[Side], turns: int, goals: Sequence[Goal] = ()
 ) -> Figures:
-    """Run every side `turns` times, alternately. A turn that fails is noted and does not end the others."""
+    """Run every side `turns` times, alternately.
+
+    A turn that fails is noted and does not end the others.
+    """
     figures = Figures(title, goals)
     for turn in range(turns if sides else 0):
         shift = turn % len(sides)
@@ -189,7 +192,10 @@ def environment(**extra: str) -> dict[str, str]:
 def run_job(
     roles: str, *, limit_s: float = 90, options: Sequence[str] = (), hosts: str = ""
 ) -> Any:
-    """One turn of a launched job (see `role`): the figures that one of its workers wrote. `hosts`: see `job_tree`."""
+    """One turn of a launched job (see `role`): the figures that one of its workers wrote.
+
+    `hosts`: see `job_tree`.
+    """
     with workplace() as cwd, job_tree(roles, cwd, options, hosts) as job:
         finish(job, cwd, limit_s)
         return read_figures(cwd)
@@ -198,8 +204,11 @@ def run_job(
 def job_tree(
     roles: str, cwd: Path, options: Sequence[str] = (), hosts: str = ""
 ) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
-    """The launcher's process of a job of `roles`, with all below it. `hosts`, as "name:slots,…": as many agents of this
-    machine pose as hosts; what they and their workers say to each other goes by TCP and is encrypted."""
+    """The launcher's process of a job of `roles`, with all below it.
+
+    `hosts`, as "name:slots,…": as many agents of this machine pose as hosts; what they and their
+    workers say to each other goes by TCP and is encrypted.
+    """
     (cwd / "job.toml").write_text(roles)
     program = "tests.support.several" if hosts else "runtime.launch"
     argv = [sys.executable, "-m", program, "--log-dir", str(cwd / "logs"), *options]
@@ -217,8 +226,10 @@ def role(name: str, entry: str, *, total: int = 1, driver: bool = False) -> str:
 def run_programs(
     module: str, servers: Sequence[str], caller: str, env: Mapping[str, str] | None = None
 ) -> Any:
-    """One turn of bare processes, each `python -m module ARGUMENTS DIRECTORY`: the servers first, then,
-    when all of them are up, the one that measures. All end by themselves. `env`: beside `environment`."""
+    """One turn of bare processes, each `python -m module ARGUMENTS DIRECTORY`: the servers first,
+    then, when all of them are up, the one that measures. All end by themselves. `env`: beside
+    `environment`.
+    """
     with workplace() as cwd, contextlib.ExitStack() as stack:
 
         def start(arguments: str) -> subprocess.Popen[bytes]:
@@ -235,7 +246,9 @@ def run_programs(
 
 
 def run_tcp_peers(kind: str) -> Any:
-    """One turn of our endpoints as on two hosts (`tcp_peers`), with what the launcher sets for workers."""
+    """One turn of our endpoints as on two hosts (`tcp_peers`), with what the launcher sets for
+    workers.
+    """
     env = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
     return run_programs("bench.tcp_peers", [f"serve {kind}"], f"call {kind}", env)
 
@@ -249,7 +262,9 @@ def read_figures(cwd: Path) -> Any:
 def tree(
     argv: Sequence[str], *, cwd: Path, env: Mapping[str, str] | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """A process of its own session, whose output goes to `cwd/output`; what is left of it is killed."""
+    """A process of its own session, whose output goes to `cwd/output`; what is left of it is
+    killed.
+    """
     with open(cwd / "output", "ab") as output:
         process = subprocess.Popen(
             argv,
@@ -277,7 +292,10 @@ def tree(
 
 
 def finish(process: subprocess.Popen[bytes], cwd: Path, timeout: float) -> float:
-    """Wait for the process; the time of its end. Anything but exit 0 in time is an error with its output."""
+    """Wait for the process; the time of its end.
+
+    Anything but exit 0 in time is an error with its output.
+    """
     try:
         code = process.wait(timeout)
         ended = time.monotonic()
@@ -312,8 +330,11 @@ def workplace() -> Iterator[Path]:
 def arguments(
     description: str, turns: int, quick: int, parts: Sequence[str] = ()
 ) -> argparse.Namespace:
-    """The options that every measurement has. `.turns`: what `--turns` or `--quick` make of it; `.parts`:
-    which of its `parts` to run, all where none is named."""
+    """The options that every measurement has.
+
+    `.turns`: what `--turns` or `--quick` make of it; `.parts`: which of its `parts` to run, all
+    where none is named.
+    """
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--quick", action="store_true", help=f"{quick} turns instead of {turns}")
     parser.add_argument("--turns", type=int, default=None, help="turns of every side")

@@ -1,4 +1,6 @@
-"""Items a second through three stages, beside threads or processes joined by plain queues: `python -m bench.dataflow`."""
+"""Items a second through three stages, beside threads or processes joined by plain queues:
+`python -m bench.dataflow`.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,10 @@
 """Calling every member of a role and gathering the answers, and sending weights to a role.
 
-Three parts: `gather`, 8 and 32 members, 64 bytes there and back, against a raw asyncio `Protocol` that asks
-as many processes over unix sockets; `broadcast` of 64 MiB to 8 members against one memcpy of the same
-bytes, with the number of copies of the payload that this made; and `hosts`, the same to 4 members of another host (as on
-two hosts: TCP over the loopback, CURVE), against a broadcast that sends the bytes to each of them, and
-against `sendall` of the bytes to one raw socket.
+Three parts: `gather`, 8 and 32 members, 64 bytes there and back, against a raw asyncio `Protocol`
+that asks as many processes over unix sockets; `broadcast` of 64 MiB to 8 members against one memcpy
+of the same bytes, with the number of copies of the payload that this made; and `hosts`, the same to
+4 members of another host (as on two hosts: TCP over the loopback, CURVE), against a broadcast that
+sends the bytes to each of them, and against `sendall` of the bytes to one raw socket.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
-"""The program of the job that `bench.group` launches for its broadcasts: `python -m bench.group_job [WAY]` is the
-sender of weights, `Learner` one of those that get them. WAY says that these are on another host: `held` sends the bytes
-there once, as any job does, `direct` to each.
+"""The program of the job that `bench.group` launches for its broadcasts:
+`python -m bench.group_job [WAY]` is the sender of weights, `Learner` one of those that get them.
+WAY says that these are on another host: `held` sends the bytes there once, as any job does,
+`direct` to each.
 
-A copy is what is written anew: memory that the file which the processes of a host share has more than
-before, while all of them keep what they got, and arrays that are not in that file: they came by a socket. Of another
-host it is what leaves by TCP.
+A copy is what is written anew: memory that the file which the processes of a host share has more
+than before, while all of them keep what they got, and arrays that are not in that file: they came
+by a socket. Of another host it is what leaves by TCP.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ class Learner:
 
     @rpc
     async def loaded(self) -> tuple[int, int]:
-        """The sum of the arrays' numbers, and how many bytes of them are memory of this process alone."""
+        """The sum of the arrays' numbers, and how many bytes of them are memory of this process
+        alone.
+        """
         shared = shared_ranges()
         addresses = [array.ctypes.data for array in self._weights.values()]
         apart = sum(not any(at in found for found in shared) for at in addresses)

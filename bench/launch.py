@@ -1,9 +1,9 @@
 """From the command to the first line of user code, and to the full exit: 8 workers on this host.
 
-Compared: `python -m runtime.launch`, torchrun with the same script, and eight plain `subprocess` Pythons
-(the least that eight processes can cost). Twice: with a script that imports nothing, and with one whose
-first line is `import torch`; there the "first line" is the one behind that import, since that is where a
-script with torch can begin to do something.
+Compared: `python -m runtime.launch`, torchrun with the same script, and eight plain `subprocess`
+Pythons (the least that eight processes can cost). Twice: with a script that imports nothing, and
+with one whose first line is `import torch`; there the "first line" is the one behind that import,
+since that is where a script with torch can begin to do something.
 """
 
 from __future__ import annotations
@@ -52,7 +52,9 @@ STARTERS = {"runtime": launch_argv, "torchrun": torchrun_argv, "subprocess": pla
 
 
 def measure(starter: str, with_torch: bool) -> dict[str, float]:
-    """One turn: seconds from the command to the first line (of any, of all workers) and to the exit."""
+    """One turn: seconds from the command to the first line (of any, of all workers) and to the
+    exit.
+    """
     with common.workplace() as cwd:
         script = cwd / "train.py"
         script.write_text(("import torch\n" if with_torch else "") + SCRIPT)

@@ -1,7 +1,8 @@
 """From the command to the first line of user code on three other hosts, with two workers on each.
 
-Compared with `ssh` to the same three hosts in parallel, each running `python -c pass`: that much anything costs
-that goes by ssh. Both begin on a fourth host of the tests' testbed, which needs root.
+Compared with `ssh` to the same three hosts in parallel, each running `python -c pass`: that much
+anything costs that goes by ssh. Both begin on a fourth host of the tests' testbed, which needs
+root.
 """
 
 from __future__ import annotations

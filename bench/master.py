@@ -1,6 +1,8 @@
-"""The share of a core that 1,000 agents cost a replicated master: `python -m bench.master [AGENTS]`.
+"""The share of a core that 1,000 agents cost a replicated master:
+`python -m bench.master [AGENTS]`.
 
-The agents are real ones without workers, all in a second process, each with its own encrypted TCP connection.
+The agents are real ones without workers, all in a second process, each with its own encrypted TCP
+connection.
 """
 
 from __future__ import annotations

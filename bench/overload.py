@@ -1,10 +1,10 @@
 """A producer that is ten times faster than its consumer, for a minute: memory, order, heartbeats.
 
-Items travel as casts, as calls that a thread does not wait for, and through a `DataQueue`; of 32 KiB, and
-as casts also of 1 MiB. Once the sender has to wait, the memory of all processes of the job may not grow by
-more than the credits and a tenth. That nothing is lost and the order kept is looked at in each turn.
-There is no other side to compare with: what is held against the goals is ours alone. `--quick`: ten
-seconds each instead of a minute.
+Items travel as casts, as calls that a thread does not wait for, and through a `DataQueue`; of 32
+KiB, and as casts also of 1 MiB. Once the sender has to wait, the memory of all processes of the job
+may not grow by more than the credits and a tenth. That nothing is lost and the order kept is looked
+at in each turn. There is no other side to compare with: what is held against the goals is ours
+alone. `--quick`: ten seconds each instead of a minute.
 """
 
 from __future__ import annotations

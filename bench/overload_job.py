@@ -1,9 +1,10 @@
-"""The program of the jobs that `bench.overload` launches. The role "producer" is `produce`; the role
-"consumer" is `Consumer`, or `QueueConsumer` where a queue lies between them.
+"""The program of the jobs that `bench.overload` launches. The role "producer" is `produce`; the
+role "consumer" is `Consumer`, or `QueueConsumer` where a queue lies between them.
 
-`BENCH_KIND` says how items travel, `BENCH_ITEM_KIB` how large they are, `BENCH_SECONDS` for how long. Every
-item has its number, and the consumer counts those that do not come next. The event loops of both
-processes ask the control plane something every 20 ms, as heartbeats do, first idle and then under load.
+`BENCH_KIND` says how items travel, `BENCH_ITEM_KIB` how large they are, `BENCH_SECONDS` for how
+long. Every item has its number, and the consumer counts those that do not come next. The event
+loops of both processes ask the control plane something every 20 ms, as heartbeats do, first idle
+and then under load.
 """
 
 from __future__ import annotations
@@ -38,7 +39,10 @@ def queue(owner: bool) -> DataQueue[Any]:
 
 
 class Beats:
-    """Questions to the control plane. A delay is counted from when the question should have been asked."""
+    """Questions to the control plane.
+
+    A delay is counted from when the question should have been asked.
+    """
 
     def __init__(self) -> None:
         self.delays: list[float] = []
@@ -126,7 +130,9 @@ def produce() -> None:
 
 
 def worst(delays: list[list[float]], usual: list[float]) -> float:
-    """The 99th percentile above what is usual in a process, of the process where that is most; in ms."""
+    """The 99th percentile above what is usual in a process, of the process where that is most; in
+    ms.
+    """
     pairs = zip(delays, usual, strict=True)
     return 1e3 * max(statistics.quantiles(late, n=100)[98] - least for late, least in pairs)
 

@@ -1,8 +1,9 @@
 """A `DataQueue` with one producer and one consumer, each a process of its own.
 
 Items of 1 KiB one by one and in batches of 100; how long an item takes from the call of `put` to a
-consumer that waits in `get`; and items of 1 MiB, against the same bytes as the argument of a call (as in
-`bench.tensor`). A server of asyncio streams and `multiprocessing.Queue` stand beside it for comparison.
+consumer that waits in `get`; and items of 1 MiB, against the same bytes as the argument of a call
+(as in `bench.tensor`). A server of asyncio streams and `multiprocessing.Queue` stand beside it for
+comparison.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The program of the jobs that `bench.queue` launches: `-m bench.queue_job producer|consumer MODE PLACE`.
+"""The program of the jobs that `bench.queue` launches: `-m bench.queue_job producer|consumer MODE
+PLACE`.
 
-MODE: `blocking` is a plain script; `async` a coroutine on the loop of its own node, which awaits each put;
-`ahead` makes up to 100 puts before it awaits the first of them. PLACE of the owner of
-the queues: `consumer`, or `apart`, in a third process (`Owner`). The consumer writes the figures.
+MODE: `blocking` is a plain script; `async` a coroutine on the loop of its own node, which awaits
+each put; `ahead` makes up to 100 puts before it awaits the first of them. PLACE of the owner of the
+queues: `consumer`, or `apart`, in a third process (`Owner`). The consumer writes the figures.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ AHEAD = 100
 
 
 class Phase(NamedTuple):
-    """One queue, and what goes through it: `puts` times `batch` items, `size` of them in it at most."""
+    """One queue, and what goes through it: `puts` times `batch` items, `size` of them in it at
+    most.
+    """
 
     name: str
     size: int

@@ -1,9 +1,10 @@
 """The limits of large arguments: `python -m bench.raw_bulk SIDE KIND DIRECTORY`, KIND "NAME-MIB".
 
-`call memcpy-64` copies arrays of 64 MiB within one process, one thread: into memory that was written
-before (warm), and once into memory that is new (first use: the kernel finds each page when it is touched).
-`serve` and `call` with `tcp-64` or `fresh-64` move them over a TCP connection of the loopback by
-`sendall` and `recv_into`, answered by one byte, into one kept buffer or into a new one each time.
+`call memcpy-64` copies arrays of 64 MiB within one process, one thread: into memory that was
+written before (warm), and once into memory that is new (first use: the kernel finds each page when
+it is touched). `serve` and `call` with `tcp-64` or `fresh-64` move them over a TCP connection of
+the loopback by `sendall` and `recv_into`, answered by one byte, into one kept buffer or into a new
+one each time.
 """
 
 from __future__ import annotations
@@ -30,8 +31,9 @@ Array = Any
 
 
 def sources(size: int) -> Iterator[Array]:
-    """Arrays to be sent, in turn: so many that a small one has left the processor's caches before it
-    is used again, as in any real program."""
+    """Arrays to be sent, in turn: so many that a small one has left the processor's caches before
+    it is used again, as in any real program.
+    """
     arrays = [
         numpy.ones(size, dtype=numpy.uint8) for _ in range(max(1, min(128, 128 * MIB // size)))
     ]

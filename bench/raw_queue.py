@@ -1,9 +1,10 @@
 """What queues are compared with: `python -m bench.raw_queue SIDE KIND DIRECTORY`.
 
-`stream`: a server that holds the items, asyncio streams on a unix socket, each put awaited until the
-server has it, each get a question of its own: `serve stream`, `serve produce` and `call stream` are its
-three processes. `mp`: `multiprocessing.Queue`, whose put returns before the item has left the process.
-Items are `ITEM` bytes, all different; pickle sends an object that is repeated only once.
+`stream`: a server that holds the items, asyncio streams on a unix socket, each put awaited until
+the server has it, each get a question of its own: `serve stream`, `serve produce` and `call stream`
+are its three processes. `mp`: `multiprocessing.Queue`, whose put returns before the item has left
+the process. Items are `ITEM` bytes, all different; pickle sends an object that is repeated only
+once.
 """
 
 from __future__ import annotations

@@ -2,12 +2,14 @@
 
 KIND is
 
-- `unix`: asyncio's `Protocol` on a unix socket, 64 bytes there and back and nothing else: no ids, no
-  encoding; answers come in the order of the questions. `call` asks all servers that there are at once.
+- `unix`: asyncio's `Protocol` on a unix socket, 64 bytes there and back and nothing else: no ids,
+  no encoding; answers come in the order of the questions. `call` asks all servers that there are at
+  once.
 - `busy`: the same, where the server's main thread runs pure Python and its loop another one.
-- `zmq`: pyzmq's DEALER and ROUTER over TCP as a plain blocking program, with the same message sizes as
-  a minimal RPC has (an id and the payload, in msgpack): one by one, and in bursts of 1,000.
-- `zmq-loop`: the same, driven by an event loop: the descriptor in `add_reader`, drained until EAGAIN.
+- `zmq`: pyzmq's DEALER and ROUTER over TCP as a plain blocking program, with the same message sizes
+  as a minimal RPC has (an id and the payload, in msgpack): one by one, and in bursts of 1,000.
+- `zmq-loop`: the same, driven by an event loop: the descriptor in `add_reader`, drained until
+  EAGAIN.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """One of four workers is killed: how long until all four are back behind a barrier.
 
-The workers import torch, form a gloo group and all-reduce in a loop. `kill -9` hits rank 2; the clock stops
-when all four workers of the next attempt have formed their group again and passed `dist.barrier()`.
-Compared with torchrun `--max-restarts 3`. It runs with TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1: without that,
-torchrun of torch 2.13 does not come back from such a death at all (the new ranks wait in the old store).
+The workers import torch, form a gloo group and all-reduce in a loop. `kill -9` hits rank 2; the
+clock stops when all four workers of the next attempt have formed their group again and passed
+`dist.barrier()`. Compared with torchrun `--max-restarts 3`. It runs with
+TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1: without that, torchrun of torch 2.13 does not come back from
+such a death at all (the new ranks wait in the old store).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Calls between two processes: sequential p50 and p99, and calls a second with 1,000 outstanding.
 
-Three parts: `same` host (a launched job; its processes find their quickest way to each other themselves)
-against a raw asyncio `Protocol` on a unix socket; between `hosts` (ZeroMQ over TCP loopback) against
-pyzmq that carries the same payload, and encrypted, as in a job, against not; and beside a `busy` trainer,
-whose main thread runs pure Python. All our calls have deadlines.
+Three parts: `same` host (a launched job; its processes find their quickest way to each other
+themselves) against a raw asyncio `Protocol` on a unix socket; between `hosts` (ZeroMQ over TCP
+loopback) against pyzmq that carries the same payload, and encrypted, as in a job, against not; and
+beside a `busy` trainer, whose main thread runs pure Python. All our calls have deadlines.
 """
 
 from __future__ import annotations

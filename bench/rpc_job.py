@@ -1,8 +1,8 @@
 """The programs of the jobs that `bench.rpc` and `bench.group` launch.
 
-Run as `-m bench.rpc_job METHOD [all]` it is the caller: a coroutine on the loop of its own node. `block` and
-`block_all` are plain callers, whose answers are waited for with `.result()`. They call the role "server":
-one member as fast as they can, or all members and gather.
+Run as `-m bench.rpc_job METHOD [all]` it is the caller: a coroutine on the loop of its own node.
+`block` and `block_all` are plain callers, whose answers are waited for with `.result()`. They call
+the role "server": one member as fast as they can, or all members and gather.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
 """Two processes as on two hosts: our endpoints, ZeroMQ over TCP loopback.
 
-`python -m bench.tcp_peers SIDE KIND DIRECTORY`: SIDE is serve or call, KIND `small` (64 bytes there and
-back, with deadlines) or a number of MiB (arrays of that size as the argument, see `bench.tensor`). The
-caller is a coroutine on the endpoint's loop. With `-curve` behind the kind the connection is encrypted, as it always is
-in a job.
+`python -m bench.tcp_peers SIDE KIND DIRECTORY`: SIDE is serve or call, KIND `small` (64 bytes there
+and back, with deadlines) or a number of MiB (arrays of that size as the argument, see
+`bench.tensor`). The caller is a coroutine on the endpoint's loop. With `-curve` behind the kind the
+connection is encrypted, as it always is in a job.
 """
 
 from __future__ import annotations

@@ -1,12 +1,13 @@
 """A large array as the argument of a call: 1, 64 and 512 MiB, the call and its answer.
 
-Two parts: `same` host (a launched job) against memcpy of the same bytes; between `hosts` (ZeroMQ over TCP
-loopback) against `sendall` and `recv_into`. "First use" is the first call with such an array in fresh
-processes; it also makes the link, but for the side that has made one call without an array before. "Warm" is a stream
-of calls, up to 64 MiB but no more than eight of them under way, which is what copies of the same bytes can be held
-against; "one by one" has the way there and back in each figure. The callee gets an array that it may read and write,
-and does nothing with it; in a second figure it reads every byte. That nobody sees what a callee writes into its array
-is looked at in each turn.
+Two parts: `same` host (a launched job) against memcpy of the same bytes; between `hosts` (ZeroMQ
+over TCP loopback) against `sendall` and `recv_into`. "First use" is the first call with such an
+array in fresh processes; it also makes the link, but for the side that has made one call without an
+array before. "Warm" is a stream of calls, up to 64 MiB but no more than eight of them under way,
+which is what copies of the same bytes can be held against; "one by one" has the way there and back
+in each figure. The callee gets an array that it may read and write, and does nothing with it; in a
+second figure it reads every byte. That nobody sees what a callee writes into its array is looked at
+in each turn.
 """
 
 from __future__ import annotations

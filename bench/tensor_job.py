@@ -1,5 +1,7 @@
-"""The program of the jobs that `bench.tensor` launches: `-m bench.tensor_job MIB WHAT` is the caller, `Sink` the role
-"sink" of two members. "all" also looks whether views are what they should be; "first" is the first use, with a link."""
+"""The program of the jobs that `bench.tensor` launches: `-m bench.tensor_job MIB WHAT` is the
+caller, `Sink` the role "sink" of two members. "all" also looks whether views are what they should
+be; "first" is the first use, with a link.
+"""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """What the measured processes share: how calls are timed, and how figures get to the measurement.
 
-Both sides of a comparison are timed by this code. It knows nothing of the runtime, and neither does what
-is measured as a limit. `BENCH_SCALE` in the environment (`--scale`) makes every count and duration smaller
-or larger; the figures of a small scale say only that a measurement works.
+Both sides of a comparison are timed by this code. It knows nothing of the runtime, and neither does
+what is measured as a limit. `BENCH_SCALE` in the environment (`--scale`) makes every count and
+duration smaller or larger; the figures of a small scale say only that a measurement works.
 """
 
 from __future__ import annotations
@@ -41,7 +41,9 @@ def scaled_s(seconds: float) -> float:
 
 
 async def one_by_one(start: Callable[[], Awaitable[Any]], count: int) -> list[float]:
-    """Seconds that each of `count` calls took, one after the other, after a tenth as many unmeasured."""
+    """Seconds that each of `count` calls took, one after the other, after a tenth as many
+    unmeasured.
+    """
     for _ in range(count // 10 + 1):
         assert await start() == PAYLOAD
     seconds = []

@@ -1,4 +1,6 @@
-"""A group of 8 workers beside 8 actors of Ray: `python -m bench.worker_groups PYTHON`, of an environment that has Ray."""
+"""A group of 8 workers beside 8 actors of Ray: `python -m bench.worker_groups PYTHON`, of an
+environment that has Ray.
+"""
 
 from __future__ import annotations
 

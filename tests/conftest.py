@@ -1,10 +1,10 @@
 """What every test must leave behind: nothing.
 
-An autouse guard looks at this process before and after each test: asyncio tasks, threads, sockets, child
-processes, runtime directories, shared memory. What is new and does not go away within a moment fails the test
-that made it. Asynchronous unit tests also fail when code of the package blocks the event loop (`blockbuster`);
-tests of real processes may block, since they are made of waiting. A test that must block says so with
-`@pytest.mark.may_block`.
+An autouse guard looks at this process before and after each test: asyncio tasks, threads, sockets,
+child processes, runtime directories, shared memory. What is new and does not go away within a
+moment fails the test that made it. Asynchronous unit tests also fail when code of the package
+blocks the event loop (`blockbuster`); tests of real processes may block, since they are made of
+waiting. A test that must block says so with `@pytest.mark.may_block`.
 """
 
 from __future__ import annotations
@@ -45,13 +45,16 @@ _GRACE_S = float(os.environ.get("RUNTIME_TEST_GRACE_S", "5.0"))
 """How long threads, sockets and children that are on their way out may take."""
 
 _LASTING_THREADS = ("zmq.utils.garbage",)
-"""Modules of threads that a library starts once and keeps: pyzmq's, which lets go of large buffers that were sent."""
+"""Modules of threads that a library starts once and keeps: pyzmq's, which lets go of large buffers
+that were sent.
+"""
 
 _HELPERS = ("multiprocessing.resource_tracker", "multiprocessing.forkserver")
 """Children that the standard library starts once and keeps until the interpreter ends."""
 
 
-# The same cases in each run, however slow the machine is. `--hypothesis-profile=default` tries others.
+# The same cases in each run, however slow the machine is. `--hypothesis-profile=default` tries
+# others.
 settings.register_profile(
     "seeded", derandomize=True, deadline=None, suppress_health_check=list(HealthCheck)
 )
@@ -81,7 +84,10 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.fixture(scope="session", autouse=True)
 def _runtime_dir() -> Iterator[Path]:
-    """A runtime directory of this test run only: what is left in it is ours. Short, for ipc paths."""
+    """A runtime directory of this test run only: what is left in it is ours.
+
+    Short, for ipc paths.
+    """
     path = Path(tempfile.mkdtemp(prefix="rt-", dir="/tmp"))
     before = os.environ.get("XDG_RUNTIME_DIR")
     os.environ["XDG_RUNTIME_DIR"] = str(path)
@@ -111,7 +117,9 @@ def directory() -> Iterator[Path]:
 
 @pytest.fixture(scope="session", autouse=True)
 def _idle_loop() -> Iterator[None]:
-    """A loop for plugins that ask for the current one outside of any test (looptime does), closed at the end."""
+    """A loop for plugins that ask for the current one outside of any test (looptime does), closed
+    at the end.
+    """
     loop = asyncio.new_event_loop()
     asyncio.set_event_loop(loop)
     yield
@@ -121,7 +129,9 @@ def _idle_loop() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _logging_as_it_was() -> Iterator[None]:
-    """What `configure_logging` set in a test ends with it: `caplog` of the next one sees our records."""
+    """What `configure_logging` set in a test ends with it: `caplog` of the next one sees our
+    records.
+    """
     ours = logging.getLogger("runtime")
     before = (list(ours.handlers), ours.level, ours.propagate)
     yield
@@ -135,7 +145,9 @@ def _logging_as_it_was() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def _nothing_left_behind(_runtime_dir: Path, _idle_loop: None) -> Iterator[None]:
-    """Fail the test that leaves a thread, socket, child process, runtime directory or shared memory."""
+    """Fail the test that leaves a thread, socket, child process, runtime directory or shared
+    memory.
+    """
     threads, sockets, others = set(threading.enumerate()), _sockets(), frozenset(all_pids())
     files, memory = _runtime_entries(_runtime_dir), shared_memory()
     yield
@@ -152,7 +164,9 @@ def _nothing_left_behind(_runtime_dir: Path, _idle_loop: None) -> Iterator[None]
 
 @pytest.fixture(autouse=True)
 def _loop_is_clean(_nothing_left_behind: None, request: pytest.FixtureRequest) -> Iterator[None]:
-    """Asynchronous tests: no task outlives the test, and (unit tests) nothing of ours blocks the loop."""
+    """Asynchronous tests: no task outlives the test, and (unit tests) nothing of ours blocks the
+    loop.
+    """
     if not inspect.iscoroutinefunction(getattr(request.node, "obj", None)):
         yield
         return
@@ -217,7 +231,8 @@ def _sockets() -> set[str]:
 def _children(*, besides: frozenset[int]) -> set[str]:
     """Our living children and theirs but for those with pids of before, as they print.
 
-    Only what is new is looked at: to read of all processes whose children they are takes longer than most tests.
+    Only what is new is looked at: to read of all processes whose children they are takes longer
+    than most tests.
     """
     new = {pid: process for pid in all_pids() if pid not in besides and (process := look_at(pid))}
     return {str(p) for p in new.values() if _is_ours(p, new) and not _is_helper(p)}

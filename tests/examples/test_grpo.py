@@ -1,4 +1,6 @@
-"""The second example as a user runs it, small: the reward rises, also when its processes are killed."""
+"""The second example as a user runs it, small: the reward rises, also when its processes are
+killed.
+"""
 
 from __future__ import annotations
 
@@ -140,7 +142,8 @@ def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_o
 ) -> None:
     job = start(launch, tmp_path)
     at_step(job, 10)
-    # Both: the trainers are soon without samples then, and give out no weights by themselves any more.
+    # Both: the trainers are soon without samples then, and give out no weights by themselves any
+    # more.
     kill(job, "rollout.0", "rollout.1")
     for rank in (0, 1):
         assert noted(job, f"sampled.rollout.{rank}.1") >= 10

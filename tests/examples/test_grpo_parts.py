@@ -1,4 +1,7 @@
-"""The parts of the second example that can be called without a job. The job itself: tests/examples/test_grpo.py."""
+"""The parts of the second example that can be called without a job.
+
+The job itself: tests/examples/test_grpo.py.
+"""
 
 from __future__ import annotations
 

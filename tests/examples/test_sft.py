@@ -1,4 +1,6 @@
-"""The main example as a user runs it, small: it learns, and whatever is killed, the weights come out the same."""
+"""The main example as a user runs it, small: it learns, and whatever is killed, the weights come
+out the same.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The parts of the main example that can be called without a job. The job itself: tests/examples/test_sft.py."""
+"""The parts of the main example that can be called without a job.
+
+The job itself: tests/examples/test_sft.py.
+"""
 
 from __future__ import annotations
 

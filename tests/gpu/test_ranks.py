@@ -1,4 +1,6 @@
-"""Ranks of elastic roles on GPUs: their device in every thread, their process group, and its failures."""
+"""Ranks of elastic roles on GPUs: their device in every thread, their process group, and its
+failures.
+"""
 
 import json
 import re

@@ -1,4 +1,5 @@
-"""Jobs over three hosts under random faults, two at once: whichever they are, the end is one of theirs, in time and clean.
+"""Jobs over three hosts under random faults, two at once: whichever they are, the end is one of
+theirs, in time and clean.
 
 `RUNTIME_TEST_SEEDS=17:3` plays the three rounds from seed 17 on (by default six from 0 on).
 """
@@ -32,7 +33,9 @@ _FIRST, _COUNT = map(int, os.environ.get("RUNTIME_TEST_SEEDS", "0:6").split(":")
 
 
 class Fault(NamedTuple):
-    """What may come of a fault: the job's exit code (0: nothing), and the hosts one of which is named."""
+    """What may come of a fault: the job's exit code (0: nothing), and the hosts one of which is
+    named.
+    """
 
     code: int
     named: tuple[str, ...] = ()

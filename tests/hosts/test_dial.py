@@ -1,4 +1,6 @@
-"""Dialling real hosts through the system's ssh: what answers, what is said of what does not, what stays behind."""
+"""Dialling real hosts through the system's ssh: what answers, what is said of what does not, what
+stays behind.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +125,9 @@ def test_agents_answer_and_say_what_they_are_and_nothing_of_them_stays(
 
 
 class Faults:
-    """Host 3 has another torch, host 4 no package, host 5 is silent; host 1 knows names only by their keys."""
+    """Host 3 has another torch, host 4 no package, host 5 is silent; host 1 knows names only by
+    their keys.
+    """
 
     def __init__(self, hosts: Hosts, folder: Path) -> None:
         state = hosts.state

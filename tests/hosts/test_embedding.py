@@ -16,7 +16,9 @@ from tests.support.testbed.slurm import run_slurm
 
 @pytest.mark.timeout(480)  # torch is imported ten times
 def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Write) -> None:
-    """Only the node whose rank died counts the restart, and the store still has the keys of all earlier rounds."""
+    """Only the node whose rank died counts the restart, and the store still has the keys of all
+    earlier rounds.
+    """
     script = write(
         "train.py",
         """

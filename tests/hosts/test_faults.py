@@ -1,7 +1,9 @@
-"""Jobs over three hosts, by ssh: whatever fails, the right code and name come in time and nothing is left.
+"""Jobs over three hosts, by ssh: whatever fails, the right code and name come in time and nothing
+is left.
 
-Of the faults on one host (`test_deaths.py`) only those stand here that go another way when they are far off;
-the rest is what only hosts can do: lose power, hang, lose their cable, their ssh, their disk.
+Of the faults on one host (`test_deaths.py`) only those stand here that go another way when they are
+far off; the rest is what only hosts can do: lose power, hang, lose their cable, their ssh, their
+disk.
 """
 
 from __future__ import annotations
@@ -82,7 +84,9 @@ def start(hosts: Hosts, tmp_path: Path) -> Iterator[Start]:
 
 
 def ends(job: HostsJob, code: int, *words: str, within: float = TIMEOUT_S + 2) -> None:
-    """The launcher ends in time with `code` and a box that says `words`, and nothing is left anywhere."""
+    """The launcher ends in time with `code` and a box that says `words`, and nothing is left
+    anywhere.
+    """
     began = time.monotonic()
     assert job.wait(within + 15) == code, job.describe()
     took = time.monotonic() - began

@@ -1,6 +1,8 @@
-"""Hosts lose power, and the job goes on: on fewer, on a spare, on one that joins. Nodes that are started by hand.
+"""Hosts lose power, and the job goes on: on fewer, on a spare, on one that joins. Nodes that are
+started by hand.
 
-Among the long tests, RUNTIME_TEST_MOMENTS=n cuts the power at n seeded moments of a job's start and work.
+Among the long tests, RUNTIME_TEST_MOMENTS=n cuts the power at n seeded moments of a job's start and
+work.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""The master's host loses power or its cable. RUNTIME_TEST_MOMENTS=n tries n more seeded moments."""
+"""The master's host loses power or its cable.
+
+RUNTIME_TEST_MOMENTS=n tries n more seeded moments.
+"""
 
 import json
 import os

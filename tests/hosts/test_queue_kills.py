@@ -1,4 +1,5 @@
-"""Producers and consumers of a queue are killed at random moments, on the owner's host and on others.
+"""Producers and consumers of a queue are killed at random moments, on the owner's host and on
+others.
 
 RUNTIME_TEST_KILLS=n sets how often each of them is killed.
 """

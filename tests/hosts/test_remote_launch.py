@@ -1,4 +1,6 @@
-"""Launching on other hosts as a user does: what reaches the workers there, and what a wrong host list says."""
+"""Launching on other hosts as a user does: what reaches the workers there, and what a wrong host
+list says.
+"""
 
 from __future__ import annotations
 

@@ -35,7 +35,9 @@ def _slurm(testbed: Hosts) -> Iterator[None]:
 
 @pytest.fixture
 def on_host1(_slurm: None, hosts: Hosts, tmp_path: Path) -> Iterator[Callable[..., list[object]]]:
-    """`on_host1("salloc", "-N3", ...)`: the words of a command that launches a job, with its options."""
+    """`on_host1("salloc", "-N3", ...)`: the words of a command that launches a job, with its
+    options.
+    """
 
     def words(*before: object, options: str = "", script: Path) -> list[object]:
         launcher = (sys.executable, "-m", "runtime.launch", "--log-dir", tmp_path / "logs")

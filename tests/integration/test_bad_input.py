@@ -1,4 +1,6 @@
-"""Wrong input: exit 2, one clear line on what is wrong and what is allowed, no traceback, nothing started."""
+"""Wrong input: exit 2, one clear line on what is wrong and what is allowed, no traceback, nothing
+started.
+"""
 
 from __future__ import annotations
 
@@ -32,8 +34,11 @@ def refused(job: Job, *words: str, code: int = 2) -> str:
 
 @pytest.fixture
 def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Told:
-    """`told(options, words)`: these words are said against these options. The launcher's own way from its
-    command line to its plan, in this process; that of the tests with `launch` leads through it, too."""
+    """`told(options, words)`: these words are said against these options.
+
+    The launcher's own way from its command line to its plan, in this process; that of the tests
+    with `launch` leads through it, too.
+    """
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
 

@@ -1,4 +1,6 @@
-"""The turns of the measurements in `bench/`, each with few repetitions: that they work, not what they find."""
+"""The turns of the measurements in `bench/`, each with few repetitions: that they work, not what
+they find.
+"""
 
 from __future__ import annotations
 

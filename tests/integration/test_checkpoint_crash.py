@@ -1,7 +1,8 @@
-"""Checkpoints and what happens to processes and disks: SIGKILL anywhere, a full disk, two writers at once.
+"""Checkpoints and what happens to processes and disks: SIGKILL anywhere, a full disk, two writers
+at once.
 
-The programs below run in processes of their own. Every checkpoint's content follows from its step, so that
-whoever reads one knows whether it is whole.
+The programs below run in processes of their own. Every checkpoint's content follows from its step,
+so that whoever reads one knows whether it is whole.
 """
 
 from __future__ import annotations

@@ -99,7 +99,10 @@ def test_two_jobs_side_by_side_do_not_see_each_other(write: Write, launch: Launc
 
 
 def test_a_job_starts_beside_what_a_killed_one_may_have_left(write: Write, launch: Launch) -> None:
-    """Everything of a job killed at once: launcher, agent, workers. The next one is not disturbed."""
+    """Everything of a job killed at once: launcher, agent, workers.
+
+    The next one is not disturbed.
+    """
     script = write("train.py", WRITE_PID + SLEEP_FOR_LONG)
     job = launch(*TWO, script)
     job.worker_pid(0)
@@ -153,7 +156,8 @@ open(f"shares{rank}", "w").close()
 time.sleep(600)
 """
 )
-"""Holds shared memory and a semaphore, both with names, as a DataLoader with spawned workers does."""
+"""Holds shared memory and a semaphore, both with names, as a DataLoader with spawned workers does.
+"""
 
 
 @pytest.mark.parametrize(

@@ -95,8 +95,8 @@ except runtime.BarrierBroken as broken:
 def test_a_member_that_waits_longer_than_the_heartbeat_timeout_stays_alive(
     write: Write, launch: Launch
 ) -> None:
-    # 2 s is the time after which a host that says nothing is lost; rank 0 sits in the barrier for longer,
-    # rank 1 holds the interpreter lock for as long, which stops its peer thread, too.
+    # 2 s is the time after which a host that says nothing is lost; rank 0 sits in the barrier for
+    # longer, rank 1 holds the interpreter lock for as long, which stops its peer thread, too.
     write(
         "train.py",
         """

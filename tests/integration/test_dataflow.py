@@ -1,4 +1,7 @@
-"""Pipelines on threads and in processes. A *case* is a function here, which a program of its own runs in either."""
+"""Pipelines on threads and in processes.
+
+A *case* is a function here, which a program of its own runs in either.
+"""
 
 import inspect
 import itertools

@@ -1,8 +1,10 @@
-"""Whatever dies, wherever: the right exit code, the first failure named, and nothing of the job left.
+"""Whatever dies, wherever: the right exit code, the first failure named, and nothing of the job
+left.
 
-Each test kills something (or lets it fail) in a real job and looks at it from outside. The issue's list is
-the order of this file: workers that end by themselves, workers that are killed, entries that cannot be run,
-the processes of ours, the user at the terminal, time running out, and workers with habits of their own.
+Each test kills something (or lets it fail) in a real job and looks at it from outside. The issue's
+list is the order of this file: workers that end by themselves, workers that are killed, entries
+that cannot be run, the processes of ours, the user at the terminal, time running out, and workers
+with habits of their own.
 """
 
 from __future__ import annotations

@@ -186,8 +186,11 @@ def outside(tmp_path: Path) -> Iterator[Outside]:
 
 
 def test_three_restarts_in_a_row_under_torchrun(outside: Outside, write: Write) -> None:
-    """The process group comes not at all, before `init`, after it. Rank 0 serves the store: that of the agents keeps
-    gloo's old addresses, which torch itself does not survive."""
+    """The process group comes not at all, before `init`, after it.
+
+    Rank 0 serves the store: that of the agents keeps gloo's old addresses, which torch itself does
+    not survive.
+    """
     script = write("train.py", RESTARTED)
     words = ("--standalone", "--nproc-per-node=2", "--max-restarts=3", "--monitor-interval=0.3")
     outside.start(*TORCHRUN, *words, script, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")

@@ -1,7 +1,7 @@
 """The launcher's exit code is the job's: 0, else the first failing worker's own.
 
-What is killed or cut short is in `test_deaths.py`, what is refused in `test_bad_input.py`; more ways in which
-a script can end are in `tests/integration/test_worker.py`.
+What is killed or cut short is in `test_deaths.py`, what is refused in `test_bad_input.py`; more
+ways in which a script can end are in `tests/integration/test_worker.py`.
 """
 
 from __future__ import annotations

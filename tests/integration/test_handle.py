@@ -1,4 +1,6 @@
-"""Jobs that programs start, drive and attach to: scripts, the REPL, a Jupyter kernel, on one host and on several."""
+"""Jobs that programs start, drive and attach to: scripts, the REPL, a Jupyter kernel, on one host
+and on several.
+"""
 
 import os
 import signal

@@ -1,5 +1,6 @@
-"""What is handed over arrives as it was, though both sides change it at once: random programs of calls, results,
-streams, queue items and broadcasts, by each way that they can take."""
+"""What is handed over arrives as it was, though both sides change it at once: random programs of
+calls, results, streams, queue items and broadcasts, by each way that they can take.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""The launcher, its agent and its workers as a user meets them: what the death and output tests leave out."""
+"""The launcher, its agent and its workers as a user meets them: what the death and output tests
+leave out.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,8 @@
-"""What workers print arrives: whole lines with their rank on the console, the exact bytes in the files.
+"""What workers print arrives: whole lines with their rank on the console, the exact bytes in the
+files.
 
-Nothing is lost, whatever the lines look like, however many there are, and however slowly they are read.
+Nothing is lost, whatever the lines look like, however many there are, and however slowly they are
+read.
 """
 
 from __future__ import annotations
@@ -218,7 +220,9 @@ def test_stdout_may_be_a_file(write: Write, launch: Launch, tmp_path: Path) -> N
 
 @pytest.mark.timeout(120)
 def test_a_slow_reader_holds_the_workers_up_and_loses_nothing(write: Write, launch: Launch) -> None:
-    """40 MB that nobody reads for a while: the workers wait, and the launcher and agent do not grow."""
+    """40 MB that nobody reads for a while: the workers wait, and the launcher and agent do not
+    grow.
+    """
     count, times = 35_000, 12
     job = launch(*TWO, write("train.py", FLOOD), str(count), str(times), read_output=False)
     pipe = job.popen.stdout

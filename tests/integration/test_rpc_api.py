@@ -1,4 +1,5 @@
-"""Every way to call, between the processes of a real job: one job runs all of `support/api_program.py`.
+"""Every way to call, between the processes of a real job: one job runs all of
+`support/api_program.py`.
 
 And the example of typed stubs, as its README says.
 """

@@ -1,6 +1,8 @@
-"""What calls mean when there are very many of them at once: whose answer, which order, what is left.
+"""What calls mean when there are very many of them at once: whose answer, which order, what is
+left.
 
-One job a transport runs all scenarios of `support/scale_program.py`; each test looks at one of them.
+One job a transport runs all scenarios of `support/scale_program.py`; each test looks at one of
+them.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
-"""Strangers at the door of a running process: who is let in, what the others are told, and what it costs.
+"""Strangers at the door of a running process: who is let in, what the others are told, and what it
+costs.
 
-`RUNTIME_FUZZ_FRAMES=1000000` has the test of changed frames send that many (three minutes); CI sends fewer.
+`RUNTIME_FUZZ_FRAMES=1000000` has the test of changed frames send that many (three minutes); CI
+sends fewer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,6 @@
-"""How the workers of a real job reach each other: by unix sockets and shared memory, or all by ZeroMQ."""
+"""How the workers of a real job reach each other: by unix sockets and shared memory, or all by
+ZeroMQ.
+"""
 
 from __future__ import annotations
 

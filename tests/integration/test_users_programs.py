@@ -1,7 +1,7 @@
 """A job as users of unified runtimes write it, with nothing of ours but the imports.
 
-One module of plain functions says what the roles offer; methods of entry classes provide it; a function
-drives. The pieces stand in one job, and what each gives is compared at its end.
+One module of plain functions says what the roles offer; methods of entry classes provide it; a
+function drives. The pieces stand in one job, and what each gives is compared at its end.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A worker process from its first instruction to its exit code. Real processes: that is what it is about."""
+"""A worker process from its first instruction to its exit code.
+
+Real processes: that is what it is about.
+"""
 
 from __future__ import annotations
 

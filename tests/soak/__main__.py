@@ -1,4 +1,7 @@
-"""Play one soak by hand, as root: `python -m tests.soak SEED`. The exit code is 1 on a violation."""
+"""Play one soak by hand, as root: `python -m tests.soak SEED`.
+
+The exit code is 1 on a violation.
+"""
 
 import argparse
 import shutil

@@ -5,8 +5,8 @@
     buffer    owns the queue
     grading   drives a worker group
 
-The job ends in order once the file "stop" exists. With `RUNTIME_SOAK_BROKEN` it is wrong on purpose,
-in one way for each check.
+The job ends in order once the file "stop" exists. With `RUNTIME_SOAK_BROKEN` it is wrong on
+purpose, in one way for each check.
 """
 
 import itertools

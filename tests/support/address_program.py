@@ -1,4 +1,6 @@
-"""Dials the hosts that it is told, has addresses chosen for them, and prints which, or why not, as JSON."""
+"""Dials the hosts that it is told, has addresses chosen for them, and prints which, or why not, as
+JSON.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""The program of `test_rpc_api.py`: workers that serve, and a driver that calls them in every way there is.
+"""The program of `test_rpc_api.py`: workers that serve, and a driver that calls them in every way
+there is.
 
-The driver writes what each scenario found to `results.json` in its working directory; one that raises
-writes the error's name and text.
+The driver writes what each scenario found to `results.json` in its working directory; one that
+raises writes the error's name and text.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The launcher's dialling as a program, to be run on a test host: `dial_program.py HOSTS SETTINGS [hold]`.
+"""The launcher's dialling as a program, to be run on a test host:
+`dial_program.py HOSTS SETTINGS [hold]`.
 
-HOSTS is JSON, a list of the fields of each `Host`; SETTINGS those of `DialSettings`. Prints one line of JSON:
-the agents' hellos or the failures, and the seconds that it took. With `hold` it then keeps the links until its
-input ends, and prints a line for each link that ends before.
+HOSTS is JSON, a list of the fields of each `Host`; SETTINGS those of `DialSettings`. Prints one
+line of JSON: the agents' hellos or the failures, and the seconds that it took. With `hold` it then
+keeps the links until its input ends, and prints a line for each link that ends before.
 """
 
 from __future__ import annotations

@@ -46,7 +46,10 @@ def launch(tmp_path: Path) -> Iterator[Callable[..., Job]]:
 
 @pytest.fixture
 def shell(tmp_path: Path) -> Callable[..., str]:
-    """`shell(script, code=0)`: what bash prints on both streams. It runs in the test's folder, which is its home, too."""
+    """`shell(script, code=0)`: what bash prints on both streams.
+
+    It runs in the test's folder, which is its home, too.
+    """
 
     def shell(script: str, code: int = 0, timeout: float = 170) -> str:
         path = f"{os.path.dirname(sys.executable)}:{os.environ['PATH']}"

@@ -1,7 +1,9 @@
-"""The program of `test_handover.py`: `near` and `far` give each other arrays in every way there is, and change them as soon
-as they have handed them over. Each array holds one number throughout, so that anything else is a wrong or half-old value.
+"""The program of `test_handover.py`: `near` and `far` give each other arrays in every way there is,
+and change them as soon as they have handed them over. Each array holds one number throughout, so
+that anything else is a wrong or half-old value.
 
-RUNTIME_TEST_HANDOVERS: so many random programs, other ones each time; without it a few, the same each time.
+RUNTIME_TEST_HANDOVERS: so many random programs, other ones each time; without it a few, the same
+each time.
 """
 
 from __future__ import annotations

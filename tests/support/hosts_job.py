@@ -1,7 +1,9 @@
-"""A job over the testbed's hosts, started on one of them as a user starts it, and watched from outside.
+"""A job over the testbed's hosts, started on one of them as a user starts it, and watched from
+outside.
 
-Processes are found by host and command line, and named by this machine's pids. What is left of a job is looked
-for on every host that has power: processes, anything in /tmp that was not there before, shared memory.
+Processes are found by host and command line, and named by this machine's pids. What is left of a
+job is looked for on every host that has power: processes, anything in /tmp that was not there
+before, shared memory.
 """
 
 from __future__ import annotations
@@ -28,7 +30,10 @@ SESSION = r"sshd: root@notty"
 
 
 class HostsJob:
-    """`python -m runtime.launch` on the host `launcher`. `out` and `err` are what it has printed so far."""
+    """`python -m runtime.launch` on the host `launcher`.
+
+    `out` and `err` are what it has printed so far.
+    """
 
     def __init__(
         self,
@@ -118,7 +123,8 @@ class HostsJob:
     # -- after it -----------------------------------------------------------------------------
 
     def assert_nothing_left(self, within: float = 5.0, but: Collection[str] = ()) -> None:
-        """No process, file in /tmp or shared memory of this job on any host that has power, `but` for these.
+        """No process, file in /tmp or shared memory of this job on any host that has power, `but`
+        for these.
 
         An `sshd` whose other end was cut off is no matter: it waits for TCP to give up.
         """
@@ -146,7 +152,9 @@ class HostsJob:
 
 
 def _things(hosts: Hosts, host: str) -> set[str]:
-    """What stands in the folders that every host has for itself, but for the shared ones below them."""
+    """What stands in the folders that every host has for itself, but for the shared ones below
+    them.
+    """
     if not hosts.has_power(host):
         return set()
     tmp, memory = hosts.path(host, "/tmp"), hosts.path(host, "/dev/shm")

@@ -1,7 +1,8 @@
 """One job started as a user starts it, `python -m runtime.launch …`, and watched from outside.
 
-Nothing here imports the package: what the tests assert is what a user sees, exit code, text, files and what
-is left of it. Every wait is bounded, and says at its end what it waited for and what the job had printed.
+Nothing here imports the package: what the tests assert is what a user sees, exit code, text, files
+and what is left of it. Every wait is bounded, and says at its end what it waited for and what the
+job had printed.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ FRAME_OF_OURS = re.compile(rf'File "{re.escape(str(ROOT / "runtime"))}/')
 
 
 class Stream:
-    """What came out of one pipe or terminal so far. A thread reads it to its end and owns the descriptor.
+    """What came out of one pipe or terminal so far. A thread reads it to its end and owns the
+    descriptor.
 
     It never sits in `read`: a thread that did would keep a terminal open that is to be hung up.
     """
@@ -81,10 +83,11 @@ class Stream:
 class Job:
     """A launcher process of its own session, with its output, its processes and its directories.
 
-    `options` are the arguments after `-m runtime.launch` (or another `program`). `terminal=True` gives it a controlling terminal
-    as its standard streams (`out` then holds both); with `read_output=False` the test reads `popen.stdout`
-    and `popen.stderr` itself; `out_file` takes stdout instead of a pipe. The runtime directory and TMPDIR
-    are this job's own, so that what is left in them is known to be its.
+    `options` are the arguments after `-m runtime.launch` (or another `program`). `terminal=True`
+    gives it a controlling terminal as its standard streams (`out` then holds both); with
+    `read_output=False` the test reads `popen.stdout` and `popen.stderr` itself; `out_file` takes
+    stdout instead of a pipe. The runtime directory and TMPDIR are this job's own, so that what is
+    left in them is known to be its.
     """
 
     def __init__(
@@ -233,7 +236,9 @@ class Job:
     # -- its processes ---------------------------------------------------------------------------
 
     def processes(self) -> list[Process]:
-        """Every living process of this job, oldest first, also those that changed their environment."""
+        """Every living process of this job, oldest first, also those that changed their
+        environment.
+        """
         for process in processes.with_marker(self.marker):
             self._seen[process.pid, process.started] = process
         alive = []

@@ -1,7 +1,7 @@
 """Looking at the processes, sockets and shared memory of this machine by way of /proc (Linux).
 
-A process belongs to a job when its environment holds the job's marker; a process that cannot be read
-(it ended, or it is another user's) belongs to nobody. Zombies count as gone.
+A process belongs to a job when its environment holds the job's marker; a process that cannot be
+read (it ended, or it is another user's) belongs to nobody. Zombies count as gone.
 """
 
 from __future__ import annotations
@@ -17,7 +17,10 @@ _SHM = Path("/dev/shm")
 
 @dataclass(frozen=True)
 class Process:
-    """One process as it was when looked at. `started`: clock ticks since boot; with `pid` it is unique."""
+    """One process as it was when looked at.
+
+    `started`: clock ticks since boot; with `pid` it is unique.
+    """
 
     pid: int
     parent: int
@@ -93,8 +96,9 @@ def orphaned_shared_memory(*, since: Collection[str]) -> set[str]:
 
 
 def _inodes_in_use() -> set[int]:
-    """Files of /dev/shm that some process maps or holds open; by inode, since a semaphore is mapped under
-    the temporary name that it was made with."""
+    """Files of /dev/shm that some process maps or holds open; by inode, since a semaphore is mapped
+    under the temporary name that it was made with.
+    """
     used = set()
     for pid in all_pids():
         with contextlib.suppress(OSError):

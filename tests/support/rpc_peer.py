@@ -1,7 +1,7 @@
 """A process with an endpoint on real sockets: `python rpc_peer.py DIRECTORY NAME INCARNATION`.
 
-It listens at "ipc://DIRECTORY/NAME.INCARNATION", says "ready", and ends when its standard input does. Who is
-where is a file: "DIRECTORY/NAME" holds the incarnation that runs now.
+It listens at "ipc://DIRECTORY/NAME.INCARNATION", says "ready", and ends when its standard input
+does. Who is where is a file: "DIRECTORY/NAME" holds the incarnation that runs now.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""The program of `test_rpc_faults.py`: roles that serve, and a driver that tries everything that goes wrong.
+"""The program of `test_rpc_faults.py`: roles that serve, and a driver that tries everything that
+goes wrong.
 
-The driver writes one JSON object per scenario to `results.json` in its working directory: what was raised
-(`error`: class names of its MRO, `text`), how long it took, and what else the test wants to know.
+The driver writes one JSON object per scenario to `results.json` in its working directory: what was
+raised (`error`: class names of its MRO, `text`), how long it took, and what else the test wants to
+know.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""The program of `test_rpc_scale.py`: two roles that call each other, and a driver with thousands of calls.
+"""The program of `test_rpc_scale.py`: two roles that call each other, and a driver with thousands
+of calls.
 
-The driver writes what each scenario found to `results.json` in its working directory. It looks at the inside of
-its own process and, by `left`, of the callee's: calls that are open, tasks on the peer loop, what the arena holds.
+The driver writes what each scenario found to `results.json` in its working directory. It looks at
+the inside of its own process and, by `left`, of the callee's: calls that are open, tasks on the
+peer loop, what the arena holds.
 """
 
 from __future__ import annotations
@@ -26,7 +28,10 @@ SIZES = (10, 3 << 20, 10, LARGE, 40_000)
 
 
 class Node:
-    """What both roles expose. A call that goes "there" goes to the other role, and from there "back"."""
+    """What both roles expose.
+
+    A call that goes "there" goes to the other role, and from there "back".
+    """
 
     def __init__(self) -> None:
         self.noted: list[tuple[int, int]] = []
@@ -202,8 +207,9 @@ class Driver(Node):
         return wrong
 
     def try_more_than_the_window(self) -> Any:
-        """Threads that send much to a slow handler wait, and get their answers; those with little time do not
-        wait longer than that."""
+        """Threads that send much to a slow handler wait, and get their answers; those with little
+        time do not wait longer than that.
+        """
         found: list[Any] = []
 
         def send(number: int) -> None:
@@ -236,7 +242,9 @@ class Driver(Node):
         return found | {"then": server().call("echo", "alive").result(timeout=10)}
 
     def try_cancelled_and_timed_out(self) -> Any:
-        """1,000 calls of each kind of handler, small ones and large ones; half are cancelled, half time out."""
+        """1,000 calls of each kind of handler, small ones and large ones; half are cancelled, half
+        time out.
+        """
         before = [left(), server().call("left").result(timeout=10)]
         outcomes: dict[str, int] = {}
         late = server().options(timeout=0.3)
@@ -284,8 +292,9 @@ def send_numbered(method: str, caller: int) -> None:
 
 
 def left() -> dict[str, int]:
-    """What is under way in this process: open calls of ours, calls of others, tasks on the peer loop; and
-    how many bytes of shared memory the processes of the host use."""
+    """What is under way in this process: open calls of ours, calls of others, tasks on the peer
+    loop; and how many bytes of shared memory the processes of the host use.
+    """
     here = context.get_current()
     found = here.endpoint.statistics()
     unix = here.endpoint._transport._unix
@@ -301,8 +310,9 @@ def left() -> dict[str, int]:
 
 
 def settled(before: list[dict[str, int]]) -> list[dict[str, int]]:
-    """The same counts as `before`, as soon as they are no higher and no slot is in use, at the latest after
-    thirty seconds."""
+    """The same counts as `before`, as soon as they are no higher and no slot is in use, at the
+    latest after thirty seconds.
+    """
     until = time.monotonic() + 30
     while True:
         now = [left(), server().call("left").result(timeout=10)]

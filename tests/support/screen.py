@@ -1,7 +1,7 @@
 """What stands on the screen at the end of a failed job: reading the launcher's own words.
 
-The launcher prints user output with a `[role rank host]` prefix and its own words, the failure box last,
-to stderr. These helpers find the box and state what must be true of every one.
+The launcher prints user output with a `[role rank host]` prefix and its own words, the failure box
+last, to stderr. These helpers find the box and state what must be true of every one.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """A launch on several agents of this machine that pretend to be hosts: `-m tests.support.several`.
 
-PRETENDED_HOSTS is "name:slots,…"; each has an address of its own in 127.0.0.0/8 and a folder of its own. All but ssh
-is as between hosts: TCP, keys, one agent each.
+PRETENDED_HOSTS is "name:slots,…"; each has an address of its own in 127.0.0.0/8 and a folder of its
+own. All but ssh is as between hosts: TCP, keys, one agent each.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""Strangers of all kinds: raw TCP, ZMTP by hand, CURVE with some key or the right one; and the process they visit.
+"""Strangers of all kinds: raw TCP, ZMTP by hand, CURVE with some key or the right one; and the
+process they visit.
 
-`python -m tests.support.strangers DIRECTORY` is that process: a transport at ipc:// in the directory and
-at tcp://127.0.0.1, whose keys come by standard input. It prints its address. A record "how are you" is answered with
-what it has counted and what it uses (`Health`), any other one with itself.
+`python -m tests.support.strangers DIRECTORY` is that process: a transport at ipc:// in the
+directory and at tcp://127.0.0.1, whose keys come by standard input. It prints its address. A record
+"how are you" is answered with what it has counted and what it uses (`Health`), any other one with
+itself.
 """
 
 from __future__ import annotations
@@ -110,7 +112,9 @@ _COMMANDS = [
 
 
 def raw_frames(draw: random.Random) -> list[bytes]:
-    """What one connection without keys sends: mostly a greeting, then commands, most of them changed."""
+    """What one connection without keys sends: mostly a greeting, then commands, most of them
+    changed.
+    """
     head = draw.choice([GREETING, GREETING, GREETING.replace(b"CURVE", b"NULL\0"), b""])
     some = [draw.choice(_COMMANDS) for _ in range(draw.randrange(1, 6))]
     return [head if draw.random() < 0.7 else mutated(head, draw), *(mutated(f, draw) for f in some)]
@@ -186,7 +190,9 @@ def visit_raw(to: Address, sent: list[bytes]) -> bytes:
 def visit_with_keys(
     context: zmq.Context[Any], to: Address, keys: Security | None, draw: random.Random, count: int
 ) -> Iterator[list[bytes]]:
-    """One connection that is let in, says hello (mostly), and sends so many messages that it yields."""
+    """One connection that is let in, says hello (mostly), and sends so many messages that it
+    yields.
+    """
     made = dealer(context, to, keys)
     try:
         if draw.random() < 0.9:

@@ -1,4 +1,5 @@
-"""A job that outlives hosts: trainers with a process group, rollouts that get weights, and feeders of a queue.
+"""A job that outlives hosts: trainers with a process group, rollouts that get weights, and feeders
+of a queue.
 
 It trains until the file "enough" is there. Every process says once where it runs.
 """

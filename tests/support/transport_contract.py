@@ -1,4 +1,7 @@
-"""What every transport promises, as one suite. A subclass gives `network`: what makes transports by peer id."""
+"""What every transport promises, as one suite.
+
+A subclass gives `network`: what makes transports by peer id.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""Check the rules of CUDA on a host with four GPUs. One process serves all, as torch loads slowly."""
+"""Check the rules of CUDA on a host with four GPUs.
+
+One process serves all, as torch loads slowly.
+"""
 
 import ctypes
 import io

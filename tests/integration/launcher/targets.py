@@ -1,4 +1,6 @@
-"""What workers of the tests in this folder run: named to them as "tests.integration.launcher.targets:name"."""
+"""What workers of the tests in this folder run: named to them as
+"tests.integration.launcher.targets:name".
+"""
 
 from __future__ import annotations
 

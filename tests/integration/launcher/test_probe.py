@@ -1,4 +1,6 @@
-"""The probe of addresses with real sockets: agents in this process, each with loopback addresses of its own."""
+"""The probe of addresses with real sockets: agents in this process, each with loopback addresses of
+its own.
+"""
 
 from __future__ import annotations
 

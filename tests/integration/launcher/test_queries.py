@@ -1,4 +1,7 @@
-"""What hosts tell of a job without its agents. The way there is a shell of this machine in place of ssh."""
+"""What hosts tell of a job without its agents.
+
+The way there is a shell of this machine in place of ssh.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,6 @@
-"""What a submission asks Slurm for, and what is said where there is none. (With a real one: test_slurm.py.)"""
+"""What a submission asks Slurm for, and what is said where there is none. (With a real one:
+test_slurm.py.)
+"""
 
 from __future__ import annotations
 

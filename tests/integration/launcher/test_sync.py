@@ -1,4 +1,6 @@
-"""What `--sync` says of an ssh that works, to a host whose login shell does not. (With real hosts: test_sync.py.)"""
+"""What `--sync` says of an ssh that works, to a host whose login shell does not. (With real hosts:
+test_sync.py.)
+"""
 
 from __future__ import annotations
 

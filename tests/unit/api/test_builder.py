@@ -1,4 +1,6 @@
-"""`JobBuilder`: each method, the same job as a file, all mistakes at once, torchrun's command lines."""
+"""`JobBuilder`: each method, the same job as a file, all mistakes at once, torchrun's command
+lines.
+"""
 
 import shlex
 import threading

@@ -149,10 +149,17 @@ class CheckJob:
                 self._expect_result(self._step_timeout_s)
 
     def _record_outcome(self, outcome: report.Outcome) -> None:
-        if outcome.code and not self.record.timed_out:
-            self.record.failure = _describe_failure(outcome)
-            for line in report.format_failure_box(outcome).splitlines():
-                self._record_output(line)
+        """Record why the job has failed, unless the check itself has stopped it."""
+        if not outcome.code or self.record.timed_out:
+            return
+        self.record.failure = _describe_failure(outcome)
+        if outcome.failures:
+            # A worker whose process group did not form adds these details to its error.
+            details = outcome.failures[0].error.get("details", {})
+            self.record.group_stage = details.get("stage", "")
+            self.record.group_timed_out = details.get("timed_out", False)
+        for line in report.format_failure_box(outcome).splitlines():
+            self._record_output(line)
 
     def _record_output(self, line: str) -> None:
         if _NCCL_WARNING in line and not self.record.nccl_warning:

@@ -18,7 +18,6 @@ from runtime.check.records import (
     StepResult,
     Survey,
 )
-from runtime.config import GROUP_LIMIT_VARIABLE
 
 _SLOW_SHARE = 0.5
 """A host whose all-reduce has less than this share of the median bandwidth is pointed out."""
@@ -208,10 +207,9 @@ def _judge_all_reduce(
 
 def _choose_all_reduce_advice(check: Check, job: CheckJobRecord, on_gpus: bool) -> str:
     """Advise on the part that has failed. The ranks meet, and gloo connects, before NCCL does."""
-    # These are the words in which `runtime.worker.process_group` names its steps.
-    if "meeting the other ranks" in job.failure:
+    if job.group_stage == "store":
         return _STORE_ADVICE
-    if "the other ranks with gloo" in job.failure or not on_gpus:
+    if job.group_stage == "gloo" or not on_gpus:
         return _GLOO_ADVICE
     if job.timed_out and not job.results:
         return _UNKNOWN_STEP_ADVICE
@@ -225,7 +223,7 @@ def _judge_unfinished(check: Check, job: CheckJobRecord, host: str, advice: str 
 
     text = job.failure or "the workers ended without a result"
     advice = advice or _ADVICE[check]
-    if job.timed_out or GROUP_LIMIT_VARIABLE in job.failure:
+    if job.timed_out or job.group_timed_out:
         advice += _MAYBE_SLOW
     if job.timed_out and CheckStep.GROUP in job.steps:
         text += f": {_describe_hang(job)}"

@@ -97,6 +97,10 @@ class CheckJobRecord:
     ended: bool = False
     failure: str = ""
     timed_out: bool = False
+    group_stage: str = ""
+    """Where the process group failed to form: "store", "gloo" or "nccl". Otherwise it is ""."""
+    group_timed_out: bool = False
+    """True if the process group gave up at its own time limit."""
     refused: dict[str, str] = field(default_factory=dict)
     """The hosts that the launcher could not use for this job, with the reason."""
     nccl_warning: str = ""

@@ -216,17 +216,23 @@ def test_a_hang_between_hosts_says_how_far_it_got(step, words, advice):
 
 
 @pytest.mark.parametrize(
-    ("step", "advice"),
+    ("stage", "step", "advice"),
     [
-        ("meeting the other ranks at a:29500", "The ranks meet by TCP"),
-        ("connecting to the other ranks with gloo", "GLOO_SOCKET_IFNAME"),
-        ("connecting to the other ranks with NCCL", "NCCL_IB_DISABLE"),
+        ("store", "meeting the other ranks at a:29500", "The ranks meet by TCP"),
+        ("gloo", "connecting to the other ranks with gloo", "GLOO_SOCKET_IFNAME"),
+        ("nccl", "connecting to the other ranks with NCCL", "NCCL_IB_DISABLE"),
     ],
 )
-def test_the_advice_is_for_the_step_that_the_process_group_names(step, advice):
+def test_the_advice_is_for_the_step_that_the_process_group_names(stage, step, advice):
     survey = cluster(host("a"), host("b"))
     failure = f"after 90 s (RUNTIME_PROCESS_GROUP_START_TIMEOUT_S) it is still {step}"
-    cut_short(survey.all_reduce_between, CheckStep.GROUP, failure=failure)
+    cut_short(
+        survey.all_reduce_between,
+        CheckStep.GROUP,
+        failure=failure,
+        group_stage=stage,
+        group_timed_out=True,
+    )
 
     finding, _ = remarks(survey)
     assert finding.text == failure

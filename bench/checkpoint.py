@@ -1,6 +1,7 @@
 """Saving and restoring a state, beside `torch.distributed.checkpoint` with its defaults.
 
-    python -m bench.checkpoint [--mib 1024] [--tensors 128] [--turns 5] [--device cpu] [--dir FOLDER]
+    python -m bench.checkpoint [--mib 1024] [--tensors 128] [--turns 5] [--device cpu]
+                               [--dir FOLDER]
                                [--only MEASUREMENT ...]
 
 One worker of a job runs both sides of each measurement in turn, and the side that begins changes.

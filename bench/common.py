@@ -173,7 +173,7 @@ def take_turns(
 
 
 def wait_until_quiet(limit_s: float = 10.0, busy: float = 0.15) -> bool:
-    """Wait for half a second in which the processors were less than `busy` used, at most `limit_s`."""
+    """Wait up to `limit_s` for half a second in which processor use is below `busy`."""
     until = time.monotonic() + limit_s
     while True:
         if psutil.cpu_percent(interval=0.5) / 100 < busy:

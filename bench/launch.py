@@ -41,7 +41,8 @@ def plain_argv(cwd: Path) -> list[str]:
     starter = cwd / "start_all.py"
     starter.write_text(
         "import os, subprocess, sys\n"
-        "run = [subprocess.Popen([sys.executable, *sys.argv[1:]], env=os.environ | {'RANK': str(i)})\n"
+        "run = [subprocess.Popen([sys.executable, *sys.argv[1:]], env=os.environ | {'RANK': "
+        "str(i)})\n"
         f"       for i in range({WORKERS})]\n"
         "sys.exit(max(p.wait() for p in run))\n"
     )

@@ -31,7 +31,9 @@ with open(os.path.join(sys.argv[1], "first." + os.environ["RANK"]), "w") as file
 """
 ALL_SSH = """
 import subprocess, sys
-running = [subprocess.Popen(["ssh", "-T", host, sys.executable, "-c", "pass"]) for host in sys.argv[1:]]
+running = [
+    subprocess.Popen(["ssh", "-T", host, sys.executable, "-c", "pass"]) for host in sys.argv[1:]
+]
 sys.exit(max(process.wait() for process in running))
 """
 NOTED = """

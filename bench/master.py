@@ -75,7 +75,10 @@ async def master(count: int, keys: Any, pipe: Any) -> None:
         (await session.ask(GetHeartbeats())).quiet_s,
     )
     print(
-        f"{len(quiet)} agents, none silent for more than {max(quiet.values()):.1f} s: {share:.0%} of a core",
+        (
+            f"{len(quiet)} agents, none silent for more than {max(quiet.values()):.1f} s: "
+            f"{share:.0%} of a core"
+        ),
         flush=True,
     )
     pipe.send(session.is_master)

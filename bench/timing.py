@@ -55,7 +55,7 @@ async def one_by_one(start: Callable[[], Awaitable[Any]], count: int) -> list[fl
 
 
 async def timed(start: Starter) -> dict[str, float]:
-    """p50 and p99 of calls one after the other; calls a second with 1,000 outstanding all the time."""
+    """Measure p50 and p99 of sequential calls, and calls a second with 1,000 outstanding."""
     found = percentiles(await one_by_one(start, scaled(3000, 20)))
     await in_flight(start, scaled_s(0.3))
     return found | {CALLS: await in_flight(start, scaled_s(2.0))}

@@ -111,7 +111,8 @@ def main() -> None:
     turns = [(run(sys.executable, "ours"), run(sys.argv[1], "theirs")) for _ in range(3)]
     for what in turns[0][0]:
         print(
-            f"{what}: {statistics.median(ray[what] / own[what] for own, ray in turns):.1f} × as fast ({1000 * turns[-1][0][what]:.1f} ms)"
+            f"{what}: {statistics.median(ray[what] / own[what] for own, ray in turns):.1f} × as "
+            f"fast ({1000 * turns[-1][0][what]:.1f} ms)"
         )
 
 

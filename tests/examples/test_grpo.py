@@ -129,7 +129,10 @@ def test_the_example_runs_from_its_own_command_and_the_reward_rises(tmp_path: Pa
     )
     assert done.returncode == 0, done.stderr
     assert re.search(
-        r"\[trainer 0\] step 40/40  samples 0\.\d+  mean reward 0\.\d+  [\d,]+ samples/s  0:00 left",
+        (
+            r"\[trainer 0\] step 40/40  samples 0\.\d+  mean reward 0\.\d+  [\d,]+ samples/s  0:00 "
+            r"left"
+        ),
         done.stdout,
     )
     assert f"{STEPS * 1024:,} samples used" in done.stdout

@@ -54,7 +54,13 @@ class Trainer:
         dist.all_reduce(on_cpu)
         dist.all_reduce(on_gpu)
         tell(
-            gpus=[self.constructor, calls["plain"], calls["pooled"], *calls["awaited"], await asyncio.to_thread(where)],
+            gpus=[
+                self.constructor,
+                calls["plain"],
+                calls["pooled"],
+                *calls["awaited"],
+                await asyncio.to_thread(where),
+            ],
             sums=[on_cpu.item(), on_gpu.item()],
             backend=dist.get_backend(),
             used=standin.counters()["used_devices"].bit_count(),

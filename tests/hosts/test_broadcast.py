@@ -27,7 +27,9 @@ class Rollout:
 
 if __name__ == "__main__":
     job = runtime.JobBuilder().role("rollout").run(Rollout).total(4).per_group(2).not_driver()
-    with runtime.start(job.build(), hosts="host1,host2", arena="100MiB", log_dir="/tmp/logs") as run:
+    with runtime.start(
+        job.build(), hosts="host1,host2", arena="100MiB", log_dir="/tmp/logs"
+    ) as run:
         group = run.group("rollout")
         before = group.call("measure").result(100)
         for version in range(3):

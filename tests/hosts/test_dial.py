@@ -184,7 +184,10 @@ def test_every_host_that_cannot_be_used_is_named_with_its_reason_all_at_once(
         "file": f"cannot run its interpreter {no_program}",
         "older": f"python 3.10.1 there ({older}), but 3.11 here",
         "host2": "no such file or directory: /tmp/only-here; no such file or directory: train.py",
-        "host3": f"torch 2.0.1 there, but {metadata.version('torch')} here; no such file or directory: train.py",
+        "host3": (
+            f"torch 2.0.1 there, but {metadata.version('torch')} here; no such file or directory: "
+            "train.py"
+        ),
         "host4": "has no package runtime",
         "host5": "connect to host host5 port 22: Connection timed out",
         "host1": "no such file or directory: train.py",

@@ -240,7 +240,10 @@ def test_a_full_disk_is_told_and_no_reason_to_stop(
 
 
 def test_a_host_that_cannot_begin_says_why(hosts: Hosts, start: Start) -> None:
-    full = "mkdir -m 700 -p /tmp/runtime-0 && mount -t tmpfs -o nr_inodes=1,mode=700 none /tmp/runtime-0"
+    full = (
+        "mkdir -m 700 -p /tmp/runtime-0 && mount -t tmpfs -o nr_inodes=1,mode=700 none "
+        "/tmp/runtime-0"
+    )
     hosts.exec("host2", "sh", "-c", full)
     job = start(running=False)
     try:

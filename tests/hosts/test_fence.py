@@ -60,7 +60,10 @@ def go_on_as_if_nothing_had_happened(rollout):
     for change in changes:
         change.start()
     errors = []
-    for attempt in (lambda: rollout[0].call("load_weights", {}, 0).result(), lambda: runtime.kv.put("k", 0)):
+    for attempt in (
+        lambda: rollout[0].call("load_weights", {}, 0).result(),
+        lambda: runtime.kv.put("k", 0),
+    ):
         try:
             attempt()
         except runtime.MisuseError as error:

@@ -29,7 +29,8 @@ def test_a_program_in_the_network_of_its_job_is_a_peer(hosts, on, names):
         f"""
         with runtime.start(SERVICE, hosts={names}, log_dir="/tmp/logs") as run:
             DataQueue("q", is_master=True).put(1, 2)
-            assert sorted(run.group("s").call("do", lambda: DataQueue("q").get(1)).result()) == [[1], [2]]
+            taken = run.group("s").call("do", lambda: DataQueue("q").get(1)).result()
+            assert sorted(taken) == [[1], [2]]
             run.restart()
             run.group("s").call("do", print, "x").result()
         assert sorted(run.logs()) == [f"[s {{n}} {{host}}] x" for n, host in enumerate({names})]

@@ -38,7 +38,9 @@ while not state.get("last"):
     state = {"step": state["step"] + 1, "last": kv.get("last")}
     checkpoints.save(state, state["step"]).committed.result()
     assert runtime.latest_checkpoint().step == state["step"]
-    pathlib.Path(f"{me.world_size} ranks, master {runtime.master().host}").write_text(str(me.restart_count))
+    pathlib.Path(f"{me.world_size} ranks, master {runtime.master().host}").write_text(
+        str(me.restart_count)
+    )
 """
 
 
@@ -148,9 +150,13 @@ if os.environ["RANK"] == "2":
     while not os.path.exists("moved"):
         time.sleep(0.05)
     assert runtime.master().host != "host1"
-    judge = runtime.add_roles(runtime.JobBuilder().role("judge").run(Device).resource(accelerator=1))
+    judge = runtime.add_roles(
+        runtime.JobBuilder().role("judge").run(Device).resource(accelerator=1)
+    )
     assert judge.call("where").result() == [("host2", "1")]
-    raises(runtime.ResourceInsufficientError, runtime.VirtualCluster([1]).get_placement_groups).match("mine holds 3")
+    raises(
+        runtime.ResourceInsufficientError, runtime.VirtualCluster([1]).get_placement_groups
+    ).match("mine holds 3")
     places = runtime.WorkerGroup(cluster, Device).run_all_workers_single_data("where")
     assert places == [("host1", "0"), ("host1", "1"), ("host2", "0")]
 """

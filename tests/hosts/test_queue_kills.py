@@ -17,7 +17,7 @@ import itertools, os, random, threading
 import runtime
 
 def doomed(log):
-    '''Gives the number of this process, whether it is to be killed, and what writes an item down.'''
+    '''Return this process's number, whether it is to be killed, and a function to log items.'''
     me = runtime.current_worker().actor_info
     file = os.open(log, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     number, dies = f"{me.rank}.{me.restart_count}", me.restart_count < KILLS

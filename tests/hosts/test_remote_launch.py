@@ -15,8 +15,17 @@ from tests.support.hosts import Hosts
 
 PROGRAM = """
 import os, socket, sys
-print(socket.gethostname(), os.getcwd(), sys.executable, os.environ.get("SAID"), os.environ.get("FILE"),
-      os.environ.get("HF_TOKEN"), os.environ.get("SECRET"), "SSH_CONNECTION" in os.environ, flush=True)
+print(
+    socket.gethostname(),
+    os.getcwd(),
+    sys.executable,
+    os.environ.get("SAID"),
+    os.environ.get("FILE"),
+    os.environ.get("HF_TOKEN"),
+    os.environ.get("SECRET"),
+    "SSH_CONNECTION" in os.environ,
+    flush=True,
+)
 """
 
 

@@ -1,4 +1,4 @@
-"""Jobs in Slurm's allocations: by srun, in every task of a step, submitted, cancelled, abandoned."""
+"""Jobs under Slurm: by srun, in each task of a step, submitted, cancelled, abandoned."""
 
 from __future__ import annotations
 

@@ -23,7 +23,13 @@ def save_held(step):
     if "RANK" in os.environ:
         runtime.barrier("locked")
     manager.save({"step": step, "rank": rank}, step)
-    while not (found := [p for p in psutil.process_iter(["cmdline"]) if (p.info["cmdline"] or [])[-2:] == [path, str(os.getpid())]]):
+    while not (
+        found := [
+            p
+            for p in psutil.process_iter(["cmdline"])
+            if (p.info["cmdline"] or [])[-2:] == [path, str(os.getpid())]
+        ]
+    ):
         pass
     found[0].suspend()
     os.close(lock)
@@ -123,8 +129,12 @@ def test_a_writer_stays_without_the_memory_is_replaced_and_ends_with_its_trainer
     def save(step):
         manager.save(numpy.ones(step << 20), step).committed.result()
         ours = [path, str(os.getpid())]
-        (writer,) = (p for p in psutil.process_iter(["cmdline"]) if (p.info["cmdline"] or [])[-2:] == ours)
-        assert not [mapped for mapped in writer.memory_maps() if "checkpoint (deleted)" in mapped.path]
+        (writer,) = (
+            p for p in psutil.process_iter(["cmdline"]) if (p.info["cmdline"] or [])[-2:] == ours
+        )
+        assert not [
+            mapped for mapped in writer.memory_maps() if "checkpoint (deleted)" in mapped.path
+        ]
         return writer
 
     first = save(1)
@@ -153,7 +163,10 @@ def test_a_killed_master_leaves_the_step_before(write, launch, tmp_path):
     write(
         "t.py",
         HEAD
-        + "manager.save(rank, 1).committed.result()\nsave_held(2)\nprint('held', flush=True)\nsignal.pause()",
+        + (
+            "manager.save(rank, 1).committed.result()\nsave_held(2)\nprint('held', flush=True)\n"
+            "signal.pause()"
+        ),
     )
     job = launch("-n", "2", "t.py")
     job.wait_for_text("held", 2)
@@ -201,7 +214,8 @@ def test_the_state_may_change_and_grow_at_once(tmp_path):
 def test_fsdp_resumes_on_other_ranks_also_under_torchrun(shell):
     train = ROOT / "examples/fsdp/train.py"
     out = shell(
-        f"torchrun --standalone --nproc-per-node 2 {train} --steps 2; peer-runtime launch -n 3 --preload torch._dynamo {train} --steps 3"
+        f"torchrun --standalone --nproc-per-node 2 {train} --steps 2; "
+        f"peer-runtime launch -n 3 --preload torch._dynamo {train} --steps 3"
     )
     assert re.search(
         r"(?s)saved step 2 on 2 ranks: (\w+)\n.*resumed step 2 on 3 ranks: \1\n.*saved step 3", out
@@ -219,8 +233,15 @@ def test_dtensors_of_any_mesh_by_save_and_by_torch_s_own_calls(write, shell):
     mesh, whole = init_device_mesh("cpu", (2, 2)), torch.arange(21.0).view(3, 7)
     ways = [(Shard(0), Shard(0)), (Replicate(), Shard(1)), (Shard(0), Shard(1))]
     def state(scale, way):
-        return {"m": {"w": distribute_tensor(whole * scale, mesh, way)}, "groups": [{"betas": (scale, 2)}], "n": torch.tensor(scale)}
-    saves = [manager.save, lambda s, n: dcp.async_save(s, storage_writer=manager.dcp_writer(n)).result()]
+        return {
+            "m": {"w": distribute_tensor(whole * scale, mesh, way)},
+            "groups": [{"betas": (scale, 2)}],
+            "n": torch.tensor(scale),
+        }
+    saves = [
+        manager.save,
+        lambda s, n: dcp.async_save(s, storage_writer=manager.dcp_writer(n)).result(),
+    ]
     loads = [manager.restore, lambda s: dcp.load(s, storage_reader=manager.dcp_reader())]
     for step, (save, way) in enumerate(itertools.product(saves, ways), 1):
         save(state(step, way), step)

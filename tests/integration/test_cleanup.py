@@ -62,7 +62,7 @@ def test_the_runtime_directory_is_private_and_its_sockets_have_short_paths(
 def test_no_socket_of_a_job_listens_on_the_network_for_a_plain_script(
     write: Write, launch: Launch
 ) -> None:
-    """The master port belongs to the script's own process group; the runtime itself talks over ipc."""
+    """The master port belongs to the script's own process group; the runtime uses ipc."""
     job = launch(*TWO, write("train.py", wait_for_go()))
     job.worker_pid(0)
     job.worker_pid(1)

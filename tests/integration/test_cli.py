@@ -91,8 +91,9 @@ def test_a_detached_job_is_seen_read_to_its_end_and_remembered(
     assert (status["job_id"], status["stage"], status["exit_code"]) == (job_id, "running", None)
     workers = status["roles"]["default"]
     assert [(w["name"], w["state"]) for w in workers] == [
-        ("default-0", "running"), ("default-1", "running"),
-    ]  # fmt: skip
+        ("default-0", "running"),
+        ("default-1", "running"),
+    ]
     # `wait` saw the end of the launcher's pipes: nobody has them any more. Nor its terminal.
     assert all(process.session != os.getsid(0) for process in job.processes())
     alive = {process.pid for process in job.processes()}
@@ -105,8 +106,10 @@ def test_a_detached_job_is_seen_read_to_its_end_and_remembered(
     out, err = follower.communicate(timeout=20)
     assert (follower.returncode, err) == (0, "")
     assert sorted(out.splitlines()) == [
-        f"[default {rank}] {text}" for rank in (0, 1) for text in (f"begins {rank}", f"ends {rank}", "warns")
-    ]  # fmt: skip
+        f"[default {rank}] {text}"
+        for rank in (0, 1)
+        for text in (f"begins {rank}", f"ends {rank}", "warns")
+    ]
     job.assert_nothing_left()
     ended = here.json("status", job_id[:-2])
     assert (ended["stage"], ended["exit_code"]) == ("finished", 0)

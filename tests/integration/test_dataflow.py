@@ -461,9 +461,17 @@ def test_in_processes(case, how, write, shell):
 
 @pytest.mark.parametrize(
     "wrong",
-    [lambda s: s.map(Path), lambda s: s.map(lambda x: x, paralelism=2), lambda s: s.map(str, on_error="retry"), lambda s: s.sink(print).map(str),
-     lambda s: s.connect(s).join(max), lambda s: s.connect(s).comap(Counter), lambda s: s._graph.check(), lambda s: s.sink(lambda x: (yield x))],
-)  # fmt: skip
+    [
+        lambda s: s.map(Path),
+        lambda s: s.map(lambda x: x, paralelism=2),
+        lambda s: s.map(str, on_error="retry"),
+        lambda s: s.sink(print).map(str),
+        lambda s: s.connect(s).join(max),
+        lambda s: s.connect(s).comap(Counter),
+        lambda s: s._graph.check(),
+        lambda s: s.sink(lambda x: (yield x)),
+    ],
+)
 def test_a_wrong_graph_is_refused(wrong):
     with pytest.raises(MisuseError):
         wrong(LocalEnvironment().from_collection([1]))

@@ -327,7 +327,10 @@ def test_an_agent_that_hangs_does_not_keep_a_launcher_that_is_told_to_kill(
 
 
 def test_a_worker_that_is_stopped_ends_with_the_others(write: Write, launch: Launch) -> None:
-    fails = "if rank == 0:\n    os.kill(int(pathlib.Path('pid.1.0').read_text()), 19)\n    sys.exit(3)\n"
+    fails = (
+        "if rank == 0:\n    os.kill(int(pathlib.Path('pid.1.0').read_text()), 19)\n"
+        "    sys.exit(3)\n"
+    )
     waits = "while rank == 0 and not pathlib.Path('pid.1.0').exists():\n    time.sleep(0.01)\n"
     job = launch(
         *TWO, write("train.py", f"{WRITE_PID}import sys, time\n{waits}{fails}time.sleep(600)")

@@ -302,7 +302,10 @@ def test_ranks_that_never_call_init_are_named(outside: Outside, write: Write) ->
     script = write("train.py", "import runtime\nruntime.init(timeout=1)\n")
     outside.start_ranks(1, script, of=3)
     assert outside.wait() == [1]
-    said = "RendezvousError: ranks 1, 2 have not called runtime.init() within 1 s (all 3 ranks of mpirun"
+    said = (
+        "RendezvousError: ranks 1, 2 have not called runtime.init() within 1 s (all 3 ranks of "
+        "mpirun"
+    )
     assert said in outside.output(), outside.output()
     outside.assert_nothing_left()
 

@@ -1,4 +1,4 @@
-"""The guard of `tests/conftest.py` itself: each thing that a test can leave behind fails that test."""
+"""The guard of `tests/conftest.py` fails a test for each thing that the test leaves behind."""
 
 from __future__ import annotations
 

@@ -77,7 +77,11 @@ def test_code_of_the_program_works_in_a_worker_as_at_home(program):
 
         def work():
             assert pickle.loads(pickle.dumps(work)) is work
-            return pickle.loads(pickle.dumps(Config())), traceback.extract_stack()[-1].filename, sys.path
+            return (
+                pickle.loads(pickle.dumps(Config())),
+                traceback.extract_stack()[-1].filename,
+                sys.path,
+            )
 
         sys.path += ["/last/z.zip/inside"]
         with runtime.start(SERVICE) as run:
@@ -93,7 +97,9 @@ def test_the_end_of_a_job_is_not_the_end_of_a_queue_nor_a_cancellation(program):
 
         async def main():
             run = await runtime.start_async(SERVICE)
-            waits = asyncio.gather(read(), anext(runtime.kv.watch_async("never")), return_exceptions=True)
+            waits = asyncio.gather(
+                read(), anext(runtime.kv.watch_async("never")), return_exceptions=True
+            )
             await run.group("s").call("pid")
             await run.stop_async(force=True)
             assert all(isinstance(end, runtime.RuntimeFault) for end in await waits), await waits
@@ -138,7 +144,11 @@ def test_code_of_a_cell_keeps_its_source_and_reaches_spawned_processes(program):
     job = program("""
         import inspect, linecache, logging, multiprocessing
         logging.basicConfig(level=logging.INFO)
-        lines = ["secret = 1\\n", "def answer(pipe):\\n", "    pipe.send(Answer(inspect.getsource(answer)))\\n"]
+        lines = [
+            "secret = 1\\n",
+            "def answer(pipe):\\n",
+            "    pipe.send(Answer(inspect.getsource(answer)))\\n",
+        ]
         linecache.cache["<cell>"] = (0, None, lines, "<cell>")
         exec(compile("".join(lines), "<cell>", "exec"))
 
@@ -153,7 +163,10 @@ def test_code_of_a_cell_keeps_its_source_and_reaches_spawned_processes(program):
             return ours.recv(), linecache.getline("<cell>", 1)
 
         with runtime.start(SERVICE) as run:
-            assert run.group("s")[0].call("do", spawn).result() == (Answer("".join(lines[1:])), "\\n")
+            assert run.group("s")[0].call("do", spawn).result() == (
+                Answer("".join(lines[1:])),
+                "\\n",
+            )
     """)
     assert "Traceback" not in job.err, "an ordinary end is nothing for the program's log"
 
@@ -183,7 +196,13 @@ def test_a_job_stays_for_its_program_until_that_waits(program):
         class Once(Service):
             def run(self): ...
 
-        job = JobBuilder().run(lambda: runtime.kv.put("k", print("x") or 1)).actor(Once).not_driver().build()
+        job = (
+            JobBuilder()
+            .run(lambda: runtime.kv.put("k", print("x") or 1))
+            .actor(Once)
+            .not_driver()
+            .build()
+        )
         with runtime.start(job, output=False) as run:
             until(lambda: run.status().roles["default"][0].state == "exited")
             assert (runtime.kv.get("k"), run.group("actor").call("do", int).result()) == (1, [0])
@@ -210,7 +229,10 @@ def test_a_failure_ends_what_the_program_waits_for_and_is_raised_once(program):
 
         job = JobBuilder().run(fail).restart(max=0).build()
         for waiting in (lambda: DataQueue("q", is_master=True), lambda: DataQueue("nobody's")):
-            with raises(runtime.WorkerFailureError, match="ValueError: boom") as raised, runtime.start(job):
+            with (
+                raises(runtime.WorkerFailureError, match="ValueError: boom") as raised,
+                runtime.start(job),
+            ):
                 queue = waiting()
                 DataQueue("go", is_master=True).put(1)
                 queue.get()
@@ -226,7 +248,14 @@ def test_a_failure_ends_what_the_program_waits_for_and_is_raised_once(program):
 
 def test_a_restart_gives_new_processes_and_uses_up_nothing(program):
     program("""
-        job = JobBuilder().actor(Service).total(2).restart(max=1, policy="gang").critic(Service).build()
+        job = (
+            JobBuilder()
+            .actor(Service)
+            .total(2)
+            .restart(max=1, policy="gang")
+            .critic(Service)
+            .build()
+        )
         with runtime.start(job) as run:
             pids = lambda role: set(run.group(role).call("pid").result())
             actors, critic = pids("actor"), pids("critic")
@@ -245,7 +274,10 @@ def test_programs_attach_to_a_detached_job_and_leave_it_running(program):
     program("""
         import subprocess
         job_id = SERVICE.submit("far", detach=True).job_id
-        dies = "import os, runtime; runtime.attach(); runtime.DataQueue('q', is_master=True); os.kill(os.getpid(), 9)"
+        dies = (
+            "import os, runtime; runtime.attach(); runtime.DataQueue('q', is_master=True); "
+            "os.kill(os.getpid(), 9)"
+        )
         assert subprocess.run([sys.executable, "-c", dies]).returncode == -9
 
         @rpc
@@ -258,7 +290,9 @@ def test_programs_attach_to_a_detached_job_and_leave_it_running(program):
                 back = lambda: RoleGroup("driver")[me].call("hello").result()
                 assert run.group("s").call("do", back).result() == ["hi"] * 2
                 DataQueue("q", is_master=True).put(which)
-                assert run.group("s")[0].call("do", lambda: DataQueue("q").get()).result() == [which]
+                assert run.group("s")[0].call("do", lambda: DataQueue("q").get()).result() == [
+                    which
+                ]
             assert run.status().stage == "running"
         assert runtime.attach().stop() == 143
         assert runtime.attach(job_id).wait() == 143
@@ -274,7 +308,14 @@ def test_children_handlers_loop_and_threads_are_left_alone_even_when_the_agent_i
         def state():
             handlers = [signal.getsignal(number) for number in range(1, 32)]
             loggers = [list(logging.getLogger(name).handlers) for name in ("", "runtime")]
-            return handlers, loggers, dict(os.environ), random.getstate(), gc.get_threshold(), sys.getswitchinterval()
+            return (
+                handlers,
+                loggers,
+                dict(os.environ),
+                random.getstate(),
+                gc.get_threshold(),
+                sys.getswitchinterval(),
+            )
 
         async def main():
             before = state()
@@ -313,7 +354,9 @@ def test_many_starts_and_stops_leave_nothing(program):
         for turn in range(int(os.environ["STARTS"])):
             with runtime.start(SERVICE) as run:
                 if turn % 2 == 0:
-                    assert run.group("s").call("do", len, bytearray(2 << 20)).result() == [2 << 20] * 2
+                    assert (
+                        run.group("s").call("do", len, bytearray(2 << 20)).result() == [2 << 20] * 2
+                    )
             if turn == 0:
                 first = held()
         until(lambda: all(now <= then for now, then in zip(held(), first)))
@@ -334,7 +377,12 @@ def test_what_cannot_start_says_why(program):
             JobBuilder.by_run_cmd("torchrun no.py").build().submit()
         assert JobBuilder().run("os:nope").build().submit() == 2
         assert JobBuilder().run(lambda: SERVICE.submit()).restart(max=0).build().submit() == 1
-        assert SERVICE.submit(hosts=["localhost:2"], timeout=0.5, env={"A": 1}, port_range=(20000, 20100)) == 124
+        assert (
+            SERVICE.submit(
+                hosts=["localhost:2"], timeout=0.5, env={"A": 1}, port_range=(20000, 20100)
+            )
+            == 124
+        )
     """)
     assert "would start a job itself" in job.err
 
@@ -344,7 +392,8 @@ def test_a_job_ends_with_its_program_though_a_forked_child_lives(program, end):
     job = program(
         f"""
         runtime.start(SERVICE).group("s").wait_ready()
-        import warnings; warnings.filterwarnings("ignore", ".*is multi-threaded, use of fork")  # from Python 3.12 on
+        import warnings
+        warnings.filterwarnings("ignore", ".*is multi-threaded, use of fork")  # from Python 3.12 on
         if os.fork() == 0:
             until(lambda: not os.listdir(os.environ["XDG_RUNTIME_DIR"]))
             sys.exit("the job has gone")
@@ -384,7 +433,10 @@ def test_modules_beside_a_script_are_found_from_another_directory(program, write
         from omegaconf import OmegaConf
         sys.path.insert(0, "project")
         builder = runtime.DLJobBuilder().dl_type("SFT").node_num(1).device_per_node(4)
-        assert builder.config(OmegaConf.create({"k1": "v1"})).trainer("roles", "run").build().submit() == 0
+        assert (
+            builder.config(OmegaConf.create({"k1": "v1"})).trainer("roles", "run").build().submit()
+            == 0
+        )
     """)
     assert job.out == "[trainer 0] v1\n"
 
@@ -393,10 +445,17 @@ def test_the_repl_drives_a_job(program):
     program("""
         import subprocess
         typed = [
-            "import runtime", "class A:", "  @runtime.rpc", "  def f(self): return 42", "",
-            "run = runtime.start(runtime.JobBuilder().actor(A).build())", "run.group('actor').call('f').result()",
+            "import runtime",
+            "class A:",
+            "  @runtime.rpc",
+            "  def f(self): return 42",
+            "",
+            "run = runtime.start(runtime.JobBuilder().actor(A).build())",
+            "run.group('actor').call('f').result()",
         ]
-        out = subprocess.check_output([sys.executable, "-i"], input=os.linesep.join([*typed, ""]), text=True)
+        out = subprocess.check_output(
+            [sys.executable, "-i"], input=os.linesep.join([*typed, ""]), text=True
+        )
         assert out.strip() == "[42]"
     """)
 
@@ -417,16 +476,27 @@ def test_a_jupyter_kernel_drives_a_job_over_cells_and_an_interrupt(program):
                 if "interrupt me" in shown[-1]:
                     kernel.interrupt_kernel()
 
-            reply = client.execute_interactive(os.linesep.join(lines), output_hook=take, timeout=60, stop_on_error=False)
+            reply = client.execute_interactive(
+                os.linesep.join(lines), output_hook=take, timeout=60, stop_on_error=False
+            )
             assert reply["content"].get("ename") == error, reply["content"]
 
         cell(PRELUDE, "run = runtime.start(SERVICE)")
-        cell("run.group('s')[0].cast('do', lambda: time.sleep(1) or print('interrupt me'))", "run.wait()", error="KeyboardInterrupt")
+        cell(
+            "run.group('s')[0].cast('do', lambda: time.sleep(1) or print('interrupt me'))",
+            "run.wait()",
+            error="KeyboardInterrupt",
+        )
         for version in (1, 2):
             cell("@rpc", f"def version(): return {version}")
-            cell(f"assert await run.group('s')[0].call('do', lambda: RoleGroup('driver').call('version').result()) == [{version}]")
+            cell(
+                "assert await run.group('s')[0].call("
+                f"'do', lambda: RoleGroup('driver').call('version').result()) == [{version}]"
+            )
         cell("run = runtime.start(SERVICE)", error="MisuseError")
-        cell("runtime.attach().stop()", "run = runtime.start(SERVICE)", "run.group('s').wait_ready()")
+        cell(
+            "runtime.attach().stop()", "run = runtime.start(SERVICE)", "run.group('s').wait_ready()"
+        )
         kernel.shutdown_kernel()
     """)
 

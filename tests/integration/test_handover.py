@@ -27,7 +27,8 @@ SEVERAL = "tests.support.several"
 )
 def test_every_value_arrives_as_it_was(tmp_path: Path, options: list[str], program: str) -> None:
     (tmp_path / "job.toml").write_text(
-        f"[roles.near]\nentry = '{PROGRAM}:near'\nkind = 'simple'\nrestart = {{ policy = 'never' }}\n"
+        f"[roles.near]\nentry = '{PROGRAM}:near'\nkind = 'simple'\n"
+        f"restart = {{ policy = 'never' }}\n"
         f"[roles.far]\nentry = '{PROGRAM}:Far'\nkind = 'simple'\ntotal = 2\ndriver = false\n"
     )
     env = {"PRETENDED_HOSTS": "h1:1,h2:2"}

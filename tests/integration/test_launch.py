@@ -34,9 +34,13 @@ def test_workers_have_torchruns_environment_and_their_arguments(
         "train.py",
         """
         import json, os, sys
-        names = ("RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE ROLE_NAME "
-                 "ROLE_RANK ROLE_WORLD_SIZE MASTER_ADDR TORCHELASTIC_RESTART_COUNT").split()
-        print(json.dumps([sys.argv[1:], {n: os.environ[n] for n in names}, os.environ["MASTER_PORT"]]))
+        names = (
+            "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE GROUP_RANK GROUP_WORLD_SIZE ROLE_NAME "
+            "ROLE_RANK ROLE_WORLD_SIZE MASTER_ADDR TORCHELASTIC_RESTART_COUNT"
+        ).split()
+        print(
+            json.dumps([sys.argv[1:], {n: os.environ[n] for n in names}, os.environ["MASTER_PORT"]])
+        )
         """,
     )
     job = launch(*TWO, script, "--lr", "a b")

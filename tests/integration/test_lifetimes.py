@@ -80,7 +80,10 @@ def test_a_program_that_stands_still_keeps_its_groups_and_pipelines(run):
         job_client._WAIT_S = 0.1
         time.sleep(2.1)  # the question with the usual limits ends
         ctypes.PyDLL(None).usleep(3_500_000)  # this keeps the interpreter lock
-        with subprocess.Popen(f"sleep 3.5; while kill -CONT {os.getpid()} && [ ! -e on ]; do sleep 0.1; done", shell=True):
+        with subprocess.Popen(
+            f"sleep 3.5; while kill -CONT {os.getpid()} && [ ! -e on ]; do sleep 0.1; done",
+            shell=True,
+        ):
             os.kill(os.getpid(), signal.SIGSTOP)
             os.mkdir("on")
         assert running.wait().counts["str"]["in"] == 20
@@ -194,7 +197,9 @@ def test_shutdown_waits_for_calls_or_says_what_it_has_cut_off(run, outcomes):
 
     # The later group's call needs the earlier group.
     first, second = WorkerGroup(cluster, Saver), WorkerGroup(cluster, Saver)
-    late = second.run_rank_0_async("do", lambda _, other: time.sleep(0.5) or other.call("echo").result(), first)
+    late = second.run_rank_0_async(
+        "do", lambda _, other: time.sleep(0.5) or other.call("echo").result(), first
+    )
     assert cluster.shutdown() and late.result() == [(0,)]
     """)
     assert outcomes() == [("mine", 0)]
@@ -228,7 +233,10 @@ HANG = "lifetimes.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"
         ("with runtime.start(SERVICE) as r: r.group('s').call('save', 'saved')", 0, 0, True),
         ("runtime.start(SERVICE).group('s').call('save', 'saved')", 0, 143, True),
         (
-            "with runtime.start(SERVICE, shutdown_timeout=0.5) as r: r.group('s').call('wait_for', 'x')",
+            (
+                "with runtime.start(SERVICE, shutdown_timeout=0.5) as r: "
+                "r.group('s').call('wait_for', 'x')"
+            ),
             1,
             143,
             False,

@@ -10,7 +10,10 @@ def test_a_lock_is_free_after_a_death_a_timeout_and_a_cancellation(write, shell)
             with runtime.lock("l"):
                 runtime.barrier("held"), runtime.barrier("tried"), os._exit(0)
         runtime.barrier("held")
-        with pytest.raises(runtime.Timeout, match="held by default-1"), runtime.lock("l", timeout=0.1):
+        with (
+            pytest.raises(runtime.Timeout, match="held by default-1"),
+            runtime.lock("l", timeout=0.1),
+        ):
             pass
         async def take(seconds):
             async with asyncio.timeout(seconds), runtime.lock_async("l") as number:

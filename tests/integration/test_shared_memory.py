@@ -22,7 +22,11 @@ def test_workers_share_memory_within_the_bound_and_get_large_pages(
         from runtime.transport.shared_memory import SharedMemoryPool, find_segment_use
 
         pool = SharedMemoryPool.from_spec(context.get_unclaimed_spec().arena)
-        print("shared", pool and [find_segment_use(pool.stage([bytes(n << 20)])[0]) is not None for n in (1, 65)])
+        print(
+            "shared",
+            pool
+            and [find_segment_use(pool.stage([bytes(n << 20)])[0]) is not None for n in (1, 65)],
+        )
         print("tunables", os.environ["GLIBC_TUNABLES"])
         """,
     )

@@ -45,7 +45,8 @@ def test_an_interpreter_that_ends_with_views_says_nothing() -> None:
         from runtime.transport.arena import ArenaTable
         from runtime.transport.shared_memory import SharedMemoryPool, map_received, find_segment_use
 
-        staged = SharedMemoryPool.from_spec(ArenaTable(1 << 24, 1).make_spec(0)).stage([bytes(1 << 20)])
+        spec = ArenaTable(1 << 24, 1).make_spec(0)
+        staged = SharedMemoryPool.from_spec(spec).stage([bytes(1 << 20)])
         view = map_received(os.dup(find_segment_use(staged[0]).segment.fd), print)
         cycle = [view, staged]
         cycle.append(cycle)

@@ -1,4 +1,4 @@
-"""Sockets between real processes: a peer that is killed, and peers that do not speak our protocol."""
+"""Sockets between real processes: a peer that is killed, and peers with another protocol."""
 
 from __future__ import annotations
 

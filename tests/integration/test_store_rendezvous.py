@@ -1,4 +1,4 @@
-"""Ranks that meet at a real store of torch: keys of earlier rounds, ports that somebody else has."""
+"""Ranks that meet at a real store of torch: keys of earlier rounds, ports that are taken."""
 
 from __future__ import annotations
 

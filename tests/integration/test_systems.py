@@ -1,4 +1,4 @@
-"""Programs in all their forms, on systems that lack something, and on disks that are full or hang."""
+"""Programs in all their forms, on systems that lack something, and on full or hanging disks."""
 
 import shutil
 
@@ -51,7 +51,10 @@ def test_a_script_may_close_or_drop_its_streams(write, shell):
 def test_a_python_as_condas_runs_a_job(write, shell):
     write(
         "sitecustomize.py",
-        "import os\nfor name in ('pidfd_open', 'memfd_create', 'MFD_CLOEXEC'): vars(os).pop(name, 0)",
+        (
+            "import os\nfor name in ('pidfd_open', 'memfd_create', 'MFD_CLOEXEC'): "
+            "vars(os).pop(name, 0)"
+        ),
     )
     write(
         "t.py",
@@ -74,8 +77,10 @@ def test_a_container_has_the_gpus_whose_files_it_has(write, shell):
     need_root()
     write("t.py", "")
     out = shell("""unshare -m sh -ec '
-        mount -t tmpfs none /dev; mknod /dev/null c 1 3; touch /dev/nvidia2 /dev/nvidia5 /dev/nvidiactl
-        mount -t tmpfs none /proc/driver; for n in 0 1 2 3 4 5; do mkdir -p /proc/driver/nvidia/gpus/$n; done
+        mount -t tmpfs none /dev; mknod /dev/null c 1 3
+        touch /dev/nvidia2 /dev/nvidia5 /dev/nvidiactl
+        mount -t tmpfs none /proc/driver
+        for n in 0 1 2 3 4 5; do mkdir -p /proc/driver/nvidia/gpus/$n; done
         peer-runtime launch --dry-run --nproc-per-node gpu t.py'
     """)
     assert "(t): 2 workers" in out

@@ -123,7 +123,10 @@ def test_a_bug_runs_once_and_the_box_has_its_exception_once_and_whole(write, lau
     text = "a long way to say it " * 10 + "ends"
     write(
         "m.py",
-        f"import sys\nTEXT = {text!r}\ndef f():\n    print('ran', file=sys.stderr)\n    raise ValueError(TEXT)",
+        (
+            f"import sys\nTEXT = {text!r}\ndef f():\n    print('ran', file=sys.stderr)\n"
+            "    raise ValueError(TEXT)"
+        ),
     )
     job = launch("--job", write("job.toml", '[roles.r]\nentry = "m:f"'))
     assert (job.wait(), job.err.count("] ran")) == (1, 1)

@@ -33,7 +33,9 @@ if os.environ["RANK"] == "1":
     with open("/proc/net/unix") as table:
         rows = [line.split() for line in table]
     links = [row[-1] for row in rows if row[-1].startswith(os.environ["XDG_RUNTIME_DIR"])]
-    connected = [row[-1] for row in rows if row[-1] in links and row[-1].endswith(".u") and row[5] == "03"]
+    connected = [
+        row[-1] for row in rows if row[-1] in links and row[-1].endswith(".u") and row[5] == "03"
+    ]
     connected = [path for path in connected if not path.endswith("/agent.u")]
     with open("/proc/self/maps") as maps:
         print(json.dumps({"local": len(connected), "arena": "memfd:runtime" in maps.read()}))

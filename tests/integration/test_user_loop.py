@@ -160,7 +160,9 @@ def test_a_role_has_one_loop_and_answers_are_unpickled_beside_the_connections(ru
             sys.importing.wait()
             later.result(60)
             found = slow.exception(0) or slow.result(0)
-            assert isinstance(found, (sys.modules["slow_import"].Output, sys.modules["slow_import"].Broken))
+            assert isinstance(
+                found, (sys.modules["slow_import"].Output, sys.modules["slow_import"].Broken)
+            )
     """)
     assert output.count("loops: 1") == 2
     assert output.count("task was cancelled") == 2

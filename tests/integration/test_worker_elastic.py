@@ -118,7 +118,10 @@ def test_a_program_may_end_the_group_or_itself(several: Job) -> None:
 
 def test_a_job_that_goes_well_says_only_that_it_starts_and_ends(several: Job) -> None:
     assert re.fullmatch(
-        r"runtime: job .* starting 2 × checked, .* on localhost; logs in /.*\nruntime: job .* finished in .*\n",
+        (
+            r"runtime: job .* starting 2 × checked, .* on localhost; logs in /.*\n"
+            r"runtime: job .* finished in .*\n"
+        ),
         several.err,
     )
 
@@ -159,7 +162,8 @@ def test_a_plain_script_finds_torchruns_environment_and_no_torch(
         import os, sys
         names = (
             "RANK LOCAL_RANK WORLD_SIZE LOCAL_WORLD_SIZE NODE_RANK GROUP_RANK GROUP_WORLD_SIZE "
-            "ROLE_NAME ROLE_RANK ROLE_WORLD_SIZE MASTER_ADDR MASTER_PORT TORCHELASTIC_RESTART_COUNT "
+            "ROLE_NAME ROLE_RANK ROLE_WORLD_SIZE MASTER_ADDR MASTER_PORT "
+            "TORCHELASTIC_RESTART_COUNT "
             "TORCHELASTIC_MAX_RESTARTS TORCHELASTIC_RUN_ID TORCHELASTIC_ERROR_FILE RUNTIME_JOB_ID "
             "RUNTIME_GLOBAL_RANK OMP_NUM_THREADS"
         ).split()

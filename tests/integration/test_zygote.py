@@ -1,4 +1,4 @@
-"""Workers that are forked from a process with torch in it, through the launcher as users start it."""
+"""The launcher, started as users start it, forks workers from a process that has torch."""
 
 from __future__ import annotations
 
@@ -252,7 +252,14 @@ def test_a_worker_inherits_nothing_of_the_launchers(write: Write, launch: Launch
         "train.py",
         """
         import os, signal, sys
-        print("fds", [f for f in os.listdir("/proc/self/fd") if int(f) > 2 and os.path.exists(f"/proc/self/fd/{f}")])
+        print(
+            "fds",
+            [
+                f
+                for f in os.listdir("/proc/self/fd")
+                if int(f) > 2 and os.path.exists(f"/proc/self/fd/{f}")
+            ],
+        )
         print("stdin", sys.stdin.read() == "")
         print("session", os.getsid(0) == os.getpid())
         print("hup", signal.getsignal(signal.SIGHUP) == signal.SIG_DFL)

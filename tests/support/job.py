@@ -269,7 +269,7 @@ class Job:
         raise AssertionError(f"the job has no {what}{self.describe()}")
 
     def worker_pid(self, rank: int, attempt: int = 0, timeout: float = 30.0) -> int:
-        """The pid that the worker of `rank` wrote at its `attempt`-th start (`programs.WRITE_PID`)."""
+        """Return the pid that `rank` wrote at its `attempt`-th start (`programs.WRITE_PID`)."""
         name = f"pid.{rank}.{attempt}"
         self.wait_for_files(name, timeout=timeout)
         self.processes()

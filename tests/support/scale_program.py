@@ -181,7 +181,7 @@ class Driver(Node):
         return {"wrong": wrong[:5], "before": before, "after": settled(before)}
 
     def try_tasks_on_the_peer_loop(self) -> Any:
-        """1,000 handlers of this process call out at once, from the loop that carries the answers."""
+        """Let 1,000 handlers call out at once, from the loop that carries the answers."""
         calls = [me().call("unbounded", number, 1) for number in range(1000)]
         return [call.result(timeout=40) for call in calls]
 

@@ -59,7 +59,8 @@ def train():
             assert queue.get(3)
             assert rollouts.broadcast({"w": torch.full((1 << 19,), step)}).result() == [step] * 6
             print(
-                f"step {step} of {dist.get_world_size()} in attempt {os.environ['RUNTIME_INCARNATION']}"
+                f"step {step} of {dist.get_world_size()} in attempt "
+                f"{os.environ['RUNTIME_INCARNATION']}"
             )
         dist.all_reduce(enough)
         if enough:

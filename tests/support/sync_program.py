@@ -1,4 +1,4 @@
-"""Copying a directory to hosts as a program, to be run on a test host: `sync_program.py DIR HOST…`."""
+"""This program copies a directory from one test host to others: `sync_program.py DIR HOST…`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Starting a worker process as the agent does by exec, without an agent: what tests of `main` need."""
+"""Start a worker process by exec, as the agent does, for the tests of the worker's `main`."""
 
 from __future__ import annotations
 

@@ -31,7 +31,10 @@ def test_nothing_said_gives_the_defaults() -> None:
 
 
 def test_environment_beats_file_beats_default() -> None:
-    text = "[coordinator]\nheartbeat_interval_ms = 500\n[checkpoint]\nkeep_last_n = 2\ninterval_steps = 10"
+    text = (
+        "[coordinator]\nheartbeat_interval_ms = 500\n[checkpoint]\nkeep_last_n = 2\n"
+        "interval_steps = 10"
+    )
     env = {"RUNTIME_CHECKPOINT_KEEP_LAST_N": " 7 ", "RUNTIME_CHECKPOINT_COMPRESSION": "zstd"}
     found = load_config(text, "f.toml", env)
     assert found.coordinator == CoordinatorConfig(500, 30_000)
@@ -46,20 +49,51 @@ def test_an_empty_variable_says_nothing() -> None:
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[cordinator]\nx = 1", "runtime.toml: cordinator: unknown section (did you mean coordinator?); allowed are [coordinator], [checkpoint], [dataset], [process_group], [storage]"),
+        (
+            "[cordinator]\nx = 1",
+            (
+                "runtime.toml: cordinator: unknown section (did you mean coordinator?); "
+                "allowed are [coordinator], [checkpoint], [dataset], [process_group], [storage]"
+            ),
+        ),
         ("checkpoint = 1", "runtime.toml: checkpoint: must be a section, [checkpoint]"),
-        ("[checkpoint]\nkeep_last = 1", "runtime.toml: [checkpoint] keep_last: unknown key (did you mean keep_last_n?); allowed are interval_steps, keep_last_n, compression"),
-        ("[checkpoint]\nkeep_last_n = 0", "runtime.toml: [checkpoint] keep_last_n = 0: must be a whole number of at least 1"),
-        ("[checkpoint]\nkeep_last_n = true", "runtime.toml: [checkpoint] keep_last_n = True: must be a whole number of at least 1"),
-        ("[checkpoint]\nkeep_last_n = '5'", "runtime.toml: [checkpoint] keep_last_n = '5': must be a whole number of at least 1"),
-        ("[checkpoint]\ncompression = 'xz'", "runtime.toml: [checkpoint] compression = 'xz': must be one of none, gzip, zstd, lz4"),
-        ("[checkpoint]\ncompression = 1", "runtime.toml: [checkpoint] compression = 1: must be one of none, gzip, zstd, lz4"),
+        (
+            "[checkpoint]\nkeep_last = 1",
+            (
+                "runtime.toml: [checkpoint] keep_last: unknown key (did you mean keep_last_n?); "
+                "allowed are interval_steps, keep_last_n, compression"
+            ),
+        ),
+        (
+            "[checkpoint]\nkeep_last_n = 0",
+            "runtime.toml: [checkpoint] keep_last_n = 0: must be a whole number of at least 1",
+        ),
+        (
+            "[checkpoint]\nkeep_last_n = true",
+            "runtime.toml: [checkpoint] keep_last_n = True: must be a whole number of at least 1",
+        ),
+        (
+            "[checkpoint]\nkeep_last_n = '5'",
+            "runtime.toml: [checkpoint] keep_last_n = '5': must be a whole number of at least 1",
+        ),
+        (
+            "[checkpoint]\ncompression = 'xz'",
+            "runtime.toml: [checkpoint] compression = 'xz': must be one of none, gzip, zstd, lz4",
+        ),
+        (
+            "[checkpoint]\ncompression = 1",
+            "runtime.toml: [checkpoint] compression = 1: must be one of none, gzip, zstd, lz4",
+        ),
         (
             "[coordinator]\nheartbeat_timeout_ms = 1500",
-            "runtime.toml: [coordinator] heartbeat_timeout_ms = 1500: must be at least twice heartbeat_interval_ms (1000), else one late heartbeat is a death",
+            (
+                "runtime.toml: [coordinator] heartbeat_timeout_ms = 1500: "
+                "must be at least twice heartbeat_interval_ms (1000), "
+                "else one late heartbeat is a death"
+            ),
         ),
     ],
-)  # fmt: skip
+)
 def test_what_is_wrong_in_a_file_is_named_with_what_is_allowed(text: str, message: str) -> None:
     assert problems(text) == [message]
 
@@ -122,7 +156,6 @@ def test_any_text_is_read_or_refused(text: str, log: str) -> None:
     assert found.checkpoint.keep_last_n >= 1
 
 
-# fmt: skip
 @pytest.mark.parametrize(
     ("log", "steps", "level"), [("", 1, 20), ("", 5, 10), ("info", -1, 30), ("", -9, 50)]
 )

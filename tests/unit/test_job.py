@@ -110,11 +110,19 @@ def test_arguments_keep_their_quoting(args: list[str]) -> None:
         ({"kind": "elastic", "comm_auto_setup_process_group": False}, False, True),
         ({"kind": "elastic", "comm_pre_check": False}, True, False),
         ({"kind": "elastic", "entry": Entry("script", "t.py")}, False, False),
-        ({"kind": "elastic", "entry": Entry("module", "t"), "init_process_group": True}, True, False),
-        ({"kind": "elastic", "entry": Entry("program", "t"), "init_process_group": True}, False, False),
+        (
+            {"kind": "elastic", "entry": Entry("module", "t"), "init_process_group": True},
+            True,
+            False,
+        ),
+        (
+            {"kind": "elastic", "entry": Entry("program", "t"), "init_process_group": True},
+            False,
+            False,
+        ),
         ({"kind": "simple", "init_process_group": True}, False, False),
     ],
-)  # fmt: skip
+)
 def test_who_sets_up_a_process_group_and_checks_the_node(
     fields: dict[str, Any], group: bool, check: bool
 ) -> None:
@@ -141,16 +149,25 @@ def test_a_sound_job_is_returned_as_it_is() -> None:
     [
         ({"total": 0}, "roles.trainer.total = 0: must be at least 1"),
         ({"per_group": 0}, "roles.trainer.per_group = 0: must be at least 1"),
-        ({"total": 3, "per_group": 2}, "roles.trainer.total = 3: must be a multiple of per_group = 2"),
+        (
+            {"total": 3, "per_group": 2},
+            "roles.trainer.total = 3: must be a multiple of per_group = 2",
+        ),
         ({"nproc_per_node": 0}, "roles.trainer.nproc_per_node = 0: must be at least 1"),
-        ({"nnodes": (2, 1)}, "roles.trainer.nnodes = 2:1: must be N or MIN:MAX with 1 <= MIN <= MAX"),
+        (
+            {"nnodes": (2, 1)},
+            "roles.trainer.nnodes = 2:1: must be N or MIN:MAX with 1 <= MIN <= MAX",
+        ),
         (
             {"kind": "elastic", "total": 3, "nproc_per_node": 2},
             "roles.trainer.total = 3: must be nnodes * nproc_per_node = 1 * 2 = 2",
         ),
         (
             {"kind": "elastic", "total": 6, "nproc_per_node": 3, "nnodes": (2, 2), "per_group": 2},
-            "roles.trainer.nproc_per_node = 3: must be a multiple of per_group = 2: groups share a host",
+            (
+                "roles.trainer.nproc_per_node = 3: must be a multiple of per_group = 2: "
+                "groups share a host"
+            ),
         ),
         (
             {"kind": "elastic", "restart": Restart("one")},
@@ -159,10 +176,13 @@ def test_a_sound_job_is_returned_as_it_is() -> None:
         ({"restart": Restart("one", -1)}, "roles.trainer.restart.max = -1: must be 0 or more"),
         ({"resource": Resource(cpu=-1)}, "roles.trainer.resource.cpu = -1: must be 0 or more"),
         ({"env": {"A-B": "1"}}, "roles.trainer.env: 'A-B' is no name of a variable"),
-        ({"env": {"RANK": "1"}}, "roles.trainer.env: RANK is set by the launcher and cannot be chosen"),
+        (
+            {"env": {"RANK": "1"}},
+            "roles.trainer.env: RANK is set by the launcher and cannot be chosen",
+        ),
         ({"env": {"A": "x\0"}}, "roles.trainer.env.A: a value cannot hold a zero byte"),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_role_is_refused_naming_field_value_and_what_is_allowed(
     fields: dict[str, Any], message: str
 ) -> None:
@@ -183,26 +203,45 @@ def test_role_names_are_case_sensitive() -> None:
     [
         (job(), "roles: a job needs at least one role"),
         (job(role("a"), node_num=0), "node_num = 0: must be at least 1"),
-        (job(role("a"), global_env={"RANK": "0"}), "global_env: RANK is set by the launcher and cannot be chosen"),
+        (
+            job(role("a"), global_env={"RANK": "0"}),
+            "global_env: RANK is set by the launcher and cannot be chosen",
+        ),
         (
             job(role("actor"), collocations=(frozenset({"actor", "actr"}),)),
-            "collocation ['actor', 'actr']: no role is called 'actr' (did you mean actor?); the roles are actor",
+            (
+                "collocation ['actor', 'actr']: no role is called 'actr' (did you mean actor?); "
+                "the roles are actor"
+            ),
         ),
-        (job(role("a"), collocations=(frozenset({"a"}),)), "collocation ['a']: at least two roles are needed"),
         (
-            job(role("a", total=4, per_group=2), role("b", total=4), collocations=(frozenset("ab"),)),
-            "collocation ['a', 'b']: all need the same number of groups (total / per_group), but a has 2, b has 4",
+            job(role("a"), collocations=(frozenset({"a"}),)),
+            "collocation ['a']: at least two roles are needed",
+        ),
+        (
+            job(
+                role("a", total=4, per_group=2), role("b", total=4), collocations=(frozenset("ab"),)
+            ),
+            (
+                "collocation ['a', 'b']: all need the same number of groups (total / per_group), "
+                "but a has 2, b has 4"
+            ),
         ),
         (
             job(role("a"), role("b"), role("c"), collocations=(frozenset("ab"), frozenset("bc"))),
             "collocation ['b', 'c']: b is collocated twice",
         ),
         (
-            job(role("a", total=4, resource=Resource(accelerator=1)), role("b"), node_num=1, device_per_node=2),
+            job(
+                role("a", total=4, resource=Resource(accelerator=1)),
+                role("b"),
+                node_num=1,
+                device_per_node=2,
+            ),
             "roles ask for 4 devices (a 4), but node_num * device_per_node = 1 * 2 = 2",
         ),
     ],
-)  # fmt: skip
+)
 def test_roles_must_fit_together(found: JobSpec, message: str) -> None:
     assert problems(found) == [message]
 
@@ -318,37 +357,70 @@ def test_a_file_that_is_not_toml_is_refused_with_the_line() -> None:
 
 
 ROLE_KEYS = (
-    "entry, kind, total, per_group, driver, env, resource, restart, nnodes, nproc_per_node, python, workdir, "
-    "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover"
+    "entry, kind, total, per_group, driver, env, resource, restart, nnodes, nproc_per_node, "
+    "python, workdir, "
+    "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, "
+    "group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover"
 )
 
 
 @pytest.mark.parametrize(
     ("addition", "message"),
     [
-        ('totl = 1', f"roles.a.totl: unknown key (did you mean total?); allowed are {ROLE_KEYS}"),
+        ("totl = 1", f"roles.a.totl: unknown key (did you mean total?); allowed are {ROLE_KEYS}"),
         ('total = "1"', 'roles.a.total = "1": must be a whole number'),
-        ('total = true', "roles.a.total = true: must be a whole number"),
-        ('driver = 1', "roles.a.driver = 1: must be true or false"),
+        ("total = true", "roles.a.total = true: must be a whole number"),
+        ("driver = 1", "roles.a.driver = 1: must be true or false"),
         ('kind = "elastc"', 'roles.a.kind = "elastc": must be one of elastic, simple'),
-        ('env = { A = 1 }', "roles.a.env = { A = 1 }: values must be text in quotes (A)"),
+        ("env = { A = 1 }", "roles.a.env = { A = 1 }: values must be text in quotes (A)"),
         ('env = "A=1"', 'roles.a.env = "A=1": must be a table'),
-        ('resource = { gpu = 1 }', "roles.a.resource.gpu: unknown key (did you mean accelerator?); allowed are cpu, memory, disk, accelerator, extra"),
+        (
+            "resource = { gpu = 1 }",
+            (
+                "roles.a.resource.gpu: unknown key (did you mean accelerator?); "
+                "allowed are cpu, memory, disk, accelerator, extra"
+            ),
+        ),
         ('resource = { cpu = "1" }', 'roles.a.resource.cpu = "1": must be a number'),
-        ('resource = { extra = { x = "1" } }', 'roles.a.resource.extra = { x = "1" }: must be a number'),
-        ('restart = { policy = "all" }', 'roles.a.restart.policy = "all": must be one of gang, one, never'),
+        (
+            'resource = { extra = { x = "1" } }',
+            'roles.a.resource.extra = { x = "1" }: must be a number',
+        ),
+        (
+            'restart = { policy = "all" }',
+            'roles.a.restart.policy = "all": must be one of gang, one, never',
+        ),
         ('restart = { max = "3" }', 'roles.a.restart.max = "3": must be a whole number'),
         ('nnodes = "1-2"', 'roles.a.nnodes = "1-2": must be a whole number or "MIN:MAX"'),
-        ('preload = [1]', "roles.a.preload = [1]: must be a list of names"),
-        ('start_method = "forkserver"', 'roles.a.start_method = "forkserver": must be one of fork, spawn'),
+        ("preload = [1]", "roles.a.preload = [1]: must be a list of names"),
+        (
+            'start_method = "forkserver"',
+            'roles.a.start_method = "forkserver": must be one of fork, spawn',
+        ),
         ('python = ""', 'roles.a.python = "": must be text in quotes'),
-        ('total = 1979-05-27', "roles.a.total = 1979-05-27: must be a whole number"),
-        ('[b]\nx = 1', "b: unknown key; allowed are name, node_num, device_per_node, device_type, dl_type, stream_type, collocation, config, global_env, roles"),
-        ('[config]\nx=1\n[roles.b]', 'roles.b.entry is missing: say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'),
-        ('[roles.b]\nentry = "run"', 'roles.b.entry = "run": entry \'run\' is not understood: say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'),
-        ('[roles.b]\nentry = 3', "roles.b.entry = 3: must be text in quotes"),
+        ("total = 1979-05-27", "roles.a.total = 1979-05-27: must be a whole number"),
+        (
+            "[b]\nx = 1",
+            (
+                "b: unknown key; allowed are name, node_num, device_per_node, device_type, "
+                "dl_type, "
+                "stream_type, collocation, config, global_env, roles"
+            ),
+        ),
+        (
+            "[config]\nx=1\n[roles.b]",
+            'roles.b.entry is missing: say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"',
+        ),
+        (
+            '[roles.b]\nentry = "run"',
+            (
+                "roles.b.entry = \"run\": entry 'run' is not understood: "
+                'say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'
+            ),
+        ),
+        ("[roles.b]\nentry = 3", "roles.b.entry = 3: must be text in quotes"),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_key_is_refused_naming_it(addition: str, message: str) -> None:
     assert toml_problems(f'[roles.a]\nentry = "m:f"\n{addition}\n') == [f"jobs/job.toml: {message}"]
 
@@ -360,10 +432,13 @@ def test_a_wrong_key_is_refused_naming_it(addition: str, message: str) -> None:
         ('device_type = "TPU"', 'device_type = "TPU": must be one of CPU, GPU'),
         ("node_num = 1.5", "node_num = 1.5: must be a whole number"),
         ("name = 3", "name = 3: must be text in quotes"),
-        ('collocation = ["a", "b"]', 'collocation = ["a", "b"]: must be a list of lists of roles, as [["actor", "rollout"]]'),
+        (
+            'collocation = ["a", "b"]',
+            'collocation = ["a", "b"]: must be a list of lists of roles, as [["actor", "rollout"]]',
+        ),
         ("config = 3", "config = 3: must be a table"),
     ],
-)  # fmt: skip
+)
 def test_a_wrong_key_of_the_job_is_refused(text: str, message: str) -> None:
     assert toml_problems(f'{text}\n[roles.a]\nentry = "m:f"\n') == [f"jobs/job.toml: {message}"]
 

@@ -123,7 +123,10 @@ def test_a_program_that_is_not_there_is_an_oserror_naming_it() -> None:
 
 
 async def test_killing_a_watched_process_takes_its_session_with_it() -> None:
-    code = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import time; time.sleep(60)'])"
+    code = (
+        "import subprocess, sys; subprocess.run([sys.executable, '-c', 'import time; "
+        "time.sleep(60)'])"
+    )
     watch = ChildWatcher(start(code), lambda *_: None)
     await until(lambda: len(proctable.list_descendants()) >= 2)
     watch.kill()

@@ -206,7 +206,9 @@ async def main():
     spawn.become_subreaper()
     starter = Starter()
     for method in (starter.fork, lambda w: starter.exec(sys.executable, w)):
-        order = child.ChildSpec("{TARGETS}:sleep", pickle.dumps(0), dict(os.environ), "/", os.getpid())
+        order = child.ChildSpec(
+            "{TARGETS}:sleep", pickle.dumps(0), dict(os.environ), "/", os.getpid()
+        )
         pids = await method([NewWorker(order, os.dup(1), os.dup(2))])
         print(*pids, flush=True)
     await asyncio.sleep(60)

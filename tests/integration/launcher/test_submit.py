@@ -29,13 +29,16 @@ def submitted(line: str, **facts: Any) -> list[str]:
     ("line", "asked"),
     [
         ("train.py", "--job-name=train --nodes=1"),
-        ("--nnodes 2:4 --nproc-per-node 8 train.py", "--job-name=train --nodes=2-4 --ntasks-per-node=8"),
+        (
+            "--nnodes 2:4 --nproc-per-node 8 train.py",
+            "--job-name=train --nodes=2-4 --ntasks-per-node=8",
+        ),
         ("-n 16 -m pkg.train", "--job-name=pkg.train --nodes=1 --ntasks=16"),
         ("--hosts a:2,b:2 train.py", "--job-name=train --nodes=2 --nodelist=a,b"),
         ("--slurm-args '-p gpu -t 60' train.py", "--job-name=train --nodes=1 -p gpu -t 60"),
         ("--job job.toml", "--job-name=tune --nodes=2 --ntasks-per-node=4"),
     ],
-)  # fmt: skip
+)
 def test_a_submission_asks_for_what_the_job_needs(line: str, asked: str) -> None:
     line = f"--launcher slurm {line}"
     first, head, command, end = submitted(f"--dry-run {line}", files={"job.toml": JOB})

@@ -4,12 +4,14 @@ The proxy prints the port on which it listens. It reads the rules anew for every
 a line `METHOD PATH_PREFIX FAULT [TIMES]`, where `*` matches any method or path. The first rule that
 matches and is not used up applies. The faults are:
 
-    403, 503   (or another of ERROR_CODES) answer with this status and S3's error body, without forwarding
+    403, 503   (or another of ERROR_CODES) answer with this status and S3's error body,
+               without forwarding
     hang       read the request, and never answer
     cut        forward half of the request's body, then reset the connection
     drop       forward the whole request, then reset the connection instead of answering
     truncate   forward half of the response's body, then reset the connection
-    express    refuse what Amazon's directory buckets lack: Content-MD5, and listing a part of a name
+    express    refuse what Amazon's directory buckets lack: Content-MD5,
+               and listing a part of a name
 """
 
 import asyncio

@@ -58,16 +58,39 @@ def mistakes(builder):
 
 def test_the_builder_and_a_file_say_the_same():
     job = (
-        DLJobBuilder().dl_type("rl").node_num(2).device_per_node(4).device_type("cpu")
-        .config({"lr": 1e-3}).global_env({"K": "V"}).with_collocation_all("trainer")
-        .role("trainer").train("train.py --x 1").total(4).per_group(2).nnodes(2).nproc_per_node(2)
-        .env({"A": "1"}).resource({"cpu": 1}).resource(memory=1024, accelerator=1)
-        .restart(max=2, policy="never").end()
-        .actor("pkg.mod", "Actor").disable_ray_auto_visible_device().sub_stage(["a", 1])
-        .workload("rollout", "pkg.mod.Rollout").not_driver().rank_based_gpu_selection()
-        .enable_node_group_failover("rack", 60).global_env({"L": "W"})
-        .no_setup_process_group().skip_node_check().as_task_stream().as_data_stream().build()
-    )  # fmt: skip
+        DLJobBuilder()
+        .dl_type("rl")
+        .node_num(2)
+        .device_per_node(4)
+        .device_type("cpu")
+        .config({"lr": 1e-3})
+        .global_env({"K": "V"})
+        .with_collocation_all("trainer")
+        .role("trainer")
+        .train("train.py --x 1")
+        .total(4)
+        .per_group(2)
+        .nnodes(2)
+        .nproc_per_node(2)
+        .env({"A": "1"})
+        .resource({"cpu": 1})
+        .resource(memory=1024, accelerator=1)
+        .restart(max=2, policy="never")
+        .end()
+        .actor("pkg.mod", "Actor")
+        .disable_ray_auto_visible_device()
+        .sub_stage(["a", 1])
+        .workload("rollout", "pkg.mod.Rollout")
+        .not_driver()
+        .rank_based_gpu_selection()
+        .enable_node_group_failover("rack", 60)
+        .global_env({"L": "W"})
+        .no_setup_process_group()
+        .skip_node_check()
+        .as_task_stream()
+        .as_data_stream()
+        .build()
+    )
     assert job == job_from_toml(EVERYTHING) == job_from_toml(job.to_toml())
     assert job.roles["actor"].resource.accelerator == 0.5
 
@@ -94,16 +117,43 @@ def test_a_builder_in_a_variable_stays_at_its_role_and_a_built_job_as_it_was():
 def test_all_mistakes_come_in_one_error():
     lock = threading.Lock()
     lines = mistakes(
-        JobBuilder().total(1).dl_type("DPO").node_num(0).config(3)
-        .role("a").train("m:f").total(3).per_group(2).restart(policy="one").resource(gpu=1)
-        .role("b").run(lambda: lock).total("2").role("c").run(None).nnodes(2).role("d").role("d")
+        JobBuilder()
+        .total(1)
+        .dl_type("DPO")
+        .node_num(0)
+        .config(3)
+        .role("a")
+        .train("m:f")
+        .total(3)
+        .per_group(2)
+        .restart(policy="one")
+        .resource(gpu=1)
+        .role("b")
+        .run(lambda: lock)
+        .total("2")
+        .role("c")
+        .run(None)
+        .nnodes(2)
+        .role("d")
+        .role("d")
         .with_collocation("a", "B")
-    )  # fmt: skip
+    )
     expected = [
-        "total: belongs to a role", 'dl_type = "DPO"', "node_num = 0", "config = 3", "a.total = 3",
-        "a.restart.policy = 'one'", "a.resource.gpu: unknown", "b.entry: cannot be sent", 'b.total = "2"',
-        "c.entry: None", "c.nnodes", "d.entry is missing", "'d' is defined twice", "no role is called 'B'",
-    ]  # fmt: skip
+        "total: belongs to a role",
+        'dl_type = "DPO"',
+        "node_num = 0",
+        "config = 3",
+        "a.total = 3",
+        "a.restart.policy = 'one'",
+        "a.resource.gpu: unknown",
+        "b.entry: cannot be sent",
+        'b.total = "2"',
+        "c.entry: None",
+        "c.nnodes",
+        "d.entry is missing",
+        "'d' is defined twice",
+        "no role is called 'B'",
+    ]
     assert [words for words in expected if words not in "\n".join(lines)] == []
     assert len(lines) == len(expected)
 
@@ -163,7 +213,10 @@ def test_an_elastic_role_takes_the_hosts_that_it_needs():
 
 @pytest.mark.parametrize("launcher", ["torchrun", "/v/bin/python3 -m torch.distributed.run"])
 def test_a_command_line_of_torchrun_is_a_job(launcher):
-    line = f"A=1 {launcher} --nnodes=2 \\\r\n --nproc_per_node 2 --master-port 29500 --rdzv-id 1 t.py --x 'a b'"
+    line = (
+        f"A=1 {launcher} --nnodes=2 \\\r\n"
+        " --nproc_per_node 2 --master-port 29500 --rdzv-id 1 t.py --x 'a b'"
+    )
     job = JobBuilder.by_run_cmd(line).build()
     role = job.roles["default"]
     assert (role.entry, role.total) == (Entry("script", "t.py", ("--x", "a b")), 4)
@@ -184,7 +237,10 @@ def test_what_is_no_such_command_line_is_refused(line):
     assert mistakes(JobBuilder.by_run_cmd(line))[0].startswith("by_run_cmd: ")
 
 
-_METHODS = "dl_type node_num config global_env role run train total per_group nnodes nproc_per_node env resource restart sub_stage with_collocation with_collocation_all actor"
+_METHODS = (
+    "dl_type node_num config global_env role run train total per_group nnodes nproc_per_node env "
+    "resource restart sub_stage with_collocation with_collocation_all actor"
+)
 _VALUES = [None, -1, 0, 2, 1.5, True, "", "a", "m:f", "1:2", [], ["a"], {}, {"cpu": 1}, {1: "a"}]
 
 

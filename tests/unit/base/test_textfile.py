@@ -35,9 +35,19 @@ def test_a_spreadsheet_of_hosts_is_read(text):
 
 @pytest.mark.parametrize(
     ("line", "value"),
-    [("X=/x:$P", "/x:/p"), ('set X="${P}a"', "/pa"), ("X='$P'", "$P"), (r"X=\$P", "$P"), ("X=a:$X", "a:"),
-     ("X=${NO:-d}", "d"), ("P=1\nX=$P", "1"), ("X=5$", "5$"), ("X= # none", ""), ("X=a#b", "a#b")],
-)  # fmt: skip
+    [
+        ("X=/x:$P", "/x:/p"),
+        ('set X="${P}a"', "/pa"),
+        ("X='$P'", "$P"),
+        (r"X=\$P", "$P"),
+        ("X=a:$X", "a:"),
+        ("X=${NO:-d}", "d"),
+        ("P=1\nX=$P", "1"),
+        ("X=5$", "5$"),
+        ("X= # none", ""),
+        ("X=a#b", "a#b"),
+    ],
+)
 def test_variables_in_an_env_file_are_replaced(line, value):
     assert parse_env_file(line, "f", {"P": "/p"})["X"] == value
 

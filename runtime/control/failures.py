@@ -65,7 +65,10 @@ class Death:
     at: float = 0.0
     """The time of day, for people only. 0 means that it is not known."""
     error: dict[str, Any] = field(default_factory=dict)
-    """What it has raised: "type", "message", "traceback", and "final" if no restart would help."""
+    """What it has raised: the "type", the "message" and the "traceback".
+
+    "final" is set if no restart would help. "blames" names the actors whose deaths it reports.
+    """
     step: int | None = None
     """The last step that it has reported."""
     recovered: bool = False
@@ -144,7 +147,7 @@ class Death:
 
     def blames(self, name: str) -> bool:
         """Return whether its error reports the death of the actor `name`."""
-        return _mentions(str(self.error.get("message", "")), name)
+        return name in self.error.get("blames", ())
 
 
 def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
@@ -189,14 +192,3 @@ def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death |
         earlier_causes = [cause for cause in causes if cause.job_time <= death.job_time]
         death = earlier_causes[-1] if earlier_causes else causes[0]
     return death
-
-
-def _mentions(text: str, name: str) -> bool:
-    """Return whether a text names an actor. "trainer-10 is gone" does not name "trainer-1"."""
-    before, match, after = text.partition(name)
-    if not match:
-        return False
-    is_whole_word = not (
-        after[:1].isdigit() or before[-1:].isalnum() or before.endswith(("-", "_"))
-    )
-    return is_whole_word or _mentions(after, name)

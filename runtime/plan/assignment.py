@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 from runtime.config import Config
 from runtime.job import ActorInfo, JobSpec
+from runtime.plan.job_setup import HostDescription, JobSetup
 from runtime.processes.output import OutputSettings
 
 
@@ -71,7 +72,7 @@ class Assignment:
     """The result of `planning.compute_host_mask` for this host."""
     ports: tuple[str, ...] = ()
     """For each elastic role whose rank 0 is on this host, the user's `MASTER_PORT` or ""."""
-    entry: Any = field(default_factory=dict)
+    entry: JobSetup | HostDescription | None = None
     """What the agent first sends to the control plane.
 
     That is the job's setup on the first host, and the host's description on one that joins.

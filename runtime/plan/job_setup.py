@@ -38,7 +38,7 @@ class JobSettings(Payload):
 class HostDescription(Payload):
     """What one host offers to the job."""
 
-    name: str = ""
+    name: str
     slots: int | None = None
     """How many workers of elastic roles fit on the host. None means that no limit is known."""
     role: str | None = None

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any
 
 from runtime.job import ActorInfo, JobSpec
+from runtime.plan.job_setup import JobSettings, JobSetup
 
 
 @dataclass(frozen=True)
@@ -57,8 +57,8 @@ class Plan:
     hosts: tuple[Host, ...]
     launches: tuple[Launch, ...]
     """The job's workers. This is empty while hosts are still to join."""
-    begin: Any = field(default_factory=dict)
-    """The `JobSetup` with which the control plane places the job, now and when hosts change."""
+    begin: JobSetup = field(default_factory=lambda: JobSetup(JobSettings(), nodes=[], roles=[]))
+    """The description with which the control plane places the job, now and when hosts change."""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from dataclasses import replace
 from secrets import token_hex
 from typing import Literal, NamedTuple
 
-from runtime.base.messages import Payload, encode
+from runtime.base.messages import Payload
 from runtime.config import read_config
 from runtime.errors import RendezvousError
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, format_actor_name
@@ -105,7 +105,7 @@ class EmbeddedJob:
             job_id=self._run_id,
             job=JobSpec(self._run_id, roles),
             first_host=self.leaders[0].host,
-            entry=encode(self._describe_for_master(actors)) if node_rank == 0 else {},
+            entry=self._describe_for_master(actors) if node_rank == 0 else None,
             host=self.leaders[node_rank].host,
             job_dir=choose_job_dir(token_hex(4), os.environ),
             log_dir="",

@@ -325,12 +325,12 @@ class Process:
         self.failed = bool(how)
         self.ends(how)
 
-    def raises(self, kind: str, text: str) -> None:
+    def raises(self, kind: str, text: str, *blames: str) -> None:
         """It writes its error down now, and exits a little later."""
         if self.client.alive and not (self.asked or self.failed):
             self.failed = True
             self._failed_at = self.world.now
-            how = {"code": 1, "error": {"type": kind, "message": text}}
+            how = {"code": 1, "error": {"type": kind, "message": text, "blames": list(blames)}}
             self.world.later(self.world.random.random() * 0.2, self.ends, how)
 
     def stop(self, grace_s: float) -> None:
@@ -351,7 +351,7 @@ class Process:
         self.agent.report(self.client.peer, how | {"stopped": stopped}, failed_at)
         for other in self.agent.job.processes.values() if self.failed else ():
             if self.world.chance(0.05):
-                other.raises("PeerLostError", f"{self.name} is gone")
+                other.raises("PeerLostError", f"{self.name} is gone", self.name)
 
     def _act(self, _: Any = None) -> None:
         if not self.client.alive or self.world.quiet:

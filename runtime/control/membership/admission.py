@@ -122,8 +122,7 @@ def lose_absent_hosts(job: JobState) -> None:
 def register_agent(job: JobState, request: RegisterAgent, agent: str) -> int:
     """Record the agent of an expected node, or of a host that joins. Return the node's number."""
     number = request.node
-    is_joining = request.joins is not None and bool(request.joins.name)
-    if request.joins is not None and is_joining:
+    if request.joins is not None:
         number = _add_node(job, JobNode(**asdict(request.joins)))
 
     node = job.nodes[number]
@@ -135,7 +134,7 @@ def register_agent(job: JobState, request: RegisterAgent, agent: str) -> int:
     node.ip = request.ip
     job.emit(AgentJoined(peer=agent, node=number, address=node.address, host=node.name))
 
-    if is_joining and job.stage == "running":
+    if request.joins is not None and job.stage == "running":
         _use_new_host(job)
     return number
 

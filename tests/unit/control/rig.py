@@ -153,9 +153,11 @@ class Rig:
         return self.tell(op="exited", peer=peer, **report | how)
 
     def raises(
-        self, name: str, kind: str = "ValueError", text: str = "bad", **more: Any
+        self, name: str, kind: str = "ValueError", text: str = "bad", blames=(), **more: Any
     ) -> list[dict[str, Any]]:
         error = {"type": kind, "message": text, "traceback": "line 3"}
+        if blames:
+            error["blames"] = list(blames)
         return self.exits(name, code=1, signal=0, cause="exit 1", error=error, **more)
 
 

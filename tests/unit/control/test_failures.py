@@ -23,8 +23,9 @@ def failure(name: str, at: float, *, signal: int = 0, kind: str = "", text: str 
     return Death(name, role, int(rank), code=code, signal=signal, error=error, job_time=at)
 
 
-def lost(name: str, at: float, text: str) -> Death:
-    return failure(name, at, kind="runtime.errors.PeerLostError", text=text)
+def lost(name: str, at: float, *blames: str) -> Death:
+    death = failure(name, at, kind="runtime.errors.PeerLostError", text="a worker is gone")
+    return replace(death, error=death.error | {"blames": list(blames)})
 
 
 def test_without_failures_there_is_no_first() -> None:
@@ -67,25 +68,24 @@ def test_the_order_on_one_host_holds_though_a_report_travelled_long() -> None:
 
 
 def test_an_error_about_anothers_death_comes_after_all_others() -> None:
-    told = lost("a-1", 1.0, "a-0 is gone")
+    told = lost("a-1", 1.0, "a-0")
     own = failure("a-0", 2.0, kind="ValueError")
     assert find_first_failure([told, own]) is own
     assert find_first_failure([told]) is told
 
 
 @pytest.mark.parametrize(
-    ("text", "found"),
+    ("blames", "found"),
     [
-        ("trainer-1 on here is gone: SIGKILL", True),
-        ("call to trainer-1.3f2a90c1 failed", True),
-        ("trainer-10 is gone", False),
-        ("old-trainer-1 is gone", False),
-        ("trainer-10 and trainer-1 are gone", True),
-        ("somebody is gone", False),
+        (["trainer-1"], True),
+        (["trainer-10"], False),
+        (["old-trainer-1"], False),
+        (["trainer-10", "trainer-1"], True),
+        ([], False),
     ],
 )
-def test_the_root_is_who_the_first_error_names(text: str, found: bool) -> None:
-    told = lost("judge-0", 2.0, text)
+def test_the_root_is_who_the_first_error_names(blames: list[str], found: bool) -> None:
+    told = lost("judge-0", 2.0, *blames)
     cause = failure("trainer-1", 1.0, signal=9)
     root = find_root_cause([told], [cause, told])
     assert root is (cause if found else told)
@@ -94,7 +94,7 @@ def test_the_root_is_who_the_first_error_names(text: str, found: bool) -> None:
 def test_of_several_deaths_of_the_one_that_is_named_the_newest_is_the_root() -> None:
     first = failure("a-0", 1.0, signal=9)
     again = failure("a-0", 5.0, signal=11)
-    told = lost("b-0", 5.1, "a-0 is gone")
+    told = lost("b-0", 5.1, "a-0")
     assert find_root_cause([told], [first, again, told]) is again
 
 
@@ -105,19 +105,19 @@ def test_the_exit_code_is_that_of_a_shell(signal: int, code: int) -> None:
 
 def test_a_consequence_of_a_consequence_leads_to_its_root() -> None:
     root = failure("a-0", 1.0, signal=9)
-    middle = lost("b-0", 1.2, "a-0 is gone")
-    last = lost("c-0", 1.4, "b-0 is gone")
+    middle = lost("b-0", 1.2, "a-0")
+    last = lost("c-0", 1.4, "b-0")
     assert find_root_cause([last], [root, middle, last]) is root
 
 
 def test_two_that_blame_each_other_come_to_an_end() -> None:
-    one = lost("a-0", 1.0, "b-0 is gone")
-    other = lost("b-0", 1.1, "a-0 is gone")
+    one = lost("a-0", 1.0, "b-0")
+    other = lost("b-0", 1.1, "a-0")
     assert find_root_cause([one, other], [one, other]) is other
 
 
 def test_a_death_after_the_error_that_tells_of_one_is_not_its_cause() -> None:
     before = failure("a-0", 1.0, signal=9)
-    after = lost("a-0", 3.0, "c-0 is gone")
-    told = lost("b-0", 2.0, "a-0 is gone")
+    after = lost("a-0", 3.0, "c-0")
+    told = lost("b-0", 2.0, "a-0")
     assert find_root_cause([told, after], [before, told, after]) is before

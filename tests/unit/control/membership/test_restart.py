@@ -125,7 +125,7 @@ def test_an_end_that_the_agent_brought_about_is_no_failure(code: int, signal: in
 def test_an_error_that_tells_of_anothers_death_is_its_consequence() -> None:
     rig = Rig(role("w", 11, policy="never", most=0))
     gone = "runtime.errors.PeerLostError"
-    rig.raises("w-2", kind=gone, text="w-10 on here is gone", at=90.0)
+    rig.raises("w-2", kind=gone, text="w-10 on here is gone", blames=["w-10"], at=90.0)
     for rank in (0, 1, *range(3, 10)):
         rig.exits(f"w-{rank}", code=0, signal=15, cause="SIGTERM")
     end = end_of(rig.raises("w-10", at=90.2))
@@ -136,7 +136,7 @@ def test_an_error_that_tells_of_anothers_death_is_its_consequence() -> None:
 def test_w_1_is_not_named_by_an_error_about_w_10() -> None:
     rig = Rig(role("w", 1, policy="one"), role("w-1", 1, policy="one"), role("x", 1, "never", 0))
     rig.exits("w-0", **KILLED)
-    rig.raises("x-0", kind="PeerLostError", text="w-00 is gone")
+    rig.raises("x-0", kind="PeerLostError", text="w-00 is gone", blames=["w-00"])
     rig.exits("w-0", code=0, signal=15, cause="SIGTERM")
     end = end_of(rig.exits("w-1-0", code=0, signal=15, cause="SIGTERM"))
     assert end["first"]["name"] == "x-0"
@@ -145,7 +145,9 @@ def test_w_1_is_not_named_by_an_error_about_w_10() -> None:
 def test_the_cause_of_a_lost_peer_is_found_though_it_was_restarted() -> None:
     rig = Rig(role("trainer", 1, policy="one"), role("judge", 1, policy="never", most=0))
     rig.exits("trainer-0", **KILLED)
-    rig.raises("judge-0", kind="PeerLostError", text="trainer-0 is gone: SIGKILL")
+    rig.raises(
+        "judge-0", kind="PeerLostError", text="trainer-0 is gone: SIGKILL", blames=["trainer-0"]
+    )
     end = end_of(rig.exits("trainer-0", code=0, signal=15, cause="SIGTERM"))
     assert (end["first"]["name"], end["code"]) == ("trainer-0", 137)
 
@@ -308,7 +310,7 @@ def test_who_is_stopped_for_a_restart_when_the_job_finishes_is_not_started_again
 
 def test_an_exit_code_before_the_stop_is_a_failure_of_its_own() -> None:
     rig = Rig(role("w", 2, policy="never"))
-    rig.raises("w-0", kind="PeerLostError", text="w-1 is gone: exit 3", at=90.2)
+    rig.raises("w-0", kind="PeerLostError", text="w-1 is gone: exit 3", blames=["w-1"], at=90.2)
     end = end_of(rig.exits("w-1", at=90.1, code=3, signal=0, cause="exit 3"))
     assert (end["first"]["name"], end["code"]) == ("w-1", 3)
 

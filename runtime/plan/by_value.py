@@ -233,6 +233,7 @@ class Pickler(_Pickler):
     def _describe_function(
         self, function: FunctionType, used: dict[str, Any]
     ) -> tuple[FunctionHeader, _Fingerprints] | None:
+        """Fingerprint the globals `used`, so that the receiver takes only the changed ones."""
         namespace = function.__globals__
         if "__name__" not in namespace or variables.is_made_by_dataclass(function):
             return None
@@ -258,6 +259,7 @@ class _ChildPickler(_Pickler):
     def _describe_function(
         self, function: FunctionType, used: dict[str, Any]
     ) -> tuple[FunctionHeader, _Fingerprints] | None:
+        """Pass on the hashes with which the function has arrived in this worker."""
         record = arrivals.get_record(function)
         if record is None:
             return None

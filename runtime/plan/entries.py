@@ -51,7 +51,7 @@ _ADVICE_BY_TYPO = {
 _Action = Literal["imports torch", "sets variable"]
 
 
-class _Finding(NamedTuple):
+class _SourceFinding(NamedTuple):
     """Something that a line of source does, and that matters for preloading torch."""
 
     action: _Action
@@ -198,7 +198,7 @@ def _collect_actions(files: list[str], folder: str) -> set[_Action]:
     return actions
 
 
-def _scan_files(files: list[str], folder: str, visited: set[str]) -> Iterator[_Finding]:
+def _scan_files(files: list[str], folder: str, visited: set[str]) -> Iterator[_SourceFinding]:
     """Yield what these files do in the order of their source, following imports within `folder`."""
     for file in files:
         if file in visited or len(visited) >= _MOST_FILES:
@@ -209,15 +209,15 @@ def _scan_files(files: list[str], folder: str, visited: set[str]) -> Iterator[_F
                 continue
             is_certain = not statement[0][0].isspace()
             if statement["names"] is None:
-                yield _Finding("sets variable", is_certain)
+                yield _SourceFinding("sets variable", is_certain)
                 continue
             for finding in _scan_import(statement, file, folder, visited):
-                yield _Finding(finding.action, is_certain and finding.is_certain)
+                yield _SourceFinding(finding.action, is_certain and finding.is_certain)
 
 
 def _scan_import(
     statement: re.Match[str], file: str, folder: str, visited: set[str]
-) -> Iterator[_Finding]:
+) -> Iterator[_SourceFinding]:
     """Yield what the modules do that one import statement of `file` names."""
     package = statement["package"] or ""
     leading_dots = len(package) - len(package.lstrip("."))
@@ -227,7 +227,7 @@ def _scan_import(
             name = f"{package}.{name}"
 
         if re.match(_NEEDS_TORCH, name):
-            yield _Finding("imports torch", is_certain=True)
+            yield _SourceFinding("imports torch", is_certain=True)
         elif name.partition(".")[0] != "runtime":
             if leading_dots:
                 path = [os.path.normpath(file + "/.." * leading_dots)]

@@ -112,6 +112,7 @@ def make_role_descriptions(job: JobSpec) -> list[RoleDescription]:
 
 
 def _describe_role(role: RoleSpec, collocation: str) -> RoleDescription:
+    """Copy from a role's spec what the control plane needs."""
     join_timeout_s = 0.0
     if role.node_group_failover:
         _, join_timeout_s = role.node_group_failover

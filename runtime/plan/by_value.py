@@ -54,7 +54,7 @@ _NOT_ATTRIBUTES = ("_abc_impl", "__slotnames__")
 _edition_numbers = itertools.count(1)
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """A pickler that sends code as a copy, which changes nothing that the receiver has."""
 
     # Most values hold no code, so these are made on first use.
@@ -212,7 +212,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         return self._fingerprinter.take_attributes(cls, attributes)
 
 
-class Pickler(_Pickler):
+class Pickler(_CopyingPickler):
     """The pickler of a program that drives a job.
 
     No other process has its `__main__`, and its changes replace the values that workers have.
@@ -253,7 +253,7 @@ class Pickler(_Pickler):
         return self._fingerprinter.take_attributes(cls, attributes)
 
 
-class _ChildPickler(_Pickler):
+class _ChildPickler(_CopyingPickler):
     """The pickler for a worker's child processes. It passes the program's changes on to them."""
 
     def _describe_function(
@@ -280,7 +280,7 @@ def enable(*, program: bool = False) -> None:
     if program:
         values.PICKLER = Pickler
     elif values.PICKLER is not Pickler:
-        values.PICKLER = _Pickler
+        values.PICKLER = _CopyingPickler
         forking_pickler: Any = ForkingPickler
         forking_pickler.reducer_override = staticmethod(_reduce_for_child)
 
@@ -337,7 +337,7 @@ def _reduce_for_child(value: Any) -> Any:
         return NotImplemented
     is_worker = multiprocessing.parent_process() is None
     stream = io.BytesIO()
-    pickler = _ChildPickler(stream) if is_worker else _Pickler(stream)
+    pickler = _ChildPickler(stream) if is_worker else _CopyingPickler(stream)
     try:
         pickler.dump(value)
     except Exception as error:

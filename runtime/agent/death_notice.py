@@ -58,6 +58,7 @@ class DeathNoticeSender(NamedTuple):
             asyncio.run(self._send_async(cause))
 
     async def _send_async(self, cause: str) -> None:
+        """Call all recipients at once, from an endpoint that the reaper makes for this."""
         keys = Security(*self.security) if self.security else None
         settings = SocketSettings(security=keys, ports=self.port_range, accept_from=(self.host,))
         address = str(Address("tcp", self.host))

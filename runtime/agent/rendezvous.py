@@ -153,6 +153,7 @@ class RendezvousServer(aio.Service):
         self._server: asyncio.Server | None = None
 
     async def _on_start(self) -> None:
+        """Listen at the rendezvous endpoint. Raise `ConfigError` if that is impossible."""
         assert self._assignment.endpoint is not None
         host, port = self._assignment.endpoint
         # A host name may stand for another address here than on other nodes. So the server

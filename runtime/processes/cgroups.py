@@ -28,6 +28,7 @@ class MemoryLimit(NamedTuple):
         return self._measure_room_v2(free_swap)
 
     def _measure_room_v1(self, free_swap: int) -> int:
+        """Measure the room in version 1, which has a second limit for memory and swap together."""
         # The counter "cache" would include shared memory, which cannot be dropped.
         counters = _read_counters(self.folder)
         caches = counters.get("total_active_file", 0) + counters.get("total_inactive_file", 0)

@@ -118,6 +118,7 @@ def detach_from_zygote(agent_pid: int, streams: Sequence[int]) -> None:
 
 
 def _wait_for_adoption(agent_pid: int) -> None:
+    """Wait until the agent is our parent, and tie our life to it. Exit if it has died."""
     # The intermediate process exits at once, and then the agent, as subreaper, becomes our parent.
     # Only from then on does the parent-death signal mean the agent's death.
     deadline = time.monotonic() + _ADOPTION_TIMEOUT_S

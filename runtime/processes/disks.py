@@ -29,10 +29,11 @@ _HOME = "~/.runtime"
 DEFAULT_LOGS = f"{_HOME}/logs"
 
 
-class _DaemonExecutor(Executor):
-    """Runs each call on a daemon thread of its own. Python would join a pool's threads at exit.
+class _DiskExecutor(Executor):
+    """Presents `threads.run_on_thread` as an executor, so that the event loop knows of the work.
 
-    An executor lets the event loop know of the work, which a loop with simulated time relies on.
+    A loop with simulated time relies on that. Unlike `base.executors.DaemonExecutor`, this one
+    never calls CUDA.
     """
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
@@ -51,7 +52,7 @@ async def run_on_disk(work: Callable[..., T], *args: Any, timeout_s: float = STU
     loop = asyncio.get_running_loop()
     with suppress(TimeoutError):
         async with asyncio.timeout(timeout_s):
-            return await loop.run_in_executor(_DaemonExecutor(), work, *args)
+            return await loop.run_in_executor(_DiskExecutor(), work, *args)
     raise TimeoutError(errno.ETIMEDOUT, f"the disk does not answer within {timeout_s:g} s")
 
 

@@ -66,6 +66,7 @@ def wait_until_held(path: str) -> None:
 
 
 def _has_expired(path: str) -> bool:
+    """Return whether the lease at `path` is over. One that does not exist yet is not."""
     try:
         with open(path, "rb", buffering=0) as file:
             stored = file.read(_END_FORMAT.size)

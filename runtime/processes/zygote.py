@@ -258,6 +258,7 @@ def _fork_once() -> None:
 
 
 def _has_open_zmq_context() -> bool:
+    """Return whether any module has created a zmq context, and has not closed it."""
     zmq = sys.modules.get("zmq")
     if zmq is None:
         return False

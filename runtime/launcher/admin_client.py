@@ -43,9 +43,6 @@ class AdminConnection:
         self.host = host
         self._exchange = exchange
 
-    async def __call__(self, op: str, **values: Any) -> Any:  # TRANSITIONAL
-        return await self._send({"op": op, **values})  # TRANSITIONAL
-
     async def ask(self, request: Request[AnswerT]) -> AnswerT:
         """Send a `HostRequest`, and return the endpoint's answer."""
         return decode_answer(request, await self._send(request))
@@ -62,7 +59,7 @@ class AdminConnection:
         answer = await self.ask(ProcessesRequest(wait_s))
         return bool(answer.processes)
 
-    async def _send(self, request: object) -> Any:
+    async def _send(self, request: Request[Any]) -> Any:
         """Send a request with its envelope, and return the answer without decoding it."""
         envelope = {**self.host._asdict(), "version": VERSION}
         async with _limit_time():

@@ -20,7 +20,7 @@ from typing import NamedTuple
 from runtime.agent.session import ControlAccess
 from runtime.base import aio
 from runtime.control.membership.messages import (
-    Attachment,
+    AttachedIdentity,
     DesiredRole,
     DesiredWorker,
     GetProgram,
@@ -190,7 +190,7 @@ def create_arena(assignment: Assignment, slots: int) -> ArenaTable | None:
 def make_basic_spec(
     assignment: Assignment,
     control: ControlAccess,
-    identity: DesiredWorker | Attachment,
+    identity: DesiredWorker | AttachedIdentity,
     actors: Sequence[ActorInfo],
     layout: JobLayout,
 ) -> WorkerSpec:

@@ -85,7 +85,7 @@ class Death:
     """The same moment by the master's clock. It is late by the time that the report travelled."""
 
     @classmethod
-    def of(cls, message: Mapping[str, Any]) -> Death:
+    def from_dict(cls, message: Mapping[str, Any]) -> Death:
         """Make a death from a dict that has its fields, and perhaps others."""
         return cls(**{key: message[key] for key in cls.__dataclass_fields__ if key in message})
 

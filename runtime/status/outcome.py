@@ -100,7 +100,7 @@ def decode_outcome(stored: Mapping[str, Any]) -> Outcome:
     }
     stored = {**defaults_for_older_files, **stored}
     values = {field.name: stored[field.name] for field in fields(Outcome)}
-    values["failures"] = tuple(map(Death.of, stored["failures"]))
+    values["failures"] = tuple(map(Death.from_dict, stored["failures"]))
     values["checkpoints"] = tuple(stored["checkpoints"])
     return Outcome(**values)
 

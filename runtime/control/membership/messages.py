@@ -103,7 +103,7 @@ class DesiredState(Payload):
     end: JobEnd | None
 
 
-class Attachment(Payload):
+class AttachedIdentity(Payload):
     """The identity that a program gets when it attaches to the job."""
 
     name: str
@@ -271,7 +271,7 @@ class ReportExit(_MembershipRequest[None], tag="exited"):
         )
 
 
-class AttachProgram(_MembershipRequest[Attachment], tag="attach"):
+class AttachProgram(_MembershipRequest[AttachedIdentity], tag="attach"):
     """Make a program that runs on `host` an actor of the job."""
 
     host: str

@@ -157,7 +157,7 @@ class Membership(StateMachine):
             case requests.AttachProgram():
                 actor = admission.attach_program(job, request, call.client, self._attached_role)
                 layout = queries.describe_layout(job)
-                return requests.Attachment(actor.name, actor.peer, actor.incarnation, layout)
+                return requests.AttachedIdentity(actor.name, actor.peer, actor.incarnation, layout)
             case requests.OfferPort():
                 self._set_port(request)
             case requests.ReportNewMaster():

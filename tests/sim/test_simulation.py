@@ -10,7 +10,6 @@ from collections import Counter
 
 import pytest
 
-from runtime.base.messages import encode
 from runtime.control import failures
 from runtime.control.membership import queries
 from runtime.status.outcome import list_failures
@@ -59,9 +58,9 @@ def test_a_seed_decides_everything() -> None:
 def _compare_with_true_clocks(seed: int) -> None:
     def decide(skew_s: float) -> object:
         job_state = play(seed, skew_s).world.job_state
-        end = encode(queries.wait_for_end(job_state))
-        order = [failure["name"] for failure in list_failures(end)]
-        return end["code"], end["restarts"], order, job_state.roles
+        end = queries.wait_for_end(job_state)
+        order = [failure.name for failure in list_failures(end)]
+        return end.code, end.restarts, order, job_state.roles
 
     demand(decide(0.0) == decide(3600.0), "the clocks decide in seed", seed)
 

@@ -5,8 +5,10 @@ from collections import Counter
 
 import pytest
 
+from runtime.base.messages import decode
 from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
+from runtime.control.membership.records import JobNode
 from runtime.control.membership.state_machine import Membership
 from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.job import JobSpec
@@ -29,6 +31,8 @@ def _name_agents_by_number(event):
         return {**event, "node": get_node(event["peer"])}
     if event["kind"] == "voters":
         return {**event, "voters": [get_node(voter) for voter in event["voters"]]}
+    if event["kind"] == "restarting":
+        return {"restart": event}
     return event
 
 
@@ -45,7 +49,7 @@ def test_the_last_master_records_the_living_hosts(seed):
     launched = JobRecord("job-1", "train", 0.0, first_hosts, "")
     changes = [event for event in job.events[job.master_host] if event["kind"] == "hosts"]
 
-    record = jobs.apply_nodes(launched, changes[-1]["nodes"])
+    record = jobs.apply_nodes(launched, decode(changes[-1]["nodes"], list[JobNode]))
 
     assert record.host_names == job.hosts
     assert [host.name for host in record.hosts if not host.lost] == job.list_living_hosts()
@@ -68,8 +72,8 @@ async def test_the_launcher_of_a_host_that_joined_takes_all_that_its_agent_repor
     shown = asyncio.Queue()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(LaunchSession([agent], [joined], record, shown.put).run())
-        while (await shown.get()).text != "the last event":
-            pass
+        while (text := (await shown.get()).text) != "the last event":
+            assert "event ignored" not in text
         assert not agent.exit.done()
         agent.dies()
 

@@ -12,7 +12,7 @@ from typing import Any
 import msgspec
 
 from runtime import errors
-from runtime.base.messages import AnswerT, Message, Payload, get_tag
+from runtime.base.messages import AnswerT, Message, Payload, decode, get_tag
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import RuntimeFault
 
@@ -50,6 +50,17 @@ class ExplainWait(_Command, tag="why"):
 
 
 Command = Envelope | Withdraw | ExplainWait
+
+_ENVELOPE_TAG = get_tag(Envelope)
+
+
+def decode_command(data: object) -> Command:
+    """Convert data that has arrived to a command, or raise `WireError`."""
+    # Nearly every command is an envelope, and decoding to one class is much faster than to a union.
+    if isinstance(data, dict) and data.get("op") == _ENVELOPE_TAG:
+        return decode(data, Envelope)
+    command: Command = decode(data, Command)
+    return command
 
 
 # -- outcomes -------------------------------------------------------------------------------------

@@ -28,6 +28,7 @@ from runtime.control.messages import (
     Failed,
     Heartbeat,
     Outcome,
+    decode_command,
     encode_error,
     is_heartbeat,
 )
@@ -166,7 +167,7 @@ class ControlService(Service):
         """
         call = CallId(get_current_call().peer, number)
         try:
-            command = decode(data, Command)
+            command = decode_command(data)
         except WireError as error:
             return encode(Failed(encode_error(error)))
         return encode(await self._submit(command, call))

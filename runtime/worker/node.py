@@ -47,7 +47,7 @@ class NodeIdentity(NamedTuple):
     version: int = 0
     """The number of the last membership update that `actors` and `lost` include."""
     home: tuple[str, str, float] | None = None
-    """If the master can move: this host's agent, that agent's address, and the heartbeat timeout."""
+    """If the master can move: this host's agent, its address, and the heartbeat timeout."""
     lost: Sequence[str] = ()
     """The processes that had been declared lost by `version`."""
 

@@ -79,7 +79,7 @@ def destroy() -> None:
 
 
 def check_all_reduce(rank_name: str, device: str, size: int) -> None:
-    """Run an all-reduce of `size` numbers on `device`. Raises `RuntimeFault` if the sums are wrong."""
+    """Run an all-reduce of `size` numbers on `device`. Raises `RuntimeFault` for wrong sums."""
     import torch
     import torch.distributed as dist
 

@@ -349,7 +349,9 @@ def check_an_object_keeps_the_order_of_its_keys(folder, rank):
 
 def check_a_shard_is_saved_alone_only_on_a_path_of_its_own(folder, rank):
     _, mesh = join_mesh(Layout(1, (6,), False), rank)
-    assert Snapshot({"w": distribute(torch.ones(6), mesh, [Replicate()])}).first_part is None
+    assert (
+        Snapshot({"w": distribute(torch.ones(6), mesh, [Replicate()])}).first_partial_tensor is None
+    )
     state = {"w": distribute(torch.arange(12.0), mesh, [Shard(0)])}
     save_together(folder, rank, 6, state)
     target = {"w": distribute(torch.zeros(12), mesh, [Shard(0)])}

@@ -1,1 +1,1 @@
-"""What both examples use: starting the job, devices, saving, and what one sees of a run."""
+"""The SFT and GRPO examples share this code: starting a job, devices, checkpoints and reports."""

@@ -1,4 +1,4 @@
-"""What one sees of a run: the progress line, and a figure by step as CSV and as a picture."""
+"""Report on a run: print progress lines, and save a metric by step as CSV and as a picture."""
 
 from __future__ import annotations
 
@@ -12,40 +12,46 @@ from rich.table import Table
 
 
 class Progress:
-    """A line now and then: coloured, with a bar, where the console is a terminal; plain elsewhere."""
+    """A printer of progress lines. On a terminal they have colours and a bar."""
 
-    def __init__(self, first: int, steps: int, a_step: int, unit: str) -> None:
-        """`a_step`: how many `unit` ("tokens") a step takes."""
-        self.first, self.steps, self.a_step, self.unit = first, steps, a_step, unit
-        self.begun = time.monotonic()
+    def __init__(self, first_step: int, steps: int, units_per_step: int, unit: str) -> None:
+        """Start the clock. `unit` names what a step consumes, such as "tokens"."""
+        self.first_step = first_step
+        self.steps = steps
+        self.units_per_step = units_per_step
+        self.unit = unit
+        self.start_time = time.monotonic()
         self.console = Console(highlight=False, width=110)
 
-    def show(self, step: int, learnt: str) -> None:
-        """`learnt`: what is told of this step, as "loss 1.234"."""
-        seconds = (time.monotonic() - self.begun) / (step - self.first)
-        left = round((self.steps - step) * seconds)
-        facts = [
-            f"step {step:{len(str(self.steps))}}/{self.steps}",
-            learnt,
-            f"{self.a_step / seconds:,.0f} {self.unit}/s",
-            f"{left // 60}:{left % 60:02} left",
+    def show(self, step: int, metrics: str) -> None:
+        """Print the line for `step`. `metrics` is a text such as "loss 1.234"."""
+        seconds_per_step = (time.monotonic() - self.start_time) / (step - self.first_step)
+        seconds_left = round((self.steps - step) * seconds_per_step)
+        digits = len(str(self.steps))
+        fields = [
+            f"step {step:{digits}}/{self.steps}",
+            metrics,
+            f"{self.units_per_step / seconds_per_step:,.0f} {self.unit}/s",
+            f"{seconds_left // 60}:{seconds_left % 60:02} left",
         ]
         if not self.console.is_terminal:
-            self.console.print("  ".join(facts))
+            self.console.print("  ".join(fields))
             return
         line = Table.grid(padding=(0, 2))
         bar = ProgressBar(total=self.steps, completed=step, width=30)
-        colours = ["bold", "green", "cyan", "yellow"]
-        line.add_row(bar, *(f"[{c}]{fact}[/]" for c, fact in zip(colours, facts, strict=True)))
+        styles = ["bold", "green", "cyan", "yellow"]
+        cells = [f"[{style}]{field}[/]" for style, field in zip(styles, fields, strict=True)]
+        line.add_row(bar, *cells)
         self.console.print(line)
 
 
 class Curve:
-    """A figure by step. Each row is in the file as soon as it is known."""
+    """The values of one metric by step. Each is written to a CSV file as soon as it is added."""
 
     def __init__(self, path: Path, column: str, until_step: int) -> None:
-        """Goes on from what is in the file already, up to `until_step`: later rows are of a run that died."""
-        self.path, self.column = path, column
+        """Load the file's rows up to `until_step`. Later rows come from a run that died."""
+        self.path = path
+        self.column = column
         self.values: dict[int, float] = {}
         if path.exists():
             with path.open() as file:
@@ -59,13 +65,15 @@ class Curve:
         self.save()
 
     def save(self) -> None:
+        """Replace the file in one step, so that a crash never leaves half of it."""
         rows = "".join(f"{step},{value:.6f}\n" for step, value in sorted(self.values.items()))
         unfinished = self.path.with_suffix(".new")
         unfinished.write_text(f"step,{self.column}\n" + rows)
         unfinished.replace(self.path)
 
     def draw(self, picture: Path, label: str, top: float | None = None) -> None:
-        """`label` says what the figure is, `top` how far its axis goes (as far as the figure does)."""
+        """Plot the curve into `picture`. The y axis is named `label` and ends at `top`."""
+        # Importing matplotlib is slow, and only rank 0 needs it, at the end of a run.
         import matplotlib
 
         matplotlib.use("Agg")

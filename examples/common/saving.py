@@ -1,4 +1,4 @@
-"""Checkpoints of data-parallel training. All ranks save, and all go on from the same step."""
+"""Save and restore data-parallel training. All ranks save, and all resume at the same step."""
 
 from __future__ import annotations
 
@@ -14,26 +14,33 @@ from runtime import CheckpointCorrupt, CheckpointManager
 
 
 class Checkpoints:
-    """Keeps all that the next step depends on. `more`: other objects with a `state_dict`."""
+    """The checkpoints of one run, which hold everything that the next step depends on.
+
+    `more` names further objects that have a `state_dict`, such as a data loader.
+    """
 
     def __init__(
         self, out: str, model: nn.Module, optimizer: torch.optim.Optimizer, seed: int, **more: Any
     ) -> None:
-        self.folder, self.seed = Path(out) / "checkpoints", seed
+        self.folder = Path(out) / "checkpoints"
+        self.seed = seed
         self.manager = CheckpointManager(self.folder, keep_last_n=3)
         self.objects = {"model": model, "optimizer": optimizer, **more}
 
     def save(self, step: int) -> None:
-        """Returns after a copy in memory; the writing happens beside the training."""
-        self.manager.save(
-            {**self.objects, "seed": self.seed, "random": torch.get_rng_state()}, step
-        )
+        """Copy the state in memory and return. It is written while training continues."""
+        state = {**self.objects, "seed": self.seed, "random": torch.get_rng_state()}
+        self.manager.save(state, step)
 
     def restore(self, steps: int) -> int | None:
-        """Go on from the newest checkpoint that is whole. Gives its step, None where there is none."""
-        chosen = [self.newest() if dist.get_rank() == 0 else None]
-        dist.broadcast_object_list(chosen)
-        if (step := chosen[0]) is None:
+        """Restore the newest intact checkpoint. Return its step, or None if there is none."""
+        # Rank 0 chooses for all, so that the ranks cannot disagree.
+        choice: list[int | None] = [None]
+        if dist.get_rank() == 0:
+            choice[0] = self.find_newest_step()
+        dist.broadcast_object_list(choice)
+        step = choice[0]
+        if step is None:
             return None
         if any(self.folder.glob(f"checkpoint-{step}.ckpt*")):  # format 1: the bytes of torch.save
             state = torch.load(io.BytesIO(self.manager.load_sync(step)), weights_only=True)
@@ -49,7 +56,8 @@ class Checkpoints:
         torch.set_rng_state(state["random"])
         return step
 
-    def newest(self) -> int | None:
+    def find_newest_step(self) -> int | None:
+        """Return the step of the newest checkpoint that is not corrupt, or None."""
         for step in reversed(self.manager.list_checkpoints_sync()):
             try:
                 self.manager.verify_sync(step)
@@ -60,6 +68,6 @@ class Checkpoints:
         return None
 
     def start_anew(self) -> None:
-        """Remove what an earlier run left in the same place: `--resume` would go on from that."""
+        """Delete the checkpoints of an earlier run, which `--resume` would otherwise pick up."""
         for step in self.manager.list_checkpoints_sync():
             self.manager.delete_sync(step)

@@ -1,4 +1,4 @@
-"""Starts the job of an example with options: its `run.py` says which there are."""
+"""Start the job of an example with the options that were given to its `run.py`."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn
 
-from runtime.job import JobSpec
+from runtime import JobSpec
 from runtime.job_toml import job_from_toml
 from runtime.plan.hostinfo import count_gpus
 
@@ -24,19 +24,20 @@ def start(
     fast: Mapping[str, Any],
     batch_sizes: Mapping[str, int],
 ) -> NoReturn:
-    """Become the launcher of `folder`'s job.toml, with the options that were given in its `[config]`.
+    """Become the launcher of `folder`'s job.toml, with the command's options in its `[config]`.
 
     `--fast` sets what `fast` holds. Options that the parser does not know go to the launcher.
     `batch_sizes` are the settings that say how much one trainer takes, with their defaults.
     """
     options, launcher_options = parser.parse_known_args()
-    given = {name: value for name, value in vars(options).items() if value is not None}
-    chosen = fast if given.pop("fast") else {}
-    trainers = given.pop("trainers", None)
-    given.update(given.pop("set", []))
+    overrides = {name: value for name, value in vars(options).items() if value is not None}
+    preset = fast if overrides.pop("fast") else {}
+    trainers = overrides.pop("trainers", None)
+    overrides.update(overrides.pop("set", []))
+
     job = job_from_toml((folder / "job.toml").read_text())
-    out = Path(given.pop("out", job.config["out"])).resolve()
-    job = replace(job, config={**job.config, **chosen, **given, "out": str(out)})
+    out = Path(overrides.pop("out", job.config["out"])).resolve()
+    job = replace(job, config={**job.config, **preset, **overrides, "out": str(out)})
 
     if trainers is None and count_gpus() == 1:
         print("this machine has one GPU, and NCCL needs one for each trainer: using --trainers 1")
@@ -47,9 +48,8 @@ def start(
     out.mkdir(parents=True, exist_ok=True)
     (out / "job.toml").write_text(job.to_toml())
     if sys.stdout.isatty():
-        os.environ.setdefault(
-            "FORCE_COLOR", "1"
-        )  # the workers' own output is a pipe to the launcher
+        # The workers write to a pipe, so they cannot see that the output ends on a terminal.
+        os.environ.setdefault("FORCE_COLOR", "1")
     os.chdir(ROOT)  # where the workers find `examples`
     command = [sys.executable, "-m", "runtime.launch", "--job", str(out / "job.toml")]
     sys.stdout.flush()
@@ -76,8 +76,8 @@ def parse_setting(text: str) -> tuple[str, Any]:
     return setting
 
 
-def options(description: str, steps: int, out: str, fast: str) -> argparse.ArgumentParser:
-    """The options that every example has, with their defaults in the help."""
+def make_parser(description: str, steps: int, out: str, fast: str) -> argparse.ArgumentParser:
+    """Return a parser for the options of every example. The arguments go into its help text."""
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--steps", type=int, help=f"how long to train ({steps})")
     parser.add_argument(

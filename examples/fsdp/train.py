@@ -1,4 +1,7 @@
-"""A model that FSDP2 shards over the ranks. It resumes on any number of them, and saves when it is asked to stop."""
+"""Train a model that FSDP2 shards over the ranks.
+
+The script resumes on any number of ranks, and saves when it is asked to stop.
+"""
 
 import argparse
 import hashlib
@@ -14,23 +17,26 @@ from torch.distributed.fsdp import fully_shard
 import runtime
 
 BATCH = 840
-"""Of all ranks together; 1 to 8 ranks divide it."""
+"""The rows of one step, for all ranks together. Every number from 1 to 8 divides it."""
 
 
 def main() -> None:
+    """Resume from the newest checkpoint if there is one, train, and save."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--steps", type=int, default=100)
     parser.add_argument("--out", default="out/fsdp", help="a folder, or s3://bucket/prefix")
     options = parser.parse_args()
     device = join_process_group()
     runtime.init()  # needed under torchrun only
-    rank, world, worker = dist.get_rank(), dist.get_world_size(), runtime.current_worker()
+    rank = dist.get_rank()
+    world_size = dist.get_world_size()
+    worker = runtime.current_worker()
 
     torch.manual_seed(0)
     model = nn.Sequential(
         nn.Linear(8, 250), nn.GELU(), nn.Linear(250, 250), nn.GELU(), nn.Linear(250, 1)
     )
-    mesh = init_device_mesh(device.type, (world,))
+    mesh = init_device_mesh(device.type, (world_size,))
     for part in (model[0], model[2], model):
         fully_shard(part, mesh=mesh)
     print(f"the model is on {model[0].weight.device}", flush=True)
@@ -40,12 +46,15 @@ def main() -> None:
     state = {"model": model, "optimizer": optimizer, "step": 0}
     with suppress(FileNotFoundError):
         checkpoints.restore(state)
-        say(f"resumed step {state['step']} on {world} ranks: {fingerprint(optimizer)}")
+        print_on_rank_0(
+            f"resumed step {state['step']} on {world_size} ranks: {hash_state(optimizer)}"
+        )
 
     for step in range(state["step"] + 1, options.steps + 1):
         batch = torch.randn(BATCH, 8, generator=torch.Generator().manual_seed(step))
-        x = batch[rank::world].to(device)
-        loss = (model(x) - x.sin().sum(1, keepdim=True)).square().mean()
+        inputs = batch[rank::world_size].to(device)
+        targets = inputs.sin().sum(1, keepdim=True)
+        loss = (model(inputs) - targets).square().mean()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
@@ -54,11 +63,11 @@ def main() -> None:
         dist.all_reduce(stop)  # all ranks must save the same step
         if step % 25 == 0 or step == options.steps or stop:
             checkpoints.save(state, step, metadata={"loss": loss})
-            say(f"step {step}: loss {loss:.3f}")
+            print_on_rank_0(f"step {step}: loss {loss:.3f}")
         if stop:
             break
     checkpoints.wait_sync()
-    say(f"saved step {state['step']} on {world} ranks: {fingerprint(optimizer)}")
+    print_on_rank_0(f"saved step {state['step']} on {world_size} ranks: {hash_state(optimizer)}")
     dist.destroy_process_group()
 
 
@@ -79,8 +88,8 @@ def join_process_group() -> torch.device:
     return torch.device("cpu")
 
 
-def fingerprint(optimizer: torch.optim.Optimizer) -> str:
-    """Of all weights and moments, however they are sharded."""
+def hash_state(optimizer: torch.optim.Optimizer) -> str:
+    """Return a hash of all weights and optimizer moments, however they are sharded."""
     digest = hashlib.sha256()
     for parameter in optimizer.param_groups[0]["params"]:
         moments = optimizer.state[parameter]
@@ -89,7 +98,7 @@ def fingerprint(optimizer: torch.optim.Optimizer) -> str:
     return digest.hexdigest()[:16]
 
 
-def say(text: str) -> None:
+def print_on_rank_0(text: str) -> None:
     if dist.get_rank() == 0:
         print(text, flush=True)
 

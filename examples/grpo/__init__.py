@@ -1,1 +1,1 @@
-"""The second example: a tiny transformer learns to add by trying. `README.md` says how to run it."""
+"""A tiny transformer learns to add by GRPO. `README.md` says how to run this example."""

@@ -1,4 +1,4 @@
-"""What is learnt from: supervised at first, then from groups of samples (GRPO)."""
+"""Compute the two losses: the supervised one of the warm-up, and that of GRPO."""
 
 from __future__ import annotations
 
@@ -8,56 +8,57 @@ import torch
 from torch import Tensor, nn
 
 from examples.common.devices import get_device
-from examples.grpo.model import answer_logs, chosen
-from examples.grpo.problems import LENGTH, answered, encode
+from examples.grpo.model import predict_answers, select_log_probs
+from examples.grpo.problems import LENGTH, encode, mask_answers
 from examples.grpo.settings import Settings
 
 
 class Sample(NamedTuple):
-    """A problem and what the model wrote, with the logarithm of the chance that it gave each symbol."""
+    """A question with the model's answer, each answer token's log-probability, and the reward."""
 
     text: str
-    logs: list[float]
+    log_probs: list[float]
     reward: float
 
 
-def supervised_loss(model: nn.Module, texts: list[str]) -> Tensor:
-    """Nats per symbol of the right answers."""
+def compute_supervised_loss(model: nn.Module, texts: list[str]) -> Tensor:
+    """Return the cross-entropy of the correct answers in `texts`, in nats per token."""
     device = get_device(model)
     tokens = encode(texts, LENGTH).to(device)
-    counts = answered(texts).to(device)
-    return -(chosen(answer_logs(model, tokens), tokens) * counts).sum() / counts.sum()
+    mask = mask_answers(texts).to(device)
+    log_probs = select_log_probs(predict_answers(model, tokens), tokens)
+    return -(log_probs * mask).sum() / mask.sum()
 
 
-def advantages(rewards: Tensor) -> Tensor:
-    """How much better each sample is than its group, in deviations of that group: [groups, group]."""
-    apart = rewards - rewards.mean(dim=1, keepdim=True)
-    return apart / (rewards.std(dim=1, keepdim=True) + 1e-4)
+def compute_advantages(rewards: Tensor) -> Tensor:
+    """Standardize the rewards within each group. Both shapes are [groups, group]."""
+    centred = rewards - rewards.mean(dim=1, keepdim=True)
+    return centred / (rewards.std(dim=1, keepdim=True) + 1e-4)
 
 
-def policy_loss(model: nn.Module, samples: list[Sample], settings: Settings) -> Tensor:
-    """Make what was better than its group more likely, by a ratio of 1 + `clip` at most.
+def compute_policy_loss(model: nn.Module, samples: list[Sample], settings: Settings) -> Tensor:
+    """Return GRPO's clipped loss, which favours the samples that beat their group's mean.
 
-    A small bonus for entropy keeps the model from being sure too early: what it never tries, it never learns.
-
-    `samples`: whole groups, one after the other. A group that is all right or all wrong says nothing and
-    costs nothing; the first one always counts, because in a data-parallel step every rank takes part.
+    `samples` holds whole groups, one after the other. A small entropy bonus keeps the model from
+    becoming sure too early, since it cannot learn an answer that it never tries.
     """
     rewards = torch.tensor([sample.reward for sample in samples]).view(-1, settings.group)
-    telling = rewards.min(dim=1).values < rewards.max(dim=1).values
-    telling[0] = True
-    rows = telling.repeat_interleave(settings.group).nonzero().flatten().tolist()
+    # A group whose rewards are all equal has no advantages, so it is left out. The first group
+    # always stays, because every rank must take part in a data-parallel step.
+    informative = rewards.min(dim=1).values < rewards.max(dim=1).values
+    informative[0] = True
+    rows = informative.repeat_interleave(settings.group).nonzero().flatten().tolist()
     texts = [samples[row].text for row in rows]
 
     device = get_device(model)
-    better = advantages(rewards)[telling].view(-1, 1).to(device)
+    advantages = compute_advantages(rewards)[informative].view(-1, 1).to(device)
     tokens = encode(texts, LENGTH).to(device)
-    counts = answered(texts).to(device)
-    sampled_logs = torch.tensor([samples[row].logs for row in rows], device=device)
+    mask = mask_answers(texts).to(device)
+    old_log_probs = torch.tensor([samples[row].log_probs for row in rows], device=device)
 
-    logs = answer_logs(model, tokens)
-    ratio = (chosen(logs, tokens) - sampled_logs).exp()
+    log_probs = predict_answers(model, tokens)
+    ratio = (select_log_probs(log_probs, tokens) - old_log_probs).exp()
     clipped = ratio.clamp(1 - settings.clip, 1 + settings.clip)
-    gain = torch.minimum(ratio * better, clipped * better)
-    entropy = -(logs.exp() * logs).sum(dim=2)
-    return -((gain + settings.entropy * entropy) * counts).sum() / counts.sum()
+    gain = torch.minimum(ratio * advantages, clipped * advantages)
+    entropy = -(log_probs.exp() * log_probs).sum(dim=2)
+    return -((gain + settings.entropy * entropy) * mask).sum() / mask.sum()

@@ -1,4 +1,4 @@
-"""A tiny transformer over the symbols of the task, in plain torch, and how it is sampled."""
+"""Define a tiny transformer over the task's symbols, in plain torch, and sample from it."""
 
 from __future__ import annotations
 
@@ -10,12 +10,12 @@ from examples.common.devices import get_device
 from examples.grpo.problems import ANSWER, END, LENGTH, QUESTION, SYMBOLS
 from examples.grpo.settings import Settings
 
-Memory = list[Tensor]
-"""Keys and values of the places that a block has seen."""
+KVCache = list[Tensor]
+"""The keys and the values of the positions that one block has seen. It is empty at first."""
 
 
 class Block(nn.Module):
-    """Attention, then a feed-forward layer; each is added to what came in."""
+    """A transformer block: attention, then a feed-forward layer, each with a residual."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -27,21 +27,24 @@ class Block(nn.Module):
             nn.LayerNorm(width), nn.Linear(width, 4 * width), nn.ReLU(), nn.Linear(4 * width, width)
         )
 
-    def forward(self, x: Tensor, memory: Memory | None = None) -> Tensor:
+    def forward(self, x: Tensor, cache: KVCache | None = None) -> Tensor:
+        """Transform `x`, of shape [rows, length, width], and extend `cache` if there is one."""
         rows, length, width = x.shape
         parts = self.attention_in(self.attention_norm(x)).view(rows, length, 3, self.heads, -1)
         query, key, value = parts.permute(2, 0, 3, 1, 4)
-        if memory:
-            key, value = torch.cat([memory[0], key], dim=2), torch.cat([memory[1], value], dim=2)
-        if memory is not None:
-            memory[:] = key, value
-        seen = F.scaled_dot_product_attention(query, key, value, is_causal=length > 1)
-        x = x + self.attention_out(seen.transpose(1, 2).reshape(rows, length, width))
+        if cache:
+            cached_keys, cached_values = cache
+            key = torch.cat([cached_keys, key], dim=2)
+            value = torch.cat([cached_values, value], dim=2)
+        if cache is not None:
+            cache[:] = key, value
+        attended = F.scaled_dot_product_attention(query, key, value, is_causal=length > 1)
+        x = x + self.attention_out(attended.transpose(1, 2).reshape(rows, length, width))
         return x + self.feed(x)
 
 
 class Adder(nn.Module):
-    """Symbols in; out come, for each place, the logarithms of the chances of the one that follows."""
+    """A language model that returns, for each position, the next token's log-probabilities."""
 
     def __init__(self, settings: Settings) -> None:
         super().__init__()
@@ -53,48 +56,57 @@ class Adder(nn.Module):
         for table in (self.symbols, self.places):
             nn.init.normal_(table.weight, std=0.5)
 
-    def forward(self, tokens: Tensor, memories: list[Memory] | None = None) -> Tensor:
-        """With `memories` (a list for each block, empty at first) the tokens go on from those seen before,
-        as one at a time."""
-        begin = memories[0][0].shape[2] if memories and memories[0] else 0
-        x = self.symbols(tokens) + self.places.weight[begin : begin + tokens.shape[1]]
+    def forward(self, tokens: Tensor, caches: list[KVCache] | None = None) -> Tensor:
+        """Return log-probabilities of shape [rows, length, symbols].
+
+        With `caches`, one for each block, `tokens` continue those of earlier calls. Every call
+        after the first must then pass one token for each row.
+        """
+        offset = 0
+        if caches and caches[0]:
+            cached_keys = caches[0][0]
+            offset = cached_keys.shape[2]
+        x = self.symbols(tokens) + self.places.weight[offset : offset + tokens.shape[1]]
         for number, block in enumerate(self.blocks):
-            x = block(x, memories[number] if memories else None)
+            cache = caches[number] if caches else None
+            x = block(x, cache)
         return F.log_softmax(self.head(x), dim=-1)
 
 
-def answer_logs(model: nn.Module, tokens: Tensor) -> Tensor:
-    """The logarithms of the chances of all symbols at the places of the answers, [rows, ANSWER, symbols]."""
+def predict_answers(model: nn.Module, tokens: Tensor) -> Tensor:
+    """Return all symbols' log-probabilities at the answers' positions: [rows, ANSWER, symbols]."""
     return model(tokens[:, :-1])[:, QUESTION - 1 :]
 
 
-def chosen(logs: Tensor, tokens: Tensor) -> Tensor:
-    """Of those, the ones of the symbols that the answers have, [rows, ANSWER]."""
-    return logs.gather(2, tokens[:, QUESTION:, None]).squeeze(2)
+def select_log_probs(log_probs: Tensor, tokens: Tensor) -> Tensor:
+    """Select the log-probabilities of the answer tokens in `tokens`: [rows, ANSWER]."""
+    return log_probs.gather(2, tokens[:, QUESTION:, None]).squeeze(2)
 
 
 @torch.no_grad()
 def sample(
-    model: Adder, questions: Tensor, times: int, chance: torch.Generator
+    model: Adder, questions: Tensor, times: int, generator: torch.Generator
 ) -> tuple[Tensor, Tensor]:
-    """Answer each question `times` times: the whole texts, and the logarithms of their chances.
+    """Answer each question `times` times. Return all tokens and the answers' log-probabilities.
 
-    Each symbol is drawn with the chance that the model gives it. Behind a line end there are only more.
-    `chance` must be a generator of the model's device.
+    Each token is drawn with the model's probability. After a line end, only line ends follow.
+    `generator` must be a generator of the model's device.
     """
     questions = questions.to(get_device(model))
-    memories: list[Memory] = [[] for _ in model.blocks]
-    following = model(questions, memories)[:, -1].repeat_interleave(times, dim=0)
-    memories = [[part.repeat_interleave(times, dim=0) for part in memory] for memory in memories]
+    caches: list[KVCache] = [[] for _ in model.blocks]
+    next_log_probs = model(questions, caches)[:, -1].repeat_interleave(times, dim=0)
+    # Each question was read once, and all its answers continue from copies of that cache.
+    for cache in caches:
+        cache[:] = [part.repeat_interleave(times, dim=0) for part in cache]
     drawn: list[Tensor] = []
-    logs: list[Tensor] = []
-    for place in range(ANSWER):
-        if place:
-            following = model(drawn[-1], memories)[:, -1]
-        symbol = torch.multinomial(following.exp(), 1, generator=chance)
-        if place:
+    log_probs: list[Tensor] = []
+    for position in range(ANSWER):
+        if position:
+            next_log_probs = model(drawn[-1], caches)[:, -1]
+        symbol = torch.multinomial(next_log_probs.exp(), 1, generator=generator)
+        if position:
             symbol = torch.where(drawn[-1] == END, END, symbol)
         drawn.append(symbol)
-        logs.append(following.gather(1, symbol))
+        log_probs.append(next_log_probs.gather(1, symbol))
     texts = torch.cat([questions.repeat_interleave(times, dim=0), *drawn], dim=1)
-    return texts, torch.cat(logs, dim=1)
+    return texts, torch.cat(log_probs, dim=1)

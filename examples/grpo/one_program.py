@@ -1,4 +1,7 @@
-"""GRPO as one program that drives two worker groups: `python -m examples.grpo.one_program [STEPS]`."""
+"""Run GRPO as one program that drives two worker groups.
+
+Start it with `python -m examples.grpo.one_program [STEPS]`.
+"""
 
 import random
 import sys
@@ -6,11 +9,11 @@ import sys
 import torch
 
 from examples.common.devices import choose_own_device, print_device
-from examples.grpo.learning import Sample, policy_loss, supervised_loss
+from examples.grpo.learning import Sample, compute_policy_loss, compute_supervised_loss
 from examples.grpo.model import Adder, sample
-from examples.grpo.problems import QUESTION, decode, encode, questions, reward, solved
+from examples.grpo.problems import QUESTION, decode, encode, list_questions, score_answer, solve
 from examples.grpo.settings import Settings
-from examples.grpo.train import descend
+from examples.grpo.train import step_optimizer
 from runtime import BatchedDataDict, VirtualCluster, WorkerGroup, current_worker
 from runtime.cluster import ddp
 
@@ -18,63 +21,77 @@ SETTINGS = Settings()
 
 
 class Generator:
+    """A worker that samples answers with the weights that it received last."""
+
     def __init__(self) -> None:
         device = choose_own_device()
         self.model = Adder(SETTINGS).to(device)
         print_device(self.model)
-        self.chance = torch.Generator(device).manual_seed(current_worker().actor_info.rank)
+        self.generator = torch.Generator(device).manual_seed(current_worker().actor_info.rank)
 
     def load_weights(self, weights: dict[str, torch.Tensor]) -> None:
         self.model.load_state_dict(weights)
 
     def generate(self, batch: BatchedDataDict) -> BatchedDataDict:
-        tokens, logs = sample(
-            self.model, encode(batch["question"], QUESTION), SETTINGS.group, self.chance
-        )
-        return BatchedDataDict(text=decode(tokens), logs=logs)
+        """Sample a group of answers for each question in `batch`."""
+        prompts = encode(batch["question"], QUESTION)
+        tokens, log_probs = sample(self.model, prompts, SETTINGS.group, self.generator)
+        return BatchedDataDict(text=decode(tokens), log_probs=log_probs)
 
 
 class Policy:
+    """A worker that trains the model, data-parallel with the other workers of its group."""
+
     def __init__(self) -> None:
         torch.manual_seed(SETTINGS.seed)
         self.model = ddp(Adder(SETTINGS).to(choose_own_device()))
         print_device(self.model)
-        self.new_optimizer()
+        self.reset_optimizer()
 
-    def new_optimizer(self) -> None:
+    def reset_optimizer(self) -> None:
         self.optimizer = torch.optim.AdamW(
             self.model.parameters(), betas=(0.9, 0.99), weight_decay=0
         )
 
     def imitate(self, batch: BatchedDataDict, rate: float) -> None:
-        loss = supervised_loss(self.model, list(map(solved, batch["question"])))
-        descend(self.model, self.optimizer, loss, rate)
+        """Take one supervised step on the correct answers to the questions in `batch`."""
+        texts = [solve(question) for question in batch["question"]]
+        loss = compute_supervised_loss(self.model, texts)
+        step_optimizer(self.model, self.optimizer, loss, rate)
 
     def train(self, batch: BatchedDataDict, rate: float) -> None:
-        samples = list(map(Sample, batch["text"], batch["logs"].tolist(), batch["reward"].tolist()))
-        descend(self.model, self.optimizer, policy_loss(self.model, samples, SETTINGS), rate)
+        """Take one GRPO step on the scored samples in `batch`."""
+        rows = zip(
+            batch["text"], batch["log_probs"].tolist(), batch["reward"].tolist(), strict=True
+        )
+        samples = [Sample(*row) for row in rows]
+        loss = compute_policy_loss(self.model, samples, SETTINGS)
+        step_optimizer(self.model, self.optimizer, loss, rate)
 
     def publish(self, generators) -> None:
-        """The weights go straight to the other group, not through the program."""
+        """Send the weights straight to the generators, without passing through the driver."""
         generators.broadcast(self.model.module.state_dict()).result()
 
 
 def main(steps: int) -> None:
-    problems = questions(held_out=False)
-    draw = random.Random(SETTINGS.seed)
+    """Warm the model up with correct answers, then train it by GRPO for `steps` steps."""
+    problems = list_questions(held_out=False)
+    rng = random.Random(SETTINGS.seed)
     # Each policy worker shares a GPU with a generator. NCCL allows no two policy workers on one.
     workers = 1 if torch.cuda.device_count() == 1 else 2
 
-    def prompts(each: int) -> list[BatchedDataDict]:
-        """Draw what two workers take, and divide it among those that there are."""
-        batch = BatchedDataDict(question=draw.sample(problems, 2 * each))
+    def draw_prompts(per_worker: int) -> list[BatchedDataDict]:
+        """Draw questions for two workers, and divide them among the workers that exist."""
+        batch = BatchedDataDict(question=rng.sample(problems, 2 * per_worker))
         return batch.shard_by_batch_size(workers)
 
     def roll_out() -> BatchedDataDict:
+        """Sample answers with the newest weights, and score them."""
         policy.run_rank_0("publish", generators)
-        answers = generators.run_all_workers_multiple_data("generate", prompts(SETTINGS.groups))
+        prompts = draw_prompts(SETTINGS.groups)
+        answers = generators.run_all_workers_multiple_data("generate", prompts)
         batch = BatchedDataDict.from_batches(answers)
-        batch["reward"] = torch.tensor(list(map(reward, batch["text"])))
+        batch["reward"] = torch.tensor([score_answer(text) for text in batch["text"]])
         return batch
 
     with VirtualCluster([workers], enable_colocation=True) as cluster:
@@ -84,17 +101,21 @@ def main(steps: int) -> None:
             if step % 10 == 0 and roll_out()["reward"].mean() >= SETTINGS.warm_reward:
                 break
             rate = SETTINGS.warm_rate * min(1, (step + 1) / 20)
-            policy.run_all_workers_multiple_data("imitate", prompts(SETTINGS.warm_batch), rate=rate)
-        policy.run_all_workers_single_data("new_optimizer")
+            prompts = draw_prompts(SETTINGS.warm_batch)
+            policy.run_all_workers_multiple_data("imitate", prompts, rate=rate)
+        policy.run_all_workers_single_data("reset_optimizer")
 
         for step in range(steps + 1):
             batch = roll_out()
             if step % 10 == 0:
                 print(f"step {step}: mean reward {batch['reward'].mean():.2f}", flush=True)
-            rate = SETTINGS.learning_rate * min(1, (step + 1) / 20) * (1 - 0.9 * step / steps)
+            warmup = min(1, (step + 1) / 20)
+            decay = 1 - 0.9 * step / steps
+            rate = SETTINGS.learning_rate * warmup * decay
             shards = batch.shard_by_batch_size(workers)
             policy.run_all_workers_multiple_data("train", shards, rate=rate)
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]) if sys.argv[1:] else 300)
+    steps = int(sys.argv[1]) if sys.argv[1:] else 300
+    main(steps)

@@ -1,52 +1,65 @@
-"""The task: `17+25=42`, a problem of two numbers of two digits and an answer of one to four symbols.
+"""Define the task: add two numbers of two digits, as in `17+25=42`.
 
-An answer is written as people do, first digit first, and ends with a line end.
+An answer has up to four symbols: its digits in the usual order, and then a line end.
 """
 
 from __future__ import annotations
+
+from itertools import product
 
 import torch
 from torch import Tensor
 
 SYMBOLS = "0123456789+=\n"
-END = SYMBOLS.index("\n")
-QUESTION = len("17+25=")
-ANSWER = len("198\n")
+END = SYMBOLS.index("\n")  # the token that ends an answer
+QUESTION = len("17+25=")  # tokens in a question
+ANSWER = len("198\n")  # tokens in the longest answer
 LENGTH = QUESTION + ANSWER
 
-_ALL = [f"{first}+{second}=" for first in range(10, 100) for second in range(10, 100)]
-_HELD_OUT = 405
+_ALL = [f"{first}+{second}=" for first, second in product(range(10, 100), repeat=2)]
+_HELD_OUT = 405  # a twentieth of the questions is never trained on
 
 
-def questions(held_out: bool) -> list[str]:
-    """All problems of one part, shuffled: a twentieth is never trained on. The same in every process and run."""
+def list_questions(held_out: bool) -> list[str]:
+    """Return the held-out or the training questions, shuffled alike in every process and run."""
     order = torch.randperm(len(_ALL), generator=torch.Generator().manual_seed(0)).tolist()
-    return [_ALL[n] for n in (order[:_HELD_OUT] if held_out else order[_HELD_OUT:])]
+    shuffled = [_ALL[index] for index in order]
+    if held_out:
+        return shuffled[:_HELD_OUT]
+    return shuffled[_HELD_OUT:]
 
 
-def solved(question: str) -> str:
-    """The question with its right answer."""
+def solve(question: str) -> str:
+    """Return the question followed by its correct answer."""
     first, second = question.rstrip("=").split("+")
     return f"{question}{int(first) + int(second)}\n"
 
 
-def reward(text: str) -> float:
-    """1 for the right answer and not a symbol more or less, else 0."""
-    return float(text == solved(text[:QUESTION]))
+def score_answer(text: str) -> float:
+    """Return 1 if `text` is a question followed by exactly its correct answer, else 0."""
+    return float(text == solve(text[:QUESTION]))
 
 
 def encode(texts: list[str], length: int) -> Tensor:
-    """The symbols as numbers, [texts, length], filled up with line ends."""
-    return torch.tensor([[SYMBOLS.index(c) for c in text.ljust(length, "\n")] for text in texts])
+    """Return the tokens of `texts`, padded with line ends to the shape [texts, length]."""
+    rows = []
+    for text in texts:
+        padded = text.ljust(length, "\n")
+        rows.append([SYMBOLS.index(symbol) for symbol in padded])
+    return torch.tensor(rows)
 
 
 def decode(tokens: Tensor) -> list[str]:
-    """Whole texts, each up to the first line end."""
-    texts = ("".join(SYMBOLS[n] for n in row) for row in tokens.tolist())
-    return ["".join(text.partition("\n")[:2]) for text in texts]
+    """Return the text of each row of `tokens`, up to and including its first line end."""
+    texts = []
+    for row in tokens.tolist():
+        padded = "".join(SYMBOLS[token] for token in row)
+        text, line_end, _ = padded.partition("\n")
+        texts.append(text + line_end)
+    return texts
 
 
-def answered(texts: list[str]) -> Tensor:
-    """1 where a text has a symbol of an answer, 0 behind its line end: [texts, ANSWER]."""
+def mask_answers(texts: list[str]) -> Tensor:
+    """Return a mask of shape [texts, ANSWER] that is 1 for answer tokens and 0 for padding."""
     lengths = torch.tensor([len(text) - QUESTION for text in texts])
     return (torch.arange(ANSWER) < lengths[:, None]).float()

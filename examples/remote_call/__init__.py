@@ -1,1 +1,1 @@
-"""Calling another role through typed stubs; see README.md."""
+"""This example calls another role through typed stubs. `README.md` says how to run it."""

@@ -1,4 +1,4 @@
-"""The provider: `@rpc(remote_call.score)` takes name and signature from the stub."""
+"""The judges answer the calls. `@rpc(stub)` takes a method's name and signature from the stub."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from runtime import current_worker, rpc
 
 
 class Judge:
-    """Scores texts until the job ends: it has no `run`, and its role is no driver."""
+    """A worker that scores texts until the job ends. It has no `run`, and is not a driver."""
 
     def __init__(self) -> None:
         self._weights: dict[str, float] = {}

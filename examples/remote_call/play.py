@@ -1,4 +1,4 @@
-"""The caller: imports the stubs and calls them. Types and results are those that the stubs declare."""
+"""The player imports the stubs and calls them, with the types that the stubs declare."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ TEXTS = ["alpha", "beta", "gamma", "delta", "omega"]
 
 
 def main() -> None:
-    """The entry of the role "player"."""
+    """Call the judges in each of the four ways. This is the entry of the role "player"."""
     judges: list[str] = weigh("a", 2.0)
     print("judges:", ", ".join(judges))
 
-    scores = score(
-        TEXTS, wanted="aeo"
-    )  # comes back at once; each item is there when its judge has it
+    # This call returns at once. Reading an item waits until its judge has answered.
+    scores = score(TEXTS, wanted="aeo")
     for text, points in zip(TEXTS, scores, strict=True):
         print(f"{text}: {points:g}")
 

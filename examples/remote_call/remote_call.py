@@ -1,4 +1,4 @@
-"""What the judges of this job offer, as functions that everybody may import and call.
+"""These stubs declare what the judges offer. Any worker may import and call them.
 
 The bodies are never run: `@remote` says which role answers, and how its members share the work.
 """
@@ -10,23 +10,23 @@ from runtime import remote
 
 @remote("judge", how="batch")
 def score(texts: list[str], wanted: str) -> list[float]:
-    """How much of `wanted` each text has. Every judge gets a piece of the texts."""
+    """Score each text by its letters that are in `wanted`. The judges share the texts."""
     raise NotImplementedError
 
 
 @remote("judge", how="any")
 def longest(texts: list[str]) -> str:
-    """The longest of the texts. Whichever judge has the least to do answers."""
+    """Return the longest of the texts. The least busy judge answers."""
     raise NotImplementedError
 
 
 @remote("judge", how="rank0")
 async def scored() -> int:
-    """How many texts the first judge has scored. Awaited, since it is an `async def`."""
+    """Return how many texts the first judge has scored. Await it, since it is `async def`."""
     raise NotImplementedError
 
 
 @remote("judge")
 def weigh(letter: str, weight: float) -> str:
-    """Let a letter count `weight` times from now on. Every judge is told; who, is the result."""
+    """Set the weight of a letter on every judge. Each judge returns its name."""
     raise NotImplementedError

@@ -1,4 +1,4 @@
-"""The text: the source of Python's own standard library, as bytes, split by file.
+"""Load the training text, which is the source of Python's standard library, as bytes.
 
 Every machine has it, nothing is downloaded, and whether a file is held out depends on its name
 alone, so the split is the same everywhere.
@@ -24,11 +24,13 @@ SKIPPED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__py
 
 
 def is_held_out(name: str) -> bool:
-    return hashlib.sha256(name.encode()).digest()[0] * 100 < HELD_OUT_PERCENT * 256
+    """Return whether the file `name` is kept out of training, for evaluation."""
+    first_byte = hashlib.sha256(name.encode()).digest()[0]
+    return first_byte * 100 < HELD_OUT_PERCENT * 256
 
 
 def load_text(held_out: bool) -> Tensor:
-    """All files of one part, one after the other, as one tensor of bytes."""
+    """Return all held-out files, or all training files, joined into one tensor of bytes."""
     library = Path(sysconfig.get_path("stdlib"))
     files = {path.relative_to(library): path for path in library.rglob("*.py")}
     texts = [
@@ -39,36 +41,41 @@ def load_text(held_out: bool) -> Tensor:
     return torch.from_numpy(np.frombuffer(b"\n".join(texts), dtype=np.uint8).copy())
 
 
-def random_rows(text: Tensor, rows: int, length: int, seed: int) -> tuple[Tensor, Tensor]:
-    """Inputs and targets (each one byte further on), [rows, length] each.
+def draw_rows(text: Tensor, rows: int, length: int, seed: int) -> tuple[Tensor, Tensor]:
+    """Draw inputs and their targets, each of shape [rows, length].
 
-    They follow from `seed` alone.
+    A target is the byte that follows its input. The draw depends on `seed` alone.
     """
     starts = np.random.default_rng(seed).integers(len(text) - length, size=rows)
-    cut = torch.stack([text[start : start + length + 1] for start in starts]).long()
-    return cut[:, :-1], cut[:, 1:]
+    windows = torch.stack([text[start : start + length + 1] for start in starts]).long()
+    return windows[:, :-1], windows[:, 1:]
 
 
 def write_rows(path: Path, length: int) -> None:
-    """The training text as a dataset file: pieces of `length` bytes, each a line of JSON."""
+    """Write the training text as a dataset file, with `length` bytes in each line of JSON."""
     text = load_text(held_out=False).numpy().tobytes().decode("latin-1")
     path.parent.mkdir(parents=True, exist_ok=True)
-    with path.with_suffix(".part").open("w") as file:
-        file.writelines(
-            json.dumps(text[at : at + length]) + "\n" for at in range(0, len(text) - length, length)
-        )
-    path.with_suffix(".part").replace(path)
+    unfinished = path.with_suffix(".part")
+    with unfinished.open("w") as file:
+        for start in range(0, len(text) - length, length):
+            file.write(json.dumps(text[start : start + length]) + "\n")
+    unfinished.replace(path)
 
 
-def batches(settings: Settings) -> DataLoader:
-    """This rank's batches, [batch, context + 1] each. All trainers together see each row once in an epoch."""
+def make_loader(settings: Settings) -> DataLoader:
+    """Return a loader of this rank's batches, each of shape [batch, context + 1].
+
+    All trainers together see each row once in an epoch.
+    """
     length = max(settings.context, 128) + 1
     path = Path(settings.out) / f"rows-{length}.jsonl"
     if runtime.current_worker().actor_info.rank == 0 and not path.exists():
         write_rows(path, length)
     runtime.barrier("rows")
     runtime.DatasetRegistry().register("text", path, "jsonl", shuffle=True, seed=settings.seed)
-    rows = runtime.ShardedDataset("text").map(
-        lambda row: torch.tensor(list(map(ord, row[: settings.context + 1])))
-    )
+
+    def encode(row: str) -> Tensor:
+        return torch.tensor([ord(character) for character in row[: settings.context + 1]])
+
+    rows = runtime.ShardedDataset("text").map(encode)
     return runtime.data.loader(rows, settings.batch)

@@ -1,4 +1,4 @@
-"""The evaluator: a role of its own that waits for weights and says how good they are."""
+"""The evaluator is a role of its own. It receives weights and measures their held-out loss."""
 
 from __future__ import annotations
 
@@ -7,14 +7,14 @@ from typing import NamedTuple
 import torch
 
 from examples.common.devices import choose_helper_device, print_device
-from examples.sft.data import load_text, random_rows
-from examples.sft.model import GPT, nats_per_byte, write
+from examples.sft.data import draw_rows, load_text
+from examples.sft.model import GPT, compute_loss, generate
 from examples.sft.settings import Settings
 from runtime import current_worker, rpc
 
 
 class Evaluation(NamedTuple):
-    """`loss`: nats per byte on files that no trainer has seen."""
+    """The result for one step: the loss on held-out files in nats per byte, and a text sample."""
 
     step: int
     loss: float
@@ -22,7 +22,7 @@ class Evaluation(NamedTuple):
 
 
 class Evaluator:
-    """Constructed once in its worker, which then serves calls of the `@rpc` methods until the job ends."""
+    """A worker that is constructed once and then serves its `@rpc` methods until the job ends."""
 
     def __init__(self) -> None:
         torch.set_num_threads(1)
@@ -31,7 +31,7 @@ class Evaluator:
         self.model = GPT(self.settings).to(device).eval()
         print_device(self.model)
         text = load_text(held_out=True)
-        data, targets = random_rows(
+        data, targets = draw_rows(
             text, self.settings.held_out_rows, self.settings.context, self.settings.seed
         )
         self.data = data.to(device)
@@ -39,14 +39,20 @@ class Evaluator:
 
     @rpc
     def evaluate(self, step: int, weights: dict[str, torch.Tensor]) -> Evaluation:
+        """Load the weights of `step`, measure their loss, and generate a sample."""
         self.model.load_state_dict(weights)
         with torch.no_grad():
-            loss = nats_per_byte(self.model(self.data), self.targets).item()
-        sample = write(self.model, b"def ", self.settings.sample_bytes, seed=step)
-        return Evaluation(step, loss, printable(sample))
+            loss = compute_loss(self.model(self.data), self.targets).item()
+        sample = generate(self.model, b"def ", self.settings.sample_bytes, seed=step)
+        return Evaluation(step, loss, make_printable(sample))
 
 
-def printable(text: bytes) -> str:
-    """What a terminal can show; a model that has learnt little writes anything."""
-    shown = text.decode("utf-8", "replace")
-    return "".join(c if c.isprintable() or c == "\n" else "\N{MIDDLE DOT}" for c in shown)
+def make_printable(text: bytes) -> str:
+    """Decode `text`, with a dot for each character that a terminal cannot show."""
+    characters = []
+    for character in text.decode("utf-8", "replace"):
+        if character.isprintable() or character == "\n":
+            characters.append(character)
+        else:
+            characters.append("\N{MIDDLE DOT}")
+    return "".join(characters)

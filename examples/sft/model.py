@@ -1,4 +1,4 @@
-"""A small GPT over bytes, in plain torch."""
+"""Define a small GPT over bytes, in plain torch."""
 
 from __future__ import annotations
 
@@ -15,20 +15,21 @@ from examples.sft.settings import Settings
 def rotate(x: Tensor) -> Tensor:
     """Turn each pair of features by an angle that grows with the position (rotary embedding)."""
     length, width = x.shape[-2:]
-    speeds = 1000.0 ** (-torch.arange(0, width, 2, device=x.device) / width)
-    angles = torch.outer(torch.arange(length, device=x.device), speeds)
+    frequencies = 1000.0 ** (-torch.arange(0, width, 2, device=x.device) / width)
+    angles = torch.outer(torch.arange(length, device=x.device), frequencies)
     first, second = x.chunk(2, dim=-1)
-    cos, sin = angles.cos(), angles.sin()
+    cos = angles.cos()
+    sin = angles.sin()
     return torch.cat([first * cos - second * sin, first * sin + second * cos], dim=-1)
 
 
-def evenly(x: Tensor) -> Tensor:
-    """Scale the last dimension to a fixed length, so that attention stays calm at a high learning rate."""
+def normalize(x: Tensor) -> Tensor:
+    """Scale the last dimension to a fixed norm, which keeps attention stable at a high rate."""
     return 1.2 * F.rms_norm(x, x.shape[-1:])
 
 
 class Block(nn.Module):
-    """Attention, then a feed-forward layer; each is added to what came in."""
+    """A transformer block: attention, then a feed-forward layer, each with a residual."""
 
     def __init__(self, width: int, heads: int) -> None:
         super().__init__()
@@ -41,17 +42,19 @@ class Block(nn.Module):
         self.feed_out = nn.Linear(4 * width, width)
 
     def forward(self, x: Tensor) -> Tensor:
+        """Transform `x`, of shape [rows, length, width]."""
         rows, length, width = x.shape
         parts = self.attention_in(self.attention_norm(x)).view(rows, length, 3, self.heads, -1)
         query, key, value = parts.permute(2, 0, 3, 1, 4)
-        query, key = rotate(evenly(query)), rotate(evenly(key))
-        seen = F.scaled_dot_product_attention(query, key, value, is_causal=True)
-        x = x + self.attention_out(seen.transpose(1, 2).reshape(rows, length, width))
+        query = rotate(normalize(query))
+        key = rotate(normalize(key))
+        attended = F.scaled_dot_product_attention(query, key, value, is_causal=True)
+        x = x + self.attention_out(attended.transpose(1, 2).reshape(rows, length, width))
         return x + self.feed_out(F.gelu(self.feed_in(self.feed_norm(x))))
 
 
 class GPT(nn.Module):
-    """Bytes in; out come, for each place, the scores of the byte that follows."""
+    """A language model that returns, for each position, the logits of the next byte."""
 
     def __init__(self, settings: Settings) -> None:
         super().__init__()
@@ -73,25 +76,26 @@ class GPT(nn.Module):
         return self.head(self.norm(self.blocks(self.embed(data))))
 
 
-def nats_per_byte(scores: Tensor, targets: Tensor) -> Tensor:
-    return F.cross_entropy(scores.flatten(0, 1), targets.flatten())
+def compute_loss(logits: Tensor, targets: Tensor) -> Tensor:
+    """Return the cross-entropy in nats per byte."""
+    return F.cross_entropy(logits.flatten(0, 1), targets.flatten())
 
 
 @torch.no_grad()
-def write(model: GPT, start: bytes, length: int, seed: int) -> bytes:
-    """Let the model go on from `start` for `length` bytes."""
+def generate(model: GPT, start: bytes, length: int, seed: int) -> bytes:
+    """Return `start` followed by `length` bytes that are sampled from the model."""
     device = get_device(model)
-    chance = torch.Generator(device).manual_seed(seed)
+    generator = torch.Generator(device).manual_seed(seed)
     text = torch.tensor([list(start)], device=device)
     for _ in range(length):
-        scores = model(text[:, -model.context :])[0, -1]
-        following = torch.multinomial(F.softmax(scores / 0.8, dim=-1), 1, generator=chance)
-        text = torch.cat([text, following[None]], dim=1)
+        logits = model(text[:, -model.context :])[0, -1]
+        next_byte = torch.multinomial(F.softmax(logits / 0.8, dim=-1), 1, generator=generator)
+        text = torch.cat([text, next_byte[None]], dim=1)
     return bytes(text[0].tolist())
 
 
-def fingerprint(model: GPT) -> str:
-    """SHA-256 of all weights: two models have the same one only if they agree in every bit."""
+def hash_weights(model: GPT) -> str:
+    """Return the SHA-256 of all weights, which shows whether two models agree in every bit."""
     digest = hashlib.sha256()
     for name, tensor in sorted(model.state_dict().items()):
         digest.update(name.encode() + tensor.cpu().numpy().tobytes())

@@ -1,4 +1,4 @@
-"""What can be set about this run. `[config]` in job.toml and the options of run.py have the same names."""
+"""Define the settings of a run. `[config]` in job.toml and run.py's options use the same names."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Settings:
-    """`batch` is what one trainer takes in one step; `out` is where everything goes that is written."""
+    """The settings of one SFT run."""
 
     steps: int = 300
     seed: int = 0
     out: str = "out/sft"
+    """The folder for everything that the run writes."""
     resume: bool = False
     eval_every: int = 25
     checkpoint_every: int = 25
@@ -21,6 +22,7 @@ class Settings:
     width: int = 192
     context: int = 128
     batch: int = 8
+    """The number of rows that one trainer takes in one step."""
     learning_rate: float = 3e-3
     warmup: int = 20
     held_out_rows: int = 64
@@ -39,4 +41,4 @@ FAST = {
     "held_out_rows": 16,
     "sample_bytes": 40,
 }
-"""A run of a few seconds, which learns little: to see that everything is in place."""
+"""Settings for a run of a few seconds, which only shows that everything is in place."""

@@ -1,8 +1,8 @@
-"""The trainers: data-parallel training that can be killed at any moment and goes on with the same bits.
+"""The trainers run data-parallel training that resumes bit for bit after a kill at any moment.
 
-`main` runs in every trainer. Its GPU is selected and the process group is there when it is called.
-Everything that decides about the weights stands in the checkpoint, the position in the data too; the
-evaluator gets copies, and nothing waits for it but the end.
+`main` runs in every trainer, after the runtime has selected its GPU and formed the process group.
+The checkpoint holds everything that the weights depend on, including the position in the data.
+The evaluator gets copies of the weights, and training waits for it only at the end.
 """
 
 from __future__ import annotations
@@ -19,14 +19,15 @@ from torch.nn.parallel import DistributedDataParallel
 from examples.common.devices import choose_own_device, copy_weights, print_device
 from examples.common.report import Curve, Progress
 from examples.common.saving import Checkpoints
-from examples.sft.data import batches
+from examples.sft.data import make_loader
 from examples.sft.evaluate import Evaluation
-from examples.sft.model import GPT, fingerprint, nats_per_byte
+from examples.sft.model import GPT, compute_loss, hash_weights
 from examples.sft.settings import Settings
 from runtime import Future, PeerLostError, RoleGroup, current_worker
 
 
 def main(config: dict[str, Any]) -> None:
+    """Train from the start or from the newest checkpoint. `config` is job.toml's `[config]`."""
     settings = Settings(**config)
     torch.set_num_threads(1)
     torch.use_deterministic_algorithms(True)
@@ -35,29 +36,32 @@ def main(config: dict[str, Any]) -> None:
     model = GPT(settings).to(device)
     print_device(model)
     optimizer = torch.optim.AdamW(model.parameters(), lr=settings.learning_rate, betas=(0.9, 0.95))
-    loader = batches(settings)
+    loader = make_loader(settings)
     checkpoints = Checkpoints(settings.out, model, optimizer, settings.seed, data=loader)
 
-    first = 0
+    first_step = 0
     resume = settings.resume or current_worker().actor_info.restart_count > 0
     if resume:
-        first = checkpoints.restore(settings.steps) or 0
+        first_step = checkpoints.restore(settings.steps) or 0
     elif dist.get_rank() == 0:
         checkpoints.start_anew()
 
     epochs = chain.from_iterable(repeat(loader))
-    parallel = DistributedDataParallel(model)
-    watcher = Watcher(settings, first, resume, model) if dist.get_rank() == 0 else None
-    for step in range(first, settings.steps):
-        loss = train_step(parallel, optimizer, next(epochs).to(device), settings, step)
+    ddp_model = DistributedDataParallel(model)
+    reporter = None
+    if dist.get_rank() == 0:
+        reporter = Reporter(settings, first_step, resume, model)
+
+    for step in range(first_step, settings.steps):
+        loss = train_step(ddp_model, optimizer, next(epochs).to(device), settings, step)
         current_worker().report(step=step + 1, loss=loss)
-        if watcher:
-            watcher.after_step(step + 1, loss, model)
+        if reporter:
+            reporter.after_step(step + 1, loss, model)
         if (step + 1) % settings.checkpoint_every == 0 or step + 1 == settings.steps:
             checkpoints.save(step + 1)
 
-    if watcher:
-        watcher.finish(model)
+    if reporter:
+        reporter.finish(model)
 
 
 def train_step(
@@ -67,10 +71,12 @@ def train_step(
     settings: Settings,
     step: int,
 ) -> float:
-    data, targets = rows[:, :-1], rows[:, 1:]
+    """Take one optimizer step on `rows`, and return the loss."""
+    data = rows[:, :-1]
+    targets = rows[:, 1:]
     for group in optimizer.param_groups:
-        group["lr"] = settings.learning_rate * pace(step, settings)
-    loss = nats_per_byte(model(data), targets)
+        group["lr"] = settings.learning_rate * compute_rate_factor(step, settings)
+    loss = compute_loss(model(data), targets)
     optimizer.zero_grad()
     loss.backward()
     torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
@@ -78,80 +84,80 @@ def train_step(
     return loss.item()
 
 
-def pace(step: int, settings: Settings) -> float:
-    """The share of the learning rate at this step: a short rise, then half a cosine down to a tenth."""
-    rise = min(1.0, (step + 1) / settings.warmup)
-    return rise * (0.55 + 0.45 * math.cos(math.pi * step / settings.steps))
+def compute_rate_factor(step: int, settings: Settings) -> float:
+    """Return the learning rate's factor at `step`: a linear warm-up, then cosine decay to 0.1."""
+    warmup = min(1.0, (step + 1) / settings.warmup)
+    decay = 0.55 + 0.45 * math.cos(math.pi * step / settings.steps)
+    return warmup * decay
 
 
-class Watcher:
-    """What only rank 0 does: the progress line, and asking the evaluator without waiting for it."""
+class Reporter:
+    """The extra work of rank 0: it prints progress and has weights evaluated in the background."""
 
-    def __init__(self, settings: Settings, first: int, resume: bool, model: GPT) -> None:
+    def __init__(self, settings: Settings, first_step: int, resume: bool, model: GPT) -> None:
         self.settings = settings
         self.out = Path(settings.out)
         self.out.mkdir(parents=True, exist_ok=True)
-        self.curve = Curve(
-            self.out / "curve.csv", "nats_per_byte", until_step=first if resume else -1
-        )
-        self.progress = Progress(
-            first,
-            settings.steps,
-            settings.batch * settings.context * dist.get_world_size(),
-            "tokens",
-        )
+        keep_until = first_step if resume else -1
+        self.curve = Curve(self.out / "curve.csv", "nats_per_byte", until_step=keep_until)
+        tokens_per_step = settings.batch * settings.context * dist.get_world_size()
+        self.progress = Progress(first_step, settings.steps, tokens_per_step, "tokens")
         count = sum(parameter.numel() for parameter in model.parameters())
-        print(f"{count:,} parameters, steps {first} to {settings.steps}", flush=True)
+        print(f"{count:,} parameters, steps {first_step} to {settings.steps}", flush=True)
 
         self.evaluator = RoleGroup("evaluator")[0]
-        self.answer: Future[Evaluation] | None = None
+        self.pending: Future[Evaluation] | None = None
         self.sample = ""
-        if first not in self.curve.values:
-            self.ask(first, model)
+        if first_step not in self.curve.values:
+            self.request_evaluation(first_step, model)
 
     def after_step(self, step: int, loss: float, model: GPT) -> None:
+        """Print progress, record an evaluation that has finished, and request one that is due."""
         if step % self.settings.print_every == 0 or step == self.settings.steps:
             self.progress.show(step, f"loss {loss:.3f}")
-        if self.answer is not None and self.answer.done():
-            self.take_answer()
+        if self.pending is not None and self.pending.done():
+            self.collect_evaluation()
         due = step % self.settings.eval_every == 0 and step < self.settings.steps
-        if due and self.answer is None:
-            self.ask(step, model)
+        if due and self.pending is None:
+            self.request_evaluation(step, model)
 
-    def ask(self, step: int, model: GPT) -> None:
-        """A call takes its arguments as they are now. The copy is for asking once more, if the evaluator dies."""
-        self.question = (step, copy_weights(model))
-        self.lost = 0
-        self.answer = self.evaluator.call("evaluate", *self.question)
+    def request_evaluation(self, step: int, model: GPT) -> None:
+        """Send the weights to the evaluator, without waiting for its answer."""
+        # A call captures its arguments at once. This copy is for a retry, if the evaluator dies.
+        self.arguments = (step, copy_weights(model))
+        self.lost_calls = 0
+        self.pending = self.evaluator.call("evaluate", *self.arguments)
 
-    def take_answer(self) -> None:
-        """Note the result. An evaluator that died is asked again: its role starts another one."""
-        assert self.answer is not None
+    def collect_evaluation(self) -> None:
+        """Wait for the evaluation and record it. If the evaluator died, ask its replacement."""
+        assert self.pending is not None
         try:
-            found = self.answer.result()
+            evaluation = self.pending.result()
         except PeerLostError as error:
-            self.lost += 1
-            if self.lost == 3:
+            self.lost_calls += 1
+            if self.lost_calls == 3:
                 raise
             print(f"the evaluator was lost ({error.cause}): asking again", flush=True)
-            self.answer = self.evaluator.call("evaluate", *self.question)
+            self.pending = self.evaluator.call("evaluate", *self.arguments)
             return
-        self.answer = None
-        self.sample = found.sample
-        self.curve.add(found.step, found.loss)
-        print(f"step {found.step}: held-out loss {found.loss:.3f} nats per byte", flush=True)
+        self.pending = None
+        self.sample = evaluation.sample
+        self.curve.add(evaluation.step, evaluation.loss)
+        print(
+            f"step {evaluation.step}: held-out loss {evaluation.loss:.3f} nats per byte", flush=True
+        )
 
     def finish(self, model: GPT) -> None:
-        """Wait for the last answers, then write and tell what came out."""
-        while self.answer is not None:
-            self.take_answer()
-        self.ask(self.settings.steps, model)
-        while self.answer is not None:
-            self.take_answer()
+        """Evaluate the final weights, then save and print the results."""
+        while self.pending is not None:
+            self.collect_evaluation()
+        self.request_evaluation(self.settings.steps, model)
+        while self.pending is not None:
+            self.collect_evaluation()
 
         self.curve.draw(self.out / "curve.png", "held-out loss, nats per byte")
         torch.save(copy_weights(model), self.out / "model.pt")
-        digest = fingerprint(model)
+        digest = hash_weights(model)
         (self.out / "weights.sha256").write_text(digest + "\n")
         losses = self.curve.values
         print(f"what it writes now:\n{self.sample}\n")

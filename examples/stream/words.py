@@ -1,4 +1,7 @@
-"""The most frequent words in the docstrings of Python's standard library: `python examples/stream/words.py [--local]`."""
+"""Count the most frequent words in the docstrings of Python's standard library.
+
+Run it as `python examples/stream/words.py [--local]`.
+"""
 
 import ast
 import re
@@ -12,13 +15,14 @@ from runtime import Environment, LocalEnvironment, Packet
 
 
 def docstrings(path: Path) -> Iterator[str]:
+    """Yield the docstrings of a Python file. The pipeline's stage is named after this function."""
     for node in ast.walk(ast.parse(path.read_bytes())):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef):
             yield ast.get_docstring(node) or ""
 
 
 class Vocabulary:
-    """A service: all replicas get the same number for a word."""
+    """A service that numbers words, so that all replicas get the same number for a word."""
 
     def __init__(self) -> None:
         self.numbers: dict[str, int] = {}
@@ -31,12 +35,15 @@ class Vocabulary:
 
 
 class Tokenize:
+    """A stage that turns a text into the numbers of its words of six letters or more."""
+
     def execute(self, text: str) -> list[int]:
-        return self.ctx.call_service("vocabulary", re.findall(r"[a-z]{6,}", text.lower()))
+        words = re.findall(r"[a-z]{6,}", text.lower())
+        return self.ctx.call_service("vocabulary", words)
 
 
 class Count:
-    """Each replica counts the tokens of its own keys, and tells at the end."""
+    """A stage whose replicas each count their own tokens, and send the counts at the end."""
 
     def open(self) -> None:
         self.counts = Counter[int]()
@@ -51,11 +58,13 @@ class Count:
 
 
 if __name__ == "__main__":
-    env = (LocalEnvironment if "--local" in sys.argv else Environment)("words")
+    environment_class = LocalEnvironment if "--local" in sys.argv else Environment
+    env = environment_class("words")
     # A restarted vocabulary would give the words other numbers.
     env.register_service("vocabulary", Vocabulary).options(restarts=0)
+    paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
     counts = (
-        env.from_collection(sorted(Path(sysconfig.get_path("stdlib")).glob("*.py")))
+        env.from_collection(paths)
         .flat_map(docstrings, parallelism=2, on_error="dead_letter")
         .filter(bool)
         .flat_map(Tokenize, parallelism=2)
@@ -67,5 +76,6 @@ if __name__ == "__main__":
     result = env.submit()
     for count, word in sorted(counts, reverse=True)[:10]:
         print(f"{count:6} {word}")
-    words, files = result.counts["Count"]["in"], result.counts["docstrings"]["in"]
+    words = result.counts["Count"]["in"]
+    files = result.counts["docstrings"]["in"]
     print(f"{words:,} words of {files} files; {len(result.dead_letters)} were unreadable")

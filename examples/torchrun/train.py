@@ -1,9 +1,9 @@
-"""An ordinary DDP script, started by torchrun, that uses the runtime besides: three lines more, marked below.
+"""Use the runtime in an ordinary DDP script under torchrun. It takes the three numbered lines.
 
     torchrun --nproc-per-node 2 examples/torchrun/train.py
 
-Each rank trains on its own part of a random linear problem. Rank 0 collects what all of them measured, by calls
-between the ranks; without the marked lines the script is what it was before.
+Each rank trains on its own part of a random linear problem. At the end the ranks call each other
+for their losses, and rank 0 prints them.
 """
 
 from __future__ import annotations
@@ -18,16 +18,17 @@ import runtime  # 1
 from runtime import RoleGroup, rpc
 
 STEPS = 60
-loss_here = float("nan")
+latest_loss = float("nan")
 
 
 @rpc
 def last_loss() -> float:
-    """The loss of this rank at the moment: any rank may ask, at any time."""
-    return loss_here
+    """Return this rank's latest loss. Any rank may call this at any time."""
+    return latest_loss
 
 
 def main() -> None:
+    """Train, then collect the loss of every rank."""
     device = join_process_group()
     worker = runtime.init()  # 2
     train(worker, device)
@@ -57,22 +58,22 @@ def join_process_group() -> torch.device:
 
 
 def train(worker: runtime.Worker, device: torch.device) -> None:
-    """Nothing new here, but for the report."""
-    global loss_here
+    """Run an ordinary DDP training loop that also reports each step to the runtime."""
+    global latest_loss
     torch.manual_seed(0)
-    truth = torch.randn(16, 1).to(device)
+    true_weights = torch.randn(16, 1).to(device)
     model = DistributedDataParallel(torch.nn.Linear(16, 1).to(device))
     print(f"the model is on {model.device}", flush=True)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
     torch.manual_seed(1 + dist.get_rank())
     for step in range(STEPS):
-        x = torch.randn(64, 16, device=device)
-        loss = (model(x) - x @ truth).square().mean()
+        inputs = torch.randn(64, 16, device=device)
+        loss = (model(inputs) - inputs @ true_weights).square().mean()
         optimizer.zero_grad()
         loss.backward()
         optimizer.step()
-        loss_here = loss.item()
-        worker.report(step=step, loss=loss_here)
+        latest_loss = loss.item()
+        worker.report(step=step, loss=latest_loss)
 
 
 if __name__ == "__main__":

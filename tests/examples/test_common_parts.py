@@ -37,8 +37,8 @@ def test_a_checkpoint_holds_all_that_the_next_step_depends_on(tmp_path, monkeypa
 
 def _line(**console: bool) -> str:
     out = io.StringIO()
-    progress = report.Progress(first=0, steps=100, a_step=1000, unit="tokens")
-    progress.begun -= 20.0
+    progress = report.Progress(first_step=0, steps=100, units_per_step=1000, unit="tokens")
+    progress.start_time -= 20.0
     progress.console = Console(file=out, width=110, highlight=False, **console)  # type: ignore[arg-type]
     progress.show(10, "loss 3.142")
     return out.getvalue()

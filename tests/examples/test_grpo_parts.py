@@ -14,7 +14,7 @@ import torch.nn.functional as F
 
 from examples.grpo import learning, problems
 from examples.grpo.learning import Sample
-from examples.grpo.model import Adder, answer_logs, chosen, sample
+from examples.grpo.model import Adder, predict_answers, sample, select_log_probs
 from examples.grpo.problems import ANSWER, END, LENGTH, QUESTION
 from examples.grpo.settings import Settings
 
@@ -36,11 +36,14 @@ def chance(seed: int = 0) -> torch.Generator:
 
 
 def test_no_problem_is_on_both_sides_and_the_sides_are_the_same_everywhere() -> None:
-    training, held_out = problems.questions(held_out=False), problems.questions(held_out=True)
+    training, held_out = (
+        problems.list_questions(held_out=False),
+        problems.list_questions(held_out=True),
+    )
     assert len(set(training)) == len(training) == 7695
     assert len(set(held_out)) == len(held_out) == 405
     assert not set(training) & set(held_out)
-    assert held_out == problems.questions(held_out=True)
+    assert held_out == problems.list_questions(held_out=True)
 
 
 @pytest.mark.parametrize("text", ["17+25=42\n", "10+10=20\n", "99+99=198\n"])
@@ -48,7 +51,7 @@ def test_texts_become_symbols_and_come_back(text: str) -> None:
     tokens = problems.encode([text], LENGTH)
     assert tokens.shape == (1, LENGTH)
     assert problems.decode(tokens) == [text]
-    assert problems.solved(text[:QUESTION]) == text
+    assert problems.solve(text[:QUESTION]) == text
 
 
 def test_a_text_ends_at_its_first_line_end_or_where_there_is_no_more_room() -> None:
@@ -70,11 +73,11 @@ def test_a_text_ends_at_its_first_line_end_or_where_there_is_no_more_room() -> N
     ],
 )
 def test_only_the_right_answer_is_rewarded(answer: str, worth: int) -> None:
-    assert problems.reward("17+25=" + answer) == worth
+    assert problems.score_answer("17+25=" + answer) == worth
 
 
 def test_what_stands_behind_the_line_end_is_masked() -> None:
-    masks = problems.answered(["17+25=42\n", "99+99=198\n", "17+25=\n", "17+25=1234"])
+    masks = problems.mask_answers(["17+25=42\n", "99+99=198\n", "17+25=\n", "17+25=1234"])
     assert masks.tolist() == [[1, 1, 1, 0], [1, 1, 1, 1], [1, 0, 0, 0], [1, 1, 1, 1]]
 
 
@@ -90,13 +93,13 @@ def test_a_symbol_is_guessed_from_those_before_it_only(model: Adder) -> None:
 
 
 def test_samples_come_with_the_chances_that_the_trainer_finds_for_them(model: Adder) -> None:
-    questions = problems.encode(problems.questions(held_out=True)[:8], QUESTION)
+    questions = problems.encode(problems.list_questions(held_out=True)[:8], QUESTION)
     tokens, logs = sample(model, questions, 16, chance())
     assert tokens.shape == (128, LENGTH)
     assert torch.equal(tokens[:, :QUESTION], questions.repeat_interleave(16, dim=0))
-    counts = problems.answered(problems.decode(tokens))
+    counts = problems.mask_answers(problems.decode(tokens))
     assert torch.allclose(
-        chosen(answer_logs(model, tokens), tokens) * counts, logs * counts, atol=1e-4
+        select_log_probs(predict_answers(model, tokens), tokens) * counts, logs * counts, atol=1e-4
     )
 
 
@@ -125,7 +128,7 @@ def test_samples_follow_from_the_seed(model: Adder) -> None:
 
 
 def test_a_sample_counts_by_how_much_better_than_its_group_it_is() -> None:
-    found = learning.advantages(
+    found = learning.compute_advantages(
         torch.tensor([[1.0, 0, 0, 0], [1, 1, 0, 0], [1, 1, 1, 1], [0, 0, 0, 0]])
     )
     assert torch.allclose(found.sum(dim=1), torch.zeros(4), atol=1e-5)
@@ -139,35 +142,35 @@ def samples_of(model: Adder, answers: list[str], rewards: list[float]) -> list[S
     texts = ["17+25=" + answer for answer in answers]
     with torch.no_grad():
         tokens = problems.encode(texts, LENGTH)
-        logs = chosen(answer_logs(model, tokens), tokens)
+        logs = select_log_probs(predict_answers(model, tokens), tokens)
     return [Sample(*parts) for parts in zip(texts, logs.tolist(), rewards, strict=True)]
 
 
 def test_a_step_makes_the_better_answer_likelier_and_the_worse_less_likely(model: Adder) -> None:
     samples = samples_of(model, ["42\n", "5\n"], [1.0, 0.0])
-    learning.policy_loss(model, samples, PAIRS).backward()
+    learning.compute_policy_loss(model, samples, PAIRS).backward()
     with torch.no_grad():
         for parameter in model.parameters():
             parameter -= 0.01 * parameter.grad
     good, bad = samples_of(model, ["42\n", "5\n"], [1.0, 0.0])
-    assert sum(good.logs[:3]) > sum(samples[0].logs[:3])
-    assert sum(bad.logs[:2]) < sum(samples[1].logs[:2])
+    assert sum(good.log_probs[:3]) > sum(samples[0].log_probs[:3])
+    assert sum(bad.log_probs[:2]) < sum(samples[1].log_probs[:2])
 
 
 def test_groups_that_are_all_right_or_all_wrong_change_nothing(model: Adder) -> None:
     telling = samples_of(model, ["42\n", "5\n"], [1.0, 0.0])
     silent = samples_of(model, ["1\n", "2\n", "42\n", "42\n"], [0.0, 0.0, 1.0, 1.0])
-    alone = learning.policy_loss(model, telling, PAIRS)
-    assert learning.policy_loss(model, telling + silent, PAIRS) == alone
-    learning.policy_loss(model, silent, PAIRS).backward()
+    alone = learning.compute_policy_loss(model, telling, PAIRS)
+    assert learning.compute_policy_loss(model, telling + silent, PAIRS) == alone
+    learning.compute_policy_loss(model, silent, PAIRS).backward()
     assert all(not parameter.grad.any() for parameter in model.parameters())
 
 
 def test_what_has_become_much_likelier_already_is_not_pushed_further(model: Adder) -> None:
     before = samples_of(model, ["42\n", "5\n"], [1.0, 0.0])
-    far = [before[0]._replace(logs=[log - 1.0 for log in before[0].logs]), before[1]]
-    far[1] = far[1]._replace(logs=[log + 1.0 for log in far[1].logs])
-    learning.policy_loss(model, far, PAIRS).backward()
+    far = [before[0]._replace(log_probs=[log - 1.0 for log in before[0].log_probs]), before[1]]
+    far[1] = far[1]._replace(log_probs=[log + 1.0 for log in far[1].log_probs])
+    learning.compute_policy_loss(model, far, PAIRS).backward()
     assert all(not parameter.grad.any() for parameter in model.parameters())
 
 
@@ -178,7 +181,7 @@ def test_entropy_is_worth_something_where_answers_do_not_differ(model: Adder) ->
     losses = []
     for _ in range(20):
         optimizer.zero_grad()
-        losses.append(learning.policy_loss(model, samples, with_entropy))
+        losses.append(learning.compute_policy_loss(model, samples, with_entropy))
         losses[-1].backward()
         optimizer.step()
     most = 0.5 * math.log(len(problems.SYMBOLS))
@@ -187,27 +190,29 @@ def test_entropy_is_worth_something_where_answers_do_not_differ(model: Adder) ->
 
 def test_what_stands_behind_the_line_end_is_not_learnt_from(model: Adder) -> None:
     samples = samples_of(model, ["42\n", "5\n"], [1.0, 0.0])
-    changed = [sample._replace(logs=[*sample.logs[:3], -50.0]) for sample in samples]
-    loss = learning.policy_loss(model, samples, PAIRS)
-    assert learning.policy_loss(model, changed, PAIRS) == loss
+    changed = [sample._replace(log_probs=[*sample.log_probs[:3], -50.0]) for sample in samples]
+    loss = learning.compute_policy_loss(model, samples, PAIRS)
+    assert learning.compute_policy_loss(model, changed, PAIRS) == loss
 
 
 def test_right_answers_are_learnt_by_heart(model: Adder) -> None:
-    texts = [problems.solved(question) for question in problems.questions(held_out=False)[:4]]
+    texts = [problems.solve(question) for question in problems.list_questions(held_out=False)[:4]]
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     for _ in range(120):
         optimizer.zero_grad()
-        loss = learning.supervised_loss(model, texts)
+        loss = learning.compute_supervised_loss(model, texts)
         loss.backward()
         optimizer.step()
     assert loss.item() < 0.1
     tokens, _ = sample(
         model, problems.encode([text[:QUESTION] for text in texts], QUESTION), 25, chance()
     )
-    rewards = [problems.reward(text) for text in problems.decode(tokens)]
+    rewards = [problems.score_answer(text) for text in problems.decode(tokens)]
     assert sum(rewards) > 80
 
 
 def test_every_answer_has_room() -> None:
-    longest = max(len(problems.solved(question)) for question in problems.questions(held_out=False))
+    longest = max(
+        len(problems.solve(question)) for question in problems.list_questions(held_out=False)
+    )
     assert longest == QUESTION + ANSWER

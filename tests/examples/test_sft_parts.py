@@ -9,8 +9,8 @@ import pytest
 import torch
 
 from examples.sft import data, train
-from examples.sft.evaluate import printable
-from examples.sft.model import GPT, fingerprint, nats_per_byte, write
+from examples.sft.evaluate import make_printable
+from examples.sft.model import GPT, compute_loss, generate, hash_weights
 from examples.sft.settings import FAST, Settings
 
 TINY = Settings(**{**FAST, "steps": 10, "warmup": 2})  # type: ignore[arg-type]
@@ -39,23 +39,23 @@ def test_every_machine_has_enough_text_on_both_sides() -> None:
 
 def test_the_held_out_rows_follow_from_the_seed_alone() -> None:
     text = torch.arange(1000) % 251
-    inputs, targets = data.random_rows(text, 4, 16, 1)
-    again, _ = data.random_rows(text, 4, 16, 1)
+    inputs, targets = data.draw_rows(text, 4, 16, 1)
+    again, _ = data.draw_rows(text, 4, 16, 1)
     assert torch.equal(inputs, again)
     assert inputs.shape == targets.shape == (4, 16)
     assert torch.equal(inputs[:, 1:], targets[:, :-1])
-    assert not any(torch.equal(inputs, data.random_rows(text, 4, 16, seed)[0]) for seed in (0, 2))
+    assert not any(torch.equal(inputs, data.draw_rows(text, 4, 16, seed)[0]) for seed in (0, 2))
 
 
 def test_batches_reach_both_ends_of_the_text() -> None:
     text = torch.arange(18)
-    inputs, targets = data.random_rows(text, 200, 16, 0)
+    inputs, targets = data.draw_rows(text, 200, 16, 0)
     assert (inputs.min(), targets.max()) == (0, 17)
 
 
 def test_at_first_every_byte_is_about_as_likely_as_any_other(model: GPT) -> None:
-    inputs, targets = data.random_rows(data.load_text(held_out=True), 8, 32, 0)
-    assert nats_per_byte(model(inputs), targets).item() == pytest.approx(5.55, abs=0.15)
+    inputs, targets = data.draw_rows(data.load_text(held_out=True), 8, 32, 0)
+    assert compute_loss(model(inputs), targets).item() == pytest.approx(5.55, abs=0.15)
 
 
 def test_a_byte_is_guessed_from_those_before_it_only(model: GPT) -> None:
@@ -67,33 +67,33 @@ def test_a_byte_is_guessed_from_those_before_it_only(model: GPT) -> None:
 
 
 def test_the_model_learns_a_text_by_heart(model: GPT) -> None:
-    inputs, targets = data.random_rows(torch.tensor(list(b"abcdefgh" * 20)), 8, 32, 0)
+    inputs, targets = data.draw_rows(torch.tensor(list(b"abcdefgh" * 20)), 8, 32, 0)
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)
     for _ in range(60):
         optimizer.zero_grad()
-        loss = nats_per_byte(model(inputs), targets)
+        loss = compute_loss(model(inputs), targets)
         loss.backward()
         optimizer.step()
     assert loss.item() < 0.3
-    assert write(model, b"abcd", 8, seed=0) == b"abcdefghabcd"
+    assert generate(model, b"abcd", 8, seed=0) == b"abcdefghabcd"
 
 
 def test_what_is_written_follows_from_the_seed(model: GPT) -> None:
-    assert write(model, b"x", 50, seed=1) == write(model, b"x", 50, seed=1)
-    assert write(model, b"x", 50, seed=1) != write(model, b"x", 50, seed=2)
+    assert generate(model, b"x", 50, seed=1) == generate(model, b"x", 50, seed=1)
+    assert generate(model, b"x", 50, seed=1) != generate(model, b"x", 50, seed=2)
 
 
 def test_the_fingerprint_tells_one_changed_bit(model: GPT) -> None:
-    before = fingerprint(model)
-    assert fingerprint(model) == before
+    before = hash_weights(model)
+    assert hash_weights(model) == before
     with torch.no_grad():
         model.head.weight[0, 0] = torch.nextafter(model.head.weight[0, 0], torch.tensor(9.0))
-    assert fingerprint(model) != before
+    assert hash_weights(model) != before
 
 
 def test_the_learning_rate_rises_and_then_falls_to_a_tenth() -> None:
     settings = Settings(steps=100, warmup=10)
-    paces = [train.pace(step, settings) for step in range(101)]
+    paces = [train.compute_rate_factor(step, settings) for step in range(101)]
     assert paces[0] == pytest.approx(0.1)
     assert max(paces) == pytest.approx(1.0, abs=0.03)
     assert paces[100] == pytest.approx(0.1)
@@ -105,6 +105,6 @@ def test_the_learning_rate_rises_and_then_falls_to_a_tenth() -> None:
 
 def test_a_sample_cannot_play_with_the_terminal() -> None:
     assert (
-        printable(b"def f():\n\treturn \x1b[2J\xff")
+        make_printable(b"def f():\n\treturn \x1b[2J\xff")
         == "def f():\n\N{MIDDLE DOT}return \N{MIDDLE DOT}[2J\ufffd"
     )

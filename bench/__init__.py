@@ -1,1 +1,1 @@
-"""Measurements of the runtime beside what its users have today. See `README.md`."""
+"""These programs measure the runtime beside what its users have today. See `README.md`."""

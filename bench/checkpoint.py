@@ -1,8 +1,7 @@
-"""Saving and restoring a state, beside `torch.distributed.checkpoint` with its defaults.
+"""Time saving and restoring a state, beside `torch.distributed.checkpoint` with its defaults.
 
     python -m bench.checkpoint [--mib 1024] [--tensors 128] [--turns 5] [--device cpu]
-                               [--dir FOLDER]
-                               [--only MEASUREMENT ...]
+                               [--dir FOLDER] [--only MEASUREMENT ...]
 
 One worker of a job runs both sides of each measurement in turn, and the side that begins changes.
 The first turn is not counted. Both sides sync their files, and neither deletes any while timed.
@@ -94,6 +93,7 @@ class Side:
         return waited
 
     def _time_load(self, *, from_disk: bool) -> float:
+        """Save, clear the state, time its restore, and check the restored values."""
         self._prepare()
         self.save()
         sums = [tensor.sum().item() for tensor in self.state.values()]
@@ -118,6 +118,8 @@ class Side:
 
 
 class Ours(Side):
+    """The side that uses `CheckpointManager`."""
+
     def __init__(self, state: dict[str, Any], folder: Path) -> None:
         from runtime import CheckpointManager
 
@@ -141,6 +143,8 @@ class Ours(Side):
 
 
 class Torch(Side):
+    """The side that uses `torch.distributed.checkpoint`."""
+
     def __init__(self, state: dict[str, Any], folder: Path) -> None:
         import torch.distributed.checkpoint as dcp
         from torch.distributed.checkpoint.staging import DefaultStager, StagingOptions
@@ -202,7 +206,8 @@ def compare(name: str, ours: Side, theirs: Side, turns: int) -> None:
     """Print both medians, and the median, least and most of the turns' ratios."""
     figures: dict[Side, list[float]] = {ours: [], theirs: []}
     for turn in range(turns + 1):
-        for side in (ours, theirs) if turn % 2 else (theirs, ours):
+        order = (ours, theirs) if turn % 2 else (theirs, ours)
+        for side in order:
             figure = getattr(side, name)()
             if turn > 0:
                 figures[side].append(figure)
@@ -213,6 +218,7 @@ def compare(name: str, ours: Side, theirs: Side, turns: int) -> None:
 
 
 def measure(options: argparse.Namespace, folder: Path) -> None:
+    """Build a random state, and run the chosen measurements on it."""
     import torch
 
     warnings.filterwarnings("ignore", "torch.distributed is disabled")
@@ -227,6 +233,7 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
 
 
 def main() -> None:
+    """Parse the options, become a worker of a job, and measure."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=1024)
     parser.add_argument("--tensors", type=int, default=128)

@@ -1,4 +1,4 @@
-"""What all measurements share: fair turns, fresh process trees, honest figures.
+"""Run the sides of a measurement in turns, each in fresh processes, and report their figures.
 
 Two sides are never measured one after the other in blocks: they take turns, each turn in new
 processes, and the side that begins changes from turn to turn, so that a machine that gets busier
@@ -41,10 +41,11 @@ class Side:
 
 @dataclass(frozen=True)
 class Goal:
-    """`metric` of `ours` is held against that of `theirs`: ratio at most (or at least) `ratio`.
+    """A bound on the median of `metric` for the side `ours`.
 
-    `absolute`: a bound on our own median. Where both are given, both must hold; without either the
-    ratio is only shown. `plus` is added to what the ratio allows.
+    `ratio` bounds it by a multiple of the median of the side `theirs`, to which `plus` is added.
+    `absolute` bounds it by a number. If both are given, both must hold; if neither is, the ratio is
+    only shown. The bounds are upper bounds, or lower bounds with `at_least`.
     """
 
     metric: str
@@ -55,26 +56,36 @@ class Goal:
     absolute: float | None = None
     plus: float = 0.0
 
-    def text(self) -> str:
-        bounds = [] if self.ratio is None else [f"{self.ratio:.3g} × {self.theirs}{self._more()}"]
-        bounds += [] if self.absolute is None else [f"{self.absolute:g}"]
-        return ", ".join(f"{'≥' if self.at_least else '≤'} {bound}" for bound in bounds)
+    def describe(self) -> str:
+        """Return the goal as the table shows it, such as "≤ 1.5 × torchrun"."""
+        bounds = []
+        if self.ratio is not None:
+            allowance = f" + {self.plus:g}" if self.plus else ""
+            bounds.append(f"{self.ratio:.3g} × {self.theirs}{allowance}")
+        if self.absolute is not None:
+            bounds.append(f"{self.absolute:g}")
+        sign = "≥" if self.at_least else "≤"
+        return ", ".join(f"{sign} {bound}" for bound in bounds)
 
-    def _more(self) -> str:
-        return f" + {self.plus:g}" if self.plus else ""
-
-    def holds(self, ours: float, theirs: float | None) -> bool | None:
-        """Whether it is reached; None when nothing is asked or the other side has no figure."""
-        if (self.ratio is not None and not theirs) or self.ratio is self.absolute is None:
+    def is_reached(self, ours: float, theirs: float | None) -> bool | None:
+        """Return whether the goal is reached, or None if it has no bound or lacks their figure."""
+        bounds = []
+        if self.ratio is not None:
+            if not theirs:
+                return None
+            bounds.append(self.ratio * theirs + self.plus)
+        if self.absolute is not None:
+            bounds.append(self.absolute)
+        if not bounds:
             return None
-        bounds = [] if self.ratio is None or theirs is None else [self.ratio * theirs + self.plus]
-        bounds += [] if self.absolute is None else [self.absolute]
-        return all(ours >= bound if self.at_least else ours <= bound for bound in bounds)
+        if self.at_least:
+            return ours >= max(bounds)
+        return ours <= min(bounds)
 
 
 @dataclass
 class Figures:
-    """All turns of one comparison: by side, by metric."""
+    """The values of all turns of one comparison, by side and by metric."""
 
     title: str
     goals: Sequence[Goal] = ()
@@ -87,8 +98,8 @@ class Figures:
         values = self.turns.get(side, {}).get(metric)
         return statistics.median(values) if values else None
 
-    def rows(self) -> Iterator[dict[str, Any]]:
-        """One row a side and metric, with the ratio and goal where it has one."""
+    def iter_rows(self) -> Iterator[dict[str, Any]]:
+        """Yield a row for each side and metric, with the ratio and the goal if there is one."""
         for side, metrics in self.turns.items():
             for metric, values in metrics.items():
                 row: dict[str, Any] = {
@@ -106,34 +117,38 @@ class Figures:
 
     def _judge(self, goal: Goal, ours: float) -> dict[str, Any]:
         theirs = self.median(goal.theirs, goal.metric)
-        found = {"goal": goal.text(), "reached": goal.holds(ours, theirs)}
-        return found | ({"ratio": ours / theirs} if theirs else {})
+        verdict = {"goal": goal.describe(), "reached": goal.is_reached(ours, theirs)}
+        if theirs:
+            verdict["ratio"] = ours / theirs
+        return verdict
 
     def as_json(self) -> dict[str, Any]:
+        """Return the figures as a dict that JSON can hold."""
         return {
             "title": self.title,
-            "rows": list(self.rows()),
+            "rows": list(self.iter_rows()),
             "values": self.turns,
             "errors": self.errors,
             "disturbed_turns": self.disturbed,
             "load": self.load,
         }
 
-    def table(self) -> str:
-        """For people: a Markdown table."""
+    def format_table(self) -> str:
+        """Return the figures as a Markdown table."""
         lines = [
             f"### {self.title}",
             "",
             "| side | what | median | min | max | ratio | goal | |",
             "| --- | --- | ---: | ---: | ---: | ---: | --- | --- |",
         ]
-        for row in self.rows():
+        for row in self.iter_rows():
             ratio = f"{row['ratio']:.2f}" if "ratio" in row else ""
             reached = {True: "reached", False: "**missed**", None: ""}[row.get("reached")]
-            numbers = " | ".join(shown(row[key]) for key in ("median", "min", "max"))
+            numbers = " | ".join(format_number(row[key]) for key in ("median", "min", "max"))
             line = f"| {row['side']} | {row['metric']} | {numbers} | {ratio} "
             lines.append(line + f"| {row.get('goal', '')} | {reached} |")
-        lines += [f"- {side} failed: {text}" for side, e in self.errors.items() for text in e]
+        for side, errors in self.errors.items():
+            lines += [f"- {side} failed: {error}" for error in errors]
         if self.disturbed:
             lines.append(
                 f"- {self.disturbed} turns began while the machine was busy; "
@@ -142,8 +157,12 @@ class Figures:
         return "\n".join(lines)
 
 
-def shown(value: float) -> str:
-    return f"{value:,.0f}" if value >= 1000 else f"{value:.3g}" if value < 100 else f"{value:.0f}"
+def format_number(value: float) -> str:
+    if value >= 1000:
+        return f"{value:,.0f}"
+    if value < 100:
+        return f"{value:.3g}"
+    return f"{value:.0f}"
 
 
 def take_turns(
@@ -154,18 +173,20 @@ def take_turns(
     A turn that fails is noted and does not end the others.
     """
     figures = Figures(title, goals)
-    for turn in range(turns if sides else 0):
+    if not sides:
+        return figures
+    for turn in range(turns):
         shift = turn % len(sides)
         for side in [*sides[shift:], *sides[:shift]]:
             figures.disturbed += not wait_until_quiet()
             figures.load.append(os.getloadavg()[0])
             print(f"  {title}: turn {turn + 1}/{turns}, {side.name}", file=sys.stderr)
             try:
-                found = side.run()
+                metrics = side.run()
             except Exception as error:
                 figures.errors.setdefault(side.name, []).append(f"{type(error).__name__}: {error}")
                 continue
-            for metric, value in found.items():
+            for metric, value in metrics.items():
                 figures.turns.setdefault(side.name, {}).setdefault(metric, []).append(value)
     order = [side.name for side in sides]
     figures.turns = {name: figures.turns[name] for name in order if name in figures.turns}
@@ -182,41 +203,43 @@ def wait_until_quiet(limit_s: float = 10.0, busy: float = 0.15) -> bool:
             return False
 
 
-def environment(**extra: str) -> dict[str, str]:
-    """What every side inherits: ours without settings of a runtime that may run around us."""
+def make_environment(**extra: str) -> dict[str, str]:
+    """Return this process's environment without the variables of a surrounding job."""
     foreign = ("RUNTIME_", "PET_", "TORCHELASTIC_", "RANK", "WORLD_SIZE", "LOCAL_", "MASTER_")
-    kept = {k: v for k, v in os.environ.items() if not k.startswith(foreign)}
+    kept = {name: value for name, value in os.environ.items() if not name.startswith(foreign)}
     return kept | {"PYTHONPATH": str(ROOT), "OMP_NUM_THREADS": "1"} | extra
 
 
 def run_job(
     roles: str, *, limit_s: float = 90, options: Sequence[str] = (), hosts: str = ""
 ) -> Any:
-    """One turn of a launched job (see `role`): the figures that one of its workers wrote.
+    """Launch a job of `roles` (see `format_role`), and return the figures that it wrote.
 
-    `hosts`: see `job_tree`.
+    `hosts` is as for `start_job`.
     """
-    with workplace() as cwd, job_tree(roles, cwd, options, hosts) as job:
-        finish(job, cwd, limit_s)
+    with make_workdir() as cwd, start_job(roles, cwd, options, hosts) as job:
+        wait_for_exit(job, cwd, limit_s)
         return read_figures(cwd)
 
 
-def job_tree(
+def start_job(
     roles: str, cwd: Path, options: Sequence[str] = (), hosts: str = ""
 ) -> contextlib.AbstractContextManager[subprocess.Popen[bytes]]:
-    """The launcher's process of a job of `roles`, with all below it.
+    """Return a context in which the launcher of a job of `roles` runs.
 
-    `hosts`, as "name:slots,…": as many agents of this machine pose as hosts; what they and their
-    workers say to each other goes by TCP and is encrypted.
+    With `hosts`, written as "name:slots,…", agents on this machine pose as hosts. What they and
+    their workers send to each other then goes by TCP and is encrypted.
     """
     (cwd / "job.toml").write_text(roles)
     program = "tests.support.several" if hosts else "runtime.launch"
     argv = [sys.executable, "-m", program, "--log-dir", str(cwd / "logs"), *options]
-    return tree([*argv, "--job", "job.toml"], cwd=cwd, env=environment(PRETENDED_HOSTS=hosts))
+    return start_process_tree(
+        [*argv, "--job", "job.toml"], cwd=cwd, env=make_environment(PRETENDED_HOSTS=hosts)
+    )
 
 
-def role(name: str, entry: str, *, total: int = 1, driver: bool = False) -> str:
-    """A simple role for `run_job`."""
+def format_role(name: str, entry: str, *, total: int = 1, driver: bool = False) -> str:
+    """Return the TOML of a simple role, for `run_job`."""
     return (
         f"[roles.{name}]\nentry = {json.dumps(entry)}\nkind = 'simple'\ntotal = {total}\n"
         f"driver = {str(driver).lower()}\nrestart = {{ policy = 'never', max = 0 }}\n"
@@ -226,50 +249,49 @@ def role(name: str, entry: str, *, total: int = 1, driver: bool = False) -> str:
 def run_programs(
     module: str, servers: Sequence[str], caller: str, env: Mapping[str, str] | None = None
 ) -> Any:
-    """One turn of bare processes, each `python -m module ARGUMENTS DIRECTORY`: the servers first,
-    then, when all of them are up, the one that measures. All end by themselves. `env`: beside
-    `environment`.
+    """Run bare processes, each as `python -m module ARGUMENTS DIRECTORY`, and return their figures.
+
+    The servers start first, and the caller once all of them are up. All end by themselves. `env`
+    adds to their environment.
     """
-    with workplace() as cwd, contextlib.ExitStack() as stack:
+    with make_workdir() as cwd, contextlib.ExitStack() as stack:
 
         def start(arguments: str) -> subprocess.Popen[bytes]:
             argv = [sys.executable, "-m", module, *arguments.split(), str(cwd)]
-            return stack.enter_context(tree(argv, cwd=cwd, env=environment(**env or {})))
+            return stack.enter_context(
+                start_process_tree(argv, cwd=cwd, env=make_environment(**env or {}))
+            )
 
         running = [start(arguments) for arguments in servers]
         for server in running:
             wait_for((cwd / f"up-{server.pid}").exists, server, cwd)
-        finish(start(caller), cwd, 90)
+        wait_for_exit(start(caller), cwd, 90)
         for server in running:
-            finish(server, cwd, 10)
+            wait_for_exit(server, cwd, 10)
         return read_figures(cwd)
 
 
 def run_tcp_peers(kind: str) -> Any:
-    """One turn of our endpoints as on two hosts (`tcp_peers`), with what the launcher sets for
-    workers.
-    """
+    """Run one turn of `bench.tcp_peers`, in the environment that the launcher gives workers."""
     env = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
     return run_programs("bench.tcp_peers", [f"serve {kind}"], f"call {kind}", env)
 
 
 def read_figures(cwd: Path) -> Any:
-    """What a measured process has written by `timing.write_figures`."""
+    """Read what a measured process wrote with `timing.write_figures`."""
     return json.loads((cwd / "figures.json").read_text())
 
 
 @contextlib.contextmanager
-def tree(
+def start_process_tree(
     argv: Sequence[str], *, cwd: Path, env: Mapping[str, str] | None = None
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """A process of its own session, whose output goes to `cwd/output`; what is left of it is
-    killed.
-    """
+    """Run a process in its own session, with its output in `cwd/output`. Kill what it leaves."""
     with open(cwd / "output", "ab") as output:
         process = subprocess.Popen(
             argv,
             cwd=cwd,
-            env=env or environment(),
+            env=env or make_environment(),
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,
@@ -283,26 +305,26 @@ def tree(
     finally:
         with contextlib.suppress(psutil.Error):
             known.update(psutil.Process(process.pid).children(recursive=True))
-        for one in known:
+        for member in known:
             with contextlib.suppress(psutil.Error):
-                one.kill()
+                member.kill()
         with contextlib.suppress(ProcessLookupError):
             os.killpg(process.pid, signal.SIGKILL)
         process.wait(10)
 
 
-def finish(process: subprocess.Popen[bytes], cwd: Path, timeout: float) -> float:
-    """Wait for the process; the time of its end.
+def wait_for_exit(process: subprocess.Popen[bytes], cwd: Path, timeout: float) -> float:
+    """Wait for the process and return the time of its end.
 
-    Anything but exit 0 in time is an error with its output.
+    Raise an error with its output unless it exits with 0 in time.
     """
     try:
         code = process.wait(timeout)
         ended = time.monotonic()
     except subprocess.TimeoutExpired:
-        raise RuntimeError(f"did not end in {timeout} s: {tail(cwd)}") from None
+        raise RuntimeError(f"did not end in {timeout} s: {read_output_tail(cwd)}") from None
     if code != 0:
-        raise RuntimeError(f"exit {code}: {tail(cwd)}")
+        raise RuntimeError(f"exit {code}: {read_output_tail(cwd)}")
     return ended
 
 
@@ -311,29 +333,29 @@ def wait_for(condition: Callable[[], bool], process: subprocess.Popen[bytes], cw
     until = time.monotonic() + 60
     while not condition():
         if process.poll() is not None or time.monotonic() > until:
-            raise RuntimeError(f"not there (exit {process.poll()}): {tail(cwd)}")
+            raise RuntimeError(f"not there (exit {process.poll()}): {read_output_tail(cwd)}")
         time.sleep(0.002)
 
 
-def tail(cwd: Path) -> str:
+def read_output_tail(cwd: Path) -> str:
     text = (cwd / "output").read_text(errors="replace").strip()
     return " / ".join(text.splitlines()[-6:])
 
 
 @contextlib.contextmanager
-def workplace() -> Iterator[Path]:
-    """A fresh directory for one turn."""
+def make_workdir() -> Iterator[Path]:
+    """Create a temporary directory for one turn."""
     with tempfile.TemporaryDirectory(prefix="bench-") as name:
         yield Path(name)
 
 
-def arguments(
+def parse_options(
     description: str, turns: int, quick: int, parts: Sequence[str] = ()
 ) -> argparse.Namespace:
-    """The options that every measurement has.
+    """Parse the options that every measurement has.
 
-    `.turns`: what `--turns` or `--quick` make of it; `.parts`: which of its `parts` to run, all
-    where none is named.
+    In the result, `turns` follows from `--turns` or `--quick`, and `parts` lists the parts to run,
+    which are all of them if none was named.
     """
     parser = argparse.ArgumentParser(description=description)
     parser.add_argument("--quick", action="store_true", help=f"{quick} turns instead of {turns}")
@@ -344,21 +366,26 @@ def arguments(
     if parts:
         parser.add_argument("parts", nargs="*", help=f"of {', '.join(parts)}; default: all")
     options = parser.parse_args()
-    if unknown := set(getattr(options, "parts", ())) - set(parts):
+    unknown = set(getattr(options, "parts", ())) - set(parts)
+    if unknown:
         parser.error(f"no part {', '.join(unknown)}; there are {', '.join(parts)}")
     options.parts = getattr(options, "parts", None) or list(parts)
     # A measurement that is asked to end leaves no processes: the turns clean up behind themselves.
     signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
-    options.turns = options.turns or (quick if options.quick else turns)
+    if not options.turns:
+        options.turns = quick if options.quick else turns
     os.environ["BENCH_SCALE"] = str(options.scale)
     return options
 
 
 def report(figures: Sequence[Figures], *, as_json: bool) -> int:
-    """Print everything; 1 when a turn failed or a goal was missed."""
+    """Print all figures. Return 1 if a turn failed or a goal was missed, else 0."""
     if as_json:
-        print(json.dumps([f.as_json() for f in figures], indent=1))
+        print(json.dumps([comparison.as_json() for comparison in figures], indent=1))
     else:
-        print("\n\n".join(f.table() for f in figures))
-    missed = any(row.get("reached") is False for f in figures for row in f.rows())
-    return int(missed or any(f.errors for f in figures))
+        print("\n\n".join(comparison.format_table() for comparison in figures))
+    for comparison in figures:
+        missed = any(row.get("reached") is False for row in comparison.iter_rows())
+        if missed or comparison.errors:
+            return 1
+    return 0

@@ -25,7 +25,7 @@ import pyarrow
 import pyarrow.parquet
 
 import runtime.data
-from bench.common import Goal, Metrics, Side, arguments, report, take_turns, workplace
+from bench.common import Goal, Metrics, Side, make_workdir, parse_options, report, take_turns
 
 RANKS = 8
 BATCH_SIZE = 32
@@ -74,6 +74,7 @@ def make_rows(case: Case, numbers: range) -> Iterator[dict[str, Any]]:
 
 
 def write_files(case: Case, folder: Path) -> list[str]:
+    """Write the dataset of `case` into `folder`, and return the paths of its files."""
     rows_per_file = case.rows // FILES
     paths = [f"{folder}/{number}.{case.format}" for number in range(FILES)]
     for number, path in enumerate(paths):
@@ -107,6 +108,7 @@ def load_with_peer(case: Case, paths: list[str], *, streaming: bool) -> Any:
 
 
 def open_map_style(case: Case, paths: list[str]) -> Any:
+    """Return a loader over a map-style dataset of Hugging Face."""
     from torchdata.stateful_dataloader import StatefulDataLoader
     from torchdata.stateful_dataloader.sampler import StatefulDistributedSampler
 
@@ -168,6 +170,7 @@ def measure_first_use(open_loader: Open, case: Case, paths: list[str]) -> Metric
 
 
 def measure_epoch(open_loader: Open, case: Case, paths: list[str]) -> Metrics:
+    """Measure the speed, the reads and the memory of one epoch."""
     memory_kib = read_counter("status", "VmRSS")
     loader = open_loader(case, paths)
     if case.is_cold:
@@ -199,6 +202,7 @@ def stop_in_mid_epoch(open_loader: Open, case: Case, paths: list[str]) -> Any:
 
 
 def measure_resume(open_loader: Open, case: Case, paths: list[str], state: Any) -> Metrics:
+    """Measure the way from a saved position to the next batch."""
     loader = open_loader(case, paths)
     bytes_read = count_bytes_read()
     cpu_s = time.process_time()
@@ -231,6 +235,7 @@ def run_turn(open_loader: Open, case: Case, paths: list[str], once: Metrics) -> 
 
 
 def compare(name: str, turns: int, folder: Path) -> Any:
+    """Write the dataset of the case `name`, and measure all sides on it in turns."""
     import datasets
 
     case = CASES[name]
@@ -243,17 +248,16 @@ def compare(name: str, turns: int, folder: Path) -> Any:
         once = measure_once(open_loader, case, paths)
         sides.append(Side(side, partial(run_turn, open_loader, case, paths, once)))
     peers = ("map-style", "streaming")
-    goals = [
-        Goal(metric, "ours", peer, ratio=1, at_least=True)
-        for metric in ("samples/s", "samples/CPU s")
-        for peer in peers
-    ]
+    goals = []
+    for metric in ("samples/s", "samples/CPU s"):
+        goals += [Goal(metric, "ours", peer, ratio=1, at_least=True) for peer in peers]
     goals.append(Goal("MiB", "ours", absolute=512))
     return take_turns(name, sides, turns, goals)
 
 
 def main() -> None:
-    options = arguments(__doc__, turns=5, quick=3, parts=list(CASES))
+    """Run the chosen cases and print their figures."""
+    options = parse_options(__doc__, turns=5, quick=3, parts=list(CASES))
     os.environ.update(HF_HUB_OFFLINE="1", HF_DATASETS_DISABLE_PROGRESS_BARS="1")
     warnings.filterwarnings("ignore", module="torchdata")
     # Import these before the forks, so that no side's figures include an import.
@@ -266,7 +270,7 @@ def main() -> None:
 
     results = []
     for name in options.parts:
-        with workplace() as folder:
+        with make_workdir() as folder:
             results.append(compare(name, options.turns, folder))
     sys.exit(report(results, as_json=options.json))
 

@@ -1,4 +1,4 @@
-"""What 30 jobs leave in the program that has run them: `python -m bench.jobs [JOBS]`."""
+"""Measure what 30 jobs leave in the program that ran them: `python -m bench.jobs [JOBS]`."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ GOAL_MIB = 40
 
 
 class Worker:
+    """A worker that receives data and keeps none of it."""
+
     def measure(self, data: bytes) -> int:
         return len(data)
 
@@ -33,6 +35,7 @@ def measure_self() -> tuple[float, int]:
 
 
 def main() -> int:
+    """Run the jobs and print what they left. Return 1 if that misses the goal."""
     jobs = int(sys.argv[1]) if len(sys.argv) > 1 else 30
     run_job()  # the first one imports what all need
     mib_before, descriptors_before = measure_self()

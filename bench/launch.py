@@ -1,4 +1,4 @@
-"""From the command to the first line of user code, and to the full exit: 8 workers on this host.
+"""Time a launch of 8 workers on this host, to the first line of user code and to the exit.
 
 Compared: `python -m runtime.launch`, torchrun with the same script, and eight plain `subprocess`
 Pythons (the least that eight processes can cost). Twice: with a script that imports nothing, and
@@ -26,43 +26,46 @@ with open(os.path.join(sys.argv[1], "first." + os.environ["RANK"]), "w") as file
 """
 
 
-def launch_argv(cwd: Path) -> list[str]:
+def make_launch_argv(cwd: Path) -> list[str]:
     options = ["--nproc-per-node", str(WORKERS), "--log-dir", str(cwd / "logs")]
     return [sys.executable, "-m", "runtime.launch", *options]
 
 
-def torchrun_argv(cwd: Path) -> list[str]:
+def make_torchrun_argv(cwd: Path) -> list[str]:
     options = ["--standalone", "--nproc-per-node", str(WORKERS)]
     return [sys.executable, "-m", "torch.distributed.run", *options]
 
 
-def plain_argv(cwd: Path) -> list[str]:
-    """A Python that starts eight Pythons and waits for them: one tree, as the other two are."""
+def make_plain_argv(cwd: Path) -> list[str]:
+    """Return the command of a Python that starts the workers itself and waits for them."""
     starter = cwd / "start_all.py"
     starter.write_text(
         "import os, subprocess, sys\n"
-        "run = [subprocess.Popen([sys.executable, *sys.argv[1:]], env=os.environ | {'RANK': "
-        "str(i)})\n"
+        "run = [subprocess.Popen([sys.executable, *sys.argv[1:]], env=os.environ | "
+        "{'RANK': str(i)})\n"
         f"       for i in range({WORKERS})]\n"
         "sys.exit(max(p.wait() for p in run))\n"
     )
     return [sys.executable, str(starter)]
 
 
-STARTERS = {"runtime": launch_argv, "torchrun": torchrun_argv, "subprocess": plain_argv}
+STARTERS = {
+    "runtime": make_launch_argv,
+    "torchrun": make_torchrun_argv,
+    "subprocess": make_plain_argv,
+}
 
 
 def measure(starter: str, with_torch: bool) -> dict[str, float]:
-    """One turn: seconds from the command to the first line (of any, of all workers) and to the
-    exit.
-    """
-    with common.workplace() as cwd:
+    """Return the seconds from the command to the first line (of any, of all workers) and exit."""
+    with common.make_workdir() as cwd:
         script = cwd / "train.py"
-        script.write_text(("import torch\n" if with_torch else "") + SCRIPT)
+        first_line = "import torch\n" if with_torch else ""
+        script.write_text(first_line + SCRIPT)
         argv = [*STARTERS[starter](cwd), str(script), str(cwd)]
         began = time.monotonic()
-        with common.tree(argv, cwd=cwd) as process:
-            ended = common.finish(process, cwd, 120)
+        with common.start_process_tree(argv, cwd=cwd) as process:
+            ended = common.wait_for_exit(process, cwd, 120)
         stamps = [float(path.read_text()) for path in cwd.glob("first.*")]
     if len(stamps) != WORKERS:
         raise RuntimeError(f"{len(stamps)} of {WORKERS} workers ran")
@@ -76,7 +79,7 @@ def measure(starter: str, with_torch: bool) -> dict[str, float]:
 def compare(with_torch: bool, turns: int, names: list[str]) -> common.Figures:
     sides = [Side(name, functools.partial(measure, name, with_torch)) for name in names]
     metrics = ("first line, s", "first line of all, s", "exit, s")
-    goals = [Goal(m, "runtime", "torchrun", 1 / 3) for m in metrics]
+    goals = [Goal(metric, "runtime", "torchrun", 1 / 3) for metric in metrics]
     title = f"launch: {WORKERS} workers, {'with' if with_torch else 'without'} `import torch`"
     return common.take_turns(title, sides, turns, goals)
 
@@ -87,7 +90,7 @@ def warm_up() -> None:
 
 
 def main() -> int:
-    options = common.arguments(__doc__ or "", turns=7, quick=2)
+    options = common.parse_options(__doc__ or "", turns=7, quick=2)
     names = [name for name in STARTERS if not (options.without_ours and name == "runtime")]
     warm_up()
     figures = [compare(with_torch, options.turns, names) for with_torch in (False, True)]

@@ -1,4 +1,4 @@
-"""From the command to the first line of user code on three other hosts, with two workers on each.
+"""Time a launch on three other hosts, with two workers on each, to the first line of user code.
 
 Compared with `ssh` to the same three hosts in parallel, each running `python -c pass`: that much
 anything costs that goes by ssh. Both begin on a fourth host of the tests' testbed, which needs
@@ -42,10 +42,10 @@ with open(sys.argv[1], "w") as file:
     file.write(repr(time.monotonic()))
 os.execv(sys.executable, [sys.executable, *sys.argv[2:]])
 """
-"""Notes when the command begins and becomes it: the way onto the host is not measured."""
+"""A program that notes the time and becomes the command, so that logging in is not measured."""
 
 
-def ours(cwd: Path) -> list[str]:
+def make_launch_argv(cwd: Path) -> list[str]:
     script = cwd / "train.py"
     script.write_text(SCRIPT)
     hosts = ",".join(f"{host}:{WORKERS // len(HOSTS)}" for host in HOSTS)
@@ -53,12 +53,12 @@ def ours(cwd: Path) -> list[str]:
     return ["-m", "runtime.launch", *options, str(script), str(cwd)]
 
 
-def plain_ssh(cwd: Path) -> list[str]:
+def make_ssh_argv(cwd: Path) -> list[str]:
     return ["-c", ALL_SSH, *HOSTS]
 
 
 def measure(hosts: Hosts, argv: Sequence[str], cwd: Path) -> dict[str, float]:
-    """One turn: seconds to the first line (of any, of all workers) and to the exit."""
+    """Return the seconds to the first line (of any, of all workers) and to the exit."""
     for old in cwd.glob("first.*"):
         old.unlink()
     hosts.python(FROM, "-c", NOTED, cwd / "began", *argv, cwd=cwd, timeout=60)
@@ -75,17 +75,18 @@ def measure(hosts: Hosts, argv: Sequence[str], cwd: Path) -> dict[str, float]:
 
 
 def main() -> int:
-    options = common.arguments(__doc__ or "", turns=7, quick=2)
+    """Build the test hosts, compare the launch with plain ssh, and return the exit code."""
+    options = common.parse_options(__doc__ or "", turns=7, quick=2)
     if os.geteuid() != 0:
         print("not measured: only root can build the test hosts")
         return 1
     with contextlib.ExitStack() as stack:
         cwd = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-")))
         hosts = stack.enter_context(make_testbed(cwd))
-        turns = {} if options.without_ours else {"runtime": ours}
+        turns = {} if options.without_ours else {"runtime": make_launch_argv}
         sides = [
             Side(name, functools.partial(measure, hosts, argv(cwd), cwd))
-            for name, argv in {**turns, "ssh": plain_ssh}.items()
+            for name, argv in {**turns, "ssh": make_ssh_argv}.items()
         ]
         goals = [
             Goal(metric, "runtime", "ssh", 1.0, plus=1.5)

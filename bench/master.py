@@ -1,5 +1,6 @@
-"""The share of a core that 1,000 agents cost a replicated master:
-`python -m bench.master [AGENTS]`.
+"""Measure the share of a core that 1,000 agents cost a replicated master.
+
+Run it as `python -m bench.master [AGENTS]`.
 
 The agents are real ones without workers, all in a second process, each with its own encrypted TCP
 connection.
@@ -25,7 +26,8 @@ from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
 
-async def agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> AgentSession:
+async def start_agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> AgentSession:
+    """Start the session of the agent with node rank `rank`, without workers."""
     endpoint = Endpoint(
         ZmqTransport(f"@agent-{rank}.0", "tcp://127.0.0.1:0", SocketSettings(security=keys))
     )
@@ -42,24 +44,26 @@ async def agent(rank: int, keys: Any, first: Any, entry: dict[str, Any]) -> Agen
         address="127.0.0.1",
         entry=entry,
     )
-    await (session := AgentSession(assignment, endpoint, first)).start()
+    session = AgentSession(assignment, endpoint, first)
+    await session.start()
     steps = {f"trainer-{8 * rank + n}": 1000 for n in range(8)}
-    session.spawn(
-        session.run(SimpleNamespace(apply=id, read_steps=steps.copy, ended=asyncio.Future())), "run"
-    )
+    # This stands in for an agent whose eight workers have reported a step.
+    workers = SimpleNamespace(apply=id, read_steps=steps.copy, ended=asyncio.Future())
+    session.spawn(session.run(workers), "run")
     return session
 
 
-async def others(count: int, keys: Any, pipe: Any) -> None:
+async def run_other_agents(count: int, keys: Any, pipe: Any) -> None:
     first = pipe.recv()
-    sessions = [await agent(rank, keys, first, {}) for rank in range(1, count)]
+    sessions = [await start_agent(rank, keys, first, {}) for rank in range(1, count)]
     pipe.send(len(sessions))
     await asyncio.to_thread(pipe.poll, None)
     os._exit(0)
 
 
-async def master(count: int, keys: Any, pipe: Any) -> None:
-    session = await agent(
+async def run_master(count: int, keys: Any, pipe: Any) -> None:
+    """Start the first agent, wait for the others, and print what they cost it."""
+    session = await start_agent(
         0,
         keys,
         None,
@@ -70,22 +74,30 @@ async def master(count: int, keys: Any, pipe: Any) -> None:
     await asyncio.sleep(3)
     before = time.process_time()
     await asyncio.sleep(10)
-    share, quiet = (
-        (time.process_time() - before) / 10,
-        (await session.ask(GetHeartbeats())).quiet_s,
-    )
+    share = (time.process_time() - before) / 10
+    heartbeats = await session.ask(GetHeartbeats())
+    quiet = heartbeats.quiet_s
     print(
-        (
-            f"{len(quiet)} agents, none silent for more than {max(quiet.values()):.1f} s: "
-            f"{share:.0%} of a core"
-        ),
+        f"{len(quiet)} agents, none silent for more than {max(quiet.values()):.1f} s: "
+        f"{share:.0%} of a core",
         flush=True,
     )
     pipe.send(session.is_master)
     os._exit(0)
 
 
+def main() -> None:
+    """Fork into the master's process and the process of all other agents."""
+    _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
+    count = int(sys.argv[1]) if sys.argv[1:] else 1000
+    keys = generate_keys()
+    master_end, others_end = Pipe()
+    if os.fork():
+        asyncio.run(run_master(count, keys, master_end))
+    else:
+        asyncio.run(run_other_agents(count, keys, others_end))
+
+
 if __name__ == "__main__":
-    resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    agents, key, ends = int(sys.argv[1]) if sys.argv[1:] else 1000, generate_keys(), Pipe()
-    asyncio.run(master(agents, key, ends[0]) if os.fork() else others(agents, key, ends[1]))
+    main()

@@ -1,4 +1,4 @@
-"""A producer that is ten times faster than its consumer, for a minute: memory, order, heartbeats.
+"""Overload a consumer tenfold for a minute, and measure memory, order and heartbeats.
 
 Items travel as casts, as calls that a thread does not wait for, and through a `DataQueue`; of 32
 KiB, and as casts also of 1 MiB. Once the sender has to wait, the memory of all processes of the job
@@ -24,45 +24,51 @@ from bench.timing import BEAT_P99, MIB
 
 CREDITS_MIB = 16.0
 """The window of one peer (`calls/routes.py`), and what the queue of the measurement may hold."""
-GROWTH, ALLOWED = "memory after warm-up, growth, MiB", "growth / allowed"
+GROWTH = "memory after warm-up, growth, MiB"
+ALLOWED = "growth / allowed"
 TOO_MUCH_MIB = 1024.0
 
 
-def job(kind: str, kib: int, seconds: float) -> dict[str, float]:
-    """One turn. Raises when an item was lost or late, or memory grows without end."""
+def run_job(kind: str, kib: int, seconds: float) -> dict[str, float]:
+    """Run one turn. Raise an error if an item was lost or late, or memory grows without end."""
     env = f"BENCH_KIND = '{kind}', BENCH_ITEM_KIB = '{kib}', BENCH_SECONDS = '{seconds}'"
     consumer = "QueueConsumer" if kind == "queue" else "Consumer"
-    roles = common.role("producer", "bench.overload_job:produce", driver=True)
+    roles = common.format_role("producer", "bench.overload_job:produce", driver=True)
     roles += f"env = {{ {env} }}\n"
-    roles += common.role("consumer", f"bench.overload_job:{consumer}") + f"env = {{ {env} }}\n"
-    with common.workplace() as cwd, common.job_tree(roles, cwd) as launcher:
-        level, peak = watch(launcher, cwd, seconds)
-        common.finish(launcher, cwd, 120)
-        found: dict[str, float] = common.read_figures(cwd)
+    roles += (
+        common.format_role("consumer", f"bench.overload_job:{consumer}") + f"env = {{ {env} }}\n"
+    )
+    with common.make_workdir() as cwd, common.start_job(roles, cwd) as launcher:
+        level, peak = watch_memory(launcher, cwd, seconds)
+        common.wait_for_exit(launcher, cwd, 120)
+        figures: dict[str, float] = common.read_figures(cwd)
     growth = max(0.0, peak - level)
     allowed = CREDITS_MIB + 0.1 * level
-    return found | {"memory, MiB": level, GROWTH: growth, ALLOWED: growth / allowed}
+    return figures | {"memory, MiB": level, GROWTH: growth, ALLOWED: growth / allowed}
 
 
-def watch(launcher: Popen[Any], cwd: Path, seconds: float) -> tuple[float, float]:
-    """MiB of all processes together after the warm-up, and the most from then on."""
+def watch_memory(launcher: Popen[Any], cwd: Path, seconds: float) -> tuple[float, float]:
+    """Return the MiB of all processes together after the warm-up, and their peak from then on."""
     level = peak = 0.0
     until = time.monotonic() + seconds + 60
     while launcher.poll() is None and not (cwd / "produced").exists():
         if time.monotonic() > until:
-            raise RuntimeError(f"the producer does not come to its end: {common.tail(cwd)}")
-        now = resident(launcher.pid)
+            raise RuntimeError(
+                f"the producer does not come to its end: {common.read_output_tail(cwd)}"
+            )
+        now = measure_resident_mib(launcher.pid)
         if not (cwd / "warm").exists():
             level = now
-        peak = max(peak, now) if (cwd / "warm").exists() else 0.0
+        else:
+            peak = max(peak, now)
         if peak - level > TOO_MUCH_MIB:
             raise RuntimeError(f"memory grew from {level:.0f} to {peak:.0f} MiB: nothing bounds it")
         time.sleep(0.2)
     return level, peak
 
 
-def resident(pid: int) -> float:
-    """MiB of a process and all below it."""
+def measure_resident_mib(pid: int) -> float:
+    """Return the resident MiB of a process and all its descendants."""
     total = 0
     try:
         main = psutil.Process(pid)
@@ -86,18 +92,18 @@ KINDS = {
 
 
 def main() -> int:
-    options = common.arguments(__doc__ or "", turns=1, quick=1)
-    seconds = (10 if options.quick else 60) * options.scale
+    """Overload a consumer in each of the ways of `KINDS`, and return the exit code."""
+    options = common.parse_options(__doc__ or "", turns=1, quick=1)
+    unscaled_seconds = 10 if options.quick else 60
+    seconds = unscaled_seconds * options.scale
     sides = [
-        Side(name, functools.partial(job, kind, kib, seconds))
+        Side(name, functools.partial(run_job, kind, kib, seconds))
         for name, (kind, kib) in KINDS.items()
         if not options.without_ours
     ]
-    goals = [
-        goal
-        for name in KINDS
-        for goal in (Goal(ALLOWED, name, absolute=1.0), Goal(BEAT_P99, name, absolute=20.0))
-    ]
+    goals = []
+    for name in KINDS:
+        goals += [Goal(ALLOWED, name, absolute=1.0), Goal(BEAT_P99, name, absolute=20.0)]
     title = f"overload: {seconds:g} s, a producer ten times faster than its consumer"
     figures = common.take_turns(title, sides, options.turns, goals)
     return common.report([figures], as_json=options.json)

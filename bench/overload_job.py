@@ -1,5 +1,7 @@
-"""The program of the jobs that `bench.overload` launches. The role "producer" is `produce`; the
-role "consumer" is `Consumer`, or `QueueConsumer` where a queue lies between them.
+"""This is the program of the jobs that `bench.overload` launches.
+
+The role "producer" is `produce`. The role "consumer" is `Consumer`, or `QueueConsumer` where a
+queue lies between them.
 
 `BENCH_KIND` says how items travel, `BENCH_ITEM_KIB` how large they are, `BENCH_SECONDS` for how
 long. Every item has its number, and the consumer counts those that do not come next. The event
@@ -34,14 +36,14 @@ HANDED = "items/s handed over"
 _QUEUED_BYTES = 16 << 20
 
 
-def queue(owner: bool) -> DataQueue[Any]:
+def open_queue(owner: bool) -> DataQueue[Any]:
     return DataQueue("overload", owner, 100_000, max_bytes=_QUEUED_BYTES)
 
 
-class Beats:
-    """Questions to the control plane.
+class HeartbeatProbe:
+    """A task that queries the control plane as often as heartbeats do, and records the delays.
 
-    A delay is counted from when the question should have been asked.
+    A delay counts from the time at which the query should have been sent.
     """
 
     def __init__(self) -> None:
@@ -69,21 +71,21 @@ class Beats:
 
 
 class Consumer:
-    """Takes `CONSUMED_PER_S` items at most, one at a time."""
+    """A worker that takes at most `CONSUMED_PER_S` items a second, one at a time."""
 
     def __init__(self) -> None:
         self._next = self._wrong = 0
-        self._beats = Beats()
+        self._beats = HeartbeatProbe()
 
     @rpc
-    def take(self, number: int, load: bytes) -> None:
-        self._wrong += number != self._next or len(load) != ITEM
+    def take(self, number: int, payload: bytes) -> None:
+        self._wrong += number != self._next or len(payload) != ITEM
         self._next = number + 1
         time.sleep(1 / CONSUMED_PER_S)
 
     @rpc
     async def taken(self) -> tuple[int, int]:
-        """How many so far, and how many of them were not the next one."""
+        """Return how many items have come so far, and how many of them were out of order."""
         return self._next, self._wrong
 
     @rpc
@@ -96,55 +98,66 @@ class Consumer:
 
 
 class QueueConsumer(Consumer):
+    """A consumer that owns a queue and takes its items from there."""
+
     def setup(self) -> None:
-        self._queue = queue(owner=True)
+        self._queue = open_queue(owner=True)
 
     def run(self) -> None:
         while True:
-            for number, load in self._queue.get():
-                self.take(number, load)
+            for number, payload in self._queue.get():
+                self.take(number, payload)
 
 
 def produce() -> None:
+    """Measure heartbeat delays when idle and under overload, and check that every item came."""
     consumer = RoleGroup("consumer")[0]
-    beats = Beats()
+    beats = HeartbeatProbe()
     loop = context.get_current().loop
 
     def measured(work: Callable[[], Any]) -> tuple[Any, list[float], list[float]]:
         consumer.call("begin").result(timeout=30)
         asyncio.run_coroutine_threadsafe(beats.start(), loop).result(30)
-        found = work()
-        mine = asyncio.run_coroutine_threadsafe(beats.stop(), loop).result(30)
-        return found, mine, consumer.call("end").result(timeout=60)
+        result = work()
+        own_delays = asyncio.run_coroutine_threadsafe(beats.stop(), loop).result(30)
+        return result, own_delays, consumer.call("end").result(timeout=60)
 
-    _, *idle = measured(lambda: time.sleep(timing.scaled_s(2.0)))
+    _, *idle = measured(lambda: time.sleep(timing.scale_seconds(2.0)))
     sent, *loaded = measured(lambda: overrun(consumer))
     began = time.monotonic()
-    while (came := consumer.call("taken").result(timeout=60)) != (sent, 0):
-        assert not came[1], f"{came[1]} of {came[0]} items came out of order"
-        assert time.monotonic() - began < 60, f"{sent} items were sent, {came[0]} came"
+    while True:
+        taken, misordered = consumer.call("taken").result(timeout=60)
+        assert not misordered, f"{misordered} of {taken} items came out of order"
+        if taken == sent:
+            break
+        assert time.monotonic() - began < 60, f"{sent} items were sent, {taken} came"
         time.sleep(0.1)
     usual = [statistics.median(quiet) for quiet in idle]
-    found = {timing.BEAT_P99: worst(loaded, usual), timing.IDLE_P99: worst(idle, usual)}
-    timing.write_figures(found | {HANDED: sent / SECONDS})
+    figures = {
+        timing.BEAT_P99: compute_worst_delay(loaded, usual),
+        timing.IDLE_P99: compute_worst_delay(idle, usual),
+    }
+    timing.write_figures(figures | {HANDED: sent / SECONDS})
 
 
-def worst(delays: list[list[float]], usual: list[float]) -> float:
-    """The 99th percentile above what is usual in a process, of the process where that is most; in
-    ms.
-    """
+def compute_worst_delay(delays: list[list[float]], usual: list[float]) -> float:
+    """Return the largest excess, in ms, of a process's 99th percentile over its usual delay."""
     pairs = zip(delays, usual, strict=True)
     return 1e3 * max(statistics.quantiles(late, n=100)[98] - least for late, least in pairs)
 
 
 def overrun(consumer: Any) -> int:
-    """Offer items ten times faster than they are taken; how many it became."""
-    give = giver(consumer)
-    load = os.urandom(ITEM)
+    """Offer items ten times faster than they are taken, and return how many were sent."""
+    send = make_sender(consumer)
+    payload = os.urandom(ITEM)
     began = time.monotonic()
-    sent, warm = 0, False
-    while (now := time.monotonic() - began) < SECONDS:
-        give(sent, load)
+    sent = 0
+    warm = False
+    while True:
+        now = time.monotonic() - began
+        if now >= SECONDS:
+            break
+        send(sent, payload)
         sent += 1
         if not warm and now > SECONDS * WARM:
             warm = True
@@ -154,17 +167,17 @@ def overrun(consumer: Any) -> int:
     return sent
 
 
-def giver(consumer: Any) -> Callable[[int, bytes], None]:
-    """What hands one item over."""
+def make_sender(consumer: Any) -> Callable[[int, bytes], None]:
+    """Return the function that sends one item in the way that `KIND` names."""
     if KIND == "queue":
-        found = queue(owner=False)
-        return lambda number, load: found.put((number, load))
+        data_queue = open_queue(owner=False)
+        return lambda number, payload: data_queue.put((number, payload))
     if KIND == "cast":
-        return lambda number, load: consumer.cast("take", number, load)
+        return lambda number, payload: consumer.cast("take", number, payload)
     calls: deque[Any] = deque()
 
-    def call(number: int, load: bytes) -> None:
-        calls.append(consumer.call("take", number, load))
+    def call(number: int, payload: bytes) -> None:
+        calls.append(consumer.call("take", number, payload))
         while calls[0].done():
             calls.popleft().result()
 

@@ -1,5 +1,6 @@
-"""The program of the jobs that `bench.queue` launches: `-m bench.queue_job producer|consumer MODE
-PLACE`.
+"""This is the program of the jobs that `bench.queue` launches.
+
+It runs as `-m bench.queue_job producer|consumer MODE PLACE`.
 
 MODE: `blocking` is a plain script; `async` a coroutine on the loop of its own node, which awaits
 each put; `ahead` makes up to 100 puts before it awaits the first of them. PLACE of the owner of the
@@ -19,7 +20,7 @@ from typing import Any, NamedTuple
 import numpy
 
 from bench import timing
-from bench.raw_queue import BATCH, LARGE, ONE, POOL, WAKE_P50, WAKE_P99, item_pool
+from bench.raw_queue import BATCH, LARGE, ONE, POOL, WAKE_P50, WAKE_P99, make_item_pool
 from bench.timing import MIB
 from runtime import DataQueue, Node, rpc
 
@@ -27,9 +28,7 @@ AHEAD = 100
 
 
 class Phase(NamedTuple):
-    """One queue, and what goes through it: `puts` times `batch` items, `size` of them in it at
-    most.
-    """
+    """One part of a turn: `puts` puts of `batch` items each, through a queue of `size` items."""
 
     name: str
     size: int
@@ -38,60 +37,63 @@ class Phase(NamedTuple):
 
 
 PHASES = (
-    Phase(ONE, 1000, timing.scaled(30_000, 100)),
-    Phase(BATCH, 10_000, timing.scaled(5000, 20), 100),
-    Phase(WAKE_P50, 1000, timing.scaled(500, 20)),
-    Phase(LARGE, 16, timing.scaled(800, 20)),
+    Phase(ONE, 1000, timing.scale_count(30_000, 100)),
+    Phase(BATCH, 10_000, timing.scale_count(5000, 20), 100),
+    Phase(WAKE_P50, 1000, timing.scale_count(500, 20)),
+    Phase(LARGE, 16, timing.scale_count(800, 20)),
 )
 
 
-def queue(phase: Phase, owner: bool) -> DataQueue[Any]:
+def open_queue(phase: Phase, owner: bool) -> DataQueue[Any]:
     return DataQueue(f"bench-{PHASES.index(phase)}", is_master=owner, size=phase.size)
 
 
 class Owner:
-    """Holds the queues in a process of its own."""
+    """A worker that holds the queues in a process of its own."""
 
     def setup(self) -> None:
-        self._queues = [queue(phase, owner=True) for phase in PHASES]
+        self._queues = [open_queue(phase, owner=True) for phase in PHASES]
 
     @rpc
     def depths(self) -> list[int]:
         return [queue.qsize() for queue in self._queues]
 
 
-class End(NamedTuple):
-    """A queue as one of the two programs uses it."""
+class QueueEnd(NamedTuple):
+    """The operations on a queue, as the producer or the consumer uses them in one mode."""
 
     put: Callable[..., Awaitable[Any]]
     get: Callable[[int], Awaitable[list[Any]]]
     pause: Callable[[float], Awaitable[None]]
     flush: Callable[[], Awaitable[None]] | None = None
-    """Waits for puts that were not waited for."""
+    """A function that waits for the puts that are still pending."""
 
 
-def blocking_end(found: DataQueue[Any]) -> End:
+def make_blocking_end(data_queue: DataQueue[Any]) -> QueueEnd:
+    """Return operations that block the thread and never suspend."""
+
     async def put(*items: Any) -> None:
-        found.put(*items)
+        data_queue.put(*items)
 
     async def get(most: int) -> list[Any]:
-        return found.get(most)
+        return data_queue.get(most)
 
     async def pause(seconds: float) -> None:
         threading.Event().wait(seconds)
 
-    return End(put, get, pause)
+    return QueueEnd(put, get, pause)
 
 
-def async_end(found: DataQueue[Any]) -> End:
-    return End(found.put_async, found.get_async, asyncio.sleep)
+def make_async_end(data_queue: DataQueue[Any]) -> QueueEnd:
+    return QueueEnd(data_queue.put_async, data_queue.get_async, asyncio.sleep)
 
 
-def ahead_end(found: DataQueue[Any]) -> End:
+def make_ahead_end(data_queue: DataQueue[Any]) -> QueueEnd:
+    """Return operations whose `put` waits only when more than `AHEAD` puts are pending."""
     waiting: deque[Awaitable[None]] = deque()
 
     async def put(*items: Any) -> None:
-        waiting.append(found.put_async(*items))
+        waiting.append(data_queue.put_async(*items))
         if len(waiting) > AHEAD:
             await waiting.popleft()
 
@@ -99,10 +101,11 @@ def ahead_end(found: DataQueue[Any]) -> End:
         while waiting:
             await waiting.popleft()
 
-    return End(put, found.get_async, asyncio.sleep, flush)
+    return QueueEnd(put, data_queue.get_async, asyncio.sleep, flush)
 
 
-async def produce(phase: Phase, end: End) -> None:
+async def produce(phase: Phase, end: QueueEnd) -> None:
+    """Put all items of `phase`."""
     if phase.name == WAKE_P50:
         await end.put(0.0)
         await end.pause(0.3)
@@ -114,13 +117,15 @@ async def produce(phase: Phase, end: End) -> None:
         for number in range(phase.puts):
             await end.put(arrays[number % 128])
     else:
-        pool, batch = item_pool(), phase.batch
+        pool = make_item_pool()
+        batch = phase.batch
         for number in range(phase.puts):
-            at = number * batch % POOL
-            await end.put(*pool[at : at + batch])
+            offset = number * batch % POOL
+            await end.put(*pool[offset : offset + batch])
 
 
-async def consume(phase: Phase, end: End) -> dict[str, float]:
+async def consume(phase: Phase, end: QueueEnd) -> dict[str, float]:
+    """Get all items of `phase`, check their order, and return the phase's figures."""
     total = phase.puts * phase.batch
     if phase.name == WAKE_P50:
         waits = []
@@ -128,43 +133,54 @@ async def consume(phase: Phase, end: End) -> dict[str, float]:
         for _ in range(total):
             (put_at,) = await end.get(1)
             waits.append(time.perf_counter() - put_at)
-        return timing.percentiles(waits, WAKE_P50, WAKE_P99)
-    got = len(await end.get(1))
-    while phase.name == LARGE and got < total // 4:  # as for arguments: memory that is warm
-        got += len(await end.get(1))
-    unmeasured, began = got, time.perf_counter()
-    while got < total:
+        return timing.compute_percentiles(waits, WAKE_P50, WAKE_P99)
+    received = len(await end.get(1))
+    while phase.name == LARGE and received < total // 4:  # as for arguments: memory that is warm
+        received += len(await end.get(1))
+    unmeasured = received
+    began = time.perf_counter()
+    while received < total:
         items = await end.get(phase.batch)
         first = items[0]
-        number = first[0] if phase.name == LARGE else int.from_bytes(first[:8], "little")
-        assert number == got % (128 if phase.name == LARGE else POOL), f"item {number} at {got}"
-        got += len(items)
-    rate = (got - unmeasured) / (time.perf_counter() - began)
-    return {phase.name: rate * MIB / 1e9 if phase.name == LARGE else rate}
+        if phase.name == LARGE:
+            number = first[0]
+            expected = received % 128
+        else:
+            number = int.from_bytes(first[:8], "little")
+            expected = received % POOL
+        assert number == expected, f"item {number} at {received}"
+        received += len(items)
+    rate = (received - unmeasured) / (time.perf_counter() - began)
+    if phase.name == LARGE:
+        return {phase.name: rate * MIB / 1e9}
+    return {phase.name: rate}
 
 
-async def work(role: str, owner: bool, end_of: Callable[[DataQueue[Any]], End]) -> None:
-    queues = [queue(phase, owner) for phase in PHASES]
-    found: dict[str, float] = {}
-    for phase, made in zip(PHASES, queues, strict=True):
+async def run_phases(role: str, owner: bool, end_of: Callable[[DataQueue[Any]], QueueEnd]) -> None:
+    """Run all phases as the producer or as the consumer."""
+    queues = [open_queue(phase, owner) for phase in PHASES]
+    figures: dict[str, float] = {}
+    for phase, data_queue in zip(PHASES, queues, strict=True):
+        end = end_of(data_queue)
         if role == "producer":
-            end = end_of(made)
             await produce(phase, end)
             if end.flush is not None:
                 await end.flush()
         else:
-            found |= await consume(phase, end_of(made))
+            figures |= await consume(phase, end)
     if role == "consumer":
-        timing.write_figures(found)
+        timing.write_figures(figures)
 
 
-async def on_own_node(role: str, owner: bool, end_of: Callable[[DataQueue[Any]], End]) -> None:
+async def run_on_own_node(
+    role: str, owner: bool, end_of: Callable[[DataQueue[Any]], QueueEnd]
+) -> None:
     async with Node.from_env():
-        await work(role, owner, end_of)
+        await run_phases(role, owner, end_of)
 
 
 def run_blocking(program: Coroutine[Any, Any, None]) -> None:
-    """No loop: nothing in it suspends, every wait blocks the thread."""
+    """Run a coroutine that never suspends, without an event loop."""
     try:
         program.send(None)
     except StopIteration:
@@ -175,9 +191,10 @@ def run_blocking(program: Coroutine[Any, Any, None]) -> None:
 def main(role: str, mode: str, place: str) -> None:
     owner = role == place
     if mode == "blocking":
-        run_blocking(work(role, owner, blocking_end))
+        run_blocking(run_phases(role, owner, make_blocking_end))
     else:
-        asyncio.run(on_own_node(role, owner, ahead_end if mode == "ahead" else async_end))
+        end_of = make_ahead_end if mode == "ahead" else make_async_end
+        asyncio.run(run_on_own_node(role, owner, end_of))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""The limits of large arguments: `python -m bench.raw_bulk SIDE KIND DIRECTORY`, KIND "NAME-MIB".
+"""Move large arrays without the runtime, to find the limit that its calls are compared with.
+
+Run it as `python -m bench.raw_bulk SIDE KIND DIRECTORY`, where KIND is "NAME-MIB".
 
 `call memcpy-64` copies arrays of 64 MiB within one process, one thread: into memory that was
 written before (warm), and once into memory that is new (first use: the kernel finds each page when
@@ -24,71 +26,81 @@ import numpy
 from bench import timing
 from bench.timing import MIB
 
-FIRST, WARM = "first use, GB/s", "warm, GB/s"
-ALONE, TOUCH = "warm, one by one, GB/s", "warm, every byte read, GB/s"
+FIRST = "first use, GB/s"
+WARM = "warm, GB/s"
+ALONE = "warm, one by one, GB/s"
+TOUCH = "warm, every byte read, GB/s"
 
 Array = Any
 
 
-def sources(size: int) -> Iterator[Array]:
-    """Arrays to be sent, in turn: so many that a small one has left the processor's caches before
-    it is used again, as in any real program.
+def make_sources(size: int) -> Iterator[Array]:
+    """Return an endless cycle of arrays to send.
+
+    There are so many that a small array has left the processor's caches before it is used again,
+    as in a real program.
     """
-    arrays = [
-        numpy.ones(size, dtype=numpy.uint8) for _ in range(max(1, min(128, 128 * MIB // size)))
-    ]
+    count = max(1, min(128, 128 * MIB // size))
+    arrays = [numpy.ones(size, dtype=numpy.uint8) for _ in range(count)]
     return cycle(arrays)
 
 
-def repetitions(size: int) -> int:
-    return timing.scaled({1: 300, 64: 12}.get(size // MIB, 5), 2)
+def count_repetitions(size: int) -> int:
+    return timing.scale_count({1: 300, 64: 12}.get(size // MIB, 5), 2)
 
 
 def read(array: Array) -> int:
-    """Every byte."""
+    """Read every byte of `array`, and return a sum."""
     return int(array.view(numpy.uint64).sum())
 
 
-def seconds(work: Callable[[], object], times: int) -> list[float]:
-    """How long `work` takes each time, after one that is not measured."""
+def time_repeatedly(work: Callable[[], object], times: int) -> list[float]:
+    """Return the seconds of each of `times` calls of `work`, after one call to warm up."""
     work()
-    found = []
+    durations = []
     for _ in range(times):
         began = time.perf_counter()
         work()
-        found.append(time.perf_counter() - began)
-    return found
+        durations.append(time.perf_counter() - began)
+    return durations
 
 
-def memcpy(size: int) -> dict[str, float]:
-    source, times = sources(size), repetitions(size)
+def measure_memcpy(size: int) -> dict[str, float]:
+    """Measure copies of `size` bytes into new memory and into warm memory."""
+    source = make_sources(size)
+    times = count_repetitions(size)
     fresh = numpy.frombuffer(mmap.mmap(-1, size), dtype=numpy.uint8)
     array = next(source)
     began = time.perf_counter()
     numpy.copyto(fresh, array)
     first = time.perf_counter() - began
-    targets = sources(size)
+    targets = make_sources(size)
 
     def copy() -> None:
         numpy.copyto(next(targets), next(source))
 
     def copy_and_read() -> None:
-        numpy.copyto(target := next(targets), next(source))
+        target = next(targets)
+        numpy.copyto(target, next(source))
         read(target)
 
-    warm = timing.rate(size, seconds(copy, times))
-    touched = timing.rate(size, seconds(copy_and_read, times))
+    warm = timing.compute_gb_per_s(size, time_repeatedly(copy, times))
+    touched = timing.compute_gb_per_s(size, time_repeatedly(copy_and_read, times))
     return {FIRST: size / first / 1e9, WARM: warm, ALONE: warm, TOUCH: touched}
 
 
 def serve_tcp(size: int, fresh: bool, directory: Path) -> None:
+    """Receive arrays of `size` bytes, into a new buffer each time if `fresh`, and answer each."""
     kept = numpy.ones(size, dtype=numpy.uint8)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         (directory / "port").write_text(str(listener.getsockname()[1]))
         (directory / f"up-{os.getpid()}").touch()
         connection, _ = listener.accept()
         with connection:
-            while question := connection.recv(1):
+            while True:
+                question = connection.recv(1)
+                if not question:
+                    return
                 array = numpy.empty(size, dtype=numpy.uint8) if fresh else kept
                 _receive(connection, memoryview(array.data))
                 if question == b"t":
@@ -102,7 +114,9 @@ def _receive(connection: socket.socket, view: memoryview) -> None:
 
 
 def call_tcp(size: int, directory: Path) -> dict[str, float]:
-    source, times = sources(size), repetitions(size)
+    """Send arrays of `size` bytes to the server, and return the rates."""
+    source = make_sources(size)
+    times = count_repetitions(size)
     with socket.create_connection(("127.0.0.1", int((directory / "port").read_text()))) as server:
         server.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
@@ -114,8 +128,8 @@ def call_tcp(size: int, directory: Path) -> dict[str, float]:
         began = time.perf_counter()
         ask(b"s")
         first = time.perf_counter() - began
-        warm = timing.rate(size, seconds(lambda: ask(b"s"), times))
-        touched = timing.rate(size, seconds(lambda: ask(b"t"), times))
+        warm = timing.compute_gb_per_s(size, time_repeatedly(lambda: ask(b"s"), times))
+        touched = timing.compute_gb_per_s(size, time_repeatedly(lambda: ask(b"t"), times))
     return {FIRST: size / first / 1e9, WARM: warm, ALONE: warm, TOUCH: touched}
 
 
@@ -125,8 +139,8 @@ def main(side: str, kind: str, directory: Path) -> None:
     if side == "serve":
         serve_tcp(size, name == "fresh", directory)
     else:
-        found = memcpy(size) if name == "memcpy" else call_tcp(size, directory)
-        timing.write_figures(found, directory)
+        figures = measure_memcpy(size) if name == "memcpy" else call_tcp(size, directory)
+        timing.write_figures(figures, directory)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""What queues are compared with: `python -m bench.raw_queue SIDE KIND DIRECTORY`.
+"""Run the plain queues that `DataQueue` is compared with.
+
+Run it as `python -m bench.raw_queue SIDE KIND DIRECTORY`.
 
 `stream`: a server that holds the items, asyncio streams on a unix socket, each put awaited until
 the server has it, each get a question of its own: `serve stream`, `serve produce` and `call stream`
@@ -23,55 +25,59 @@ from typing import Any
 
 from bench import timing
 
-ONE, BATCH = "items/s, one by one", "items/s, batches of 100"
-WAKE_P50, WAKE_P99 = "put to get p50, µs", "put to get p99, µs"
+ONE = "items/s, one by one"
+BATCH = "items/s, batches of 100"
+WAKE_P50 = "put to get p50, µs"
+WAKE_P99 = "put to get p99, µs"
 LARGE = "1 MiB items, GB/s"
-ITEM, POOL = 1024, 4000
+ITEM = 1024
+POOL = 4000
 
 _HEAD = struct.Struct("<cI")
 _BOUND = 1000
 
 
-def item_pool() -> list[bytes]:
-    """`POOL` different items, numbered."""
+def make_item_pool() -> list[bytes]:
+    """Return `POOL` different items, each of which begins with its number."""
     return [number.to_bytes(8, "little") + os.urandom(ITEM - 8) for number in range(POOL)]
 
 
-PHASES = ((ONE, 1, timing.scaled(30_000, 100)), (BATCH, 100, timing.scaled(5000, 20)))
-"""Name, items a put, puts."""
+PHASES = ((ONE, 1, timing.scale_count(30_000, 100)), (BATCH, 100, timing.scale_count(5000, 20)))
+"""For each phase: its name, the items in one put, and the number of puts."""
 
 
 async def produce(put: Callable[[bytes], Awaitable[Any]]) -> None:
-    pool = item_pool()
+    pool = make_item_pool()
     for _, batch, puts in PHASES:
         for number in range(puts):
-            at = number * batch % POOL
-            await put(pickle.dumps(pool[at : at + batch], -1))
+            offset = number * batch % POOL
+            await put(pickle.dumps(pool[offset : offset + batch], -1))
 
 
 async def consume(get: Callable[[], Awaitable[bytes]]) -> dict[str, float]:
-    """From the first item to the last."""
-    found = {}
+    """Get the items of all phases, and return each phase's rate from its first item to its last."""
+    figures = {}
     for name, batch, puts in PHASES:
         pickle.loads(await get())
         began = time.perf_counter()
         for _ in range(puts - 1):
             assert len(pickle.loads(await get())) == batch
-        found[name] = (puts - 1) * batch / (time.perf_counter() - began)
-    return found
+        figures[name] = (puts - 1) * batch / (time.perf_counter() - began)
+    return figures
 
 
 # -- a server of streams -------------------------------------------------------------------------
 
 
 class Server:
-    """Bodies in order; a getter waits while there are none, a putter while there are too many."""
+    """A queue of message bodies. A get waits while it is empty, and a put while it is full."""
 
     def __init__(self) -> None:
         self._bodies: deque[bytes] = deque()
         self._changed = asyncio.Condition()
 
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer the puts and gets of one connection until it closes."""
         try:
             while True:
                 kind, size = _HEAD.unpack(await reader.readexactly(_HEAD.size))
@@ -101,12 +107,12 @@ class Server:
 
 async def serve_stream(directory: Path) -> None:
     server = await asyncio.start_unix_server(Server().serve, directory / "queue")
-    await timing.until_figures(directory)
+    await timing.wait_for_figures(directory)
     server.close()
 
 
-async def client(directory: Path) -> Callable[[bytes, bytes], Awaitable[bytes]]:
-    """Asks the server: (kind, body) -> body."""
+async def connect(directory: Path) -> Callable[[bytes, bytes], Awaitable[bytes]]:
+    """Connect to the server, and return a function that sends a request and awaits its answer."""
     while not (directory / "queue").exists():  # noqa: ASYNC110 - another process makes it
         await asyncio.sleep(0.01)
     reader, writer = await asyncio.open_unix_connection(directory / "queue")
@@ -120,14 +126,14 @@ async def client(directory: Path) -> Callable[[bytes, bytes], Awaitable[bytes]]:
 
 
 async def produce_stream(directory: Path) -> None:
-    ask = await client(directory)
+    ask = await connect(directory)
     (directory / f"up-{os.getpid()}").touch()
     await produce(lambda body: ask(b"P", body))
-    await timing.until_figures(directory)
+    await timing.wait_for_figures(directory)
 
 
 async def call_stream(directory: Path) -> dict[str, float]:
-    ask = await client(directory)
+    ask = await connect(directory)
     return await consume(lambda: ask(b"G", b""))
 
 
@@ -135,34 +141,36 @@ async def call_stream(directory: Path) -> dict[str, float]:
 
 
 def produce_mp(queue: Any) -> None:
-    pool = item_pool()
+    pool = make_item_pool()
     for _, batch, puts in PHASES:
         for number in range(puts):
-            at = number * batch % POOL
-            queue.put(pool[at : at + batch])
+            offset = number * batch % POOL
+            queue.put(pool[offset : offset + batch])
 
 
 def call_mp() -> dict[str, float]:
+    """Measure `multiprocessing.Queue`, with a producer in a child process."""
     queue: Any = multiprocessing.Queue(_BOUND)
     producer = multiprocessing.Process(target=produce_mp, args=(queue,))
     producer.start()
-    found = {}
+    figures = {}
     for name, batch, puts in PHASES:
         queue.get()
         began = time.perf_counter()
         for _ in range(puts - 1):
             assert len(queue.get()) == batch
-        found[name] = (puts - 1) * batch / (time.perf_counter() - began)
+        figures[name] = (puts - 1) * batch / (time.perf_counter() - began)
     producer.join()
-    return found
+    return figures
 
 
 def main(side: str, kind: str, directory: Path) -> None:
     if side == "serve":
-        asyncio.run(serve_stream(directory) if kind == "stream" else produce_stream(directory))
+        serve = serve_stream if kind == "stream" else produce_stream
+        asyncio.run(serve(directory))
         return
-    found = call_mp() if kind == "mp" else asyncio.run(call_stream(directory))
-    timing.write_figures(found, directory)
+    figures = call_mp() if kind == "mp" else asyncio.run(call_stream(directory))
+    timing.write_figures(figures, directory)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""The limits of calls: `python -m bench.raw_rpc SIDE KIND DIRECTORY`, SIDE one of serve, call.
+"""Make small calls without the runtime, to find the limit that its calls are compared with.
+
+Run it as `python -m bench.raw_rpc SIDE KIND DIRECTORY`, where SIDE is serve or call.
 
 KIND is
 
@@ -36,7 +38,7 @@ from bench.timing import CALLS, OUTSTANDING, P50, P99, PAYLOAD
 
 
 class Echo(asyncio.Protocol):
-    """Gives back what comes."""
+    """A protocol that sends back what it receives."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport: Any = transport
@@ -45,8 +47,8 @@ class Echo(asyncio.Protocol):
         self._transport.write(data)
 
 
-class Asker(asyncio.Protocol):
-    """Sends payloads; the futures of their answers are done in order."""
+class EchoClient(asyncio.Protocol):
+    """A protocol that sends payloads, and completes the futures of their answers in order."""
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -66,40 +68,46 @@ class Asker(asyncio.Protocol):
         if self._rest:
             data = self._rest + data
         whole = len(data) - len(data) % len(PAYLOAD)
-        for at in range(0, whole, len(PAYLOAD)):
-            self._waiting.popleft().set_result(data[at : at + len(PAYLOAD)])
+        for offset in range(0, whole, len(PAYLOAD)):
+            self._waiting.popleft().set_result(data[offset : offset + len(PAYLOAD)])
         self._rest = data[whole:]
 
 
 async def serve_unix(directory: Path) -> None:
     loop = asyncio.get_running_loop()
     server = await loop.create_unix_server(Echo, f"{directory}/{os.getpid()}.unix")
-    await timing.until_figures(directory)
+    await timing.wait_for_figures(directory)
     server.close()
 
 
 async def call_unix(paths: list[str]) -> dict[str, float]:
+    """Measure calls to one server, or fan-outs to several."""
     loop = asyncio.get_running_loop()
-    askers = [(await loop.create_unix_connection(Asker, path))[1] for path in paths]
-    if len(askers) == 1:
-        found = await timing.timed(askers[0].ask)
+    clients = [(await loop.create_unix_connection(EchoClient, path))[1] for path in paths]
+    if len(clients) == 1:
+        figures = await timing.measure_calls(clients[0].ask)
     else:
-        found = await _fan_out(askers)
-    for asker in askers:
-        asker.transport.close()
-    return found
+        figures = await _fan_out(clients)
+    for client in clients:
+        client.transport.close()
+    return figures
 
 
-async def _fan_out(askers: list[Asker]) -> dict[str, float]:
+async def _fan_out(clients: list[EchoClient]) -> dict[str, float]:
     async def ask_all() -> bytes:
-        *_, last = await asyncio.gather(*(asker.ask() for asker in askers))
+        *_, last = await asyncio.gather(*(client.ask() for client in clients))
         return last
 
-    return timing.percentiles(await timing.one_by_one(ask_all, timing.scaled(1000, 20)))
+    return timing.compute_percentiles(
+        await timing.time_sequential_calls(ask_all, timing.scale_count(1000, 20))
+    )
 
 
 def serve_busy(directory: Path) -> None:
-    """The switch interval is the runtime's: with Python's own, every call would take 5 ms."""
+    """Serve beside a thread that runs pure Python.
+
+    The switch interval is the runtime's. With Python's default, every call would take 5 ms.
+    """
     sys.setswitchinterval(0.0005)
     loop = threading.Thread(target=lambda: asyncio.run(serve_unix(directory)))
     threading.Thread(target=timing.spin, daemon=True).start()
@@ -112,8 +120,8 @@ def serve_busy(directory: Path) -> None:
 
 
 @contextlib.contextmanager
-def zmq_socket(kind: int, directory: Path) -> Iterator[zmq.Socket[bytes]]:
-    """Bound (ROUTER) or connected (DEALER) over TCP loopback."""
+def open_zmq_socket(kind: int, directory: Path) -> Iterator[zmq.Socket[bytes]]:
+    """Open a socket on TCP loopback: a ROUTER is bound, and a DEALER is connected."""
     with zmq.Context() as context, context.socket(kind) as socket:
         socket.set(zmq.LINGER, 0)
         socket.set_hwm(0)
@@ -126,7 +134,8 @@ def zmq_socket(kind: int, directory: Path) -> Iterator[zmq.Socket[bytes]]:
 
 
 def serve_zmq(directory: Path) -> None:
-    with zmq_socket(zmq.ROUTER, directory) as socket:
+    """Echo messages until the caller has written its figures."""
+    with open_zmq_socket(zmq.ROUTER, directory) as socket:
         socket.set(zmq.RCVTIMEO, 50)
         (directory / f"up-{os.getpid()}").touch()
         while True:
@@ -140,8 +149,9 @@ def serve_zmq(directory: Path) -> None:
 
 
 def call_zmq(directory: Path) -> dict[str, float]:
+    """Measure blocking calls, one by one and in bursts."""
     ids = count()
-    with zmq_socket(zmq.DEALER, directory) as socket:
+    with open_zmq_socket(zmq.DEALER, directory) as socket:
 
         def burst(size: int) -> float:
             began = time.perf_counter()
@@ -152,9 +162,11 @@ def call_zmq(directory: Path) -> dict[str, float]:
                 assert payload == PAYLOAD
             return time.perf_counter() - began
 
-        sequential = [burst(1) for _ in range(timing.scaled(3300, 20))][timing.scaled(300, 2) :]
-        bursts = [burst(OUTSTANDING) for _ in range(timing.scaled(100, 3))][1:]
-    return timing.percentiles(sequential, P50, P99) | {
+        sequential = [burst(1) for _ in range(timing.scale_count(3300, 20))][
+            timing.scale_count(300, 2) :
+        ]
+        bursts = [burst(OUTSTANDING) for _ in range(timing.scale_count(100, 3))][1:]
+    return timing.compute_percentiles(sequential, P50, P99) | {
         CALLS: OUTSTANDING * len(bursts) / sum(bursts)
     }
 
@@ -162,17 +174,18 @@ def call_zmq(directory: Path) -> dict[str, float]:
 # -- ZeroMQ on a loop ----------------------------------------------------------------------------
 
 
-class OnLoop:
-    """A ZeroMQ socket on the event loop: every wake-up reads until there is nothing more."""
+class LoopSocket:
+    """A ZeroMQ socket on the event loop. Every wake-up reads until nothing is left."""
 
     def __init__(self, socket: zmq.Socket[bytes], received: Callable[[list[bytes]], None]) -> None:
-        self._socket, self._received = socket, received
+        self._socket = socket
+        self._received = received
         self._loop = asyncio.get_running_loop()
         self._again = False
         self._loop.add_reader(int(socket.getsockopt(zmq.FD)), self._drain)
 
     def _drain(self) -> None:
-        """The descriptor is edge-triggered: read until EAGAIN, at most 256 at a time."""
+        """Read until EAGAIN, 256 messages at a time, since the descriptor is edge-triggered."""
         self._again = False
         for _ in range(256):
             try:
@@ -183,7 +196,7 @@ class OnLoop:
         self._soon()
 
     def send(self, parts: list[bytes]) -> None:
-        """A send can swallow the wake-up of what came in meanwhile: look again afterwards."""
+        """Send, then read again, since a send can swallow the wake-up for an arrival."""
         self._socket.send_multipart(parts, zmq.NOBLOCK)
         self._soon()
 
@@ -197,17 +210,20 @@ class OnLoop:
 
 
 async def serve_zmq_loop(directory: Path) -> None:
+    """Echo messages on the event loop until the caller has written its figures."""
+
     def answer(parts: list[bytes]) -> None:
         peer, body = parts
-        on_loop.send([peer, msgpack.packb(msgpack.unpackb(body))])
+        loop_socket.send([peer, msgpack.packb(msgpack.unpackb(body))])
 
-    with zmq_socket(zmq.ROUTER, directory) as socket:
-        on_loop = OnLoop(socket, answer)
-        await timing.until_figures(directory)
-        on_loop.close()
+    with open_zmq_socket(zmq.ROUTER, directory) as socket:
+        loop_socket = LoopSocket(socket, answer)
+        await timing.wait_for_figures(directory)
+        loop_socket.close()
 
 
 async def call_zmq_loop(directory: Path) -> dict[str, float]:
+    """Measure calls whose answers the event loop receives."""
     loop = asyncio.get_running_loop()
     ids = count()
     calls: dict[int, asyncio.Future[Any]] = {}
@@ -219,17 +235,18 @@ async def call_zmq_loop(directory: Path) -> dict[str, float]:
     def start() -> asyncio.Future[Any]:
         call_id = next(ids)
         future = calls[call_id] = loop.create_future()
-        on_loop.send([msgpack.packb([call_id, PAYLOAD])])
+        loop_socket.send([msgpack.packb([call_id, PAYLOAD])])
         return future
 
-    with zmq_socket(zmq.DEALER, directory) as socket:
-        on_loop = OnLoop(socket, answered)
-        found = await timing.timed(start)
-        on_loop.close()
-    return found
+    with open_zmq_socket(zmq.DEALER, directory) as socket:
+        loop_socket = LoopSocket(socket, answered)
+        figures = await timing.measure_calls(start)
+        loop_socket.close()
+    return figures
 
 
 def main(side: str, kind: str, directory: Path) -> None:
+    """Run the server or the caller of `kind`."""
     if side == "serve":
         match kind:
             case "busy":
@@ -242,12 +259,12 @@ def main(side: str, kind: str, directory: Path) -> None:
                 asyncio.run(serve_unix(directory))
         return
     if kind == "zmq":
-        found = call_zmq(directory)
+        figures = call_zmq(directory)
     elif kind == "zmq-loop":
-        found = asyncio.run(call_zmq_loop(directory))
+        figures = asyncio.run(call_zmq_loop(directory))
     else:
-        found = asyncio.run(call_unix([str(path) for path in directory.glob("*.unix")]))
-    timing.write_figures(found, directory)
+        figures = asyncio.run(call_unix([str(path) for path in directory.glob("*.unix")]))
+    timing.write_figures(figures, directory)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""One of four workers is killed: how long until all four are back behind a barrier.
+"""Kill one of four workers, and measure how long it takes until all four pass a barrier again.
 
 The workers import torch, form a gloo group and all-reduce in a loop. `kill -9` hits rank 2; the
 clock stops when all four workers of the next attempt have formed their group again and passed
@@ -19,7 +19,8 @@ from pathlib import Path
 from bench import common
 from bench.common import Goal, Side
 
-WORKERS, VICTIM = 4, 2
+WORKERS = 4
+VICTIM = 2
 
 SCRIPT = """
 import os, sys, time
@@ -41,47 +42,47 @@ dist.destroy_process_group()
 """
 
 
-def launch_argv(cwd: Path) -> list[str]:
+def make_launch_argv(cwd: Path) -> list[str]:
     options = ["--nproc-per-node", str(WORKERS), "--max-restarts", "3"]
     return [sys.executable, "-m", "runtime.launch", *options, "--log-dir", str(cwd / "logs")]
 
 
-def torchrun_argv(cwd: Path) -> list[str]:
+def make_torchrun_argv(cwd: Path) -> list[str]:
     options = ["--standalone", "--nproc-per-node", str(WORKERS), "--max-restarts", "3"]
     return [sys.executable, "-m", "torch.distributed.run", *options]
 
 
-STARTERS = {"runtime": launch_argv, "torchrun": torchrun_argv}
+STARTERS = {"runtime": make_launch_argv, "torchrun": make_torchrun_argv}
 
 
-def stamps(cwd: Path, attempt: int) -> dict[int, tuple[float, int]]:
-    """When each rank of this attempt was behind its barrier, and its pid."""
-    found = {}
+def read_stamps(cwd: Path, attempt: int) -> dict[int, tuple[float, int]]:
+    """Return, by rank, when each worker of this attempt passed its barrier, and its pid."""
+    stamps = {}
     for path in cwd.glob(f"up.{attempt}.*"):
         at, pid = path.read_text().split()
-        found[int(path.suffix[1:])] = (float(at), int(pid))
-    return found
+        stamps[int(path.suffix[1:])] = (float(at), int(pid))
+    return stamps
 
 
 def measure(starter: str) -> dict[str, float]:
-    """One turn: seconds from the kill until all workers are behind their new barrier."""
-    with common.workplace() as cwd:
+    """Return the seconds from the kill until all workers have passed their new barrier."""
+    with common.make_workdir() as cwd:
         script = cwd / "train.py"
         script.write_text(SCRIPT)
         argv = [*STARTERS[starter](cwd), str(script), str(cwd)]
-        env = common.environment(TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
+        env = common.make_environment(TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
         began = time.monotonic()
-        with common.tree(argv, cwd=cwd, env=env) as process:
-            common.wait_for(lambda: len(stamps(cwd, 0)) == WORKERS, process, cwd)
-            first = max(at for at, _ in stamps(cwd, 0).values())
+        with common.start_process_tree(argv, cwd=cwd, env=env) as process:
+            common.wait_for(lambda: len(read_stamps(cwd, 0)) == WORKERS, process, cwd)
+            first = max(at for at, _ in read_stamps(cwd, 0).values())
             time.sleep(0.7)
             killed = time.monotonic()
-            os.kill(stamps(cwd, 0)[VICTIM][1], signal.SIGKILL)
+            os.kill(read_stamps(cwd, 0)[VICTIM][1], signal.SIGKILL)
             common.wait_for(
-                lambda: len(stamps(cwd, 1)) == WORKERS or process.poll() == 0, process, cwd
+                lambda: len(read_stamps(cwd, 1)) == WORKERS or process.poll() == 0, process, cwd
             )
-            common.finish(process, cwd, 60)
-            back = stamps(cwd, 1)
+            common.wait_for_exit(process, cwd, 60)
+            back = read_stamps(cwd, 1)
     if len(back) != WORKERS:
         raise RuntimeError(f"{len(back)} of {WORKERS} workers came back")
     return {
@@ -91,7 +92,7 @@ def measure(starter: str) -> dict[str, float]:
 
 
 def main() -> int:
-    options = common.arguments(__doc__ or "", turns=7, quick=2)
+    options = common.parse_options(__doc__ or "", turns=7, quick=2)
     names = [name for name in STARTERS if not (options.without_ours and name == "runtime")]
     sides = [Side(name, functools.partial(measure, name)) for name in names]
     goals = [Goal("back behind the barrier, s", "runtime", "torchrun", 0.35)]

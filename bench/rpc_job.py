@@ -1,4 +1,4 @@
-"""The programs of the jobs that `bench.rpc` and `bench.group` launch.
+"""These are the programs of the jobs that `bench.rpc` and `bench.group` launch.
 
 Run as `-m bench.rpc_job METHOD [all]` it is the caller: a coroutine on the loop of its own node.
 `block` and `block_all` are plain callers, whose answers are waited for with `.result()`. They call
@@ -12,6 +12,7 @@ import os
 import sys
 import time
 from collections import deque
+from collections.abc import Callable
 
 from bench import timing
 from bench.timing import CALLS, OUTSTANDING, PAYLOAD
@@ -22,6 +23,8 @@ LIMIT_S = 30.0
 
 
 class Server:
+    """A worker that returns what it is sent, from an async or a sync handler."""
+
     @rpc
     async def echo(self, payload: bytes) -> bytes:
         return payload
@@ -32,7 +35,7 @@ class Server:
 
 
 class BusyServer(Server):
-    """A trainer: its main thread runs pure Python, and handlers run beside it."""
+    """A server whose main thread runs pure Python beside the handlers, as a trainer's does."""
 
     def run(self) -> None:
         timing.spin()
@@ -40,12 +43,13 @@ class BusyServer(Server):
 
 async def call_one(method: str) -> dict[str, float]:
     async with Node.from_env() as node:
-        return await timing.timed(
+        return await timing.measure_calls(
             lambda: node.endpoint.call("server-0", method, (PAYLOAD,), timeout=LIMIT_S)
         )
 
 
 async def call_all(method: str) -> dict[str, float]:
+    """Measure awaited calls of `method` on all members."""
     async with Node.from_env():
         group = RoleGroup("server").options(timeout=LIMIT_S)
 
@@ -53,32 +57,37 @@ async def call_all(method: str) -> dict[str, float]:
             *_, last = await group.call(method, PAYLOAD)
             return last
 
-        return timing.percentiles(await timing.one_by_one(ask_all, timing.scaled(1000, 20)))
+        return timing.compute_percentiles(
+            await timing.time_sequential_calls(ask_all, timing.scale_count(1000, 20))
+        )
 
 
 def block() -> None:
-    """`BENCH_METHOD` of one member, one call after the other, then 1,000 outstanding."""
+    """Measure blocking calls of `BENCH_METHOD` on one member: sequential, then 1,000 at a time."""
     method = os.environ["BENCH_METHOD"]
     actor = RoleGroup("server")[0].options(timeout=LIMIT_S)
 
     def ask() -> None:
         assert actor.call(method, PAYLOAD).result() == PAYLOAD
 
-    found = timing.percentiles(blocking(ask, timing.scaled(3000, 20)))
-    timing.write_figures(found | {CALLS: in_flight(actor, method)})
+    figures = timing.compute_percentiles(time_blocking_calls(ask, timing.scale_count(3000, 20)))
+    timing.write_figures(figures | {CALLS: measure_throughput(actor, method)})
 
 
 def block_all() -> None:
-    """`echo` of every member, gathered."""
+    """Measure blocking calls of `echo` on all members."""
     group = RoleGroup("server").options(timeout=LIMIT_S)
 
     def ask_all() -> None:
         assert group.call("echo", PAYLOAD).result()[-1] == PAYLOAD
 
-    timing.write_figures(timing.percentiles(blocking(ask_all, timing.scaled(1000, 20))))
+    timing.write_figures(
+        timing.compute_percentiles(time_blocking_calls(ask_all, timing.scale_count(1000, 20)))
+    )
 
 
-def blocking(ask: timing.Callable[[], None], count: int) -> list[float]:
+def time_blocking_calls(ask: Callable[[], None], count: int) -> list[float]:
+    """Return the seconds of each of `count` calls, after a tenth as many to warm up."""
     for _ in range(count // 10 + 1):
         ask()
     seconds = []
@@ -89,10 +98,12 @@ def blocking(ask: timing.Callable[[], None], count: int) -> list[float]:
     return seconds
 
 
-def in_flight(actor: RoleActor, method: str) -> float:
+def measure_throughput(actor: RoleActor, method: str) -> float:
+    """Return the calls per second with `OUTSTANDING` calls pending at all times."""
     calls = deque(actor.call(method, PAYLOAD) for _ in range(OUTSTANDING))
-    answered, began = 0, time.perf_counter()
-    for_s = timing.scaled_s(2.0)
+    answered = 0
+    began = time.perf_counter()
+    for_s = timing.scale_seconds(2.0)
     while time.perf_counter() - began < for_s:
         calls.popleft().result()
         answered += 1

@@ -1,4 +1,4 @@
-"""How fast a state reaches S3, beside boto3 sending the same bytes, eight requests at a time.
+"""Time a save to S3, beside boto3 sending the same bytes with eight requests at a time.
 
     python -m bench.s3 [--mib 64 512] [--turns 5]
 
@@ -38,6 +38,7 @@ def empty_bucket(client: Any) -> None:
 
 
 def measure(client: Any, mib: int, turns: int) -> None:
+    """Send `mib` MiB in each of the three ways in turn, and print the ratios of their speeds."""
     generator = np.random.default_rng(0)
     bodies = [generator.bytes(OBJECT_MIB << 20) for _ in range(mib // OBJECT_MIB)]
     state = {"weights": [np.frombuffer(body, np.uint8) for body in bodies]}
@@ -78,6 +79,7 @@ def measure(client: Any, mib: int, turns: int) -> None:
 
 
 def main() -> None:
+    """Parse the options, become a worker of a job, start the server, and measure."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, nargs="+", default=[64, 512])
     parser.add_argument("--turns", type=int, default=5)

@@ -1,4 +1,4 @@
-"""Two processes as on two hosts: our endpoints, ZeroMQ over TCP loopback.
+"""Connect two of our endpoints as if on two hosts, by ZeroMQ over TCP loopback.
 
 `python -m bench.tcp_peers SIDE KIND DIRECTORY`: SIDE is serve or call, KIND `small` (64 bytes there
 and back, with deadlines) or a number of MiB (arrays of that size as the argument, see
@@ -15,21 +15,22 @@ from pathlib import Path
 
 from bench import timing
 from bench.rpc_job import LIMIT_S
-from bench.tensor_job import Sink, argument_figures
+from bench.tensor_job import Sink, measure_arguments
 from bench.timing import PAYLOAD
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
-SERVER, CALLER = "server-0.00000001", "caller-0.00000002"
+SERVER = "server-0.00000001"
+CALLER = "caller-0.00000002"
 
 
 async def echo(payload: bytes) -> bytes:
     return payload
 
 
-def transport(peer: str, kind: str, directory: Path) -> ZmqTransport:
+def make_transport(peer: str, kind: str, directory: Path) -> ZmqTransport:
     settings = SocketSettings(insecure=True)
     if kind.endswith("-curve"):
         keys = directory / "keys"
@@ -40,23 +41,24 @@ def transport(peer: str, kind: str, directory: Path) -> ZmqTransport:
 
 
 async def serve(kind: str, directory: Path) -> None:
-    async with Endpoint(transport(SERVER, kind, directory), role="server", rank=0) as endpoint:
+    async with Endpoint(make_transport(SERVER, kind, directory), role="server", rank=0) as endpoint:
         endpoint.export("echo", echo)
         endpoint.export_instance(None, Sink())
         (directory / "address").write_text(endpoint.address.address)
-        await timing.until_figures(directory)
+        await timing.wait_for_figures(directory)
 
 
 async def call(kind: str, directory: Path) -> dict[str, float]:
+    """Measure small calls or large arguments, as `kind` says."""
     server = PeerAddress(SERVER, (directory / "address").read_text(), "server", 0)
-    async with Endpoint(transport(CALLER, kind, directory), role="caller", rank=0) as endpoint:
+    async with Endpoint(make_transport(CALLER, kind, directory), role="caller", rank=0) as endpoint:
         size = kind.removesuffix("-curve")
         if size == "small":
-            return await timing.timed(
+            return await timing.measure_calls(
                 lambda: endpoint.call(server, "echo", (PAYLOAD,), timeout=LIMIT_S)
             )
         await endpoint.call(server, "echo", (PAYLOAD,))
-        return await argument_figures(
+        return await measure_arguments(
             lambda method, array: endpoint.call(server, method, (array,)), int(size) * timing.MIB
         )
 

@@ -1,4 +1,4 @@
-"""A large array as the argument of a call: 1, 64 and 512 MiB, the call and its answer.
+"""Measure calls whose argument is an array of 1, 64 or 512 MiB, each until its answer.
 
 Two parts: `same` host (a launched job) against memcpy of the same bytes; between `hosts` (ZeroMQ
 over TCP loopback) against `sendall` and `recv_into`. "First use" is the first call with such an
@@ -20,36 +20,36 @@ from bench.common import Figures, Goal, Side
 from bench.raw_bulk import FIRST, TOUCH, WARM
 
 SIZES = (1, 64, 512)
-MEMCPY, JOB, LINKED = "memcpy", "await, same host", "await, link is up"
-KEPT, FRESH, TCP = "sendall, kept buffer", "sendall, new buffers", "await, ZeroMQ over TCP"
+MEMCPY = "memcpy"
+JOB = "await, same host"
+LINKED = "await, link is up"
+KEPT = "sendall, kept buffer"
+FRESH = "sendall, new buffers"
+TCP = "await, ZeroMQ over TCP"
 CURVE = "await, ZeroMQ over TCP with CURVE"
 
 
-def raw(kind: str) -> dict[str, float]:
+def run_raw(kind: str) -> dict[str, float]:
     servers = [] if kind.startswith("memcpy") else [f"serve {kind}"]
-    found: dict[str, float] = common.run_programs("bench.raw_bulk", servers, f"call {kind}")
-    return found
+    return common.run_programs("bench.raw_bulk", servers, f"call {kind}")
 
 
-def tcp(kind: str) -> dict[str, float]:
-    found: dict[str, float] = common.run_tcp_peers(kind)
-    return found
+def run_tcp(kind: str) -> dict[str, float]:
+    return common.run_tcp_peers(kind)
 
 
-def job(mib: int, what: str = "all") -> dict[str, float]:
-    """One turn of a launched job."""
-    caller = common.role("driver", f"-m bench.tensor_job {mib} {what}", driver=True)
-    found: dict[str, float] = common.run_job(
-        caller + common.role("sink", "bench.tensor_job:Sink", total=2)
-    )
-    return found
+def run_job(mib: int, what: str = "all") -> dict[str, float]:
+    """Run one turn of a launched job."""
+    caller = common.format_role("driver", f"-m bench.tensor_job {mib} {what}", driver=True)
+    return common.run_job(caller + common.format_role("sink", "bench.tensor_job:Sink", total=2))
 
 
-def same(mib: int, turns: int, ours: bool) -> Figures:
-    sides = [Side(MEMCPY, functools.partial(raw, f"memcpy-{mib}"))]
-    if ours:
-        sides += [Side(JOB, functools.partial(job, mib))]
-        sides += [Side(LINKED, functools.partial(job, mib, "first"))]
+def compare_same_host(mib: int, turns: int, with_ours: bool) -> Figures:
+    """Compare an argument of `mib` MiB within a host with memcpy."""
+    sides = [Side(MEMCPY, functools.partial(run_raw, f"memcpy-{mib}"))]
+    if with_ours:
+        sides += [Side(JOB, functools.partial(run_job, mib))]
+        sides += [Side(LINKED, functools.partial(run_job, mib, "first"))]
     goals = [
         Goal(WARM, JOB, MEMCPY, 0.8, at_least=True),
         *(Goal(FIRST, side, MEMCPY, 0.5, at_least=True) for side in (JOB, LINKED)),
@@ -57,32 +57,33 @@ def same(mib: int, turns: int, ours: bool) -> Figures:
     return common.take_turns(f"argument of {mib} MiB, same host", sides, turns, goals)
 
 
-def hosts(mib: int, turns: int, ours: bool) -> Figures:
+def compare_between_hosts(mib: int, turns: int, with_ours: bool) -> Figures:
+    """Compare an argument of `mib` MiB over TCP with `sendall`."""
     sides = [
-        Side(KEPT, functools.partial(raw, f"tcp-{mib}")),
-        Side(FRESH, functools.partial(raw, f"fresh-{mib}")),
+        Side(KEPT, functools.partial(run_raw, f"tcp-{mib}")),
+        Side(FRESH, functools.partial(run_raw, f"fresh-{mib}")),
     ]
-    if ours:
+    if with_ours:
         sides += [
-            Side(TCP, functools.partial(tcp, f"{mib}")),
-            Side(CURVE, functools.partial(tcp, f"{mib}-curve")),
+            Side(TCP, functools.partial(run_tcp, f"{mib}")),
+            Side(CURVE, functools.partial(run_tcp, f"{mib}-curve")),
         ]
     goals = [Goal(what, TCP, FRESH, 0.8, at_least=True) for what in (WARM, TOUCH)]
     goals += [Goal(WARM, CURVE, TCP)]
     return common.take_turns(f"argument of {mib} MiB, TCP loopback", sides, turns, goals)
 
 
-PARTS = {"same": same, "hosts": hosts}
+PARTS = {"same": compare_same_host, "hosts": compare_between_hosts}
 
 
 def main() -> int:
-    options = common.arguments(__doc__ or "", turns=5, quick=2, parts=list(PARTS))
-    found = [
-        PARTS[part](mib, options.turns, not options.without_ours)
-        for part in options.parts
-        for mib in SIZES
-    ]
-    return common.report(found, as_json=options.json)
+    """Run the chosen parts for each size, and return the exit code."""
+    options = common.parse_options(__doc__ or "", turns=5, quick=2, parts=list(PARTS))
+    figures = []
+    for part in options.parts:
+        for mib in SIZES:
+            figures.append(PARTS[part](mib, options.turns, not options.without_ours))
+    return common.report(figures, as_json=options.json)
 
 
 if __name__ == "__main__":

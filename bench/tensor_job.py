@@ -1,6 +1,7 @@
-"""The program of the jobs that `bench.tensor` launches: `-m bench.tensor_job MIB WHAT` is the
-caller, `Sink` the role "sink" of two members. "all" also looks whether views are what they should
-be; "first" is the first use, with a link.
+"""This is the program of the jobs that `bench.tensor` launches.
+
+`-m bench.tensor_job MIB WHAT` is the caller, and `Sink` is the role "sink", of two members. WHAT
+"all" takes every figure and checks the views; "first" times only the first use of an open link.
 """
 
 from __future__ import annotations
@@ -15,15 +16,17 @@ from typing import Any
 import numpy
 
 from bench import timing
-from bench.raw_bulk import ALONE, FIRST, TOUCH, WARM, read, repetitions, sources
+from bench.raw_bulk import ALONE, FIRST, TOUCH, WARM, count_repetitions, make_sources, read
 from bench.timing import MIB
 from runtime import Node, RoleGroup, rpc
 
 Call = Callable[[str, Any], Awaitable[Any]]
-"""Starts a call of a method with one array."""
+"""A function that starts a call of a method, with one array as the argument."""
 
 
 class Sink:
+    """A worker that receives arrays, and ignores, reads or keeps them."""
+
     def __init__(self) -> None:
         self._kept: Any = None
 
@@ -46,40 +49,43 @@ class Sink:
 
     @rpc
     async def kept(self) -> int:
-        """The sum of what was kept, which is let go."""
-        total, self._kept = read(self._kept), None
+        """Return the sum of the kept array, and release the array."""
+        total = read(self._kept)
+        self._kept = None
         return total
 
 
-async def argument_figures(call: Call, size: int) -> dict[str, float]:
-    """The first call with `size` bytes, then many: several in flight, and one by one."""
-    arrays, times = sources(size), repetitions(size)
-    found = await first_use(call, next(arrays))
+async def measure_arguments(call: Call, size: int) -> dict[str, float]:
+    """Time the first call with `size` bytes, then many calls: one by one, and several at once."""
+    arrays = make_sources(size)
+    times = count_repetitions(size)
+    figures = await measure_first_use(call, next(arrays))
 
-    async def one(method: str) -> float:
+    async def time_call(method: str) -> float:
         array = next(arrays)
         began = time.perf_counter()
         await call(method, array)
         return time.perf_counter() - began
 
     for name, method in ((ALONE, "sink"), (TOUCH, "touch")):
-        found[name] = timing.rate(size, [await one(method) for _ in range(times + 1)][1:])
+        seconds = [await time_call(method) for _ in range(times + 1)]
+        figures[name] = timing.compute_gb_per_s(size, seconds[1:])  # the first call warms up
     at_once = max(1, min(8, 64 * MIB // size))
     if at_once == 1:
-        return found | {WARM: found[ALONE]}
+        return figures | {WARM: figures[ALONE]}
     began = time.perf_counter()
-    await in_flight((call("sink", next(arrays)) for _ in range(times)), at_once)
-    return found | {WARM: size * times / (time.perf_counter() - began) / 1e9}
+    await await_in_window((call("sink", next(arrays)) for _ in range(times)), at_once)
+    return figures | {WARM: size * times / (time.perf_counter() - began) / 1e9}
 
 
-async def first_use(call: Call, array: Any) -> dict[str, float]:
+async def measure_first_use(call: Call, array: Any) -> dict[str, float]:
     began = time.perf_counter()
     assert await call("sink", array) == len(array)
     return {FIRST: len(array) / (time.perf_counter() - began) / 1e9}
 
 
-async def in_flight(calls: Iterable[Awaitable[Any]], at_once: int) -> None:
-    """Await all `calls`, the first `at_once` of which are made before any of them is waited for."""
+async def await_in_window(calls: Iterable[Awaitable[Any]], at_once: int) -> None:
+    """Await all `calls`, with `at_once` of them pending at a time."""
     waiting: deque[Awaitable[Any]] = deque()
     for call in calls:
         waiting.append(call)
@@ -90,7 +96,7 @@ async def in_flight(calls: Iterable[Awaitable[Any]], at_once: int) -> None:
 
 
 async def check_views(size: int) -> None:
-    """What one consumer writes into its view, neither the other nor the producer sees."""
+    """Check that neither the other consumer nor the producer sees what one consumer writes."""
     group = RoleGroup("sink")
     array = numpy.ones(size, dtype=numpy.uint8)
     untouched = read(array)
@@ -104,15 +110,16 @@ async def check_views(size: int) -> None:
 
 
 async def main(size: int, what: str) -> dict[str, float]:
+    """Return the figures for arrays of `size` bytes."""
     async with Node.from_env():
         sink = RoleGroup("sink")[0]
         await RoleGroup("sink").wait_ready_async(30)
         if what == "first":
             await sink.call("sink", b"")
-            return await first_use(sink.call, next(sources(size)))
-        found = await argument_figures(sink.call, size)
+            return await measure_first_use(sink.call, next(make_sources(size)))
+        figures = await measure_arguments(sink.call, size)
         await check_views(size)
-        return found
+        return figures
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""What the measured processes share: how calls are timed, and how figures get to the measurement.
+"""Time calls inside a measured process, and hand the figures to the measurement.
 
 Both sides of a comparison are timed by this code. It knows nothing of the runtime, and neither does
 what is measured as a limit. `BENCH_SCALE` in the environment (`--scale`) makes every count and
@@ -20,30 +20,29 @@ PAYLOAD = bytes(range(64))
 OUTSTANDING = 1000
 MIB = 1 << 20
 
-P50, P99 = "sequential p50, µs", "sequential p99, µs"
+P50 = "sequential p50, µs"
+P99 = "sequential p99, µs"
 CALLS = "calls/s, 1,000 outstanding"
 COPIES = "copies of the payload"
 BEAT_P99 = "heartbeats delayed, p99, ms"
 IDLE_P99 = "when idle, p99, ms"
 
 Starter = Callable[[], "asyncio.Future[Any]"]
-"""Starts one call; the future is done with its answer."""
+"""A function that starts one call and returns the future of its answer."""
 
 
-def scaled(amount: float, least: int = 1) -> int:
-    """`amount` of anything that is repeated, at the scale of this run."""
+def scale_count(amount: float, least: int = 1) -> int:
+    """Return a number of repetitions at the scale of this run."""
     return max(least, int(amount * float(os.environ.get("BENCH_SCALE", "1"))))
 
 
-def scaled_s(seconds: float) -> float:
-    """A duration at the scale of this run."""
+def scale_seconds(seconds: float) -> float:
+    """Return a duration at the scale of this run."""
     return max(0.1, seconds * float(os.environ.get("BENCH_SCALE", "1")))
 
 
-async def one_by_one(start: Callable[[], Awaitable[Any]], count: int) -> list[float]:
-    """Seconds that each of `count` calls took, one after the other, after a tenth as many
-    unmeasured.
-    """
+async def time_sequential_calls(start: Callable[[], Awaitable[Any]], count: int) -> list[float]:
+    """Return the seconds of each of `count` sequential calls, after a tenth as many to warm up."""
     for _ in range(count // 10 + 1):
         assert await start() == PAYLOAD
     seconds = []
@@ -54,15 +53,17 @@ async def one_by_one(start: Callable[[], Awaitable[Any]], count: int) -> list[fl
     return seconds
 
 
-async def timed(start: Starter) -> dict[str, float]:
+async def measure_calls(start: Starter) -> dict[str, float]:
     """Measure p50 and p99 of sequential calls, and calls a second with 1,000 outstanding."""
-    found = percentiles(await one_by_one(start, scaled(3000, 20)))
-    await in_flight(start, scaled_s(0.3))
-    return found | {CALLS: await in_flight(start, scaled_s(2.0))}
+    figures = compute_percentiles(await time_sequential_calls(start, scale_count(3000, 20)))
+    await measure_throughput(start, scale_seconds(0.3))
+    return figures | {CALLS: await measure_throughput(start, scale_seconds(2.0))}
 
 
-def percentiles(seconds: Sequence[float], p50: str = P50, p99: str = P99) -> dict[str, float]:
-    """Median and 99th percentile in µs, under these names."""
+def compute_percentiles(
+    seconds: Sequence[float], p50: str = P50, p99: str = P99
+) -> dict[str, float]:
+    """Return the median and the 99th percentile in µs, under the names `p50` and `p99`."""
     ordered = sorted(seconds)
     return {
         p50: statistics.median(ordered) * 1e6,
@@ -70,9 +71,10 @@ def percentiles(seconds: Sequence[float], p50: str = P50, p99: str = P99) -> dic
     }
 
 
-async def in_flight(start: Starter, for_s: float) -> float:
-    """Calls a second while each answer starts the next call, `OUTSTANDING` at any time."""
-    answered, open_calls = 0, OUTSTANDING
+async def measure_throughput(start: Starter, for_s: float) -> float:
+    """Return the calls per second while each answer starts a new call, `OUTSTANDING` at a time."""
+    answered = 0
+    open_calls = OUTSTANDING
     began = time.perf_counter()
     until = began + for_s
     done = asyncio.get_running_loop().create_future()
@@ -94,25 +96,25 @@ async def in_flight(start: Starter, for_s: float) -> float:
     return answered / seconds
 
 
-def rate(size: int, seconds: Sequence[float]) -> float:
-    """GB/s (1e9) of `size` bytes in the median time."""
+def compute_gb_per_s(size: int, seconds: Sequence[float]) -> float:
+    """Return the rate in GB/s (1e9) of moving `size` bytes in the median of `seconds`."""
     return size / statistics.median(seconds) / 1e9
 
 
 def spin() -> None:
-    """Pure Python for ever: what a training loop without a GPU looks like to the interpreter."""
+    """Run pure Python for ever, as a training loop without a GPU does."""
     while True:
         sum(range(1000))
 
 
-def write_figures(found: Mapping[str, Any], directory: Path | str = ".") -> None:
+def write_figures(figures: Mapping[str, Any], directory: Path | str = ".") -> None:
     """Hand the figures of this turn to the measurement, whole or not at all."""
-    (Path(directory) / "figures.new").write_text(json.dumps(found))
+    (Path(directory) / "figures.new").write_text(json.dumps(figures))
     os.rename(Path(directory) / "figures.new", Path(directory) / "figures.json")
 
 
-async def until_figures(directory: Path) -> None:
-    """Say that a server is up; return when whoever measures is done."""
+async def wait_for_figures(directory: Path) -> None:
+    """Announce that this server is up, and return when the caller has written its figures."""
     (directory / f"up-{os.getpid()}").touch()
     while not (directory / "figures.json").exists():  # noqa: ASYNC110 - another process writes it
         await asyncio.sleep(0.02)

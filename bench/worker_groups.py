@@ -1,5 +1,6 @@
-"""A group of 8 workers beside 8 actors of Ray: `python -m bench.worker_groups PYTHON`, of an
-environment that has Ray.
+"""Measure a group of 8 workers beside 8 actors of Ray.
+
+Run it as `python -m bench.worker_groups PYTHON`, with the Python of an environment that has Ray.
 """
 
 from __future__ import annotations
@@ -18,20 +19,30 @@ from bench import offline
 
 
 class Worker:
+    """The worker of both sides."""
+
     def take(self, data: Any = None) -> int:
-        return 0 if data is None else int(data[::4096].sum())  # each page is touched
+        if data is None:
+            return 0
+        return int(data[::4096].sum())  # touches each page
 
     def meet(self, gate: Any) -> float:
-        """Seconds for one barrier. Ray has none: its users make one of an actor."""
-        package, found = import_module("ray" if gate else "runtime"), []
+        """Return the median seconds of a barrier. Ray has none, so it uses the actor `gate`."""
+        package = import_module("ray" if gate else "runtime")
+        durations = []
         for _ in range(300):
             begun = time.perf_counter()
-            package.get(gate.arrive.remote()) if gate else package.barrier("b")
-            found.append(time.perf_counter() - begun)
-        return statistics.median(found)
+            if gate:
+                package.get(gate.arrive.remote())
+            else:
+                package.barrier("b")
+            durations.append(time.perf_counter() - begun)
+        return statistics.median(durations)
 
 
 class Gate:
+    """An actor that serves as a barrier, as Ray's users write one."""
+
     def __init__(self) -> None:
         self.barrier = asyncio.Barrier(8)
 
@@ -39,21 +50,28 @@ class Gate:
         await self.barrier.wait()
 
 
-def ours() -> Callable[[], Callable[..., Any]]:
+def start_ours() -> Callable[[], Callable[..., Any]]:
+    """Start a cluster, and return a function that creates a group and returns its caller."""
     import runtime
 
-    (cluster := runtime.VirtualCluster([8])).get_placement_groups()
+    cluster = runtime.VirtualCluster([8])
+    cluster.get_placement_groups()
 
     def create() -> Callable[..., Any]:
         group = runtime.WorkerGroup(cluster, Worker)
-        return lambda *data, meet=False: group.run_all_workers_single_data(
-            *("meet", None) if meet else ("take", *data)
-        )
+
+        def call(*data: Any, meet: bool = False) -> Any:
+            if meet:
+                return group.run_all_workers_single_data("meet", None)
+            return group.run_all_workers_single_data("take", *data)
+
+        return call
 
     return create
 
 
-def theirs() -> Callable[[], Callable[..., Any]]:
+def start_ray() -> Callable[[], Callable[..., Any]]:
+    """Start Ray, and return a function that creates the actors and returns their caller."""
     offline.require_isolation()
     import ray
 
@@ -75,32 +93,39 @@ def theirs() -> Callable[[], Callable[..., Any]]:
 
 
 def measure(start: Callable[[], Any]) -> dict[str, float]:
+    """Return the seconds of each operation on the side that `start` starts."""
     import numpy
 
-    def seconds(times: int, *data: Any) -> float:
-        found = []
+    def time_calls(times: int, *data: Any) -> float:
+        durations = []
         for _ in range(times):
             begun = time.perf_counter()
             call(*data)
-            found.append(time.perf_counter() - begun)
-        return statistics.median(found)
+            durations.append(time.perf_counter() - begun)
+        return statistics.median(durations)
 
-    begun, create, started = time.perf_counter(), start(), time.perf_counter()
-    (call := create())()
+    begun = time.perf_counter()
+    create = start()
+    started = time.perf_counter()
+    call = create()
+    call()
     return {
         "start, create and call": time.perf_counter() - begun,
         "create and call": time.perf_counter() - started,
         "barrier": max(call(meet=True)),
-        "call all": seconds(500),
-        "64 MiB to all": seconds(30, numpy.ones(64 << 20, "u1")),
+        "call all": time_calls(500),
+        "64 MiB to all": time_calls(30, numpy.ones(64 << 20, "u1")),
     }
 
 
 def main() -> None:
+    """Run one side, or run both in turns and print the ratios."""
     if len(sys.argv) < 2:
         sys.exit("usage: python -m bench.worker_groups PYTHON_WITH_RAY")
-    if sys.argv[1] in ("ours", "theirs"):
-        return print(json.dumps(measure(globals()[sys.argv[1]])))
+    starters = {"ours": start_ours, "theirs": start_ray}
+    if sys.argv[1] in starters:
+        print(json.dumps(measure(starters[sys.argv[1]])))
+        return
 
     def run(python: str, side: str) -> dict[str, float]:
         # Ray must not see a network, and our side is measured under the same conditions.
@@ -110,10 +135,9 @@ def main() -> None:
 
     turns = [(run(sys.executable, "ours"), run(sys.argv[1], "theirs")) for _ in range(3)]
     for what in turns[0][0]:
-        print(
-            f"{what}: {statistics.median(ray[what] / own[what] for own, ray in turns):.1f} × as "
-            f"fast ({1000 * turns[-1][0][what]:.1f} ms)"
-        )
+        ratio = statistics.median(ray[what] / own[what] for own, ray in turns)
+        last_ms = 1000 * turns[-1][0][what]
+        print(f"{what}: {ratio:.1f} × as fast ({last_ms:.1f} ms)")
 
 
 if __name__ == "__main__":

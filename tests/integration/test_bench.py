@@ -27,22 +27,22 @@ def test_a_server_that_does_not_come_up_ends_the_turn_with_its_words() -> None:
 
 def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
     with pytest.raises(RuntimeError, match=r"exit 2: .*no module of that name"):
-        common.run_job(common.role("driver", "no_such_module:main", driver=True))
+        common.run_job(common.format_role("driver", "no_such_module:main", driver=True))
 
 
 @pytest.mark.parametrize(
     "turn",
     [
-        pytest.param(lambda: rpc.raw("unix"), id="rpc-unix"),
-        pytest.param(lambda: rpc.raw("busy"), id="rpc-busy"),
-        pytest.param(lambda: rpc.raw("zmq"), id="rpc-zmq"),
-        pytest.param(lambda: rpc.raw("zmq-loop"), id="rpc-zmq-loop"),
-        pytest.param(lambda: group.raw(3), id="group"),
-        pytest.param(lambda: tensor.raw("memcpy-1"), id="memcpy"),
-        pytest.param(lambda: tensor.raw("tcp-1"), id="sendall"),
-        pytest.param(lambda: tensor.raw("fresh-1"), id="sendall-fresh"),
-        pytest.param(lambda: queue.raw("stream"), id="queue-stream"),
-        pytest.param(lambda: queue.raw("mp"), id="queue-mp"),
+        pytest.param(lambda: rpc.run_raw("unix"), id="rpc-unix"),
+        pytest.param(lambda: rpc.run_raw("busy"), id="rpc-busy"),
+        pytest.param(lambda: rpc.run_raw("zmq"), id="rpc-zmq"),
+        pytest.param(lambda: rpc.run_raw("zmq-loop"), id="rpc-zmq-loop"),
+        pytest.param(lambda: group.run_raw(3), id="group"),
+        pytest.param(lambda: tensor.run_raw("memcpy-1"), id="memcpy"),
+        pytest.param(lambda: tensor.run_raw("tcp-1"), id="sendall"),
+        pytest.param(lambda: tensor.run_raw("fresh-1"), id="sendall-fresh"),
+        pytest.param(lambda: queue.run_raw("stream"), id="queue-stream"),
+        pytest.param(lambda: queue.run_raw("mp"), id="queue-mp"),
     ],
 )
 def test_the_sides_that_we_are_compared_with_work(
@@ -54,25 +54,25 @@ def test_the_sides_that_we_are_compared_with_work(
 @pytest.mark.parametrize(
     "turn",
     [
-        pytest.param(lambda: rpc.job("-m bench.rpc_job echo"), id="rpc"),
-        pytest.param(lambda: rpc.job("-m bench.rpc_job echo", "BusyServer"), id="rpc-busy"),
-        pytest.param(lambda: rpc.blocking("plain_echo"), id="rpc-blocking"),
-        pytest.param(lambda: rpc.tcp("small-curve"), id="rpc-tcp"),
-        pytest.param(lambda: group.job("-m bench.rpc_job echo all", 3), id="group"),
-        pytest.param(lambda: group.job("bench.rpc_job:block_all", 3), id="group-blocking"),
+        pytest.param(lambda: rpc.run_job("-m bench.rpc_job echo"), id="rpc"),
+        pytest.param(lambda: rpc.run_job("-m bench.rpc_job echo", "BusyServer"), id="rpc-busy"),
+        pytest.param(lambda: rpc.run_blocking("plain_echo"), id="rpc-blocking"),
+        pytest.param(lambda: rpc.run_tcp("small-curve"), id="rpc-tcp"),
+        pytest.param(lambda: group.run_job("-m bench.rpc_job echo all", 3), id="group"),
+        pytest.param(lambda: group.run_job("bench.rpc_job:block_all", 3), id="group-blocking"),
         pytest.param(
-            lambda: group.job("-m bench.group_job", 2, "group_job:Learner"), id="broadcast"
+            lambda: group.run_job("-m bench.group_job", 2, "group_job:Learner"), id="broadcast"
         ),
-        pytest.param(lambda: group.remote("held"), id="broadcast-hosts"),
-        pytest.param(lambda: tensor.job(1), id="tensor"),
-        pytest.param(lambda: tensor.tcp("1"), id="tensor-tcp"),
-        pytest.param(lambda: queue.job("blocking"), id="queue-blocking"),
-        pytest.param(lambda: queue.job("async"), id="queue-async"),
-        pytest.param(lambda: queue.job("ahead"), id="queue-ahead"),
-        pytest.param(lambda: queue.job("async", "apart"), id="queue-apart"),
-        pytest.param(lambda: overload.job("cast", 32, 1.0), id="overload-casts"),
-        pytest.param(lambda: overload.job("call", 1024, 1.0), id="overload-calls"),
-        pytest.param(lambda: overload.job("queue", 32, 1.0), id="overload-queue"),
+        pytest.param(lambda: group.run_on_two_hosts("held"), id="broadcast-hosts"),
+        pytest.param(lambda: tensor.run_job(1), id="tensor"),
+        pytest.param(lambda: tensor.run_tcp("1"), id="tensor-tcp"),
+        pytest.param(lambda: queue.run_job("blocking"), id="queue-blocking"),
+        pytest.param(lambda: queue.run_job("async"), id="queue-async"),
+        pytest.param(lambda: queue.run_job("ahead"), id="queue-ahead"),
+        pytest.param(lambda: queue.run_job("async", "apart"), id="queue-apart"),
+        pytest.param(lambda: overload.run_job("cast", 32, 1.0), id="overload-casts"),
+        pytest.param(lambda: overload.run_job("call", 1024, 1.0), id="overload-calls"),
+        pytest.param(lambda: overload.run_job("queue", 32, 1.0), id="overload-queue"),
     ],
 )
 def test_our_own_sides_work(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ if __name__ == "__main__":
     folder = Path(sys.argv[-1])
     match sys.argv[1]:
         case "serve":
-            asyncio.run(timing.until_figures(folder))
+            asyncio.run(timing.wait_for_figures(folder))
         case "call":
             timing.write_figures({"servers": len(list(folder.glob("up-*")))}, folder)
         case other:

@@ -20,7 +20,7 @@ def figures(ours: list[float], theirs: list[float], goal: Goal) -> Figures:
 
 
 def only_row(found: Figures) -> dict[str, object]:
-    (row,) = [row for row in found.rows() if "goal" in row]
+    (row,) = [row for row in found.iter_rows() if "goal" in row]
     return row
 
 
@@ -43,7 +43,7 @@ def test_the_ratio_is_one_of_medians() -> None:
 def test_a_goal_is_reached_or_missed(goal: Goal, reached: bool) -> None:
     found = figures([2.0], [4.0], goal)
     assert only_row(found)["reached"] is reached
-    assert ("**missed**" in found.table()) is not reached
+    assert ("**missed**" in found.format_table()) is not reached
     assert common.report([found], as_json=False) == int(not reached)
 
 
@@ -62,7 +62,7 @@ def test_a_goal_may_be_a_bound_alone_or_no_bound_at_all() -> None:
 def test_a_metric_may_be_held_against_several_sides() -> None:
     goals = [Goal("m", "a", "b", 0.5), Goal("m", "a", "c", 0.5)]
     found = Figures("t", goals, {"a": {"m": [2.0]}, "b": {"m": [4.0]}, "c": {"m": [3.0]}})
-    assert [row["reached"] for row in found.rows() if "goal" in row] == [True, False]
+    assert [row["reached"] for row in found.iter_rows() if "goal" in row] == [True, False]
 
 
 def test_sides_take_turns_and_change_who_begins() -> None:
@@ -81,7 +81,10 @@ def test_the_load_stands_below_a_table_of_disturbed_turns(
     monkeypatch.setattr(common, "wait_until_quiet", lambda: False)
     monkeypatch.setattr(os, "getloadavg", lambda: (7.5, 0.0, 0.0))
     found = common.take_turns("t", [Side("a", lambda: {"m": 1.0})], 2)
-    assert "2 turns began while the machine was busy; load before turns 7.5 to 7.5" in found.table()
+    assert (
+        "2 turns began while the machine was busy; load before turns 7.5 to 7.5"
+        in found.format_table()
+    )
 
 
 def test_a_turn_that_fails_is_told_and_does_not_end_the_others() -> None:
@@ -90,5 +93,5 @@ def test_a_turn_that_fails_is_told_and_does_not_end_the_others() -> None:
 
     found = common.take_turns("t", [Side("a", broken), Side("b", lambda: {"m": 1.0})], 2)
     assert found.turns == {"b": {"m": [1.0, 1.0]}}
-    assert found.table().count("a failed: RuntimeError: exit 3: no such thing") == 2
+    assert found.format_table().count("a failed: RuntimeError: exit 3: no such thing") == 2
     assert common.report([found], as_json=True) == 1

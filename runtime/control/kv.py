@@ -105,7 +105,7 @@ class KvStore(StateMachine):
     def __init__(self) -> None:
         self._entries: dict[str, _VersionedValue] = {}
         self._expires_at: dict[str, float] = {}
-        """Kept apart from the entries, because `get_deadline` is called for every command."""
+        """Kept apart from the entries, because `get_deadline` is called after every log entry."""
         self._last_version = 0
 
     def handle(self, request: KvRequest, call: CallId, now: float) -> list[Effect]:

@@ -137,6 +137,8 @@ class ControlPlane:
         self._may_still_run: set[str] = set()
         """The agents and workers of lost hosts. They stay fenced for ever."""
         self._log_time = 0.0
+        self._deadline: float | None = None
+        self._is_deadline_stale = True
 
     # -- changing the plane -----------------------------------------------------------------------
 
@@ -147,6 +149,7 @@ class ControlPlane:
         # Log time never goes back, though a new master has another clock.
         now = max(self._log_time, entry.now)
         self._log_time = now
+        self._is_deadline_stale = True
         match entry:
             case CommandEntry():
                 return self._apply_command(entry.command, entry.call, now)
@@ -186,8 +189,12 @@ class ControlPlane:
 
     def get_deadline(self) -> float | None:
         """Return the earliest deadline of any state machine."""
-        deadlines = (state_machine.get_deadline() for state_machine in self.state_machines.values())
-        return min((deadline for deadline in deadlines if deadline is not None), default=None)
+        # The runner asks before every heartbeat and query, but only an entry can move a deadline.
+        if self._is_deadline_stale:
+            deadlines = [each.get_deadline() for each in self.state_machines.values()]
+            self._deadline = min((time for time in deadlines if time is not None), default=None)
+            self._is_deadline_stale = False
+        return self._deadline
 
     def explain_wait(self, call: CallId) -> str | None:
         """Say in words what a command waits for. Return None if it does not wait."""
@@ -211,6 +218,7 @@ class ControlPlane:
     def load(self, state: dict[str, Any]) -> None:
         """Replace the state by one that `dump` has returned."""
         self._log_time = state["log_time"]
+        self._is_deadline_stale = True
         self.agents = decode(state["agents"], dict[str, AgentJoined])
         self.is_over = state["is_over"]
         self._clients = decode(state["clients"], dict[str, _ClientRecord])

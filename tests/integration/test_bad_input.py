@@ -266,7 +266,7 @@ def test_an_argument_that_a_service_cannot_handle_ends_that_request_only(
     )
     job = launch("t.py")
     assert job.wait() == 0, job.describe()
-    assert "OverflowError" in job.out
+    assert "'put' needs 'ttl_s' of type float" in job.out
     assert job.out.endswith("] 1\n")
 
 

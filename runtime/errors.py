@@ -252,11 +252,17 @@ class ResourceInsufficientError(RuntimeFault):
 
 
 class RendezvousError(RuntimeFault):
-    """Not everybody came to a rendezvous. `.missing` names those that were awaited."""
+    """Not everybody came to a rendezvous. `.missing` names those that were awaited.
 
-    def __init__(self, reason: str, missing: Sequence[str] = ()) -> None:
+    For a process group, `.details` has the "stage" that failed, and whether it has "timed_out".
+    """
+
+    def __init__(
+        self, reason: str, missing: Sequence[str] = (), details: dict[str, Any] | None = None
+    ) -> None:
         super().__init__(reason)
         self.missing = list(missing)
+        self.details = dict(details or {})
 
 
 class QuorumLost(RuntimeFault):

@@ -30,7 +30,7 @@ The workers of this host:
     save_messages.py        the messages between a trainer, its agent and its writer
 
 The agent and the user's commands:
-    admin_server.py         serves the admin endpoint
+    admin_server.py         serves the admin endpoint, and the requests of `peer_messages.py`
     record.py               keeps the job's record up to date
 """
 

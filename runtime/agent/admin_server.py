@@ -3,7 +3,7 @@
 Commands such as `status` and `stop` connect to it, and so do programs that attach to the job.
 `status/messages.py` declares the requests and answers, and `status/admin.py` is the client.
 
-This module also exports the `agent.*` methods, which workers and other agents call.
+This module also answers the calls of workers (`peer_messages.py`) and of other agents.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
+from runtime.agent import peer_messages
 from runtime.agent.session import ControlAccess
 from runtime.agent.starting import list_all_actors, make_basic_spec
 from runtime.agent.supervisor import Supervisor
@@ -64,12 +65,9 @@ class AdminServer(aio.Service):
         self._supervisor = supervisor
         self._get_voters = get_voters
         self._server: asyncio.Server | None = None
-        ports = PortReservations()
+        self._ports = PortReservations()
         endpoint.export("agent.processes", self._serve_processes)
-        endpoint.export("agent.status", self._serve_status)
-        endpoint.export("agent.last_lines", supervisor.read_last_lines)
-        endpoint.export("agent.reserve", ports.reserve)
-        endpoint.export("agent.release", ports.release)
+        endpoint.export(peer_messages.METHOD, self._serve_peer_request)
 
     async def _on_start(self) -> None:
         path = locate_admin_socket(self._assignment.job_dir)
@@ -192,8 +190,19 @@ class AdminServer(aio.Service):
         except RuntimeFault:
             return f"the agent of {node.name} does not answer"
 
-    async def _serve_status(self) -> Any:
-        return encode(await self._collect_status())
+    async def _serve_peer_request(self, data: object) -> Any:
+        """Carry out a request of a worker or a program, and return its encoded answer."""
+        request: peer_messages.PeerRequest = decode(data, peer_messages.PeerRequest)
+        match request:
+            case peer_messages.ReservePort():
+                return await self._ports.reserve(request.low, request.high)
+            case peer_messages.ReleasePort():
+                await self._ports.release(request.port)
+                return None
+            case peer_messages.GetLastLines():
+                return await self._supervisor.read_last_lines(request.actor)
+            case messages.StatusRequest():
+                return encode(await self._collect_status())
 
     async def _serve_processes(self) -> Any:
         workers = self._supervisor.list_workers()

@@ -12,8 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+from runtime.agent import peer_messages
 from runtime.api import run
 from runtime.base import program
+from runtime.base.messages import AnswerT, Request, decode_answer, encode
 from runtime.calls import context
 from runtime.calls.directory import PeerAddress
 from runtime.control.membership.records import JobNode
@@ -91,11 +93,12 @@ def get_agent_address(node: JobNode) -> PeerAddress:
     return PeerAddress(node.agent, node.address, "@agent", host=node.name)
 
 
-def ask_agent(agent: PeerAddress, method: str, *args: Any) -> Any:
-    """Call a method of an agent, and wait for its result."""
+def ask_agent(agent: PeerAddress, request: Request[AnswerT]) -> AnswerT:
+    """Send one of the `peer_messages` to an agent, and wait for its answer."""
+    arguments = (encode(request),)
 
-    async def call(_: object) -> Any:
+    async def call(_: object) -> object:
         endpoint = context.get_current().endpoint
-        return await endpoint.call(agent, f"agent.{method}", args, timeout=_AGENT_TIMEOUT_S)
+        return await endpoint.call(agent, peer_messages.METHOD, arguments, timeout=_AGENT_TIMEOUT_S)
 
-    return run_with_client(call, "asyncio.to_thread")
+    return decode_answer(request, run_with_client(call, "asyncio.to_thread"))

@@ -12,6 +12,7 @@ import weakref
 from contextlib import suppress
 from typing import NamedTuple
 
+from runtime.agent.peer_messages import ReservePort
 from runtime.api import implicit_job
 from runtime.control.membership.messages import (
     GetMembershipStatus,
@@ -70,7 +71,7 @@ class Bundles:
         """Return the IP address of a node of the cluster, and a newly reserved port there."""
         host = self.job_nodes[self.placement_groups[cluster_node].node_rank]
         agent = implicit_job.get_agent_address(host)
-        port = implicit_job.ask_agent(agent, "reserve", *self._port_range)
+        port = implicit_job.ask_agent(agent, ReservePort(*self._port_range))
         return host.ip or "127.0.0.1", port
 
     def vacate(self, role: str) -> None:

@@ -13,7 +13,9 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
+from runtime.agent import peer_messages
 from runtime.base import futures
+from runtime.base.messages import decode_answer, encode
 from runtime.calls import context, submit
 from runtime.calls.directory import PeerAddress
 from runtime.calls.future import Future
@@ -188,18 +190,20 @@ class GroupCaller:
         cause = getattr(error, "cause", "") or str(error)
 
         def on_lines(answer: asyncio.Future[Any]) -> None:
-            lines = ()
+            lines: list[str] = []
             if not answer.cancelled() and not answer.exception():
-                lines = answer.result()
+                lines = decode_answer(request, answer.result())
             self._fail(method, call, error, cause, lines)
 
         agent = self._agents[call.rank]
-        args = (self._actor_names[call.rank],)
-        query = self._endpoint.call(agent, "agent.last_lines", args, timeout=_STDERR_TAIL_TIMEOUT_S)
+        request = peer_messages.GetLastLines(self._actor_names[call.rank])
+        query = self._endpoint.call(
+            agent, peer_messages.METHOD, (encode(request),), timeout=_STDERR_TAIL_TIMEOUT_S
+        )
         query.add_done_callback(on_lines)
 
     def _fail(
-        self, method: str, call: _RankCall, error: Exception, cause: str, lines: Sequence[str] = ()
+        self, method: str, call: _RankCall, error: Exception, cause: str, lines: list[str] = []
     ) -> None:
         host = self._agents[call.rank].host
         failure = Failure(self._role, call.rank, host, cause, tuple(lines), error)

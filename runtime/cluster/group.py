@@ -17,7 +17,6 @@ from msgspec.structs import asdict
 from runtime.api import implicit_job
 from runtime.base import program
 from runtime.base.checks import check_choice, check_int, parse_size
-from runtime.base.messages import decode
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
@@ -43,7 +42,7 @@ from runtime.errors import (
     join_names,
     suggest_name,
 )
-from runtime.status.messages import StatusAnswer
+from runtime.status.messages import StatusRequest
 from runtime.status.overview import group_workers_by_role
 from runtime.status.records import WorkerStatus
 
@@ -309,8 +308,8 @@ class WorkerGroup:
         """Return the status of each rank. Its `stuck_s` is how long its current call has run."""
         busy_ranks = self._supervisor.fetch_busy_ranks()
         busy_seconds = {rank: busy.seconds for rank, busy in busy_ranks.items()}
-        answer = implicit_job.ask_agent(context.get_current().control.address, "status")
-        workers = group_workers_by_role(decode(answer, StatusAnswer))[self.name]
+        answer = implicit_job.ask_agent(context.get_current().control.address, StatusRequest())
+        workers = group_workers_by_role(answer)[self.name]
         return [worker._replace(stuck_s=busy_seconds.get(worker.rank)) for worker in workers]
 
     def get_resource_usage(self) -> list[ResourceUsage]:

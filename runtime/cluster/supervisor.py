@@ -18,6 +18,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
+from runtime.agent.peer_messages import ReleasePort
 from runtime.api import implicit_job
 from runtime.api.roles import build_add_request
 from runtime.base import futures
@@ -461,7 +462,7 @@ class GroupSupervisor:
             return
         job_nodes = ask_sync(GetMembershipStatus()).nodes
         if job_nodes[self._layout.places[0].job_node].state == "up":
-            implicit_job.ask_agent(self._agents[0], "release", self._master_port)
+            implicit_job.ask_agent(self._agents[0], ReleasePort(self._master_port))
 
     def _check_open(self) -> None:
         if self._is_closed:

@@ -11,7 +11,6 @@ import os
 import pickle
 import random
 import signal
-import threading
 import weakref
 from collections import deque
 from collections.abc import Iterator
@@ -30,7 +29,7 @@ from torch.utils.data import IterableDataset
 from torch.utils.data._utils import pin_memory, worker
 
 from runtime.base.futures import SafeFuture, wait_for_all
-from runtime.base.threads import ThreadRunner
+from runtime.base.threads import ThreadRunner, start_daemon
 from runtime.errors import DatasetError, Timeout
 
 log = logging.getLogger(__name__)
@@ -289,7 +288,7 @@ def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, 
             while True:
                 pipe.send_bytes(answers.get())
 
-    threading.Thread(target=send, daemon=True).start()
+    start_daemon("runtime-helper-results", send)
     with suppress(EOFError, ConnectionError):
         while os.getppid() == parent:
             if not pipe.poll(1.0):

@@ -13,6 +13,7 @@ from queue import SimpleQueue
 from typing import Any
 
 from runtime.base import gpu
+from runtime.base.threads import start_daemon
 from runtime.datasets.cursors import ReadTask
 from runtime.datasets.source import SampleSource
 
@@ -69,9 +70,7 @@ def _prefetch(items: Iterator[Any], count: int) -> MarkedItems:
         except BaseException as error:  # noqa: BLE001 - the consumer raises it
             ready.put(error)
 
-    target = gpu.bind_to_current(fill)
-    thread = threading.Thread(target=target, name="runtime-prefetch", daemon=True)
-    thread.start()
+    thread = start_daemon("runtime-prefetch", gpu.bind_to_current(fill))
     try:
         while not isinstance(result := ready.get(), BaseException):
             free_slots.release()

@@ -88,8 +88,8 @@ def report_error(
         "monotonic": failed_at,
         "blames": list_blamed_workers(error),
     }
-    if isinstance(error, RendezvousError) and "details" in vars(error):
-        record["details"] = vars(error)["details"]
+    if isinstance(error, RendezvousError) and error.details:
+        record["details"] = error.details
     # The disk may hang, so the file is written on a thread if there is one to be had.
     try:
         writer = start_daemon("runtime-error-file", _write_error_file, error_file, record)

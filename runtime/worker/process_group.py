@@ -183,9 +183,8 @@ class _GroupFormation:
     def _build_error(self, what_happened: str, *, timed_out: bool = False) -> RendezvousError:
         """Build the error. Its `details` reach `peer-runtime check` through the error file."""
         ranks = os.environ.get("WORLD_SIZE")
-        error = RendezvousError(
+        return RendezvousError(
             f"{self._rank_name} could not form the process group ({self._backend}, {ranks} ranks): "
-            f"{what_happened}. {self._advice}"
+            f"{what_happened}. {self._advice}",
+            details={"stage": self._stage, "timed_out": timed_out},
         )
-        vars(error)["details"] = {"stage": self._stage, "timed_out": timed_out}
-        return error

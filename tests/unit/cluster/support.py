@@ -98,7 +98,8 @@ class Ranks:
         return self._loop_thread.submit(work).result(PATIENCE_S)
 
     async def _start(self):
-        async def last_lines(name):
+        async def last_lines(request):
+            name = request["actor"]
             return [f"last words of {name}"]
 
         planned = {"program": 1, "agent": 1, ROLE: len(self.workers)}
@@ -107,5 +108,5 @@ class Ranks:
         for worker in self.workers:
             methods = {name: getattr(worker, name) for name in Worker.METHODS}
             self._endpoints.append(await self._world.start(f"{ROLE}-{worker.rank}", **methods))
-        agent = await self._world.start("agent-0", **{"agent.last_lines": last_lines})
+        agent = await self._world.start("agent-0", **{"agent.ask": last_lines})
         return PeerAddress(agent.peer, agent.address.address, "@agent", host="node1")

@@ -1,7 +1,7 @@
 """Read a `JobSpec` from a `job.toml`, or from the same table as a `JobBuilder` fills it.
 
-This module checks the type of each key. `job.py` checks whether the values fit each other. All
-mistakes come in one `ConfigError`, each with its key, its value and what is allowed.
+This module checks the type of each key, and `job/validation.py` whether the values fit each other.
+All mistakes come in one `ConfigError`, each with its key, its value and what is allowed.
 """
 
 from __future__ import annotations
@@ -13,19 +13,12 @@ from typing import Any, Literal, get_args
 from runtime.base.checks import parse_choice
 from runtime.base.toml import format_value, parse_toml
 from runtime.errors import ConfigError, suggest_name
-from runtime.job import (
-    ENTRY_FORMS,
-    Entry,
-    JobSpec,
-    Kind,
-    Policy,
-    Resource,
-    Restart,
-    RoleSpec,
+from runtime.job import Entry, JobSpec, Kind, Policy, Resource, Restart, RoleSpec
+from runtime.job.entry_text import ENTRY_FORMS, parse_entry
+from runtime.job.validation import (
     find_device_problems,
     find_job_problems,
     find_role_problems,
-    parse_entry,
     raise_problems,
 )
 

@@ -24,10 +24,10 @@ from runtime.agent.messages import (
     StopCommand,
 )
 from runtime.base.aio import Service
-from runtime.base.messages import AnswerT, decode, get_tag
+from runtime.base.messages import AnswerT, decode, encode, get_tag
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
-from runtime.control.client import Ask, ControlClient
+from runtime.control.client import Ask, ControlClient, NextMaster, WaitForNextMaster
 from runtime.control.events import MasterElected, ProcessLost
 from runtime.control.failures import HOST_LOST, STOPPED, Death
 from runtime.control.master import Master
@@ -260,11 +260,12 @@ class AgentSession(Service):
             self._report_dead_agents()
         self._on_event(election)
 
-    async def _wait_for_next_master(self, view: int) -> list[Any]:
-        """Answer with the view and the address of the first master after `view`."""
-        while self.client.view <= view:
+    async def _wait_for_next_master(self, data: object) -> Any:
+        """Answer a worker's `WaitForNextMaster`."""
+        request = decode(data, WaitForNextMaster)
+        while self.client.view <= request.view:
             await self._master_moved.wait()
-        return [self.client.view, *self.client.address]
+        return encode(NextMaster(self.client.view, self.client.address))
 
     # -- the deaths of agents ---------------------------------------------------------------------
 

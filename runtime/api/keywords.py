@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from runtime.errors import ConfigError, suggest_name
-from runtime.job import raise_problems
+from runtime.job.validation import raise_problems
 from runtime.launcher import per_node, slurm
 from runtime.launcher.flags import FLAGS_BY_NAME, Flag
 from runtime.launcher.options import PER_ROLE_FLAGS, LaunchOptions, parse_options

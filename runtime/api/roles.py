@@ -13,7 +13,8 @@ from runtime.control.client import ControlClient
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
 from runtime.control.public import run_with_client, run_with_client_async
 from runtime.errors import MisuseError
-from runtime.job import JobSpec, validate
+from runtime.job import JobSpec
+from runtime.job.validation import validate
 from runtime.plan import shipping
 from runtime.plan.entries import check_entries
 from runtime.plan.job_setup import make_role_descriptions

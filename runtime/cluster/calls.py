@@ -203,7 +203,7 @@ class GroupCaller:
         query.add_done_callback(on_lines)
 
     def _fail(
-        self, method: str, call: _RankCall, error: Exception, cause: str, lines: list[str] = []
+        self, method: str, call: _RankCall, error: Exception, cause: str, lines: Sequence[str] = ()
     ) -> None:
         host = self._agents[call.rank].host
         failure = Failure(self._role, call.rank, host, cause, tuple(lines), error)

@@ -54,7 +54,8 @@ from runtime.errors import (
     WorkerFailureError,
     join_names,
 )
-from runtime.job import ENV_NAME, IDENTITY_ENV, Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.job.validation import ENV_NAME, IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
 

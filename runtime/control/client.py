@@ -15,7 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from runtime.base.aio import Backoff, Service
-from runtime.base.messages import encode
+from runtime.base.messages import Payload, Request, decode_answer, encode
 from runtime.calls.directory import PeerAddress
 from runtime.control.directory import ListNames
 from runtime.control.membership.messages import (
@@ -46,6 +46,19 @@ _EXIT_CAUSE_TIMEOUT_S = 2.0
 """How long a caller whose connection broke waits to learn whether the other process has died."""
 _LEAVE_TIMEOUT_S = 2.0
 """How long a process that leaves the job waits for the master's answer."""
+
+
+class NextMaster(Payload):
+    """The master of a view, and where it takes requests."""
+
+    view: int
+    address: PeerAddress
+
+
+class WaitForNextMaster(Request[NextMaster], tag="next master"):
+    """Asks the agent of one's own host for the first master after `view`."""
+
+    view: int
 
 
 class Member(NamedTuple):
@@ -178,8 +191,10 @@ class ControlClient(Service):
         """Switch to each new master that `agent`, the agent of this host, reports."""
         while True:
             try:
-                view, *master = await self._endpoint.call(agent, "control.master", (self.view,))
-                self.switch_master(view, PeerAddress(*master))
+                request = WaitForNextMaster(self.view)
+                answer = await self._endpoint.call(agent, "control.master", (encode(request),))
+                master = decode_answer(request, answer)
+                self.switch_master(master.view, master.address)
             except RuntimeFault:
                 await asyncio.sleep(1.0)
 

@@ -6,7 +6,7 @@ import re
 from collections import ChainMap
 from collections.abc import Mapping
 
-from runtime.job import ENV_NAME, IDENTITY_ENV, raise_problems
+from runtime.job.validation import ENV_NAME, IDENTITY_ENV, raise_problems
 
 _DOLLAR_PATTERN = r"""(?x)
       \\(?P<escaped>\$)                              # \$

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 
 from runtime.base import checks
-from runtime.job import ENV_NAME, IDENTITY_ENV
+from runtime.job.validation import ENV_NAME, IDENTITY_ENV
 
 MAX_PORT = 65535
 PREFIX_FIELDS = "${role} ${rank} ${local_rank} ${host} ${pid} ${time}"

@@ -15,7 +15,8 @@ from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
 from runtime.errors import ConfigError, suggest_name
-from runtime.job import Entry, JobSpec, parse_entry
+from runtime.job import Entry, JobSpec
+from runtime.job.entry_text import parse_entry
 from runtime.launcher.flag_values import is_module_name, parse_module_names
 from runtime.launcher.flags import (
     ADVICE_BY_FOREIGN_FLAG,

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING
 
 from runtime.config import Config
 from runtime.errors import ConfigError
-from runtime.job import Entry, JobSpec, Restart, RoleSpec, validate
+from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.job.validation import validate
 from runtime.launcher import per_node, slurm
 from runtime.launcher.envfile import parse_env_file
 from runtime.launcher.host_selection import (

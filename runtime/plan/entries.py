@@ -15,7 +15,8 @@ from dataclasses import replace
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Literal, NamedTuple
 
-from runtime.job import JobSpec, RoleSpec, raise_problems
+from runtime.job import JobSpec, RoleSpec
+from runtime.job.validation import raise_problems
 
 _MOST_FILES = 64
 """How many of a project's files are read for one entry."""

@@ -11,15 +11,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from runtime.errors import ConfigError
-from runtime.job import (
-    ActorInfo,
-    Entry,
-    JobSpec,
-    RoleSpec,
-    build_actor_infos,
-    raise_problems,
-    validate,
-)
+from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, build_actor_infos
+from runtime.job.validation import raise_problems, validate
 from runtime.plan.devices import (
     MASK_VARIABLE,
     RankPlaces,

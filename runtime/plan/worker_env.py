@@ -10,7 +10,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from runtime.job import IDENTITY_ENV, ActorInfo, JobSpec, RoleSpec
+from runtime.job import ActorInfo, JobSpec, RoleSpec
+from runtime.job.validation import IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Facts
 from runtime.processes.tunables import make_tunables

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from runtime.errors import RuntimeFault
-from runtime.job import IDENTITY_ENV
+from runtime.job.validation import IDENTITY_ENV
 from runtime.processes import child, spawn, zygote
 from runtime.processes.tunables import READ_AT_START
 from runtime.processes.watch import ChildWatcher

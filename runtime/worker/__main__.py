@@ -11,7 +11,7 @@ import argparse
 import os
 import sys
 
-from runtime.job import IDENTITY_ENV
+from runtime.job.validation import IDENTITY_ENV
 from runtime.processes.child import exec_program
 
 

@@ -10,16 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
-from runtime.job import (
-    Entry,
-    JobSpec,
-    Resource,
-    Restart,
-    RoleSpec,
-    format_actor_name,
-    parse_entry,
-    validate,
-)
+from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec, format_actor_name
+from runtime.job.entry_text import parse_entry
+from runtime.job.validation import validate
 from runtime.job_toml import job_from_toml
 
 RUN = Entry("object", "pkg.mod:run")

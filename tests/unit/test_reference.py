@@ -9,7 +9,7 @@ from pathlib import Path
 import runtime
 from runtime import job_toml
 from runtime.config import Config
-from runtime.job import IDENTITY_ENV
+from runtime.job.validation import IDENTITY_ENV
 from tests.support import api_pages
 
 DOCS = Path(__file__).parents[2] / "docs"

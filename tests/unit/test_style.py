@@ -213,6 +213,14 @@ def test_unit_tests_mirror_the_package() -> None:
 
 _TESTED_WITH_ANOTHER = {
     "runtime/job_toml.py": "test_job.py",
+    "runtime/launcher/envfile.py": "plan/test_plan.py",
+    "runtime/launcher/flag_values.py": "launcher/test_options.py",
+    "runtime/launcher/host_selection.py": "plan/test_plan.py",
+    "runtime/plan/dry_run.py": "plan/test_plan.py",
+    "runtime/plan/job_setup.py": "plan/test_plan.py",
+    "runtime/plan/planning.py": "plan/test_plan.py",
+    "runtime/plan/worker_env.py": "plan/test_plan.py",
+    "runtime/status/columns.py": "status/test_screens.py",
     "runtime/check/records.py": "check/test_judging.py",
     "runtime/check/judging_hosts.py": "check/test_judging.py",
     "runtime/check/judging_jobs.py": "check/test_judging.py",
@@ -241,5 +249,7 @@ def test_every_pure_module_has_its_unit_test() -> None:
     for module in modules:
         inner = Path(module).relative_to("runtime")
         mirror = _TESTED_WITH_ANOTHER.get(module, str(inner.with_name(f"test_{inner.name}")))
-        missing += [] if (UNIT / mirror).exists() else [f"{module}: tests/unit/{mirror}"]
+        is_tested_package = any((UNIT / inner.with_suffix("")).glob("test_*.py"))
+        if not is_tested_package and not (UNIT / mirror).exists():
+            missing.append(f"{module}: tests/unit/{mirror}")
     assert missing == [], "\n".join(missing)

@@ -18,7 +18,7 @@ from runtime.wire import frames
 ROOT = Path(__file__).parents[2]
 LISTING = Path(__file__).with_name("protocol.txt")
 
-UNDECLARED = ["job.py", "plan/assignment.py", "plan/worker_spec.py", "wire/messages.py"]
+UNDECLARED = ["job/__init__.py", "plan/assignment.py", "plan/worker_spec.py", "wire/messages.py"]
 """The classes of these files travel too: as pickles, or as the records of a call."""
 
 

@@ -3,7 +3,8 @@
 import pytest
 
 from runtime.errors import ConfigError
-from runtime.job import Entry, JobSpec, RoleSpec, parse_entry
+from runtime.job import Entry, JobSpec, RoleSpec
+from runtime.job.entry_text import parse_entry
 from runtime.job_toml import job_from_table
 from runtime.plan.entries import check_entries
 

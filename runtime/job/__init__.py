@@ -1,13 +1,14 @@
 """Describe a job: its roles, what each role runs and needs, and what happens when a worker dies.
 
 A `JobSpec` is a frozen value. It comes from a `JobBuilder`, from a `job.toml` (`job_toml.py`), or
-from the launcher's command line, and it is validated once, where it is made. `plan/` places it on
-hosts.
+from the launcher's command line. `plan/` places it on hosts.
+
+Begin with `JobSpec` and `RoleSpec` below. `entry_text.py` reads what a role runs, and
+`validation.py` checks a job once, where it is made.
 """
 
 from __future__ import annotations
 
-import re
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields, is_dataclass, replace
@@ -15,10 +16,13 @@ from importlib import import_module
 from typing import Any, Literal
 
 from runtime.base import toml
-from runtime.errors import ConfigError, suggest_name
+from runtime.errors import ConfigError
 
 Kind = Literal["elastic", "simple"]
 Policy = Literal["gang", "one", "never"]
+
+WITNESS = "@witness"
+"""The role of a host that runs no workers, and only votes in the election of the master."""
 
 
 @dataclass(frozen=True)
@@ -314,293 +318,3 @@ def build_actor_infos(role: str, hosts: Sequence[str], spec: RoleSpec | None) ->
         actors.append(actor)
         next_local_rank[host] += 1
     return actors
-
-
-# Entries
-
-# These patterns are compiled at their first use, since the launch of a script needs none of them.
-_DOTTED = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
-_OBJECT = f"{_DOTTED}:{_DOTTED}"
-_QUOTED_OR_ESCAPED = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""
-_SHELL_OPERATOR = r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)"
-
-ENTRY_FORMS = '"pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'
-
-
-def parse_entry(text: str) -> Entry:
-    """Read an entry: "pkg.mod:obj", "pkg.mod.obj", "train.py --x 1" or "-m pkg.mod --x 1".
-
-    Arguments are split as a shell splits them. Raise a `ConfigError` that says what is allowed.
-    """
-    words = _split_entry(text)
-    first = words[0]
-    arguments = tuple(words[1:])
-
-    if first == "-m":
-        if not arguments or not re.fullmatch(_DOTTED, arguments[0]):
-            raise ConfigError(f"entry {text!r}: -m needs the dotted name of a module")
-        return Entry("module", arguments[0], arguments[1:])
-
-    is_path = "/" in first and ":" not in first
-    if is_path or first.endswith((".py", ".pyz", ".pex")):
-        return Entry("script", first, arguments)
-
-    return _parse_object_entry(text, first, arguments)
-
-
-def _split_entry(text: str) -> list[str]:
-    """Split an entry into one or more words, and refuse what only a shell could run."""
-    import shlex
-
-    try:
-        words = shlex.split(text)
-    except ValueError as error:
-        raise ConfigError(f"entry {text!r}: {str(error).lower()}") from None
-    if not words:
-        raise ConfigError(f"entry {text!r} is empty: say {ENTRY_FORMS}")
-
-    unquoted = re.sub(_QUOTED_OR_ESCAPED, "_", text)
-    operator = re.search(_SHELL_OPERATOR, unquoted)
-    if operator:
-        raise ConfigError(
-            f"entry {text!r}: {operator[0]!r} needs a shell, and none runs an entry: "
-            "leave it out, or quote it"
-        )
-    return words
-
-
-def _parse_object_entry(text: str, name: str, arguments: Sequence[str]) -> Entry:
-    """Read the `name` of a function or a class, which is the first word of the entry `text`."""
-    import shlex
-
-    file_and_object = re.fullmatch(r"(?:\./)?(.+)\.py:(\w+)", name)
-    if file_and_object:
-        module = file_and_object[1].replace("/", ".")
-        raise ConfigError(
-            f'entry {text!r}: name the module, not its file: "{module}:{file_and_object[2]}"'
-        )
-
-    if re.fullmatch(_OBJECT, name):
-        target = name
-    elif re.fullmatch(_DOTTED, name) and "." in name:
-        module, _, attribute = name.rpartition(".")
-        target = f"{module}:{attribute}"
-    else:
-        raise ConfigError(f"entry {text!r} is not understood: say {ENTRY_FORMS}")
-
-    if arguments:
-        raise ConfigError(
-            f"entry {text!r}: a function or class takes no arguments here "
-            f"(found {shlex.join(arguments)}); it gets the job's config"
-        )
-    return Entry("object", target)
-
-
-# Validation
-
-ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-IDENTITY_ENV = frozenset(
-    {
-        "RANK",
-        "LOCAL_RANK",
-        "WORLD_SIZE",
-        "LOCAL_WORLD_SIZE",
-        "NODE_RANK",
-        "GROUP_RANK",
-        "GROUP_WORLD_SIZE",
-        "ROLE_NAME",
-        "ROLE_RANK",
-        "ROLE_WORLD_SIZE",
-        "TORCHELASTIC_RESTART_COUNT",
-        "TORCHELASTIC_MAX_RESTARTS",
-        "TORCHELASTIC_RUN_ID",
-        "TORCHELASTIC_ERROR_FILE",
-        "RUNTIME_JOB_ID",
-        "RUNTIME_ROLE",
-        "RUNTIME_ACTOR",
-        "RUNTIME_HOST",
-        "RUNTIME_INCARNATION",
-        "RUNTIME_GLOBAL_RANK",
-        "RUNTIME_GLOBAL_WORLD_SIZE",
-    }
-)
-"""The variables that identify a worker. A job may not set them. Inherited ones are replaced."""
-
-WITNESS = "@witness"
-"""The role of a host that runs no workers, and only votes in the election of the master."""
-_ROLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}")
-_POLICIES: dict[str, tuple[Policy, ...]] = {
-    "elastic": ("gang", "never"),
-    "simple": ("gang", "one", "never"),
-}
-
-
-def validate(job: JobSpec) -> JobSpec:
-    """Return the job if it is valid. Otherwise raise one `ConfigError` that lists all mistakes."""
-    problems = []
-    for role in job.roles.values():
-        problems += find_role_problems(role)
-    problems += find_job_problems(job)
-    raise_problems(problems)
-    return job
-
-
-def raise_problems(problems: list[str], source: str = "") -> None:
-    """Raise a `ConfigError` with a line for each problem, if there is any. `source` is its file."""
-    if problems:
-        prefix = f"{source}: " if source else ""
-        raise ConfigError("\n".join(prefix + problem for problem in problems))
-
-
-def find_role_problems(role: RoleSpec) -> list[str]:
-    """List the mistakes of one role, apart from those that involve other roles."""
-    problems = []
-    looks_like_an_actor = re.search(r"-\d+$", role.name)
-    if looks_like_an_actor or not _ROLE_NAME.fullmatch(role.name):
-        problems.append(
-            f"role {role.name!r}: a role's name is letters, digits, '_', '.' and '-', begins with "
-            "a letter, has at most 64 characters, and does not end in -<number> (instances do)"
-        )
-
-    # The counts can be compared with each other only if all are positive.
-    key_problems = _find_count_problems(role) or _find_shape_problems(role)
-    key_problems += _find_restart_problems(role)
-    for key in ("cpu", "memory", "disk", "accelerator"):
-        amount = getattr(role.resource, key)
-        if not amount >= 0:  # This also refuses NaN.
-            key_problems.append(f"resource.{key} = {amount}: must be 0 or more")
-    problems += [f"roles.{role.name}.{problem}" for problem in key_problems]
-
-    return problems + _find_env_problems(f"roles.{role.name}.env", role.env)
-
-
-def _find_count_problems(role: RoleSpec) -> list[str]:
-    """List the counts of a role that are below 1."""
-    problems = []
-    if role.total < 1:
-        problems.append(f"total = {role.total}: must be at least 1")
-    if role.per_group < 1:
-        problems.append(f"per_group = {role.per_group}: must be at least 1")
-    fewest, most = role.nnodes or (1, 1)
-    if not 1 <= fewest <= most:
-        problems.append(f"nnodes = {fewest}:{most}: must be N or MIN:MAX with 1 <= MIN <= MAX")
-    if role.nproc_per_node is not None and role.nproc_per_node < 1:
-        problems.append(f"nproc_per_node = {role.nproc_per_node}: must be at least 1")
-    return problems
-
-
-def _find_shape_problems(role: RoleSpec) -> list[str]:
-    """List the counts of a role that do not fit each other."""
-    problems = []
-    must_be_multiple = f"must be a multiple of per_group = {role.per_group}"
-    if role.total % role.per_group:
-        problems.append(f"total = {role.total}: {must_be_multiple}")
-
-    per_node = role.nproc_per_node
-    if role.kind != "elastic" or per_node is None:
-        return problems
-    _, nodes = role.nnodes or (1, 1)
-    if role.total != nodes * per_node:
-        problems.append(
-            f"total = {role.total}: "
-            f"must be nnodes * nproc_per_node = {nodes} * {per_node} = {nodes * per_node}"
-        )
-    if per_node % role.per_group:
-        problems.append(f"nproc_per_node = {per_node}: {must_be_multiple}: groups share a host")
-    return problems
-
-
-def _find_restart_problems(role: RoleSpec) -> list[str]:
-    """List the mistakes in a role's restart policy."""
-    problems = []
-    policies = _POLICIES[role.kind]
-    if role.restart.policy not in policies:
-        problems.append(
-            f"restart.policy = {role.restart.policy!r}: "
-            f"a role of kind {role.kind} allows {', '.join(policies)}"
-        )
-    if role.restart.max < 0:
-        problems.append(f"restart.max = {role.restart.max}: must be 0 or more")
-    return problems
-
-
-def _find_env_problems(where: str, env: Mapping[str, str]) -> list[str]:
-    """List the variables that a job may not set, or that a process cannot have."""
-    problems = []
-    for name, value in env.items():
-        if not ENV_NAME.fullmatch(name):
-            problems.append(f"{where}: {name!r} is no name of a variable")
-        elif name in IDENTITY_ENV:
-            problems.append(f"{where}: {name} is set by the launcher and cannot be chosen")
-        elif "\0" in value:
-            problems.append(f"{where}.{name}: a value cannot hold a zero byte")
-    return problems
-
-
-def find_job_problems(job: JobSpec, faulty_roles: frozenset[str] = frozenset()) -> list[str]:
-    """List the mistakes of the job as a whole. The counts of `faulty_roles` are not judged."""
-    problems = _find_env_problems("global_env", job.global_env)
-    if not job.roles and not isinstance(job, OpenJob):
-        problems.append("roles: a job needs at least one role")
-    for key in ("node_num", "device_per_node"):
-        value = getattr(job, key)
-        if value is not None and value < 1:
-            problems.append(f"{key} = {value}: must be at least 1")
-
-    collocated: set[str] = set()
-    for collocation in job.collocations:
-        problems += _find_collocation_problems(job, collocation, collocated, faulty_roles)
-        collocated |= collocation
-
-    if not problems and not faulty_roles:
-        problems += find_device_problems(job)
-    return problems
-
-
-def _find_collocation_problems(
-    job: JobSpec, collocation: frozenset[str], collocated: set[str], faulty_roles: frozenset[str]
-) -> list[str]:
-    """List the mistakes of one collocation. `collocated` has the roles of the earlier ones."""
-    names = sorted(collocation)
-    where = f"collocation {names}"
-    unknown = [name for name in names if name not in job.roles]
-    if unknown:
-        return [
-            f"{where}: no role is called {name!r}{suggest_name(name, job.roles)}; "
-            f"the roles are {', '.join(job.roles)}"
-            for name in unknown
-        ]
-
-    problems = [f"{where}: {name} is collocated twice" for name in names if name in collocated]
-    if len(names) < 2:
-        problems.append(f"{where}: at least two roles are needed")
-
-    group_counts = {}
-    for name in names:
-        role = job.roles[name]
-        group_counts[name] = role.total // max(1, role.per_group)
-    if len(set(group_counts.values())) > 1 and not collocation & faulty_roles:
-        counts = ", ".join(f"{name} has {count}" for name, count in group_counts.items())
-        problems.append(
-            f"{where}: all need the same number of groups (total / per_group), but {counts}"
-        )
-    return problems
-
-
-def find_device_problems(job: JobSpec) -> list[str]:
-    """Report if the roles ask for more devices than the job says that its nodes have."""
-    if job.node_num is None or job.device_per_node is None:
-        return []
-    asked_by_role = {
-        name: role.total * role.resource.accelerator for name, role in job.roles.items()
-    }
-    asked = sum(asked_by_role.values())
-    available = job.node_num * job.device_per_node
-    # Shares such as 1/3 do not add up exactly.
-    if round(asked, 6) <= available:
-        return []
-    detail = ", ".join(f"{name} {amount:g}" for name, amount in asked_by_role.items() if amount)
-    return [
-        f"roles ask for {asked:g} devices ({detail}), but node_num * device_per_node "
-        f"= {job.node_num} * {job.device_per_node} = {available}"
-    ]

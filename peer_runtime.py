@@ -1,5 +1,8 @@
-"""The command `peer-runtime`. It lies outside the package so that it finds ours, even where PYTHONPATH leads to a
-project with a `runtime` of its own."""
+"""Run the command `peer-runtime`.
+
+This file lies outside the package so that it finds ours, even where PYTHONPATH leads to a project
+with a `runtime` of its own.
+"""
 
 import os
 import sys

@@ -147,7 +147,7 @@ class RoleSpec:
 
     @property
     def checks_node(self) -> bool:
-        """Tell whether a worker tests its node first, as those of elastic functions and classes do."""
+        """Tell whether a worker tests its node first. Elastic functions and classes do."""
         return self.kind == "elastic" and self.entry.form == "object" and self.comm_pre_check
 
 

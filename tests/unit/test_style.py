@@ -69,7 +69,7 @@ def has_decorator(node: Function, name: str) -> bool:
 
 
 def nesting(node: ast.AST) -> int:
-    """How deep blocks lie in each other; an elif lies no deeper than its if, functions start anew."""
+    """Return how deep blocks lie in each other. An elif adds no level, and functions restart."""
     deepest = 0
     for field, value in ast.iter_fields(node):
         for child in value if isinstance(value, list) else [value]:
@@ -95,7 +95,8 @@ def body(source: str) -> Function:
 
 
 def test_the_measures_measure() -> None:
-    deep = "def f(a, /, b, *args, c, **kw):\n  '''d'''\n  if a:\n    pass\n  elif b:\n    for x in c:\n      with x: pass"
+    deep = "def f(a, /, b, *args, c, **kw):\n  '''d'''\n  if a:\n    pass\n"
+    deep += "  elif b:\n    for x in c:\n      with x: pass"
     assert (nesting(body(deep)), parameters(body(deep), False)) == (3, 3)
     assert nesting(body("def f():\n  def g():\n    if x: pass\n  return [y for y in x]")) == 0
     assert nesting(body("def f():\n  if a: pass\n  else:\n    if b: pass\n    c()")) == 2

@@ -219,12 +219,12 @@ class _SettingsReader:
             self.problems.append(f"{where}: unknown key{suggestion}; allowed are {', '.join(keys)}")
             return
         try:
-            self.values[section][key] = _convert(value, keys[key], is_variable)
+            self.values[section][key] = _convert_setting(value, keys[key], is_variable)
         except ValueError as error:
             self.problems.append(f"{where} = {value!r}: {error}")
 
 
-def _convert(value: Any, allowed: type | tuple[str, ...], is_variable: bool) -> Any:
+def _convert_setting(value: Any, allowed: type | tuple[str, ...], is_variable: bool) -> Any:
     """Return `value` as its key holds it. Raise `ValueError` with what is allowed."""
     if isinstance(allowed, tuple):
         return parse_choice(value, allowed)

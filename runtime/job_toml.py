@@ -187,7 +187,7 @@ def job_from_toml(text: str, source: str = "job.toml") -> JobSpec:
     `source` names the file in messages, and gives the job its default name. Raise one `ConfigError`
     with a line for each mistake, such as an unknown key, a wrong type or a missing entry.
     """
-    return job_from_table(parse_toml(text, source), [], source)
+    return parse_job_table(parse_toml(text, source), [], source)
 
 
 def job_to_toml(job: JobSpec) -> str:
@@ -195,7 +195,7 @@ def job_to_toml(job: JobSpec) -> str:
     return job.to_toml()
 
 
-def job_from_table(document: Mapping[str, Any], problems: list[str], source: str = "") -> JobSpec:
+def parse_job_table(document: Mapping[str, Any], problems: list[str], source: str = "") -> JobSpec:
     """Build the job that the file `source` describes, or a `JobBuilder` if there is no `source`.
 
     `problems` are mistakes that the caller has found. They are raised with those found here.
@@ -239,8 +239,8 @@ def _add_implied_shares(job: JobSpec) -> JobSpec:
 
     roles = dict(job.roles)
     for name, role in job.roles.items():
-        says_nothing = not role.resource.accelerator and not role.resource.no_device
-        if name in share_by_role and says_nothing:
+        leaves_devices_unset = not role.resource.accelerator and not role.resource.no_device
+        if name in share_by_role and leaves_devices_unset:
             resource = replace(role.resource, accelerator=share_by_role[name], implied=True)
             roles[name] = replace(role, resource=resource)
     return replace(job, roles=roles)

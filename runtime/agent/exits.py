@@ -78,9 +78,11 @@ def add_error_file(death: Death, path: str) -> Death:
         death = replace(death, error=error, step=int(step) if isinstance(step, int) else None)
 
         if "monotonic" in record:
-            return _backdate(death, float(record["monotonic"]))
+            return _backdate_to_error(death, float(record["monotonic"]))
         if "timestamp" in extra_info:
-            return _backdate(death, _estimate_write_time(float(extra_info["timestamp"]), modified))
+            return _backdate_to_error(
+                death, _estimate_write_time(float(extra_info["timestamp"]), modified)
+            )
         return death
     except FileNotFoundError:
         return death
@@ -99,7 +101,7 @@ def _estimate_write_time(timestamp: float, modified: float) -> float:
     return time.monotonic() - (read_wall_clock() - written)
 
 
-def _backdate(death: Death, raised: float) -> Death:
+def _backdate_to_error(death: Death, raised: float) -> Death:
     """Return `death` with the moment at which its error was `raised`, in place of its exit's."""
     if death.host_time is None or raised >= death.host_time:
         return death

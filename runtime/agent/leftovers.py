@@ -80,10 +80,10 @@ class Leftovers:
             if not all(proctable.is_resource_tracker(info.pid) for info in members):
                 trackers_deadline = loop.time() + spawn.TRACKER_S
             await asyncio.sleep(_POLL_S)
-            _reap(members)
+            _reap_members(members)
 
 
-def _reap(members: Sequence[proctable.ProcessInfo]) -> None:
+def _reap_members(members: Sequence[proctable.ProcessInfo]) -> None:
     for info in members:
         with suppress(ChildProcessError):  # Its parent has not exited yet.
             os.waitpid(info.pid, os.WNOHANG)

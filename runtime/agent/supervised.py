@@ -99,7 +99,7 @@ class SupervisedProcess:
             host_time=host_time,
         )
 
-    def has_obeyed(self, death: Death) -> bool:
+    def has_ended_after_stop(self, death: Death) -> bool:
         """Return whether the process raised or died only after the stop had reached it."""
         assert death.host_time is not None
         return self.stopped_at is not None and self.stopped_at <= death.host_time

@@ -133,7 +133,7 @@ class Supervisor(aio.Service):
 
     async def _on_start(self) -> None:
         self.serve(self._send_reports(), "reports")
-        self.serve(self._patrol(), "orphans")
+        self.serve(self._reap_and_enforce_memory_limits(), "orphans")
 
     # -- the desired state ------------------------------------------------------------------------
 
@@ -357,7 +357,7 @@ class Supervisor(aio.Service):
     def _warn(self, text: str) -> None:
         self._send_event(MessageEvent(text))
 
-    async def _patrol(self) -> None:
+    async def _reap_and_enforce_memory_limits(self) -> None:
         """Reap orphans regularly, and kill the workers that exceed their memory limit."""
         while True:
             await asyncio.sleep(_PATROL_INTERVAL_S)
@@ -426,23 +426,26 @@ class Supervisor(aio.Service):
 
         if leftovers_ending is not None and process.dismissed:
             # Whoever has removed a role takes the report to mean that its GPUs are free.
-            reporting = self._tell_master_after(leftovers_ending, process, death)
+            reporting = self._send_exit_report_after(leftovers_ending, process, death)
             self.spawn(reporting, f"report of {death.name}")
         else:
             # A failure is reported at once, since others wait for it. The next start waits for the
             # leftovers instead.
-            await self._tell_master(process, death)
+            await self._send_exit_report(process, death)
 
-    async def _tell_master_after(
+    async def _send_exit_report_after(
         self, leftovers_ending: asyncio.Task[None], process: SupervisedProcess, death: Death
     ) -> None:
         await asyncio.wait([leftovers_ending])
         if not self._has_left:
-            await self._tell_master(process, death)
+            await self._send_exit_report(process, death)
 
-    async def _tell_master(self, process: SupervisedProcess, death: Death) -> None:
+    async def _send_exit_report(self, process: SupervisedProcess, death: Death) -> None:
         report = ReportExit.from_death(
-            process.spec.peer, death, stopped=process.has_obeyed(death), sent=time.monotonic()
+            process.spec.peer,
+            death,
+            stopped=process.has_ended_after_stop(death),
+            sent=time.monotonic(),
         )
         await self._ask(report)
 

@@ -15,8 +15,8 @@ from dataclasses import is_dataclass, replace
 from typing import Any, Self
 
 from runtime.api.torchrun_command import parse_launch_command
-from runtime.job import Entry, JobSpec, role_to_table
-from runtime.job_toml import UNKNOWN_ENTRY, job_from_table
+from runtime.job import Entry, JobSpec, convert_role_to_table
+from runtime.job_toml import UNKNOWN_ENTRY, parse_job_table
 from runtime.launcher.facts import gather_facts
 from runtime.launcher.prepare import build_job
 from runtime.plan import shipping, unused
@@ -59,7 +59,7 @@ class JobBuilder:
             return builder.train(UNKNOWN_ENTRY)
 
         (role,) = job.roles.values()
-        table = role_to_table(role) | {"entry": role.entry}
+        table = convert_role_to_table(role) | {"entry": role.entry}
         if role.nproc_per_node:
             # The total is derived again in `build`, so that it follows a later `.nnodes()`.
             del table["total"]
@@ -76,7 +76,7 @@ class JobBuilder:
         config = _copy_config(table.pop("config", {}), problems)
         table["collocation"] = table["collocation"] + self._expand_collocations_of_all()
         table["roles"] = {name: self._build_role_table(name, problems) for name in self._roles}
-        job = job_from_table(table, problems)
+        job = parse_job_table(table, problems)
         unused.warn_of_resources(job)
         return replace(job, config=config)
 
@@ -107,7 +107,7 @@ class JobBuilder:
 
     def global_env(self, env: Mapping[str, str] | None = None) -> Self:
         """Add environment variables for all workers."""
-        return self._set_job(global_env=_merge(self._job.get("global_env"), env or {}))
+        return self._set_job(global_env=_merge_tables(self._job.get("global_env"), env or {}))
 
     def with_collocation(self, *roles: str) -> Self:
         """Put group i of each of these roles on the same host."""
@@ -271,7 +271,9 @@ class JobBuilder:
             )
         else:
             table = self._roles[self._role]
-            table.update({key: _merge(table.get(key), value) for key, value in values.items()})
+            table.update(
+                {key: _merge_tables(table.get(key), value) for key, value in values.items()}
+            )
         return self
 
     def _switch_to(self, role: str | None) -> Self:
@@ -362,7 +364,7 @@ def _convert_entry(entry: object) -> Entry | str:
     return shipping.make_entry(entry)
 
 
-def _merge(old: Any, new: Any) -> Any:
+def _merge_tables(old: Any, new: Any) -> Any:
     """Add the table `new` to the table `old`. Any other value replaces the old one."""
     if not isinstance(new, Mapping):
         return new

@@ -35,7 +35,7 @@ def add_roles(
     role then stays as it is.
     """
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
-    return run_with_client(partial(_add, request, timeout), "add_roles_async")
+    return run_with_client(partial(_add_roles, request, timeout), "add_roles_async")
 
 
 async def add_roles_async(
@@ -47,7 +47,7 @@ async def add_roles_async(
 ) -> RoleGroup:
     """Start more roles, as `add_roles` does. Cancelling this withdraws a request that waits."""
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
-    return await run_with_client_async(partial(_add, request, timeout))
+    return await run_with_client_async(partial(_add_roles, request, timeout))
 
 
 def remove_role(name: str) -> None:
@@ -57,12 +57,12 @@ def remove_role(name: str) -> None:
     Later calls to its workers raise `PeerLostError`. If the job has no such role, this raises
     `MisuseError`.
     """
-    run_with_client(partial(_remove, name), "remove_role_async")
+    run_with_client(partial(_remove_role, name), "remove_role_async")
 
 
 async def remove_role_async(name: str) -> None:
     """Remove a role, as `remove_role` does. If this is cancelled, the role is removed anyway."""
-    await run_with_client_async(partial(_remove, name))
+    await run_with_client_async(partial(_remove_role, name))
 
 
 def build_add_request(
@@ -96,13 +96,13 @@ def _pickle_program(job: JobSpec) -> bytes:
     return pickle.dumps((replace(job, roles=roles, config=config), shipping.get_import_path()))
 
 
-async def _add(request: AddRoles, timeout: float | None, client: ControlClient) -> RoleGroup:
+async def _add_roles(request: AddRoles, timeout: float | None, client: ControlClient) -> RoleGroup:
     await client.ask(request, timeout)
     await client.refresh()
     return RoleGroup(roles=[role.name for role in request.roles])
 
 
-async def _remove(name: str, client: ControlClient) -> None:
+async def _remove_role(name: str, client: ControlClient) -> None:
     if not isinstance(name, str):
         raise MisuseError(f"remove_role takes the name of a role, not {name!r:.60}")
     is_own_role = await client.ask(RemoveRole(name))

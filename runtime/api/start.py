@@ -28,7 +28,7 @@ from runtime.status.report import Outcome, format_failure_box
 logger = logging.getLogger(__name__)
 
 STOP_REASON = "stopped by a program"
-_UNNAMED = "job"
+_DEFAULT_JOB_NAME = "job"
 """The name of a job that its builder has not named."""
 _FAILURE_BOX_WIDTH = 100
 
@@ -163,7 +163,7 @@ def _prepare_job(job: object, name: str | None) -> JobSpec:
             "On purpose: runtime.add_roles(), or the command `peer-runtime launch`"
         )
     if not name:
-        name = program.find_name() if job.name == _UNNAMED else job.name
+        name = program.find_name() if job.name == _DEFAULT_JOB_NAME else job.name
     try:
         return replace(job, name=str(name), config=shipping.pickle_for_workers(job.config))
     except ValueError as error:

@@ -13,7 +13,7 @@ from runtime.launcher.options import LaunchOptions, parse_options
 
 logger = logging.getLogger(__name__)
 
-_LAUNCHER = (
+_LAUNCHER_PATTERN = (
     r"torchrun|dlrover-run|peer-runtime launch"
     r"|python[\d.]* -m (torch\.distributed\.run|runtime\.launch)"
 )
@@ -85,7 +85,7 @@ def _drop_launcher(words: list[str], command: str) -> list[str]:
     """Return the words after those that name the launcher, which are one, two or three."""
     program = os.path.basename(words[0]) if words else ""
     beginning = " ".join([program, *words[1:3]]) + " "
-    match = re.match(f"({_LAUNCHER}) ", beginning)
+    match = re.match(f"({_LAUNCHER_PATTERN}) ", beginning)
     if match is None:
         raise ConfigError(
             f"{command!r} must begin with torchrun or python -m torch.distributed.run"

@@ -21,7 +21,7 @@ _FOREVER_S = 1e9
 """A timeout of this length, about 30 years, counts as no timeout. Timers overflow beyond it."""
 _MAX_METADATA_BYTES = 1 << 16
 
-_SIZE = r"(?P<number>[0-9]+\.?[0-9]*) *(?:(?P<prefix>[KMGT])(?P<binary>I)?)?B?"
+_SIZE_PATTERN = r"(?P<number>[0-9]+\.?[0-9]*) *(?:(?P<prefix>[KMGT])(?P<binary>I)?)?B?"
 _EXPONENT_BY_PREFIX = {None: 0, "K": 1, "M": 2, "G": 3, "T": 4}
 
 
@@ -89,7 +89,7 @@ def parse_size(text: str, *, gb_is_decimal: bool = False) -> int:
     "GB" means 2**30 bytes, as it does for memory. With `gb_is_decimal` it means 10**9, as it does
     for the files of Hugging Face's libraries. "GiB" always means 2**30.
     """
-    size = re.fullmatch(_SIZE, text.strip().upper())
+    size = re.fullmatch(_SIZE_PATTERN, text.strip().upper())
     if size is None:
         raise ValueError("must be a size such as 8GB or 512MiB, or a number of bytes")
     is_decimal = gb_is_decimal and not size["binary"]

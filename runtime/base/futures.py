@@ -26,8 +26,8 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # The keys of `SafeFuture._decisions`, and the marks that may stand under them.
-_START = "start"
-_OUTCOME = "outcome"
+_START_DECISION = "start"
+_OUTCOME_DECISION = "outcome"
 _RUNNING = object()
 _CANCELLED = (None, None)
 """It has the shape of a result of None, and is told from one by identity."""
@@ -55,21 +55,21 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def done(self) -> bool:
         """Tell whether the future has a result or an error, or was cancelled."""
-        return _OUTCOME in self._decisions
+        return _OUTCOME_DECISION in self._decisions
 
     def cancelled(self) -> bool:
         """Tell whether the future was cancelled."""
-        return self._decisions.get(_OUTCOME) is _CANCELLED
+        return self._decisions.get(_OUTCOME_DECISION) is _CANCELLED
 
     def running(self) -> bool:
         """Tell whether an executor has begun the work. For a call's future this is never true."""
-        return self._decisions.get(_START) is _RUNNING and not self.done()
+        return self._decisions.get(_START_DECISION) is _RUNNING and not self.done()
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise the error."""
-        if _OUTCOME not in self._decisions:
+        if _OUTCOME_DECISION not in self._decisions:
             self._wait(timeout)
-        outcome = self._decisions[_OUTCOME]
+        outcome = self._decisions[_OUTCOME_DECISION]
         if outcome[1] is None and outcome is not _CANCELLED:
             return outcome[0]  # type: ignore[no-any-return]
         try:
@@ -79,11 +79,11 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Wait until the future is done, and return its error or None."""
-        if _OUTCOME not in self._decisions:
+        if _OUTCOME_DECISION not in self._decisions:
             self._wait(timeout)
         if self.cancelled():
             raise CancelledError
-        return self._decisions[_OUTCOME][1]  # type: ignore[no-any-return]
+        return self._decisions[_OUTCOME_DECISION][1]  # type: ignore[no-any-return]
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         """Call `callback(future)` when the future is done, or at once if it is done already.
@@ -107,7 +107,7 @@ class SafeFuture(concurrent.futures.Future[T]):
         """Set the result or the error. Return False if the future was done or cancelled before."""
         outcome = (value, error)
         try:
-            if self._decisions.setdefault(_OUTCOME, outcome) is not outcome:
+            if self._decisions.setdefault(_OUTCOME_DECISION, outcome) is not outcome:
                 return False
             self._announce()
         except BaseException:  # a signal
@@ -128,7 +128,7 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def set_running_or_notify_cancel(self) -> bool:
         """Mark the work as begun, as executors do. Return False if it was cancelled."""
-        if self._decisions.setdefault(_START, _RUNNING) is _RUNNING:
+        if self._decisions.setdefault(_START_DECISION, _RUNNING) is _RUNNING:
             return True
         self._finish_cancel()
         return False
@@ -193,17 +193,17 @@ class SafeFuture(concurrent.futures.Future[T]):
         wake = woken.put
         self._wakers.append(wake)
         try:
-            if _OUTCOME not in self._decisions:
-                _sleep(woken, seconds)
+            if _OUTCOME_DECISION not in self._decisions:
+                _wait_until_woken(woken, seconds)
         finally:
             self._wakers.remove(wake)
-        return _OUTCOME in self._decisions
+        return _OUTCOME_DECISION in self._decisions
 
     def _decide_cancel(self) -> bool:
         """Record the cancellation, unless the work has begun or ended. Return whether it stands."""
-        if self._decisions.setdefault(_START, _CANCELLED) is _RUNNING:
+        if self._decisions.setdefault(_START_DECISION, _CANCELLED) is _RUNNING:
             return False
-        return self._decisions.setdefault(_OUTCOME, _CANCELLED) is _CANCELLED
+        return self._decisions.setdefault(_OUTCOME_DECISION, _CANCELLED) is _CANCELLED
 
     def _finish_cancel(self) -> None:
         if self._decide_cancel():
@@ -244,7 +244,7 @@ class SafeFuture(concurrent.futures.Future[T]):
         for waiter in waiters:
             if self.cancelled():
                 notify = waiter.add_cancelled
-            elif self._decisions[_OUTCOME][1] is None:
+            elif self._decisions[_OUTCOME_DECISION][1] is None:
                 notify = waiter.add_result
             else:
                 notify = waiter.add_exception
@@ -278,7 +278,9 @@ def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:
 
     if is_main_thread() and pending[0]._hand_to_loop(finish):
         decide()
-        _sleep(finished, _HANDOVER_TIMEOUT_S)  # Callers expect the callbacks to have run.
+        _wait_until_woken(
+            finished, _HANDOVER_TIMEOUT_S
+        )  # Callers expect the callbacks to have run.
     else:
         try:
             finish()
@@ -312,7 +314,7 @@ def wait_for_all(
             future._wakers.append(note_done)
             if future.done():
                 note_done(future)
-        return _sleep(woken, timeout)
+        return _wait_until_woken(woken, timeout)
     finally:
         for future in futures:
             if note_done in future._wakers:
@@ -324,7 +326,7 @@ def wait_for_any(futures: Sequence[SafeFuture[Any]], timeout: float | None = Non
     return wait_for_all(futures, timeout, or_until=SafeFuture.done)
 
 
-def _sleep(woken: SimpleQueue[object], seconds: float | None) -> bool:
+def _wait_until_woken(woken: SimpleQueue[object], seconds: float | None) -> bool:
     """Wait until something is put into `woken`. False if the time ran out."""
     if seconds is not None:
         seconds = max(0.0, min(seconds, threading.TIMEOUT_MAX))

@@ -175,9 +175,9 @@ def _apply_split(runs: list[range], split: Split) -> list[range]:
     kept: list[range] = []
     for number in range(split.sections):
         section = _chunk(positions, split.sections, number)
-        wanted = _chunk(section, split.parts, split.part)
+        part_range = _chunk(section, split.parts, split.part)
         for run, run_start in zip(runs, run_starts, strict=False):
-            found = run[max(0, wanted.start - run_start) : max(0, wanted.stop - run_start)]
+            found = run[max(0, part_range.start - run_start) : max(0, part_range.stop - run_start)]
             if found and kept and kept[-1].stop == found.start:
                 kept[-1] = range(kept[-1].start, found.stop)
             elif found:

@@ -7,17 +7,17 @@ import os
 import threading
 from contextlib import ExitStack
 
-_MEMORY = "free some memory, or raise the container's limit, `ulimit -v` or vm.max_map_count"
-_TASKS = "raise `ulimit -u`, `ulimit -v` or the container's limit of pids"
-_ADVICE = {
+_MEMORY_ADVICE = "free some memory, or raise the container's limit, `ulimit -v` or vm.max_map_count"
+_TASK_LIMIT_ADVICE = "raise `ulimit -u`, `ulimit -v` or the container's limit of pids"
+_ADVICE_BY_ERRNO = {
     errno.EMFILE: "raise `ulimit -n`",
     errno.ETOOMANYREFS: "raise `ulimit -n`",
     errno.ENFILE: "raise the host's fs.file-max",
-    errno.ENOMEM: _MEMORY,
-    errno.ENOBUFS: _MEMORY,
+    errno.ENOMEM: _MEMORY_ADVICE,
+    errno.ENOBUFS: _MEMORY_ADVICE,
     errno.ENOSPC: "free some memory or disk space, or raise the container's limit",
     errno.EFBIG: "raise `ulimit -f`",
-    errno.EAGAIN: _TASKS,
+    errno.EAGAIN: _TASK_LIMIT_ADVICE,
     errno.ENOSYS: "the kernel lacks a system call, or the container's seccomp profile forbids it",
 }
 
@@ -25,11 +25,11 @@ _ADVICE = {
 def explain(error: BaseException) -> str:
     """Return the text of `error`, with the limit to raise if one was reached."""
     if isinstance(error, MemoryError):
-        return f"out of memory: {_MEMORY}"
+        return f"out of memory: {_MEMORY_ADVICE}"
     # ZeroMQ's errors have a number too, but are no `OSError`s.
     number = getattr(error, "errno", None)
-    if number in _ADVICE:
-        return f"{error}: {_ADVICE[number]}"
+    if number in _ADVICE_BY_ERRNO:
+        return f"{error}: {_ADVICE_BY_ERRNO[number]}"
     if isinstance(error, OSError | ThreadLimitError):
         return str(error)
     return f"{type(error).__name__}: {error}"
@@ -56,4 +56,6 @@ def start_thread(thread: threading.Thread) -> None:
     try:
         thread.start()
     except RuntimeError as error:
-        raise ThreadLimitError(f"cannot start the thread {thread.name}: {_TASKS}") from error
+        raise ThreadLimitError(
+            f"cannot start the thread {thread.name}: {_TASK_LIMIT_ADVICE}"
+        ) from error

@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 
 PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 """The folder of this package. A frame whose file lies elsewhere is not ours."""
-_SUSPENDABLE = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+_SUSPENDABLE_CODE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 def find_name() -> str:
@@ -97,7 +97,7 @@ def walk_errors(first: BaseException | None) -> Iterator[BaseException]:
 
 def _clear_if_finished(frame: FrameType) -> None:
     # Clearing the frame of a generator or coroutine that is only suspended would close it.
-    if frame.f_code.co_flags & _SUSPENDABLE:
+    if frame.f_code.co_flags & _SUSPENDABLE_CODE_FLAGS:
         return
     with suppress(RuntimeError):  # The frame still runs.
         frame.clear()

@@ -79,7 +79,7 @@ class CycleDetector:
 
         name = self._name_handler(call)
         is_queued = blocker is not call
-        if is_queued and _identify(blocker) == initiator and call in self._sync_limit:
+        if is_queued and _make_global_call_id(blocker) == initiator and call in self._sync_limit:
             cycle = " -> ".join([*path, name])
             reason = (
                 f"a cycle of plain handlers that wait for each other: {cycle}; plain handlers run "
@@ -115,7 +115,7 @@ class CycleDetector:
             self._schedule_check(holder, FIRST_PROBE_DELAY_S)
             return
         if len(self._sync_limit):
-            self._send_probes(call, _identify(call), [self._name_handler(call)])
+            self._send_probes(call, _make_global_call_id(call), [self._name_handler(call)])
         self._schedule_check(call, min(2 * last_delay_s, MAX_PROBE_DELAY_S))
 
     def _send_probes(self, handler: IncomingCall, initiator: str, path: list[str]) -> None:
@@ -130,6 +130,6 @@ class CycleDetector:
         return f"{self._owner}.{call.method.name}"[:_MAX_NAME_LENGTH]
 
 
-def _identify(call: IncomingCall) -> str:
+def _make_global_call_id(call: IncomingCall) -> str:
     """Return an id for `call` that is unique in the job, since no caller uses a call id twice."""
     return f"{call.link.peer} {call.id}"

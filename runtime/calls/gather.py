@@ -80,7 +80,7 @@ def build_group_error(
     descriptions = []
     for index, error in sorted(errors.items()):
         info = members[index]
-        cause = _summarize(error)
+        cause = _summarize_error(error)
         description = cause
         if isinstance(error, PeerLostError):
             cause = error.cause
@@ -101,7 +101,7 @@ def build_group_error(
     )
 
 
-def _summarize(error: Exception) -> str:
+def _summarize_error(error: Exception) -> str:
     """Return the first line of an error's message, without the origin of a remote error."""
     message = summarize_remote_error(error) if isinstance(error, RemoteError) else str(error)
     return message.partition("\n")[0]

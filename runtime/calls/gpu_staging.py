@@ -23,7 +23,7 @@ Stage = Callable[[Sequence[Buffer], bool], Sequence[Buffer]]
 Staging = Future[Sequence[Buffer]]
 """The future of the staged copies of all GPU tensors in one payload."""
 
-_THREADS = 8
+_COPY_WAITER_THREADS = 8
 """The threads that wait for copies. With one, a busy CUDA stream would hold up an idle one."""
 
 
@@ -49,7 +49,7 @@ class PayloadStager:
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
-        self._runner = ThreadRunner("gpu-copies", threads=_THREADS)
+        self._runner = ThreadRunner("gpu-copies", threads=_COPY_WAITER_THREADS)
 
     def stage(self, buffers: Sequence[Any], broadcast: bool) -> list[Buffer]:
         """Return copies of `buffers`, with a `PendingBuffer` in place of each `GpuCopy`."""

@@ -112,7 +112,7 @@ def rpc(
     # A bare `@rpc` gets a function that its module does not have yet. `@rpc(stub)` gets one that
     # it has. A class is passed on only to be refused.
     if callable(name) and stub is None and (inspect.isclass(name) or _look_up(name) is not name):
-        return _mark(name, RpcOptions(_get_function_name(name)))
+        return _mark_as_rpc(name, RpcOptions(_get_function_name(name)))
 
     if not callable(name) and name is not None and (not isinstance(name, str) or not name):
         raise MisuseError(f"@rpc({name!r}): the name must be a text that is not empty")
@@ -130,7 +130,7 @@ def rpc(
         if not thread:
             _check_fit_for_loop(function, concurrency)
         rpc_name = _get_function_name(function) if name is None else get_rpc_name(name)
-        return _mark(function, RpcOptions(rpc_name, export, concurrency, pickle, thread))
+        return _mark_as_rpc(function, RpcOptions(rpc_name, export, concurrency, pickle, thread))
 
     return decorate
 
@@ -140,7 +140,7 @@ def peer_loop_rpc(name: str) -> Callable[[F], F]:
 
     It runs on the peer loop, so it must not block, import, unpickle or start CUDA.
     """
-    return lambda function: _mark(function, PeerLoopRpcOptions(name, thread=False))
+    return lambda function: _mark_as_rpc(function, PeerLoopRpcOptions(name, thread=False))
 
 
 def set_export_listener(listener: Callable[[Callable[..., Any]], None] | None) -> None:
@@ -161,7 +161,7 @@ def set_export_listener(listener: Callable[[Callable[..., Any]], None] | None) -
             listener(function)
 
 
-def _mark(function: F, options: RpcOptions) -> F:
+def _mark_as_rpc(function: F, options: RpcOptions) -> F:
     """Record `options` on `function`, export it if that is automatic, and return it."""
     if inspect.isclass(function):
         raise MisuseError(

@@ -40,7 +40,7 @@ class StreamOffset(NamedTuple):
     bytes: int
 
 
-_START = StreamOffset(0, 0)
+_START_OFFSET = StreamOffset(0, 0)
 
 
 class _BufferedItem(NamedTuple):
@@ -88,7 +88,7 @@ class StreamBuffer(Generic[T]):
     # -- for the sources ------------------------------------------------------------------------
 
     def put(
-        self, item: Any, source: StreamSource | None = None, offset: StreamOffset = _START
+        self, item: Any, source: StreamSource | None = None, offset: StreamOffset = _START_OFFSET
     ) -> None:
         """Add an item, unless the buffer is closed. Any thread may call this."""
         if not self._is_closed:
@@ -217,8 +217,8 @@ class StreamSource:
         self._return_exceptions = return_exceptions
         self._caller = buffer.endpoint.caller
         self._clock = buffer.endpoint.mailbox.loop.time
-        self._received = _START
-        self._taken = _START
+        self._received = _START_OFFSET
+        self._taken = _START_OFFSET
         self._opening_call: OutgoingCall | None = None
         self._pending_call: OutgoingCall | None = None
         """The call for items that has no answer yet: the opening one, or one of `NEXT_ITEMS`."""

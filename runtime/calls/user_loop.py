@@ -66,8 +66,8 @@ class UserLoop(_Base):
         self._turn_lock = threading.Lock()
         self.is_lent = False
         """True if another thread has borrowed the loop, or is about to."""
-        self._given_back = threading.Event()
-        self._given_back.set()
+        self._loop_returned = threading.Event()
+        self._loop_returned.set()
         self._has_stopped_for_borrower = False
         """True if the own thread has stopped the loop for a borrower, and not for the user."""
         self._thread_start_lock = threading.Lock()
@@ -230,7 +230,7 @@ class UserLoop(_Base):
             yield
             return
         try:
-            self._given_back.clear()
+            self._loop_returned.clear()
             self.is_lent = True
             _Base.call_soon_threadsafe(self, self._stop_for_borrower)
             with self._take_turn():
@@ -238,7 +238,7 @@ class UserLoop(_Base):
         finally:
             self._was_borrowed = True
             self.is_lent = False
-            self._given_back.set()
+            self._loop_returned.set()
 
     @contextmanager
     def _take_turn(self) -> Iterator[None]:
@@ -273,7 +273,7 @@ class UserLoop(_Base):
         """Run the loop whenever it is not lent, until it is shut down."""
         asyncio.set_event_loop(self)
         while not self._is_shut_down:
-            self._given_back.wait()
+            self._loop_returned.wait()
             with self._take_turn():
                 if not self.is_lent and not self._is_shut_down:
                     self._run_one_turn()

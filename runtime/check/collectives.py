@@ -11,14 +11,14 @@ import torch.distributed as dist
 from runtime.errors import RuntimeFault
 
 _MIB = 1 << 20
-_SIZES = {
+_TENSOR_BYTES_BY_DEVICE = {
     "cuda": (_MIB, 4 * _MIB, 16 * _MIB, 64 * _MIB, 256 * _MIB),
     "cpu": (_MIB, 4 * _MIB, 16 * _MIB),
 }
-_ROUNDS = 5
+_TIMED_ROUNDS = 5
 _LONG_ENOUGH_S = 0.05
 """When one all-reduce takes this long, no larger one is tried: a slow network must not time out."""
-_PERIOD = 1021
+_VALUE_PERIOD = 1021
 """The values repeat after a prime number of elements, so that a misplaced chunk shows."""
 
 
@@ -29,8 +29,8 @@ def measure_all_reduce() -> dict[str, Any]:
         # The runtime has chosen the device, and that choice is under test, too.
         device = torch.device("cuda", torch.cuda.current_device())
 
-    for size in _SIZES[device.type]:
-        tensor = _allocate(size, device)
+    for size in _TENSOR_BYTES_BY_DEVICE[device.type]:
+        tensor = _allocate_tensor(size, device)
         _check_all_reduce(tensor)  # also the warm-up: NCCL connects and allocates at the first use
         seconds = _time_all_reduce(tensor)
         measured_bytes = tensor.nbytes
@@ -39,19 +39,19 @@ def measure_all_reduce() -> dict[str, Any]:
             break
 
     # Jobs all-reduce flags and metrics on the CPU. In a group of GPUs, gloo carries those.
-    _check_all_reduce(_allocate(_MIB, torch.device("cpu")))
+    _check_all_reduce(_allocate_tensor(_MIB, torch.device("cpu")))
     return {"device": str(device), "bytes": measured_bytes, "seconds": seconds}
 
 
-def _allocate(size: int, device: torch.device) -> torch.Tensor:
-    rows = size // (_PERIOD * torch.float32.itemsize)
-    return torch.empty(rows, _PERIOD, dtype=torch.float32, device=device)
+def _allocate_tensor(size: int, device: torch.device) -> torch.Tensor:
+    rows = size // (_VALUE_PERIOD * torch.float32.itemsize)
+    return torch.empty(rows, _VALUE_PERIOD, dtype=torch.float32, device=device)
 
 
 def _check_all_reduce(tensor: torch.Tensor) -> None:
     """Sum small whole numbers, which is exact in any order, and check every element."""
     ranks = dist.get_world_size()
-    pattern = torch.arange(_PERIOD, dtype=torch.float32).to(tensor.device)
+    pattern = torch.arange(_VALUE_PERIOD, dtype=torch.float32).to(tensor.device)
     tensor.copy_(pattern + _compute_contribution(dist.get_rank()))
     dist.all_reduce(tensor)
 
@@ -73,10 +73,10 @@ def _time_all_reduce(tensor: torch.Tensor) -> float:
     _synchronize(tensor.device)
 
     began = time.perf_counter()
-    for _ in range(_ROUNDS):
+    for _ in range(_TIMED_ROUNDS):
         dist.all_reduce(tensor)
     _synchronize(tensor.device)
-    seconds = (time.perf_counter() - began) / _ROUNDS
+    seconds = (time.perf_counter() - began) / _TIMED_ROUNDS
 
     # All ranks need the same number, or they would disagree on whether to go on.
     slowest = torch.tensor([seconds], dtype=torch.float32).to(tensor.device)

@@ -23,10 +23,10 @@ from runtime.errors import ConfigError
 from runtime.launcher import slurm
 from runtime.launcher.facts import gather_facts
 
-_FAILED = 1
-_USAGE = 2
+_EXIT_FAILED = 1
+_EXIT_USAGE = 2
 _REPORT_FORMAT = 1
-_WIDEST = 120
+_MAX_TABLE_WIDTH = 120
 
 
 def run(arguments: argparse.Namespace) -> int:
@@ -36,7 +36,7 @@ def run(arguments: argparse.Namespace) -> int:
     except ConfigError as error:
         for line in str(error).splitlines():
             _log_progress(f"error: {line}")
-        return _USAGE
+        return _EXIT_USAGE
     if surveyor is None:
         return 0
 
@@ -50,13 +50,13 @@ def run(arguments: argparse.Namespace) -> int:
         code = 128 + stopped_by
     else:
         summary = table.summarize(findings)
-        code = _FAILED if has_failed(findings) else 0
+        code = _EXIT_FAILED if has_failed(findings) else 0
 
     if arguments.json:
         report = _make_report(surveyor.survey, findings, summary, code, seconds)
         _print(json.dumps(report, indent=2) + "\n")
     else:
-        width = min(shutil.get_terminal_size((_WIDEST, 0)).columns, _WIDEST)
+        width = min(shutil.get_terminal_size((_MAX_TABLE_WIDTH, 0)).columns, _MAX_TABLE_WIDTH)
         _print(f"{table.render(findings, width)}\n{summary} ({seconds:.0f} s)\n")
     return code
 

@@ -30,7 +30,7 @@ _SAME_ENVIRONMENT = (
     "machine. Install them there, or name another interpreter with --python."
 )
 _CPU_BUILD = "Install a build of torch with CUDA; pytorch.org/get-started has the command."
-_DRIVER = (
+_GPU_DRIVER_ADVICE = (
     "Run `nvidia-smi` there. The CUDA version that it shows must have at least the major number of "
     "torch's: update the driver, or install a torch for an older CUDA. Reboot after an update."
 )
@@ -144,7 +144,7 @@ def _judge_no_gpus(host: str, software: Software, others_have_gpus: bool) -> Fin
         text = (
             f"the host has {software.launcher_gpus}, but torch can use none: {software.cuda_error}"
         )
-        return finding(Status.FAILED, text, _DRIVER if software.cuda else _CPU_BUILD)
+        return finding(Status.FAILED, text, _GPU_DRIVER_ADVICE if software.cuda else _CPU_BUILD)
     if software.pci_gpus and software.mask is None:
         text = f"the host has {software.pci_gpus}, but no driver gives this job access to them"
         return finding(Status.FAILED, text, _NO_ACCESS)

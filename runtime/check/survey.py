@@ -50,7 +50,7 @@ class Surveyor:
         self._dialling = build_dial_settings(
             with_job, hosts, facts, read_config(options.config_file)
         )
-        self._counted_gpus: dict[str, int] = {}
+        self._gpu_count_by_host: dict[str, int] = {}
 
         self.survey = Survey([])
         for host in hosts:
@@ -89,11 +89,11 @@ class Surveyor:
             if host.name in hellos:
                 hello = hellos[host.name]
                 host.versions = Versions(hello.python, hello.torch or "", hello.runtime)
-                self._counted_gpus[host.name] = hello.gpu_count
+                self._gpu_count_by_host[host.name] = hello.gpu_count
 
     async def _test_alone(self, host: HostRecord) -> None:
         """Inspect one host, and then run an all-reduce within it."""
-        ranks = max(_FEWEST_RANKS, _limit_to_slots(host, self._counted_gpus[host.name]))
+        ranks = max(_FEWEST_RANKS, _limit_to_slots(host, self._gpu_count_by_host[host.name]))
         inspection = self._make_job(jobs.INSPECT, {host.name: ranks})
         host.inspection = inspection.record
         await inspection.run()

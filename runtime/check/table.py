@@ -95,7 +95,7 @@ def _make_rows(findings: Sequence[Finding], host_count: int) -> list[_Row]:
 
     rows = []
     for group in groups[:_MAX_ROWS]:
-        rows.append(_make_row(group, _describe(group), host_count))
+        rows.append(_make_row(group, _describe_findings(group), host_count))
     rest = list(chain.from_iterable(groups[_MAX_ROWS:]))
     if rest:
         rows.append(_make_row(rest, f"{len(rest)} more; --json has the details", host_count))
@@ -111,7 +111,7 @@ def _make_row(group: Sequence[Finding], details: str, host_count: int) -> _Row:
     return _Row(group[0].check, word, hosts, details)
 
 
-def _describe(group: Sequence[Finding]) -> str:
+def _describe_findings(group: Sequence[Finding]) -> str:
     """Join the text that these findings share and the range of their values."""
     # The text may quote another host's program, which must not steer the terminal.
     text = "".join(letter if letter.isprintable() else " " for letter in group[0].text)

@@ -210,12 +210,12 @@ def _check_bits(
     actual: Mapping[str, torch.Tensor], expected: Tensors, device: torch.device, when: str
 ) -> None:
     """Raise `RuntimeFault` unless all tensors are on `device` and have the expected bits."""
-    for name, wanted in expected.items():
+    for name, expected_tensor in expected.items():
         tensor = actual[name]
         if tensor.device != device:
             raise RuntimeFault(f"{when}, a {name} tensor is on {tensor.device}, not on {device}")
-        if tensor.dtype != wanted.dtype or not torch.equal(
-            _view_as_bytes(tensor), _view_as_bytes(wanted)
+        if tensor.dtype != expected_tensor.dtype or not torch.equal(
+            _view_as_bytes(tensor), _view_as_bytes(expected_tensor)
         ):
             raise RuntimeFault(f"{when}, a {name} tensor has other bits than before")
 

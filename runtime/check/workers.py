@@ -23,7 +23,7 @@ from runtime.control.public import barrier
 from runtime.errors import RuntimeFault
 from runtime.worker.identity import current_worker
 
-_CALLS = 20
+_CALL_COUNT = 20
 _PAYLOAD_BYTES = 1 << 20
 
 INSPECTION_STEPS = (
@@ -92,7 +92,7 @@ def _time_calls() -> dict[str, Any]:
         raise RuntimeFault("a call returned other bytes than were sent")
 
     durations = []
-    for number in range(_CALLS):
+    for number in range(_CALL_COUNT):
         began = time.perf_counter()
         _call_echo(number).result()
         durations.append(time.perf_counter() - began)

@@ -65,7 +65,7 @@ class DeviceMemory:
         self._contested: set[tuple[Any, int]] | None = None
         self._claimed_bytes = Counter[tuple[Any, int]]()
         """The claimed bytes of each storage, by its device and address."""
-        self._starts: set[tuple[Any, int]] = set()
+        self._claimed_addresses: set[tuple[Any, int]] = set()
 
     def claim(self, local: Any, leaf: Mapping[str, Any]) -> None:
         """Note that the saved tensor `leaf` belongs where `local` is."""
@@ -77,8 +77,8 @@ class DeviceMemory:
         start = local.data_ptr()
         end = start + (last_element + 1) * local.element_size()
         self._claims[local.device].append((start, end, (start, local.stride(), leaf)))
-        if (local.device, start) not in self._starts:  # tied tensors count once
-            self._starts.add((local.device, start))
+        if (local.device, start) not in self._claimed_addresses:  # tied tensors count once
+            self._claimed_addresses.add((local.device, start))
             self._claimed_bytes[local.device, local.untyped_storage().data_ptr()] += local.nbytes
 
     def is_borrowed(self, local: Any) -> bool:
@@ -196,8 +196,8 @@ def can_be_filled(tensor: Any) -> bool:
     """Tell whether an object's tensor is of a kind that can stand for a newly read one."""
     if is_sharded(tensor):
         return True
-    is_plain = type(tensor).__name__ in ("Tensor", "Parameter") and not tensor.is_nested
-    if not is_plain or str(tensor.layout) != "torch.strided":
+    is_ordinary_tensor = type(tensor).__name__ in ("Tensor", "Parameter") and not tensor.is_nested
+    if not is_ordinary_tensor or str(tensor.layout) != "torch.strided":
         return False
     return not (tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or _is_freed(tensor))
 

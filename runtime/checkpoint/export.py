@@ -23,7 +23,7 @@ from runtime.errors import CheckpointError, MisuseError, join_names
 
 log = logging.getLogger(__name__)
 
-_WRAPPERS = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
+_WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
 _DDP_PREFIX = "module."
 _PEFT_PREFIX = "base_model.model."
@@ -269,8 +269,8 @@ class Export:
 def _join_keys(keys: Iterable[Any]) -> str:
     """Name a tensor by its keys, with dots between and without the wrappers of modules."""
     *modules, last = ".".join(map(str, keys)).split(".")
-    plain_modules = [word for word in modules if word not in _WRAPPERS]
-    return ".".join([*plain_modules, last]) or "tensor"
+    unwrapped_modules = [word for word in modules if word not in _WRAPPER_MODULE_NAMES]
+    return ".".join([*unwrapped_modules, last]) or "tensor"
 
 
 def _drop_tied(

@@ -40,7 +40,7 @@ class MisfitError(Exception):
     """What was saved does not fit the state that it is restored into."""
 
 
-class NotPlainError(Exception):
+class NeedsBlobError(Exception):
     """A node has tensors or arrays in it."""
 
 
@@ -78,27 +78,27 @@ def decode_key(node: Any) -> Any:
     return _FROM_TEXT[kind](content)
 
 
-def decode_plain(node: Any) -> Any:
-    """Return the value of a node that needs no other blob, or raise `NotPlainError`."""
+def decode_inline_value(node: Any) -> Any:
+    """Return the value of a node that needs no other blob, or raise `NeedsBlobError`."""
     if isinstance(node, list):
-        return list(node) if is_flat_list(node) else list(map(decode_plain, node))
+        return list(node) if is_flat_list(node) else list(map(decode_inline_value, node))
     if not isinstance(node, dict):
         return node
     kind, content = next(iter(node.items()))
     if kind in DICTS:
         result = make_dict(node)
         for key, item in content:
-            result[decode_key(key)] = decode_plain(item)
+            result[decode_key(key)] = decode_inline_value(item)
         return result
     if kind == "tuple":
-        return tuple(decode_plain(content))
+        return tuple(decode_inline_value(content))
     if kind == "deque":
-        return deque(decode_plain(content), node["maxlen"])
+        return deque(decode_inline_value(content), node["maxlen"])
     if kind == "set":
         return set(decode_key(node))
     if kind in _FROM_TEXT:
         return _FROM_TEXT[kind](content)
-    raise NotPlainError(kind)
+    raise NeedsBlobError(kind)
 
 
 def make_dict(node: dict[str, Any]) -> Any:

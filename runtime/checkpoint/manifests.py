@@ -29,7 +29,7 @@ log = logging.getLogger(__name__)
 
 _FILE_TEMPLATE = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
 """A manifest's file: JSON whose second line is the manifest, and whose first has its checksum."""
-_GENERATION = re.compile(rb'\n\{"format": \d+, "generation": (\d+),')
+_GENERATION_PATTERN = re.compile(rb'\n\{"format": \d+, "generation": (\d+),')
 _HEAD_BYTES = 256
 """The generation lies within so many bytes. A whole manifest of many ranks has megabytes."""
 _REQUESTS_AT_ONCE = 16
@@ -94,7 +94,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
         fault = SavedStep(store, manifest).find_fault()
         if fault is not None:
             raise CheckpointError(fault, step)
-    _publish(store, manifest)
+    _publish_manifest(store, manifest)
     generations[step] = generation
 
     highest = max(generations)
@@ -115,7 +115,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
     return len(expired)
 
 
-def _publish(store: Store, manifest: Mapping[str, Any]) -> None:
+def _publish_manifest(store: Store, manifest: Mapping[str, Any]) -> None:
     """Write a manifest, unless its parts are gone."""
     name = name_manifest(manifest["step"])
     text = _wrap_with_checksum(json.dumps(manifest).encode())
@@ -165,7 +165,7 @@ def _read_generation(store: Store, step: int) -> int | None:
         head = store.read(name_manifest(step), 0, _HEAD_BYTES)
     except OSError:
         return None  # An old manifest that cannot be read must not fail a new save.
-    match = _GENERATION.search(head)
+    match = _GENERATION_PATTERN.search(head)
     return int(match[1]) if match else None
 
 

@@ -81,9 +81,9 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
 
     in_place = Template()
     live = {}
-    for plain_name, own_name in own_names.items():
-        if plain_name in saved_names:
-            saved_name = saved_names[plain_name]
+    for stripped_name, own_name in own_names.items():
+        if stripped_name in saved_names:
+            saved_name = saved_names[stripped_name]
             live[saved_name] = own_state[own_name]
             if is_fixed(own_name):
                 in_place[saved_name] = own_state[own_name]

@@ -19,7 +19,7 @@ from runtime.errors import join_names
 
 log = logging.getLogger(__name__)
 
-_MOMENTS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
+_MOMENT_KEYS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
 
 
 class ParameterTarget(NamedTuple):
@@ -84,7 +84,7 @@ def plan_optimizer(
                 group["param_names"] = [group["param_names"][position] for position in order]
         optimizer.load_state_dict(state | {"state": by_number})
 
-    moments = _MOMENTS if _is_of_torch(optimizer) else ()
+    moments = _MOMENT_KEYS if _is_of_torch(optimizer) else ()
     is_cast = not _has_custom_loading(optimizer)
     find_ranks = saved.find_ranks if is_identified else None
     targets = Template(

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from runtime.checkpoint.index import Path, decode_plain, open_node, walk
+from runtime.checkpoint.index import Path, decode_inline_value, open_node, walk
 
 RANKS_DIFFERED = "ranks_differed"
 """The key that a restored position gains if the ranks differed. It lists their [epoch, position].
@@ -17,7 +17,7 @@ RANKS_DIFFERED = "ranks_differed"
 The dataset refuses it when it is loaded, so a program that wants only the model is not hindered.
 """
 
-_KEYS = frozenset(("format", "mode", "epoch", "position", "own"))
+_DATASET_STATE_KEYS = frozenset(("format", "mode", "epoch", "position", "own"))
 _VARYING_KEYS = ("epoch", "position", "own")
 
 
@@ -27,7 +27,7 @@ def is_position(node: dict[str, Any]) -> bool:
     if "dict" not in node or len(node["dict"]) > 32:
         return False
     _, entries = open_node(node)
-    return _KEYS.issubset(entries) and bool(entries["mode"] == "ordered")
+    return _DATASET_STATE_KEYS.issubset(entries) and bool(entries["mode"] == "ordered")
 
 
 def mark_differing(tree: Any, list_saved: Callable[[Path], list[Any]]) -> None:
@@ -37,8 +37,8 @@ def mark_differing(tree: Any, list_saved: Callable[[Path], list[Any]]) -> None:
     """
     positions = [(path, node) for path, node in walk(tree) if is_position(node)]
     for path, node in positions:
-        states = [decode_plain(saved) for saved in list_saved(path)]
-        places = list(_list_places(states, decode_plain(node)))
+        states = [decode_inline_value(saved) for saved in list_saved(path)]
+        places = list(_list_places(states, decode_inline_value(node)))
         if any(place != places[0] for place in places):
             node["dict"].append([RANKS_DIFFERED, places])
 

@@ -25,9 +25,9 @@ from runtime.checkpoint.index import (
     SCALARS,
     Leaf,
     MisfitError,
-    NotPlainError,
+    NeedsBlobError,
     Path,
-    decode_plain,
+    decode_inline_value,
     format_path,
     is_flat_list,
     make_dict,
@@ -134,9 +134,9 @@ class StateRestorer:
         # Plain data that has no target needs no plan.
         if target is None or isinstance(target, ParameterTarget):
             try:
-                value = decode_plain(node)
+                value = decode_inline_value(node)
                 return lambda: value
-            except NotPlainError:
+            except NeedsBlobError:
                 pass
         owner = find_stateful(target)
         if owner is not None:
@@ -165,7 +165,7 @@ class StateRestorer:
         if kind in ("list", "tuple"):
             own = target if isinstance(target, list | tuple) else ()
             return self._plan_list(kind, content, own, path, live)
-        return partial(decode_plain, node)
+        return partial(decode_inline_value, node)
 
     def _plan_dict(
         self, node: Any, saved: dict[Any, Any], target: Any, path: Path, live: LiveValue

@@ -35,7 +35,7 @@ def open_role_folder(store: Store, roles: Roles | None, *, claim: bool = False) 
     if not claim or _read_owner(store) == role:
         return store
 
-    owner = _claim(store, role, job_roles)
+    owner = _claim_folder(store, role, job_roles)
     if owner == role:
         return store
     log.warning(
@@ -46,7 +46,7 @@ def open_role_folder(store: Store, roles: Roles | None, *, claim: bool = False) 
     return subfolder
 
 
-def _claim(store: Store, role: str, job_roles: Sequence[str]) -> str:
+def _claim_folder(store: Store, role: str, job_roles: Sequence[str]) -> str:
     """Try to become the owner of a folder, and return the role that owns it afterwards."""
     content = [f"{role}\n".encode()]
     with store.lock():

@@ -34,7 +34,7 @@ _DTYPE_NAMES = {
     torch.bool: "BOOL",
 }
 _ONLY_SHARD = "model.safetensors"
-_INDEX = "model.safetensors.index.json"
+_INDEX_FILE_NAME = "model.safetensors.index.json"
 _WEIGHT_FILES = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json")
 
 
@@ -86,7 +86,7 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
             return written.enter_context(replace_atomically(os.path.join(folder, name)))
 
         if len(shards) > 1:
-            with create(_INDEX) as file:
+            with create(_INDEX_FILE_NAME) as file:
                 file.write(_make_index(shards))
         for name, shard in shards.items():
             with create(name) as file:

@@ -30,7 +30,7 @@ class ChunkChooser:
         self._index_rank = own
         self._world = world
         self._is_same_world = world == len(step.ranks)
-        self._plain_blobs: dict[str, Path] = {}
+        self._unsharded_blobs: dict[str, Path] = {}
         """The names of the blobs from which plain tensors are read, each with one tensor's path."""
         self._warnings: dict[str, str] = {}
         """The first warning of each kind."""
@@ -55,9 +55,9 @@ class ChunkChooser:
         is_own_enough = _is_covered(boxes, own_chunks)
 
         # A plain tensor is always this rank's own, whatever the other ranks have saved.
-        is_plain = "mesh" not in leaf and shard.mesh is None
-        if is_own_enough and is_plain and own_chunks[0].box.shape == tuple(leaf["shape"]):
-            self._plain_blobs[leaf["chunks"][0]["blob"]] = path
+        is_unsharded = "mesh" not in leaf and shard.mesh is None
+        if is_own_enough and is_unsharded and own_chunks[0].box.shape == tuple(leaf["shape"]):
+            self._unsharded_blobs[leaf["chunks"][0]["blob"]] = path
             return own_chunks
 
         # With the layout that saved, a rank reads back what it wrote.
@@ -153,7 +153,7 @@ class ChunkChooser:
     def _note_manual_sharding(self) -> None:
         """Note what the ranks held apart as plain tensors, which another number of them loses."""
         saved_by = self._step.ranks
-        for name, path in self._plain_blobs.items():
+        for name, path in self._unsharded_blobs.items():
             if name.endswith("large") and len({ids.get(name) for ids in saved_by}) > 1:
                 self._warnings[name] = (
                     f"plain tensors in {format_path(path[:1])} "

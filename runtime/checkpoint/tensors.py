@@ -71,7 +71,7 @@ def is_wrapper(value: Any) -> bool:
 def shard_of(tensor: Any, path: Path) -> LocalShard:
     """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes."""
     if not is_sharded(tensor):
-        return LocalShard.whole(_get_plain(tensor, path))
+        return LocalShard.whole(_get_dense_tensor(tensor, path))
 
     if any(placement.is_partial() for placement in tensor.placements):
         raise MisuseError(
@@ -82,7 +82,7 @@ def shard_of(tensor: Any, path: Path) -> LocalShard:
     except ValueError as error:
         raise MisuseError(f"{format_path(path)}: {error}: redistribute() it first") from None
 
-    local = _get_plain(tensor._local_tensor, path)
+    local = _get_dense_tensor(tensor._local_tensor, path)
     if tensor.device_mesh.get_coordinate() is None:
         # A rank outside of the mesh has nothing, whatever its local tensor looks like.
         local = local.new_empty(0)
@@ -114,7 +114,7 @@ def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:
     """
     if not is_wrapper(tensor) or is_sharded(tensor):
         return None
-    tensor = _unwrap(tensor)
+    tensor = _unwrap_subclasses(tensor)
     if not is_wrapper(tensor):
         return None
     names, context = tensor.detach().__tensor_flatten__()
@@ -123,7 +123,7 @@ def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:
 
 def identify_memory(tensor: Any) -> tuple[Any, ...] | None:
     """Return a key that a parameter, even an empty one, shares with its `state_dict()` entry."""
-    local = _unwrap(tensor._local_tensor if is_sharded(tensor) else tensor)
+    local = _unwrap_subclasses(tensor._local_tensor if is_sharded(tensor) else tensor)
     torch = sys.modules["torch"]
     if is_wrapper(local) or torch.nn.parameter.is_lazy(local):
         return None
@@ -132,9 +132,9 @@ def identify_memory(tensor: Any) -> tuple[Any, ...] | None:
     return local.untyped_storage(), local.storage_offset(), local.shape, local.stride()
 
 
-def _get_plain(tensor: Any, path: Path) -> Any:
+def _get_dense_tensor(tensor: Any, path: Path) -> Any:
     """Return the dense tensor behind a tensor, or raise `MisuseError` if it has none."""
-    local = _unwrap(tensor)
+    local = _unwrap_subclasses(tensor)
     if is_wrapper(local) or hasattr(local, "local_shards"):
         raise MisuseError(
             f"{format_path(path)} is a {type(local).__name__}, "
@@ -152,7 +152,7 @@ def _get_plain(tensor: Any, path: Path) -> Any:
     return local.detach()
 
 
-def _unwrap(tensor: Any) -> Any:
+def _unwrap_subclasses(tensor: Any) -> Any:
     """Take off subclasses that only wrap one tensor like themselves, as float8 training does."""
     while is_wrapper(tensor) and not is_sharded(tensor) and not hasattr(tensor, "local_shards"):
         if type(tensor).__name__ == "AsyncCollectiveTensor":

@@ -60,7 +60,7 @@ def list_supervisors(bundles: Bundles | None = None) -> list[GroupSupervisor]:
     return [supervisor for supervisor in supervisors if supervisor.bundles is bundles]
 
 
-def _unregister(supervisor: GroupSupervisor) -> None:
+def _unregister_group(supervisor: GroupSupervisor) -> None:
     """Forget a group whose workers have ended, and free its bundles."""
     with implicit_job.lock:
         if is_registered(supervisor):
@@ -92,7 +92,7 @@ def shut_down(
     for supervisor in supervisors:
         grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_GRACE_S))
         problems += supervisor.remove(grace_s)
-        _unregister(supervisor)
+        _unregister_group(supervisor)
 
     if timeout_s:  # A user who kills workers knows that their work ends.
         for problem in problems:

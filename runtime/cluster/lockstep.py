@@ -38,7 +38,7 @@ AFTER_ERROR_S = 5.0
 
 _FIRST_POLL_S = 0.005
 _SLOWEST_POLL_S = 0.25
-_CANCELLED = "the call was cancelled"
+_CANCELLED_TEXT = "the call was cancelled"
 # With a `parent`, calls to the gates overtake the calls that wait for room in the send window.
 _CONTROL_OPTIONS = CallOptions(parent="a step")
 _REPORT_OPTIONS = CallOptions(timeout=2.0, parent="a step")
@@ -166,7 +166,7 @@ class Lockstep:
         if step.previous is None or len(step.ranks) == 1 or self.fault:
             # An async method is cancelled where it stands, which counts as a failure.
             self._endpoint.caller.abandon_all(calls)
-            self.note_answer(step, rank, _CANCELLED)
+            self.note_answer(step, rank, _CANCELLED_TEXT)
         elif rank not in step.pauses:
             # The pause is sent now, so that it arrives before any later call of the program.
             step.pauses[rank] = _Pause(self._call_gate(rank, "pause", step.number), calls)
@@ -236,8 +236,8 @@ class Lockstep:
         ]
         has_process_group = any(answer.has_process_group for answer in answers)
         has_begun = any(answer.has_begun for answer in answers)
-        is_wanted_elsewhere = len(pauses) < len(step.ranks)
-        must_run = has_process_group and (has_begun or is_wanted_elsewhere)
+        is_needed_by_other_ranks = len(pauses) < len(step.ranks)
+        must_run = has_process_group and (has_begun or is_needed_by_other_ranks)
 
         for rank, pause in pauses.items():
             if has_process_group:
@@ -245,7 +245,7 @@ class Lockstep:
             if not must_run:
                 self._endpoint.caller.abandon_all(pause.calls)
                 step.unanswered_ranks.discard(rank)
-                step.failures[rank] = _CANCELLED
+                step.failures[rank] = _CANCELLED_TEXT
 
     async def _compare_ranks(self, step: GroupStep, is_late: bool) -> None:
         """Clear a failed step, or declare the ranks out of step, or note which are unfinished."""

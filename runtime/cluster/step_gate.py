@@ -72,7 +72,7 @@ class StepGate:
 
     def __init__(self, count: Callable[[int], CollectiveCounts | None] = count_collectives) -> None:
         """Create a gate. `count` is `count_collectives`, or a stand-in for it in tests."""
-        self._count = count
+        self._count_collectives = count
         self._rank = 0
         self._world_size = 1
         self._is_sync_by_method: dict[str, bool] = {}
@@ -228,11 +228,11 @@ class StepGate:
                 self._withdrawn_steps.discard(old_number)
 
     def _has_process_group(self) -> bool:
-        return self._count(self._world_size) is not None
+        return self._count_collectives(self._world_size) is not None
 
     def _begin_counting(self, ticket: Ticket, is_sync: bool) -> _CountedCall | None:
         """Record the start of a call. Without a process group there is nothing to record."""
-        counts = self._count(self._world_size)
+        counts = self._count_collectives(self._world_size)
         if counts is None:
             return None
         call = _CountedCall(ticket.number, ticket.is_step, is_sync, counts)
@@ -288,7 +288,7 @@ class StepGate:
 
     def _count_since(self, before: CollectiveCounts | None) -> CollectiveCounts | None:
         """Return how many collectives have begun since the counts `before` were taken."""
-        now = self._count(self._world_size)
+        now = self._count_collectives(self._world_size)
         if before is None or now is None:
             return None
         return {name: count - before.get(name, 0) for name, count in now.items()}
@@ -308,7 +308,7 @@ class StepGate:
 
         A step that `has_failed` for this rank, for example by a deadline, can no longer begin.
         """
-        current_counts = self._count(self._world_size)
+        current_counts = self._count_collectives(self._world_size)
         if current_counts is None:
             return None
         zero_counts = dict.fromkeys(current_counts, 0)

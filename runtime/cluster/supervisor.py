@@ -236,7 +236,7 @@ class GroupSupervisor:
     def fetch_busy_ranks(self) -> dict[int, BusyRank]:
         """Return the ranks that are in a call."""
         busy_ranks = {}
-        for rank, activity in enumerate(self._fetch_activities()):
+        for rank, activity in enumerate(self._fetch_worker_activities()):
             if activity is not None:
                 if activity.busy_s is not None:
                     busy_ranks[rank] = BusyRank(activity.busy_s, activity.stack)
@@ -265,7 +265,7 @@ class GroupSupervisor:
         except RuntimeFault:
             return False
 
-    def _fetch_activities(self) -> list[WorkerActivity | None]:
+    def _fetch_worker_activities(self) -> list[WorkerActivity | None]:
         return self._ask_all(messages.INSPECT_METHOD, WorkerActivity)
 
     def _ask_all(self, method: str, answer_type: type[T]) -> list[T | None]:
@@ -321,7 +321,7 @@ class GroupSupervisor:
 
         Return False, and record nothing, if the workers share no process group.
         """
-        activities = self._fetch_activities()
+        activities = self._fetch_worker_activities()
         if not any(activity and activity.has_process_group for activity in activities):
             return False
         oldest_calls: list[Future[Any]] = []
@@ -345,7 +345,7 @@ class GroupSupervisor:
             self._check_hosts_are_alive()
 
             # A process group cannot take a new member. If no rank answers, there may be one.
-            activities = [activity for activity in self._fetch_activities() if activity]
+            activities = [activity for activity in self._fetch_worker_activities() if activity]
             if not activities or any(activity.has_process_group for activity in activities):
                 restarts_all = True
             ranks = set(range(len(members))) if restarts_all else failed

@@ -32,7 +32,7 @@ _MAX_LOG_LENGTH = 20_000
 class _Backup:
     """An agent that gets the log entries: a voter, or a *learner* that is to become one."""
 
-    heard_at: float
+    last_contact_at: float
     log_length: int = -1
     """How many entries it has. It is -1 until the backup has a snapshot of this view."""
     confirmed_round: int = 0
@@ -51,7 +51,7 @@ class _HeldEffects(NamedTuple):
 class Leader:
     """The replication state of the master of one view.
 
-    `last_heard` says since when the previous master has been silent.
+    `last_contact_times` says since when the previous master has been silent.
     """
 
     def __init__(
@@ -61,7 +61,7 @@ class Leader:
         position: LogPosition,
         voters: list[str],
         election_s: float | None,
-        last_heard: Mapping[str, float] | None = None,
+        last_contact_times: Mapping[str, float] | None = None,
     ) -> None:
         self.voters = voters
         self._me = me
@@ -74,8 +74,8 @@ class Leader:
         self._log: list[bytes] = []
         """The entries that a backup may still need. An empty one stands for a change of voters."""
         self._backups = {
-            peer: _Backup(heard_at)
-            for peer, heard_at in (last_heard or {}).items()
+            peer: _Backup(last_contact_at)
+            for peer, last_contact_at in (last_contact_times or {}).items()
             if peer in voters
         }
         self._dropped_learners: set[str] = set()
@@ -122,7 +122,7 @@ class Leader:
         backup = self._backups.get(ack.sender)
         if backup is None:
             return []
-        backup.heard_at = now
+        backup.last_contact_at = now
         backup.confirmed_round = max(backup.confirmed_round, ack.round)
         if ack.position.view == self._view:
             backup.log_length = max(backup.log_length, ack.position.length)
@@ -313,4 +313,4 @@ class Leader:
         return learners
 
     def _is_silent(self, backup: _Backup, now: float) -> bool:
-        return now - backup.heard_at > (self._election_s or 0.0)
+        return now - backup.last_contact_at > (self._election_s or 0.0)

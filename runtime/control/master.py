@@ -91,8 +91,8 @@ class Master:
             effects += self._follow_entry(self.plane.tick(now), now)
         silent_agents = [
             agent
-            for agent, heard_at in self._last_heartbeat.items()
-            if heard_at + self._heartbeat_timeout <= now
+            for agent, last_contact_at in self._last_heartbeat.items()
+            if last_contact_at + self._heartbeat_timeout <= now
         ]
         for agent in silent_agents:
             effects += self.handle_loss(agent, "host unreachable", now)
@@ -130,11 +130,11 @@ class Master:
                 return effect.why
         return query.later.why
 
-    def take_over(self, last_heard: dict[str, float], now: float) -> None:
-        """Start as the new master. Leases begin now, except for the agents in `last_heard`."""
+    def take_over(self, last_contact_times: dict[str, float], now: float) -> None:
+        """Start as the new master. Leases begin now, or at the agent's `last_contact_times`."""
         self._waiting = {}
         self._by_topic = {}
-        leases = [(agent, last_heard.get(agent, now)) for agent in self.plane.agents]
+        leases = [(agent, last_contact_times.get(agent, now)) for agent in self.plane.agents]
         self._last_heartbeat = OrderedDict(sorted(leases, key=lambda lease: lease[1]))
 
     # -- commands that need no log entry ----------------------------------------------------------
@@ -172,7 +172,7 @@ class Master:
                     self._last_heartbeat.move_to_end(call.client)
                 return HeartbeatAnswer(agents=len(self._last_heartbeat))
             case GetHeartbeats():
-                quiet_s = {agent: now - heard for agent, heard in self._last_heartbeat.items()}
+                quiet_s = {agent: now - at for agent, at in self._last_heartbeat.items()}
                 return Heartbeats(quiet_s, self._steps)
 
     def _run_query(

@@ -71,7 +71,7 @@ class Replica:
         self._voters: list[str] = []
         self._known_master = (0, "")
         """The view and the name of the newest master that this replica knows."""
-        self._master_heard_at = 0.0
+        self._last_master_contact_at = 0.0
         self._log_time_offset = 0.0
         """Log time minus this agent's clock."""
 
@@ -156,7 +156,7 @@ class Replica:
         is_current = append.view == self.view
         if is_current:
             self._update_copy(append)
-            self._master_heard_at = now
+            self._last_master_contact_at = now
             self._log_time_offset = append.log_time - now
             self._ballot = None
             self._postpone_campaign(now, self._election_s)
@@ -243,7 +243,7 @@ class Replica:
             return []
 
         if request.is_pre_vote:
-            if now < self._master_heard_at + _LOYALTY * self._election_s:
+            if now < self._last_master_contact_at + _LOYALTY * self._election_s:
                 return []
         else:
             if self._voted_view >= request.view:
@@ -274,18 +274,18 @@ class Replica:
     def _become_master(self, view: int, now: float) -> list[Effect]:
         """Take over as the master of `view`, and tell the other agents."""
         # Log time leaves out the silence, during which nobody could renew a key or a lease.
-        self._log_time_offset -= min(now - self._master_heard_at, self._election_s)
+        self._log_time_offset -= min(now - self._last_master_contact_at, self._election_s)
         log_time = now + self._log_time_offset
 
         # The last master gets no fresh lease: a majority has not heard it for some time.
         _, last_master = self._known_master
-        last_heard: dict[str, float] = {}
+        last_contact_times: dict[str, float] = {}
         if last_master != self.me:
-            last_heard[last_master] = log_time - _LOYALTY * self._election_s
+            last_contact_times[last_master] = log_time - _LOYALTY * self._election_s
 
-        self.master.take_over(last_heard, log_time)
+        self.master.take_over(last_contact_times, log_time)
         position = LogPosition(view, self._position.length)
         self.leader = Leader(
-            self.me, self.master, position, self._voters, self._election_s, last_heard
+            self.me, self.master, position, self._voters, self._election_s, last_contact_times
         )
         return self._learn_master(view, self.me) + self.leader.send_heartbeats(log_time)

@@ -166,7 +166,7 @@ class Requester:
             self._cancel(number)
             reason = "the control plane does not answer; it may have carried this out"
         elif isinstance(report.outcome, Answered | Failed):
-            return _unwrap(report.outcome)
+            return _unwrap_outcome(report.outcome)
         else:
             reason = report.why or "the control plane had not got to it"
         raise Timeout(f"timed out after {waited_s:.1f} s: {reason}", waited_s=waited_s)
@@ -205,10 +205,10 @@ def _has_outcome(attempt: Attempt) -> bool:
 
 def _read_answer(attempt: Attempt) -> Any:
     """Return the encoded answer of a finished attempt, or raise its error."""
-    return _unwrap(decode(attempt.result(), Answered | Failed))
+    return _unwrap_outcome(decode(attempt.result(), Answered | Failed))
 
 
-def _unwrap(outcome: Answered | Failed) -> Any:
+def _unwrap_outcome(outcome: Answered | Failed) -> Any:
     if isinstance(outcome, Failed):
         raise decode_error(outcome.error)
     return outcome.value

@@ -132,10 +132,10 @@ class WorkerRegistry(StateMachine):
 
     def _begin_run(self, ranks: list[RegisteredRank]) -> list[Effect]:
         """Replace the ranks of the last run by new ones."""
-        removals = [_announce(RegisteredRank(old.rank, "removed")) for old in self._ranks]
+        removals = [_make_rank_event(RegisteredRank(old.rank, "removed")) for old in self._ranks]
         self._ranks = ranks
         self._absent_by_epoch = {}
-        return [*removals, *map(_announce, ranks)]
+        return [*removals, *map(_make_rank_event, ranks)]
 
     def _await_gone_ranks(self) -> list[Effect]:
         """Expect the ranks that are gone to come back, because one worker has."""
@@ -144,7 +144,7 @@ class WorkerRegistry(StateMachine):
 
     def _update_rank(self, record: RegisteredRank) -> Emit:
         self._ranks[record.rank] = record
-        return _announce(record)
+        return _make_rank_event(record)
 
     def _list_unregistered_ranks(self) -> list[int]:
         if not self._ranks:
@@ -184,7 +184,7 @@ def _choose_rank(request: RegisterWorker, ranks: list[RegisteredRank]) -> int:
     raise MisuseError(f"{request.worker_id} cannot register with rank={request.rank}: {why}")
 
 
-def _announce(record: RegisteredRank) -> Emit:
+def _make_rank_event(record: RegisteredRank) -> Emit:
     """Return the effect that tells barriers and commits about a rank's state."""
     event = WorkerChanged(
         name=f"rank-{record.rank}",

@@ -17,14 +17,14 @@ from typing import Any
 
 from runtime.datasets import gathering, prepared
 
-_MODULE = "accelerate.data_loader"
+_ACCELERATE_LOADER_MODULE = "accelerate.data_loader"
 
 
 def wrap_accelerate() -> None:
     """Wrap accelerate's functions now, or when the program imports them. It is never imported
     for this, since that takes seconds."""
-    if _MODULE in sys.modules:
-        _wrap_functions(sys.modules[_MODULE])
+    if _ACCELERATE_LOADER_MODULE in sys.modules:
+        _wrap_functions(sys.modules[_ACCELERATE_LOADER_MODULE])
     else:
         sys.meta_path.insert(0, _WrappingFinder())
 
@@ -35,7 +35,7 @@ class _WrappingFinder:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != _MODULE:
+        if name != _ACCELERATE_LOADER_MODULE:
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.loader is None:
@@ -52,8 +52,8 @@ class _WrappingFinder:
 
 
 def _wrap_functions(module: ModuleType) -> None:
-    _wrap_everywhere(module.prepare_data_loader, prepared.prepare)
-    _wrap_everywhere(module.skip_first_batches, prepared.skip)
+    _wrap_everywhere(module.prepare_data_loader, prepared.prepare_data_loader)
+    _wrap_everywhere(module.skip_first_batches, prepared.skip_first_batches)
     _wrap_everywhere(sys.modules["accelerate.utils"].gather, gathering.gather)
 
 

@@ -117,8 +117,8 @@ class Blend(SampleSource):
             requests[number, own_epoch].append((slot, own_position))
 
         samples: list[Any] = [None] * len(positions)
-        for (number, own_epoch), wanted in requests.items():
-            slots, own_positions = zip(*wanted, strict=True)
+        for (number, own_epoch), source_requests in requests.items():
+            slots, own_positions = zip(*source_requests, strict=True)
             own_samples = self._sources[number].read(own_epoch, own_positions)
             for slot, sample in zip(slots, own_samples, strict=True):
                 samples[slot] = sample

@@ -9,7 +9,7 @@ from itertools import islice
 from runtime.errors import DatasetError
 
 _MAX_MEMBERS = 1_000_000
-_GROUP = re.compile(r"\{(?:(\d+)\.\.(\d+)|([^{}]*,[^{}]*))\}")
+_BRACE_GROUP_PATTERN = re.compile(r"\{(?:(\d+)\.\.(\d+)|([^{}]*,[^{}]*))\}")
 """An innermost group. Other braces, as in `${HOME}`, are part of the name."""
 
 
@@ -25,7 +25,7 @@ def expand_braces(pattern: str) -> list[str]:
 
 
 def _expand(pattern: str) -> Iterator[str]:
-    group = _GROUP.search(pattern)
+    group = _BRACE_GROUP_PATTERN.search(pattern)
     if group is None:
         yield pattern
         return

@@ -12,8 +12,8 @@ import sys
 from runtime.datasets.cursors import Cursor
 from runtime.errors import MisuseError
 
-_SHARDING = "IterableDatasetShard"
-_DISPATCHING = "DataLoaderDispatcher"
+_SHARDING_CLASS_NAME = "IterableDatasetShard"
+_DISPATCHING_CLASS_NAME = "DataLoaderDispatcher"
 _READING_AHEAD = "DataLoaderShard"
 
 
@@ -24,9 +24,11 @@ def refuse_second_sharding(cursor: Cursor) -> None:
     classes = _list_calling_classes()
     if cursor.mode == "dynamic":
         # If rank 0 reads for all, it leases all shards, and none is lost.
-        loses_samples = _SHARDING in classes
+        loses_samples = _SHARDING_CLASS_NAME in classes
     else:
-        loses_samples = cursor.world > 1 and bool(classes & {_SHARDING, _DISPATCHING})
+        loses_samples = cursor.world > 1 and bool(
+            classes & {_SHARDING_CLASS_NAME, _DISPATCHING_CLASS_NAME}
+        )
     if loses_samples:
         raise MisuseError(
             f"accelerate would shard {cursor.source.name!r} a second time, and most samples would "
@@ -40,7 +42,7 @@ def is_called_by_accelerate() -> bool:
     """Tell whether the caller runs for one of accelerate's loaders, which read one batch ahead."""
     if "accelerate" not in sys.modules:
         return False
-    return bool(_list_calling_classes() & {_DISPATCHING, _READING_AHEAD})
+    return bool(_list_calling_classes() & {_DISPATCHING_CLASS_NAME, _READING_AHEAD})
 
 
 def list_callers() -> list[str]:

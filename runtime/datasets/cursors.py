@@ -16,7 +16,7 @@ from runtime.errors import MisuseError, join_names
 
 log = logging.getLogger(__name__)
 
-_FORMAT = 1
+_STATE_FORMAT = 1
 
 
 class ReadTask(NamedTuple):
@@ -37,7 +37,7 @@ class ReaderGroup(NamedTuple):
 
     rank: int
     world: int
-    is_given: bool = False
+    is_explicit: bool = False
     """True if the user has named the group. Otherwise it consists of all ranks."""
 
 
@@ -97,7 +97,12 @@ class Cursor:
     def get_state(self) -> dict[str, Any]:
         """Return the position as plain data, for a checkpoint."""
         # torch's `dcp.load` refuses a checkpoint that lacks one of these keys, so add none.
-        return {"format": _FORMAT, "mode": self.mode, **self.source.describe(), "epoch": self.epoch}
+        return {
+            "format": _STATE_FORMAT,
+            "mode": self.mode,
+            **self.source.describe(),
+            "epoch": self.epoch,
+        }
 
     def load(self, state: Mapping[str, Any]) -> None:
         """Go to a position that `get_state` has returned."""
@@ -111,7 +116,7 @@ class Cursor:
             raise MisuseError(f"{state!r:.60} is not what a dataset's state_dict() gives")
         differences = [
             f"{key} {state.get(key)!r} (now {now!r})"
-            for key, now in (("format", _FORMAT), ("mode", self.mode))
+            for key, now in (("format", _STATE_FORMAT), ("mode", self.mode))
             if state.get(key) != now
         ]
         differences += self.source.find_differences(state)
@@ -134,7 +139,7 @@ class OrderedCursor(Cursor):
         self, source: SampleSource, epoch: int, group: ReaderGroup, drop_last: bool
     ) -> None:
         super().__init__(source, epoch)
-        self.rank, self.world, self.is_group_given = group
+        self.rank, self.world, self.is_group_explicit = group
         self.drop_last = drop_last
         self.begin = (0, 0)
         """The position at which a loop starts, in the form of `get_position`."""
@@ -227,7 +232,7 @@ class OrderedCursor(Cursor):
         """Share the rest of the source among other ranks."""
         if (rank, world) == (self.rank, self.world):
             return
-        if not self._holds_for_all():
+        if not self._is_position_valid_for_all_ranks():
             raise MisuseError(
                 f"{self.source.name!r} is within a step of {self.world} ranks, "
                 f"and cannot go on with {world}: call reset() first"
@@ -243,7 +248,7 @@ class OrderedCursor(Cursor):
         position, taken = self.get_position()
         # Within a step the position is this rank's alone, and needs these facts as well.
         own = []
-        if not self._holds_for_all():
+        if not self._is_position_valid_for_all_ranks():
             own = [self.rank, self.world, self.size, taken, self.in_step]
         return super().get_state() | {"position": position, "own": own}
 
@@ -274,7 +279,7 @@ class OrderedCursor(Cursor):
         )
         # Ranks that read all by themselves need not agree, nor need those that do not read at
         # all, such as the middle stages of a pipeline.
-        reads_alone = self.is_group_given and self.world == 1
+        reads_alone = self.is_group_explicit and self.world == 1
         places_of_readers = {(epoch, position) for epoch, position in places} - {(0, 0)}
         if reads_alone or len(places_of_readers) == 1:
             log.warning("%s: if they shared its samples, some are lost or repeated now", message)
@@ -288,7 +293,7 @@ class OrderedCursor(Cursor):
         position, taken = self.get_position()
         return not taken and (self.in_step or not position)
 
-    def _holds_for_all(self) -> bool:
+    def _is_position_valid_for_all_ranks(self) -> bool:
         """Tell whether the position says all there is to know, on any number of ranks."""
         _, taken = self.get_position()
         return self._is_between_steps() or (self.world == 1 and not taken)

@@ -19,7 +19,7 @@ from runtime.datasets.splits import DatasetSplit, find_splits
 from runtime.datasets.storage import Listing
 from runtime.errors import DatasetError, MisuseError, join_names, suggest_name
 
-_ENDINGS = {
+_EXTENSIONS_BY_FORMAT = {
     "arrow": "arrows?|feather|ipc",
     "csv": "csv|tsv",
     "jsonl": "jsonl|ndjson",
@@ -28,13 +28,13 @@ _ENDINGS = {
     "tfrecord": "tfrecords?|tfrec",
 }
 _FALLBACK_ENDINGS = {"jsonl": "json"}
-_COMPRESSED = "gz|zst|bz2|xz"
+_COMPRESSION_EXTENSIONS = "gz|zst|bz2|xz"
 _FALLBACK_COMPRESSED = "gzip|zstd"
 _SIDE_FILE = re.compile(
     r"(config|dataset_dict|dataset_infos?|state)\.json|cache-[0-9a-f]{16}.*\.arrow"
 )
 """What Hugging Face's `datasets` writes beside the data."""
-_DOCUMENT = re.compile(
+_DOCUMENTATION_FILE_PATTERN = re.compile(
     r"(readme|licen[cs]e|copying|notice|changelog|citation|requirements)(\.(txt|md|rst))?",
     re.IGNORECASE,
 )
@@ -76,8 +76,8 @@ def find_files(
 
     Raises `DatasetError` for a path that has none, unless they are not `needed` yet.
     """
-    wanted = _check_split(split)
-    needed = needed or wanted is not None
+    requested_splits = _check_split(split)
+    needed = needed or requested_splits is not None
     result = DatasetFiles()
     listings = []
     for path in paths:
@@ -92,10 +92,12 @@ def find_files(
             result.warnings.append(_explain_absence(listing, format))
 
     splits = _find_all_splits(listings, candidates)
-    if wanted is not None and wanted != ["all"]:
-        _refuse_missing_splits(wanted, splits, paths)
+    if requested_splits is not None and requested_splits != ["all"]:
+        _refuse_missing_splits(requested_splits, splits, paths)
         if splits:
-            candidates = [_keep_splits(files, splits, wanted, result) for files in candidates]
+            candidates = [
+                _keep_splits(files, splits, requested_splits, result) for files in candidates
+            ]
 
     times_listed = Counter[str]()
     for listing, files in zip(listings, candidates, strict=True):
@@ -106,7 +108,7 @@ def find_files(
         times_listed.update(files)
 
     _forget_taken(result)
-    if wanted is None:
+    if requested_splits is None:
         _warn_of_mixed_splits(splits, result)
     _warn_of_files_left_out(format, result)
     _warn_of_doubtful_files(times_listed, result)
@@ -162,8 +164,8 @@ def _pad_numbers(name: str) -> tuple[str, str]:
 
 
 def _compile_ending(format: str, *, fallbacks: bool) -> re.Pattern[str]:
-    endings = _ENDINGS[format]
-    compressed = _COMPRESSED
+    endings = _EXTENSIONS_BY_FORMAT[format]
+    compressed = _COMPRESSION_EXTENSIONS
     if fallbacks:
         endings += "|" + _FALLBACK_ENDINGS.get(format, endings)
         compressed += "|" + _FALLBACK_COMPRESSED
@@ -212,7 +214,7 @@ def _explain_absence(listing: Listing, format: str) -> str:
     if not listing.sizes:
         return message
     others = _name_files(sorted(listing.sizes))
-    for other in _ENDINGS:
+    for other in _EXTENSIONS_BY_FORMAT:
         ending = _compile_ending(other, fallbacks=False)
         if other not in (format, "text") and any(map(ending.search, listing.sizes)):
             return f"{message}, but {others}; is the format {other!r}?"
@@ -237,8 +239,8 @@ def _check_split(split: object) -> list[str] | None:
     if split is None:
         return None
     # `datasets.Split.TRAIN` is no string, but prints as one.
-    given_names = split if isinstance(split, list | tuple) else str(split).split("+")
-    names = [str(name).strip() for name in given_names]
+    raw_names = split if isinstance(split, list | tuple) else str(split).split("+")
+    names = [str(name).strip() for name in raw_names]
     if not names or not all(re.fullmatch(r"[\w.-]+", name) for name in names):
         raise MisuseError(
             f"split={split!r}: give a name such as 'train', a list of names, or 'all'. For a part "
@@ -280,12 +282,12 @@ def _find_all_splits(
 
 
 def _refuse_missing_splits(
-    wanted: list[str], splits: dict[str, DatasetSplit], paths: Sequence[str]
+    requested_splits: list[str], splits: dict[str, DatasetSplit], paths: Sequence[str]
 ) -> None:
     """Raise `DatasetError` if no file belongs to one of the wanted splits."""
     # As on the hub, files without any splits are all for training.
     present = sorted({split.name for split in splits.values()}) or ["train"]
-    for name in wanted:
+    for name in requested_splits:
         if name in present:
             continue
         hint = "no name of a file tells of a split"
@@ -299,14 +301,17 @@ def _refuse_missing_splits(
 
 
 def _keep_splits(
-    files: list[str], splits: dict[str, DatasetSplit], wanted: list[str], result: DatasetFiles
+    files: list[str],
+    splits: dict[str, DatasetSplit],
+    requested_splits: list[str],
+    result: DatasetFiles,
 ) -> list[str]:
     """Return the files of the wanted splits, and note the others as left out."""
     kept = []
     for file in files:
         if file not in splits:
             result.left_out["of no split"].append(file)
-        elif splits[file].name not in wanted:
+        elif splits[file].name not in requested_splits:
             result.left_out["of another split"].append(file)
         else:
             kept.append(file)
@@ -346,7 +351,8 @@ def _warn_of_configs(
 
 def _warn_of_files_left_out(format: str, result: DatasetFiles) -> None:
     """Warn of files that were left out but may be data."""
-    endings = _ENDINGS[format] + "|" + _FALLBACK_ENDINGS.get(format, _ENDINGS[format])
+    usual_endings = _EXTENSIONS_BY_FORMAT[format]
+    endings = usual_endings + "|" + _FALLBACK_ENDINGS.get(format, usual_endings)
     near_ending = re.compile(rf"\.({endings})(?![a-z])", re.IGNORECASE)
     near = [
         file
@@ -390,7 +396,7 @@ def _warn_of_doubtful_files(times_listed: Counter[str], result: DatasetFiles) ->
 
 
 def _is_no_data(name: str) -> bool:
-    return bool(_DOCUMENT.fullmatch(name) or _SIDE_FILE.fullmatch(name))
+    return bool(_DOCUMENTATION_FILE_PATTERN.fullmatch(name) or _SIDE_FILE.fullmatch(name))
 
 
 def _find_doubles(files: dict[str, int]) -> Iterable[list[str]]:
@@ -401,7 +407,7 @@ def _find_doubles(files: dict[str, int]) -> Iterable[list[str]]:
         # Following links is slow on a network's disk, and needless for a size that occurs once.
         may_be_linked = files_of_size[size] > 1 and os.path.isabs(file)
         target = os.path.realpath(file) if may_be_linked else file
-        unpacked = re.sub(rf"\.({_COMPRESSED}|{_FALLBACK_COMPRESSED})$", "", target)
+        unpacked = re.sub(rf"\.({_COMPRESSION_EXTENSIONS}|{_FALLBACK_COMPRESSED})$", "", target)
         first = first_names.setdefault(unpacked, file)
         if first != file:
             yield [first, file]

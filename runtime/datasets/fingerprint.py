@@ -15,13 +15,15 @@ from typing import Any
 
 import numpy as np
 
-_PROBES = 32
+_PROBED_SAMPLE_COUNT = 32
 
 
 def compute_fingerprint(dataset: Any) -> str:
     """Return a digest of samples that are spread evenly from the first to the last."""
     last = len(dataset) - 1
-    numbers = sorted({last * probe // (_PROBES - 1) for probe in range(_PROBES)})
+    numbers = sorted(
+        {last * probe // (_PROBED_SAMPLE_COUNT - 1) for probe in range(_PROBED_SAMPLE_COUNT)}
+    )
     digest = hashlib.sha256()
     for number in numbers:
         for chunk in _encode(_read_stored(dataset, number)):

@@ -36,7 +36,7 @@ def find_group(link: ControlLink, options: Mapping[str, Any]) -> ReaderGroup:
         )
     if rank >= world:
         raise MisuseError(f"rank={rank} must be below world_size={world}")
-    return ReaderGroup(rank, world, is_given="rank" in options or "world_size" in options)
+    return ReaderGroup(rank, world, is_explicit="rank" in options or "world_size" in options)
 
 
 def find_torch_group() -> ReaderGroup | None:
@@ -82,7 +82,7 @@ def check_agreement(cursor: OrderedCursor, number: int) -> None:
             "alone takes rank=0, world_size=1"
         )
         # The other rank may belong to another data-parallel group, with data of its own.
-        if cursor.is_group_given and cursor.world < count_all_ranks():
+        if cursor.is_group_explicit and cursor.world < count_all_ranks():
             log.warning("%s", message)
             return
         raise MisuseError(message)

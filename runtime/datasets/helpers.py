@@ -35,7 +35,7 @@ from runtime.errors import DatasetError, Timeout
 log = logging.getLogger(__name__)
 
 _MAX_DEATHS = 3
-_SETTINGS = (
+_LOADER_ATTRIBUTES = (
     "dataset",
     "collate_fn",
     "worker_init_fn",
@@ -56,7 +56,7 @@ class _Helper:
         self, loader: Any, number: int, count: int, seed: int, pinner: ThreadRunner | None
     ) -> None:
         self._pinner = pinner
-        self._settings = {name: getattr(loader, name) for name in _SETTINGS}
+        self._settings = {name: getattr(loader, name) for name in _LOADER_ATTRIBUTES}
         self._context = loader.multiprocessing_context or torch.multiprocessing
         self._timeout = loader.timeout or None
         self._number = number
@@ -77,7 +77,7 @@ class _Helper:
             seed += self.delivered_count * self._count
         with far_end:
             self._process = self._context.Process(
-                target=_serve,
+                target=_serve_requests,
                 args=(far_end, self._settings, self._number, self._count, seed),
                 daemon=True,
             )
@@ -85,7 +85,7 @@ class _Helper:
         # The answer that the pinning thread reads, if any: at most one.
         self._ahead: list[SafeFuture[Answer | None]] = []
         self.stop = weakref.finalize(
-            self, _stop, self._process, self._pipe, self._ahead, os.getpid()
+            self, _stop_helper, self._process, self._pipe, self._ahead, os.getpid()
         )
 
     def ask(self, indices: Any) -> None:
@@ -108,7 +108,7 @@ class _Helper:
         """Return the next answer, or None if the process has died."""
         if self._pinner is None:
             if wait([self._pipe, self._process.sentinel], self._timeout):
-                return _receive(self._pipe, self._process)
+                return _receive_answer(self._pipe, self._process)
         else:
             self.pin_ahead()
             if wait_for_all(self._ahead, self._timeout):
@@ -145,7 +145,7 @@ class _Helper:
         )
 
 
-def _receive(pipe: Connection, process: Any) -> Answer | None:
+def _receive_answer(pipe: Connection, process: Any) -> Answer | None:
     """Wait for the next answer of a helper. Return None if it has died."""
     if pipe not in wait([pipe, process.sentinel]):
         return None
@@ -161,7 +161,7 @@ def _receive(pipe: Connection, process: Any) -> Answer | None:
 def _receive_pinned(pipe: Connection, process: Any, future: SafeFuture[Answer | None]) -> None:
     """Settle `future` with the next answer of a helper, in pinned memory."""
     try:
-        answer = _receive(pipe, process)
+        answer = _receive_answer(pipe, process)
     except Exception as error:  # noqa: BLE001 - it is raised in the training loop
         future.set_exception(error)
         return
@@ -185,7 +185,7 @@ def _prepare_pinning(device: int) -> None:
     torch.set_num_threads(1)
 
 
-def _stop(
+def _stop_helper(
     process: Any, pipe: Connection, ahead: list[SafeFuture[Answer | None]], parent: int
 ) -> None:
     """End a helper process and close its pipe. Do nothing in the child of a fork."""
@@ -267,7 +267,9 @@ class Helpers:
         raise StopIteration
 
 
-def _serve(pipe: Connection, settings: dict[str, Any], number: int, count: int, seed: int) -> None:
+def _serve_requests(
+    pipe: Connection, settings: dict[str, Any], number: int, count: int, seed: int
+) -> None:
     """Answer requests, in a helper process, until it is told to end or its parent has gone."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -328,7 +330,7 @@ class _BatchMaker:
             self._init(self._number)
             self._init = None
         if isinstance(self._dataset, IterableDataset):
-            return self._make_of_stream(delivered_count)
+            return self._make_batch_from_stream(delivered_count)
         return "batch", self._collate(self._fetch(indices))
 
     def _fetch(self, indices: Any) -> Any:
@@ -339,7 +341,7 @@ class _BatchMaker:
             return read_many(indices)
         return [self._dataset[index] for index in indices]
 
-    def _make_of_stream(self, delivered_count: int) -> Answer:
+    def _make_batch_from_stream(self, delivered_count: int) -> Answer:
         """Make the next batch of an `IterableDataset`. A successor first skips what was read."""
         if self._stream is None or not delivered_count:
             rest = islice(self._dataset, delivered_count * self._size, None)

@@ -46,17 +46,17 @@ def loader(
                 f"loader() takes no {name}: it shares the samples among the ranks itself"
             )
 
-    given_options = {name: options.pop(name, None) for name in _DATASET_OPTIONS}
-    given_options = {
+    dataset_options = {name: options.pop(name, None) for name in _DATASET_OPTIONS}
+    dataset_options = {
         name: value
-        for name, value in given_options.items()
+        for name, value in dataset_options.items()
         if value is not None and value is not False
     }
     if not isinstance(dataset, ShardedDataset):
-        dataset = ShardedDataset(dataset, **given_options)
-    elif given_options:
+        dataset = ShardedDataset(dataset, **dataset_options)
+    elif dataset_options:
         raise MisuseError(
-            f"{min(given_options)}= goes to ShardedDataset(), not to its loader; "
+            f"{min(dataset_options)}= goes to ShardedDataset(), not to its loader; "
             "for files, shuffle= and seed= go to register()"
         )
 

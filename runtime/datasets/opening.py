@@ -18,7 +18,7 @@ from runtime.datasets.registry import RegisteredDataset, look_up
 from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError
 
-_OPTIONS = {"ordered": ("rank", "world_size", "drop_last"), "dynamic": ("alone",)}
+_OPTIONS_BY_MODE = {"ordered": ("rank", "world_size", "drop_last"), "dynamic": ("alone",)}
 
 
 def open_source(dataset: Any, *, seed: int | None = None, mix: int = 16) -> SampleSource:
@@ -65,7 +65,7 @@ def make_cursor(
     options: Mapping[str, Any],
 ) -> Cursor:
     """Return a cursor in `source`. `files` are the registered files that it reads, if any."""
-    allowed = _OPTIONS.get(mode)
+    allowed = _OPTIONS_BY_MODE.get(mode)
     if allowed is None:
         raise MisuseError(f"mode={mode!r}: allowed are 'ordered' and 'dynamic'")
     unknown = set(options) - set(allowed)

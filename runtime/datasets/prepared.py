@@ -1,4 +1,4 @@
-"""Implement accelerate's `prepare` and `skip_first_batches` for our datasets.
+"""Implement accelerate's `prepare_data_loader` and `skip_first_batches` for our datasets.
 
 `accelerating.py` puts these functions in the place of accelerate's. They get the original first,
 and leave every other loader to it.
@@ -29,7 +29,7 @@ _WORKER_OPTIONS = (
     "prefetch_factor",
     "persistent_workers",
 )
-_EVALUATING = {"Trainer.get_eval_dataloader", "Trainer.get_test_dataloader"}
+_EVALUATION_CALLERS = {"Trainer.get_eval_dataloader", "Trainer.get_test_dataloader"}
 
 
 class PreparedLoader(ShardedLoader):
@@ -80,14 +80,16 @@ class PreparedLoader(ShardedLoader):
         return send_to_device(batch, self.device, non_blocking=self.non_blocking)
 
 
-def skip(original: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+def skip_first_batches(original: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
     """Stand in for `skip_first_batches`."""
     if isinstance(dataloader, ShardedLoader):
         return dataloader.skip(num_batches)
     return original(dataloader, num_batches)
 
 
-def prepare(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any) -> Any:
+def prepare_data_loader(
+    original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
+) -> Any:
     """Stand in for `prepare_data_loader`."""
     dataset = getattr(dataloader, "dataset", None)
     if not isinstance(dataset, ShardedDataset):
@@ -103,7 +105,7 @@ def prepare(original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs:
         )
     elif _is_left_to_accelerate(dataloader, group, settings):
         return original(dataloader, **settings)
-    elif _EVALUATING.intersection(list_callers()) and _has_only_map_stages(dataset):
+    elif _EVALUATION_CALLERS.intersection(list_callers()) and _has_only_map_stages(dataset):
         return original(_make_evaluation_loader(dataloader), **settings)
     else:
         prepared = _convert_loader(dataloader, bool(settings.get("split_batches")))
@@ -120,8 +122,12 @@ def _ask_placement(
     original: Callable[..., Any], settings: dict[str, Any]
 ) -> tuple[ReaderGroup, Any]:
     """Return accelerate's data-parallel group and device, as it finds them for an empty dataset."""
-    plain = {"dispatch_batches": False, "split_batches": False, "use_stateful_dataloader": False}
-    probe = original(DataLoader(ChainDataset([])), **(settings | plain))
+    neutral_settings = {
+        "dispatch_batches": False,
+        "split_batches": False,
+        "use_stateful_dataloader": False,
+    }
+    probe = original(DataLoader(ChainDataset([])), **(settings | neutral_settings))
     rank = getattr(probe.dataset, "process_index", 0)
     world = getattr(probe.dataset, "num_processes", 1)
     return ReaderGroup(rank, world), probe.device
@@ -147,7 +153,7 @@ def _is_left_to_accelerate(
         return True
 
     if group.world > 1:
-        return cursor.is_group_given and cursor.world == 1
+        return cursor.is_group_explicit and cursor.world == 1
     # Alone, accelerate loses nothing. It keeps batches full after a filter, and torchdata's states
     # can be loaded only by torchdata.
     return not _has_only_map_stages(dataset) or bool(settings.get("use_stateful_dataloader"))
@@ -178,7 +184,7 @@ def _join_group(dataset: ShardedDataset, group: ReaderGroup) -> None:
         return
     if cursor.rank == group.rank and cursor.world == group.world:
         return
-    if not cursor.is_group_given:
+    if not cursor.is_group_explicit:
         dataset._progress.regroup(group.rank, group.world)
     elif group.world > 1:
         raise MisuseError(

@@ -24,17 +24,17 @@ log = logging.getLogger(__name__)
 _MAX_WORKERS = 256
 
 # The slots of the shared memory. The first three hold the cursor's epoch and position.
-_EPOCH = 0
-_POSITION = 1
-_TAKEN = 2
-_WORKER_STATUS = 3
-_FINISHED = 4
+_EPOCH_SLOT = 0
+_POSITION_SLOT = 1
+_TAKEN_SLOT = 2
+_WORKER_STATUS_SLOT = 3
+_FIRST_FINISHED_SLOT = 4
 """From this slot on, each worker has one with the epoch that it has finished, plus one."""
 
-# The values of the slot `_WORKER_STATUS`.
-_UNUSED = 0  # No worker has begun.
-_READING = 1  # The workers are within an epoch.
-_READ = 2  # The workers have read the whole epoch.
+# The values of `_WORKER_STATUS_SLOT`.
+_WORKERS_UNUSED = 0  # No worker has begun.
+_WORKERS_READING = 1  # The workers are within an epoch.
+_WORKERS_DONE = 2  # The workers have read the whole epoch.
 
 _source_numbers = count()
 
@@ -51,7 +51,9 @@ class ReadProgress:
         self._open_loops = weakref.WeakSet[Any]()
         self._stages: object = None
         """The stages of the loop that reads."""
-        self._shared = torch.zeros(_FINISHED + _MAX_WORKERS, dtype=torch.int64, device="cpu")
+        self._shared = torch.zeros(
+            _FIRST_FINISHED_SLOT + _MAX_WORKERS, dtype=torch.int64, device="cpu"
+        )
         self._shared.share_memory_()  # type: ignore[no-untyped-call]
         self._worker_state: Mapping[str, Any] | None = None
         self._is_epoch_followed = False
@@ -71,8 +73,8 @@ class ReadProgress:
     def cursor(self) -> Cursor:
         """Return the cursor, brought up to date with the process group and the loader's workers."""
         self._follow_torch_group()
-        if self._shared[_WORKER_STATUS] != _UNUSED and get_worker_info() is None:
-            epoch_of_workers = int(self._shared[_EPOCH])
+        if self._shared[_WORKER_STATUS_SLOT] != _WORKERS_UNUSED and get_worker_info() is None:
+            epoch_of_workers = int(self._shared[_EPOCH_SLOT])
             if epoch_of_workers != self._cursor.epoch:
                 self._cursor.go_to_epoch(epoch_of_workers)
         if not self._open_loops:
@@ -113,13 +115,13 @@ class ReadProgress:
         """Share the samples among these ranks from now on. For ordered mode only."""
         assert isinstance(self._cursor, OrderedCursor)
         self.move(lambda cursor: cursor.regroup(rank, world))
-        self._cursor.is_group_given = True
+        self._cursor.is_group_explicit = True
 
     def get_state(self) -> dict[str, Any]:
         """Return the position for a checkpoint, or refuse where it would not be exact."""
         if get_worker_info() is not None:  # torchdata's StatefulDataLoader asks each worker
             return {"worker": self._worker_state or {}}
-        if self._shared[_WORKER_STATUS] != _UNUSED:
+        if self._shared[_WORKER_STATUS_SLOT] != _WORKERS_UNUSED:
             raise MisuseError(
                 "the workers of a plain DataLoader do not tell how far they are: "
                 "use runtime.data.loader(dataset, num_workers=...)"
@@ -139,7 +141,7 @@ class ReadProgress:
         if get_worker_info() is not None:
             self._worker_state = state["worker"] and {**state["worker"], "resumes": True}
             return
-        if self._shared[_WORKER_STATUS] == _READING:
+        if self._shared[_WORKER_STATUS_SLOT] == _WORKERS_READING:
             raise MisuseError(
                 "the workers of a plain DataLoader have read ahead: "
                 "load before iter(), or use runtime.data.loader(dataset, ...)"
@@ -226,16 +228,16 @@ class ReadProgress:
             begin = self._worker_state["begin"]
             done = self._worker_state["done"]
         else:
-            begin = shared[:_WORKER_STATUS].tolist()
+            begin = shared[:_WORKER_STATUS_SLOT].tolist()
             done = 0
         self._worker_state = {"begin": begin, "done": done}
 
-        epoch = begin[_EPOCH]
+        epoch = begin[_EPOCH_SLOT]
         cursor.epoch = epoch
-        cursor.begin = (begin[_POSITION], begin[_TAKEN])
+        cursor.begin = (begin[_POSITION_SLOT], begin[_TAKEN_SLOT])
         cursor.mark = None
-        shared[_WORKER_STATUS] = _READING
-        finished = shared[_FINISHED:][:workers]
+        shared[_WORKER_STATUS_SLOT] = _WORKERS_READING
+        finished = shared[_FIRST_FINISHED_SLOT:][:workers]
         finished[worker] = 0
 
         def read_share() -> Iterator[Any]:
@@ -248,14 +250,18 @@ class ReadProgress:
                 yield item
             finished[worker] = epoch + 1
             if all(finished == epoch + 1):  # the loop may not have consumed it all yet
-                shared[:_FINISHED] = (epoch + 1, 0, 0, _READ)
+                shared[:_FIRST_FINISHED_SLOT] = (epoch + 1, 0, 0, _WORKERS_DONE)
 
         return read_share()
 
     def _follow_torch_group(self) -> None:
         """Take over the ranks of a process group, which may be younger than the dataset."""
         cursor = self._cursor
-        if isinstance(cursor, OrderedCursor) and not cursor.is_group_given and not self._open_loops:
+        if (
+            isinstance(cursor, OrderedCursor)
+            and not cursor.is_group_explicit
+            and not self._open_loops
+        ):
             group = groups.find_torch_group()
             if group is not None:
                 cursor.regroup(group.rank, group.world)
@@ -292,7 +298,11 @@ class ReadProgress:
     def _leave_spent_epoch(self) -> None:
         """End the epoch for a loop that stopped at its last item, as `zip` does."""
         in_main_process = get_worker_info() is None
-        if in_main_process and self._cursor.is_spent() and self._shared[_WORKER_STATUS] == _UNUSED:
+        if (
+            in_main_process
+            and self._cursor.is_spent()
+            and self._shared[_WORKER_STATUS_SLOT] == _WORKERS_UNUSED
+        ):
             self._cursor.go_to_next_epoch()
             self._mirror_cursor()
 
@@ -302,12 +312,12 @@ class ReadProgress:
         if isinstance(self._cursor, OrderedCursor):
             position = self._cursor.get_position()
         shared = self._shared.numpy()
-        shared[:_WORKER_STATUS] = (self._cursor.epoch, *position)
-        shared[_WORKER_STATUS:] = 0
+        shared[:_WORKER_STATUS_SLOT] = (self._cursor.epoch, *position)
+        shared[_WORKER_STATUS_SLOT:] = 0
 
 
 def _needs_agreement(cursor: Cursor) -> bool:
     """Tell whether other ranks may share the source, and `register` has not compared it."""
     if not isinstance(cursor, OrderedCursor) or isinstance(cursor.source, FileSource):
         return False
-    return not (cursor.is_group_given and cursor.world == 1)
+    return not (cursor.is_group_explicit and cursor.world == 1)

@@ -146,8 +146,8 @@ class DatasetRegistry:
                 f"path is a dict with the keys {list(path)}: register each split under an id of "
                 "its own, with its files as the path"
             )
-        given_paths = [path] if isinstance(path, str | os.PathLike) else path
-        paths = [os.fspath(given_path) for given_path in given_paths] or [""]
+        path_arguments = [path] if isinstance(path, str | os.PathLike) else path
+        paths = [os.fspath(path_argument) for path_argument in path_arguments] or [""]
         listed_files = find_files(paths, format, split, needed=not total)
         if dataset_id == "":
             listed_files.warnings.append("it is under an empty id: give it a name, such as 'train'")
@@ -205,7 +205,7 @@ class DatasetRegistry:
         """Wait while another process reads the files. Return whether this one has to read them."""
         # Of the first two ranks one waits at least, so the others need not log a long wait, too.
         quiet = self._link.rank >= 2
-        claim = self._make_claim(name, facts)
+        claim = self._make_scan_claim(name, facts)
         turn = self._ask(claim)
         while turn == "taken":
             self._ask(WaitForScan(name), quiet=quiet)
@@ -279,7 +279,7 @@ class DatasetRegistry:
             acked_shards=leases.acked_shards,
         )
 
-    def _make_claim(self, name: str, facts: str) -> ClaimDataset:
+    def _make_scan_claim(self, name: str, facts: str) -> ClaimDataset:
         """Make the request for the turn to scan.
 
         Its round counts how often this process has changed the facts. By that the master tells

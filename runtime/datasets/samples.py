@@ -289,22 +289,22 @@ class SampleReader:
         decoding = self._index.hows[file] | loaded.entry.notes.get("how", {})
         return formats.make_decoder(self._index.format, decoding)
 
-    def _list_parts(self, wanted: Sequence[range]) -> list[FilePart]:
+    def _list_parts(self, sample_ranges: Sequence[range]) -> list[FilePart]:
         """Return the parts that hold these ranges of samples, each once."""
         parts = {}
-        for numbers in wanted:
+        for numbers in sample_ranges:
             first_file = self._index.locate(numbers[0])
             last_file = self._index.locate(numbers[-1])
             for layout in self._make_layouts(range(first_file, last_file + 1)):
                 parts.update({part.key: part for part in layout.list_parts(numbers)})
         return list(parts.values())
 
-    def _prefetch(self, wanted: Sequence[range]) -> None:
+    def _prefetch(self, sample_ranges: Sequence[range]) -> None:
         """Fetch the parts of these samples from S3, until other samples are expected."""
 
-        def is_still_wanted() -> bool:
+        def is_still_needed() -> bool:
             # The interpreter's exit waits for this thread.
-            return wanted is self._prefetched_ranges and threading.main_thread().is_alive()
+            return sample_ranges is self._prefetched_ranges and threading.main_thread().is_alive()
 
         def fetch(part: FilePart) -> None:
             with suppress(EntryBusy):
@@ -314,9 +314,9 @@ class SampleReader:
 
         # The read that needs a part meets the same error again, and raises it to the user.
         with suppress(DatasetError, CacheUnwritable):
-            parts = self._list_parts(wanted) if is_still_wanted() else []
+            parts = self._list_parts(sample_ranges) if is_still_needed() else []
             missing = (
-                part for part in parts if is_still_wanted() and not self._cache.find(part.key)
+                part for part in parts if is_still_needed() and not self._cache.find(part.key)
             )
             list(map_on_threads(fetch, missing, S3_THREADS))
 

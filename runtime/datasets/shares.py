@@ -96,7 +96,9 @@ class _Division:
 
 
 @lru_cache(4)
-def _divide(sizes: tuple[int, ...] | int, changes: WeightChanges) -> Mapping[str, list[int]]:
+def _divide_among_workers(
+    sizes: tuple[int, ...] | int, changes: WeightChanges
+) -> Mapping[str, list[int]]:
     """Return each worker's items. `sizes` has the largest first, or counts equal items."""
     division = _Division([1] * sizes if isinstance(sizes, int) else sizes)
     for change in changes:
@@ -127,9 +129,11 @@ def compute_share(
     """
     worker = resolve_worker_id(worker, changes)
     if sizes is None:
-        return [order[place] for place in _divide(len(order), changes).get(worker, ())]
+        return [
+            order[place] for place in _divide_among_workers(len(order), changes).get(worker, ())
+        ]
     ranked = sorted(order, key=lambda item: -sizes[item])
-    shares = _divide(tuple(max(1, sizes[item]) for item in ranked), changes)
+    shares = _divide_among_workers(tuple(max(1, sizes[item]) for item in ranked), changes)
     own = {ranked[place] for place in shares.get(worker, ())}
     return [item for item in order if item in own]
 

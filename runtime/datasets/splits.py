@@ -25,7 +25,7 @@ _SPLIT_OF_WORD = {
     "evaluation": "test",
 }
 _BETWEEN_WORDS = re.compile(r"[-._ 0-9]")
-_SHARD = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*\..*")
+_SHARD_FILE_PATTERN = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*\..*")
 
 
 class DatasetSplit(NamedTuple):
@@ -71,7 +71,7 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
 
 def _read_any_shard_name(name: str) -> DatasetSplit | None:
     """Read the split from a name such as `math-00000-of-00004.parquet`."""
-    shard = _SHARD.fullmatch(basename(name))
+    shard = _SHARD_FILE_PATTERN.fullmatch(basename(name))
     return DatasetSplit(shard[1], dirname(name)) if shard else None
 
 

@@ -60,9 +60,9 @@ def _cut_at_wildcards(pattern: str) -> str:
     return re.split(r"[*?\[]", pattern)[0]
 
 
-def _list_disk(given_path: str) -> Listing:
+def _list_disk(original_path: str) -> Listing:
     """List a local file, folder or pattern."""
-    path = given_path
+    path = original_path
     if not os.path.exists(path):
         path = os.path.expandvars(os.path.expanduser(path))
     is_folder = os.path.isdir(path)
@@ -77,7 +77,7 @@ def _list_disk(given_path: str) -> Listing:
         root = os.path.dirname(_cut_at_wildcards(path))
         names = glob.glob(path, recursive=True)
     sizes = {os.path.abspath(name): _read_size(name) for name in names if not os.path.isdir(name)}
-    return Listing(given_path, os.path.abspath(root), sizes, is_folder)
+    return Listing(original_path, os.path.abspath(root), sizes, is_folder)
 
 
 def _read_size(path: str) -> int:
@@ -110,18 +110,20 @@ def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
         names = [name for name in keys if name.startswith(folder)]
     else:
         root = fixed.rpartition("/")[0]
-        names = [name for name in keys if _matches(name.split("/"), key.split("/"))]
+        names = [name for name in keys if _matches_pattern(name.split("/"), key.split("/"))]
     sizes = {f"{bucket.path}/{name}": keys[name] for name in names}
     return Listing(url, f"{bucket.path}/{root}".rstrip("/"), sizes, is_folder)
 
 
-def _matches(parts: list[str], pattern: list[str]) -> bool:
+def _matches_pattern(parts: list[str], pattern: list[str]) -> bool:
     """Tell whether the segments of a key match those of a pattern, in which ** matches many."""
     if not parts or not pattern:
         return parts == pattern
     if pattern[0] == "**":
-        return any(_matches(parts[skipped:], pattern[1:]) for skipped in range(len(parts) + 1))
-    return fnmatchcase(parts[0], pattern[0]) and _matches(parts[1:], pattern[1:])
+        return any(
+            _matches_pattern(parts[skipped:], pattern[1:]) for skipped in range(len(parts) + 1)
+        )
+    return fnmatchcase(parts[0], pattern[0]) and _matches_pattern(parts[1:], pattern[1:])
 
 
 def _split_url(url: str) -> tuple[S3Store, str]:

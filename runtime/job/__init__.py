@@ -151,7 +151,7 @@ class RoleSpec:
         return self.kind == "elastic" and self.entry.form == "object" and self.comm_pre_check
 
 
-def role_to_table(role: RoleSpec) -> dict[str, Any]:
+def convert_role_to_table(role: RoleSpec) -> dict[str, Any]:
     """Return the keys that a `job.toml` needs for `role`, without those at their default."""
     table: dict[str, Any] = {"entry": str(role.entry), "kind": role.kind, "total": role.total}
     defaults = RoleSpec(role.name, role.kind, role.entry)
@@ -210,7 +210,7 @@ class JobSpec:
         for role in self.roles.values():
             _check_entry_can_be_written(role)
             lines += ["", f"[roles.{toml.format_key(role.name)}]"]
-            lines += toml.format_pairs(role_to_table(role))
+            lines += toml.format_pairs(convert_role_to_table(role))
         return "\n".join(lines) + "\n"
 
     def submit(

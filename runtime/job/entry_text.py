@@ -9,8 +9,8 @@ from runtime.errors import ConfigError
 from runtime.job import Entry
 
 # These patterns are compiled at their first use, since the launch of a script needs none of them.
-_DOTTED = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
-_OBJECT = f"{_DOTTED}:{_DOTTED}"
+_DOTTED_NAME_PATTERN = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
+_OBJECT_PATH_PATTERN = f"{_DOTTED_NAME_PATTERN}:{_DOTTED_NAME_PATTERN}"
 _QUOTED_OR_ESCAPED = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""
 _SHELL_OPERATOR = r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)"
 
@@ -27,7 +27,7 @@ def parse_entry(text: str) -> Entry:
     arguments = tuple(words[1:])
 
     if first == "-m":
-        if not arguments or not re.fullmatch(_DOTTED, arguments[0]):
+        if not arguments or not re.fullmatch(_DOTTED_NAME_PATTERN, arguments[0]):
             raise ConfigError(f"entry {text!r}: -m needs the dotted name of a module")
         return Entry("module", arguments[0], arguments[1:])
 
@@ -70,9 +70,9 @@ def _parse_object_entry(text: str, name: str, arguments: Sequence[str]) -> Entry
             f'entry {text!r}: name the module, not its file: "{module}:{file_and_object[2]}"'
         )
 
-    if re.fullmatch(_OBJECT, name):
+    if re.fullmatch(_OBJECT_PATH_PATTERN, name):
         target = name
-    elif re.fullmatch(_DOTTED, name) and "." in name:
+    elif re.fullmatch(_DOTTED_NAME_PATTERN, name) and "." in name:
         module, _, attribute = name.rpartition(".")
         target = f"{module}:{attribute}"
     else:

@@ -82,7 +82,7 @@ async def choose_addresses(
     if len(links) == 1:
         chosen = {links[0].host.name: candidates[links[0]][0]}
     else:
-        chosen = await _probe(candidates, port_range, is_explicit)
+        chosen = await _probe_addresses(candidates, port_range, is_explicit)
     return ChosenAddresses(
         address={host: candidate.address for host, candidate in chosen.items()},
         interface={host: candidate.interface for host, candidate in chosen.items()},
@@ -157,7 +157,7 @@ def _list_source_addresses(links: Iterable[AgentLink]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(addresses))
 
 
-async def _probe(
+async def _probe_addresses(
     candidates: Mapping[AgentLink, Sequence[Candidate]],
     port_range: tuple[int, int] | None,
     is_explicit: bool,

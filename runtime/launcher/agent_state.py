@@ -25,7 +25,7 @@ class AgentState:
     """The index of the agent's host in the plan."""
     link: AgentLink
     assignment: Assignment
-    last_heard_at: float
+    last_message_at: float
     """The loop time of its last frame. It is infinite while a local agent is still starting."""
     is_awaited: bool = True
     """The launcher waits for its next frame, and is not busy with the last one."""

@@ -139,7 +139,7 @@ _ENTRY_FLAGS = {
 }
 """The flags that say what runs. At most one may be given. Keys are fields."""
 
-_ALTERNATIVE_FIELDS = (
+_MUTUALLY_EXCLUSIVE_FIELDS = (
     {"include", "exclude"},
     {"hosts", "hostfile"},
     {"total", "nproc_per_node"},
@@ -326,7 +326,7 @@ def _read_environment(
 ) -> dict[str, Any]:
     """Return the values that the environment gives to fields which the command line left open."""
     settled_fields = {"help", *values}
-    for alternatives in _ALTERNATIVE_FIELDS:
+    for alternatives in _MUTUALLY_EXCLUSIVE_FIELDS:
         if settled_fields & alternatives:
             settled_fields |= alternatives
     if program:

@@ -118,8 +118,8 @@ class LaunchSession(aio.Service):
         self._agents: list[AgentState] = []
         now = asyncio.get_running_loop().time()
         for node, (link, assignment) in enumerate(zip(links, assignments, strict=True)):
-            last_heard_at = math.inf if link.hello is None else now
-            self._agents.append(AgentState(node, link, assignment, last_heard_at))
+            last_message_at = math.inf if link.hello is None else now
+            self._agents.append(AgentState(node, link, assignment, last_message_at))
         self._first_agent = self._agents[0]
         self._assignment = self._first_agent.assignment
         self._has_joined = self._assignment.node_rank < 0
@@ -236,7 +236,7 @@ class LaunchSession(aio.Service):
                 agent.is_awaited = False
                 await self._handle_frame(agent, frame)
                 agent.is_awaited = True
-                agent.last_heard_at = clock()
+                agent.last_message_at = clock()
         except WireError as error:
             agent.link_failure = f"what came from it cannot be understood: {error}"
             agent.link.kill()
@@ -351,14 +351,14 @@ class LaunchSession(aio.Service):
             if now - last_round_at > 3 * _PING_INTERVAL_S:
                 # This process did not run, so the silence is not the agents' fault.
                 for agent in self._agents:
-                    agent.last_heard_at = max(agent.last_heard_at, now)
+                    agent.last_message_at = max(agent.last_message_at, now)
             last_round_at = now
 
             for agent in self._agents:
                 agent.send(PingCommand(vital=is_silence_fatal))
                 if not agent.is_awaited:
-                    agent.last_heard_at = now
-                if now - agent.last_heard_at > timeout_s and not agent.link_failure:
+                    agent.last_message_at = now
+                if now - agent.last_message_at > timeout_s and not agent.link_failure:
                     agent.link_failure = f"no sign of life for {timeout_s:g} s"
                     agent.link.kill()
             await asyncio.sleep(_PING_INTERVAL_S)

@@ -155,9 +155,9 @@ def _place_groups(
     for host in hosts:
         if not groups_left:
             break
-        wanted = ceil(groups_left / hosts_left) if is_even else groups_left
-        groups, remaining = _fill_host(roles, wanted, free[host], apart=apart)
-        if is_even and len(groups) < wanted:
+        target_count = ceil(groups_left / hosts_left) if is_even else groups_left
+        groups, remaining = _fill_host(roles, target_count, free[host], apart=apart)
+        if is_even and len(groups) < target_count:
             continue
         free_afterwards[host] = remaining
         groups_left -= len(groups)
@@ -172,12 +172,12 @@ def _place_groups(
 
 
 def _fill_host(
-    roles: Sequence[RoleSpec], wanted: int, free: _Shares, *, apart: bool
+    roles: Sequence[RoleSpec], target_count: int, free: _Shares, *, apart: bool
 ) -> tuple[list[_Group], _Shares]:
-    """Return as many of the `wanted` groups as fit on one host, and what is free there then."""
+    """Return up to `target_count` groups that fit on one host, and what is free there then."""
     groups: list[_Group] = []
     ranks_per_device = {role.name: Counter[str]() for role in roles}
-    while len(groups) < wanted:
+    while len(groups) < target_count:
         remaining = dict(free)
         group: _Group = []
         group_devices: set[str] = set()

@@ -101,9 +101,9 @@ def _inspect_entry(role: RoleSpec, folder: str) -> set[_Action]:
         return _inspect_pickled_code(entry.code)
     if entry.form == "script":
         script = _find_script(entry.target, folder)
-        return _collect_actions([script], os.path.dirname(script))
+        return _collect_actions_before_torch_import([script], os.path.dirname(script))
     module, _, _ = entry.target.partition(":")
-    return _collect_actions(_find_entry_module(module, folder), folder)
+    return _collect_actions_before_torch_import(_find_entry_module(module, folder), folder)
 
 
 def _inspect_pickled_code(code: bytes) -> set[_Action]:
@@ -189,7 +189,7 @@ def _find_installed(name: str) -> ModuleSpec | None:
 # -- reading source -----------------------------------------------------------------------------
 
 
-def _collect_actions(files: list[str], folder: str) -> set[_Action]:
+def _collect_actions_before_torch_import(files: list[str], folder: str) -> set[_Action]:
     """Return what these files do up to the point at which torch is surely loaded."""
     actions: set[_Action] = set()
     for finding in _scan_files(files, folder, visited=set()):

@@ -26,9 +26,9 @@ JOB_KEY_VARIABLE = "RUNTIME_JOB_KEY"
 """The variable that holds the secret with which a host may join a job."""
 
 # These patterns are compiled only when they are first used, since most launches name no host.
-_NAME = r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?"
+_HOST_NAME_PATTERN = r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?"
 _IPV6 = r"[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?"
-_NAME_OR_IPV6 = f"{_NAME}|{_IPV6}"
+_NAME_OR_IPV6 = f"{_HOST_NAME_PATTERN}|{_IPV6}"
 _HOST_WORD = (
     r"((?P<user>[^@:\[\]]+)@)?"
     r"(?P<name>\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[^\]]*)?\]|([^:\[\]]|\[[^\]:]*\])+)"
@@ -37,7 +37,7 @@ _HOST_WORD = (
 """This matches "[user@]name[:slots]"."""
 _SELECTION_ITEM = r"(?P<name>\[[^\]]*:[^\]]*\]|[^:]+)(:(?P<slots>\d+(,\d+)*))?"
 """This matches "name[:slot,slot]"."""
-_RANGE = r"\[([^\]]*)\]"
+_HOST_RANGE_PATTERN = r"\[([^\]]*)\]"
 _OUTSIDE_BRACKETS = r"(?![^\[]*\])"
 """After a separator, this keeps it from matching inside a range or an IPv6 address."""
 _COMMENT_START = r"(?<![,;])#|#\s"
@@ -107,14 +107,14 @@ def _parse_host_word(word: str) -> list[Host]:
 
     names = expand_range(match["name"])
     for name in names:
-        if not re.fullmatch(_NAME, name):
+        if not re.fullmatch(_HOST_NAME_PATTERN, name):
             raise ValueError(f"{name!r} is no host name")
     return [Host(name, slots, user=match["user"]) for name in names]
 
 
 def expand_range(text: str) -> list[str]:
     """Expand Slurm's ranges: "gpu[01-02,07]" gives gpu01, gpu02 and gpu07. Raise `ValueError`."""
-    match = re.search(_RANGE, text)
+    match = re.search(_HOST_RANGE_PATTERN, text)
     if match is None:
         return [text]
     prefix = text[: match.start()]

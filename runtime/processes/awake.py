@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-_STEPS = 50
+_TIMERS_PER_TIMEOUT = 50
 """The number of timers into which a timeout is divided. A standstill of any length uses up one.
 
 Reading an answer takes a few passes of the loop, and a program that is busy again and again may
@@ -22,7 +22,7 @@ stand still before each of them.
 async def timeout_awake(seconds: float) -> AsyncIterator[None]:
     """Raise `TimeoutError` once the block has taken `seconds` while this loop could run."""
     loop = asyncio.get_running_loop()
-    step_s = seconds / _STEPS
+    step_s = seconds / _TIMERS_PER_TIMEOUT
     timer: asyncio.TimerHandle
 
     def count_down(steps_left: int) -> None:
@@ -33,7 +33,7 @@ async def timeout_awake(seconds: float) -> AsyncIterator[None]:
             timeout.reschedule(loop.time())
 
     async with asyncio.timeout(None) as timeout:
-        timer = loop.call_later(step_s, count_down, _STEPS - 1)
+        timer = loop.call_later(step_s, count_down, _TIMERS_PER_TIMEOUT - 1)
         try:
             yield
         finally:

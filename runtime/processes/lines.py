@@ -12,7 +12,7 @@ from collections.abc import Callable
 LONGEST_LINE = 16 * 1024 * 1024
 """A longer line is shown in pieces."""
 
-_CONTINUED = b" [line continues]\n"
+_LINE_CONTINUES_MARK = b" [line continues]\n"
 
 _LONGEST_PROMPT = 4096
 """Longer text without a line feed is not shown before its line has ended."""
@@ -49,7 +49,7 @@ class LineFormatter:
         if b"\r" in self._partial:
             self._reduce_progress_bar()
         elif len(self._partial) >= LONGEST_LINE:
-            lines += self._make_prefix() + bytes(self._partial) + _CONTINUED
+            lines += self._make_prefix() + bytes(self._partial) + _LINE_CONTINUES_MARK
             self._partial.clear()
         return lines
 

@@ -294,7 +294,7 @@ class QueueOwner:
                 "(or went) to another consumer"
             )
         group = delivery.leased.pop(place)
-        _remember(self._settlements, settlement)
+        _add_to_bounded_set(self._settlements, settlement)
         if not delivery.leased:
             del self._deliveries[peer, call_id]
             if delivery.expiry is not None:
@@ -320,7 +320,7 @@ class QueueOwner:
 
     def handle_loss(self, peer: str, cause: str) -> None:
         """Requeue what a dead process was given and has not confirmed or acknowledged."""
-        _remember(self._dead_peers, peer)
+        _add_to_bounded_set(self._dead_peers, peer)
         call_ids = [call_id for holder, call_id in self._deliveries if holder == peer]
         for call_id in call_ids:
             self.give_back(peer, call_id)
@@ -479,7 +479,7 @@ class QueueOwner:
         self._move_items()
 
 
-def _remember(recent: dict[Any, None], key: object) -> None:
+def _add_to_bounded_set(recent: dict[Any, None], key: object) -> None:
     """Add a key to an ordered set of bounded size, and drop the oldest if it is full."""
     recent[key] = None
     if len(recent) > _MAX_REMEMBERED:

@@ -119,9 +119,9 @@ class AdminEndpoint:
             self._processes = tree
         if tree and request.kill:
             # The agent's reaper ends the rest. If the reaper hangs too, we do that.
-            _kill(tree[0])
+            _kill_exact_process(tree[0])
             for process in await self._wait_for_exits(_REAPER_TIMEOUT_S):
-                _kill(process)
+                _kill_exact_process(process)
         survivors = await self._wait_for_exits(request.wait_s)
         return ProcessesAnswer([(process.pid, process.name) for process in survivors])
 
@@ -173,7 +173,7 @@ def _find_agent_tree(pid: int, start_time: int) -> list[ProcessInfo]:
     return [*tree, *proctable.list_descendants(pid)]
 
 
-def _kill(process: ProcessInfo) -> None:
+def _kill_exact_process(process: ProcessInfo) -> None:
     """Kill exactly this process, and never one that has got its pid since."""
     with (
         suppress(ProcessLookupError),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-_STEPS = 4
+_TIMERS_PER_TIMEOUT = 4
 
 
 class LinkTimer:
@@ -14,7 +14,7 @@ class LinkTimer:
     timer: asyncio.TimerHandle | None = None
 
     def start_timeout(
-        self, seconds: float, on_timeout: Callable[[], None], steps_left: int = _STEPS
+        self, seconds: float, on_timeout: Callable[[], None], steps_left: int = _TIMERS_PER_TIMEOUT
     ) -> None:
         """Call `on_timeout` after `seconds`, unless the timer is stopped by then.
 
@@ -25,7 +25,7 @@ class LinkTimer:
             on_timeout()
             return
         self.timer = asyncio.get_running_loop().call_later(
-            seconds / _STEPS, self.start_timeout, seconds, on_timeout, steps_left - 1
+            seconds / _TIMERS_PER_TIMEOUT, self.start_timeout, seconds, on_timeout, steps_left - 1
         )
 
     def stop_timer(self) -> None:

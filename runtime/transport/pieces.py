@@ -21,7 +21,7 @@ from runtime.transport.settings import SocketSettings
 from runtime.wire import frames
 from runtime.wire.frames import Buffer, FrameLimits, Record, RecordBatch
 
-_CUT = struct.Struct("<IQ")
+_SPLIT_ENTRY = struct.Struct("<IQ")
 """One entry in the list of a SPLIT: the index of a buffer in its record, and its size."""
 
 ReserveSharedMemory = Callable[[bytes, list[int]], SegmentWriter | None]
@@ -118,7 +118,7 @@ class SendQueue:
         size = len(rest.header) + sum(map(len, rest.buffers))
         self.queued_bytes -= size
 
-        cuts = b"".join(_CUT.pack(index, len(view)) for index, view in large)
+        cuts = b"".join(_SPLIT_ENTRY.pack(index, len(view)) for index, view in large)
         cut_list = bytes([ordered]) + cuts
         # For the weights of a mixture of experts, the list can be too long for a header.
         if len(cut_list) <= self._settings.limits.header_bytes:
@@ -211,10 +211,10 @@ class Reassembler:
 
     def _decode_cuts(self, cut_list: bytes, small_buffer_count: int) -> list[tuple[int, int]]:
         """Return the index and the size of each buffer that a SPLIT lists. Raises `WireError`."""
-        count, stray_bytes = divmod(len(cut_list) - 1, _CUT.size)
+        count, stray_bytes = divmod(len(cut_list) - 1, _SPLIT_ENTRY.size)
         if stray_bytes or not 0 < count <= self._limits.record_buffers:
             raise WireError("malformed split", f"{len(cut_list)} bytes")
-        cuts = list(_CUT.iter_unpack(cut_list[1:]))
+        cuts = list(_SPLIT_ENTRY.iter_unpack(cut_list[1:]))
         indexes = [index for index, _ in cuts]
         if indexes != sorted(set(indexes)) or indexes[-1] >= small_buffer_count + len(cuts):
             raise WireError("malformed split", f"buffers {indexes[:9]}")

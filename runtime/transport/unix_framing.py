@@ -72,8 +72,8 @@ def encode(
 class StreamDecoder:
     """Takes the messages of one stream apart.
 
-    Receive into `get_buffer()`, pass the number of bytes to `next_message`, and call that again
-    until it returns None. Do all of this without a pause, since other decoders use `scratch` too.
+    Receive into `get_buffer()`, pass the number of bytes to `parse_next_message`, and call that
+    again until it returns None. Do this without a pause, since other decoders use `scratch` too.
     """
 
     def __init__(self, scratch: memoryview, limits: FrameLimits) -> None:
@@ -106,7 +106,7 @@ class StreamDecoder:
             self._leftover = b""
         return self._scratch[self._end : self._end + _RECEIVE_BYTES]
 
-    def next_message(self, new_bytes: int = 0) -> list[Buffer] | None:
+    def parse_next_message(self, new_bytes: int = 0) -> list[Buffer] | None:
         """Return the parts of the next message, or None if it is incomplete. Raises `WireError`.
 
         `new_bytes` is the number of bytes that were received since the last call.

@@ -285,12 +285,12 @@ class UnixLink(LinkTimer):
             byte_count = connection.receive_into(decoder.get_buffer())
             if byte_count:
                 self._has_received = True
-                parts = decoder.next_message(byte_count)
+                parts = decoder.parse_next_message(byte_count)
                 while parts is not None:
                     self._handle_message(connection, parts)
                     if self.ended:
                         break
-                    parts = decoder.next_message()
+                    parts = decoder.parse_next_message()
             else:
                 self.end(CONNECTION_LOST)
         except (BlockingIOError, InterruptedError):

@@ -199,9 +199,9 @@ class UnixTransport:
         """Check the first message of an inbound link, and bring the link up."""
         if batch.kind != frames.HELLO:
             raise WireError("no hello", f"kind {batch.kind} came first")
-        peer, wanted_peer, class_number = frames.decode_texts(batch, 3)
-        if wanted_peer != self.peer:
-            raise WireError("wrong peer", f"{wanted_peer} was wanted, this is {self.peer}")
+        peer, addressed_peer, class_number = frames.decode_texts(batch, 3)
+        if addressed_peer != self.peer:
+            raise WireError("wrong peer", f"{addressed_peer} was wanted, this is {self.peer}")
         if class_number not in _TRAFFIC_CLASSES_BY_NUMBER:
             raise WireError("malformed handshake", f"traffic class {class_number!r}")
         link.peer = peer

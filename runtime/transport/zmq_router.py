@@ -195,12 +195,12 @@ class BoundRouter(LinkRouter):
 
     def _handle_hello(self, route: bytes, batch: frames.RecordBatch) -> None:
         """Check a HELLO, make its link, and answer WELCOME. Raises `WireError` to refuse it."""
-        peer, wanted_peer, class_name = frames.decode_texts(batch, 3)
+        peer, addressed_peer, class_name = frames.decode_texts(batch, 3)
         traffic_class = _TRAFFIC_CLASSES_BY_NAME.get(class_name)
         if traffic_class is None:
             raise WireError("malformed handshake", f"traffic class {class_name!r}")
-        if wanted_peer != self.hub.peer:
-            raise WireError("wrong peer", f"{wanted_peer} was wanted, this is {self.hub.peer}")
+        if addressed_peer != self.hub.peer:
+            raise WireError("wrong peer", f"{addressed_peer} was wanted, this is {self.hub.peer}")
 
         self.read_monitor()  # The peer's earlier connection may just have ended.
         earlier_link = self._links_by_peer.get((peer, traffic_class))

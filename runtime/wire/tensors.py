@@ -164,16 +164,16 @@ def _describe_tensor_data(tensor: Any, state: TensorEncodingState) -> Described 
     if tensor.is_meta or tensor.is_nested:
         return None
     requires_grad = tensor.requires_grad
-    plain = tensor.detach() if requires_grad else tensor
-    if plain.is_conj() or plain.is_neg():
-        plain = plain.resolve_conj().resolve_neg()
+    detached = tensor.detach() if requires_grad else tensor
+    if detached.is_conj() or detached.is_neg():
+        detached = detached.resolve_conj().resolve_neg()
 
-    description: Description = [str(plain.dtype).removeprefix("torch."), list(plain.shape)]
-    flat = _flatten_memory(plain)
+    description: Description = [str(detached.dtype).removeprefix("torch."), list(detached.shape)]
+    flat = _flatten_memory(detached)
     if flat is None:
-        flat = _flatten_memory(plain.contiguous())
-    elif not plain.is_contiguous():
-        description += [requires_grad, list(plain.stride())]
+        flat = _flatten_memory(detached.contiguous())
+    elif not detached.is_contiguous():
+        description += [requires_grad, list(detached.stride())]
     if requires_grad and len(description) == 2:
         description.append(True)
 

@@ -108,7 +108,7 @@ def _finalize_open_writers() -> None:
     while writers:
         outermost_ids = writers.keys() - _find_inner_writers(writers)
         for writer_id in outermost_ids or list(writers):
-            _finalize(writers.pop(writer_id))
+            _run_destructor(writers.pop(writer_id))
 
 
 def _find_inner_writers(writers: dict[int, Any]) -> set[int]:
@@ -123,7 +123,7 @@ def _find_inner_writers(writers: dict[int, Any]) -> set[int]:
     return inner_ids
 
 
-def _finalize(writer: Any) -> None:
+def _run_destructor(writer: Any) -> None:
     """Run the destructor of `writer`. An error in it is only logged, as Python does."""
     try:
         # Closing a stream that a daemon thread reads, such as an HTTP response, would wait for it.
@@ -141,12 +141,12 @@ def _is_writer_type(cls: type) -> bool:
     # Ordinary files need only a flush, which comes last. The node still uses asyncio's transports.
     if package in ("_io", "asyncio") or io.RawIOBase in cls.__mro__:
         return False
-    if not _defines(cls, "__del__"):
+    if not _has_class_attribute(cls, "__del__"):
         return False
-    return package in ("shelve", "tempfile", "wave") or _defines(cls, "write")
+    return package in ("shelve", "tempfile", "wave") or _has_class_attribute(cls, "write")
 
 
-def _defines(cls: type, name: str) -> bool:
+def _has_class_attribute(cls: type, name: str) -> bool:
     """Return whether `cls` has an attribute. Unlike `hasattr`, this runs no code of a metaclass."""
     return any(name in vars(base) for base in cls.__mro__)
 

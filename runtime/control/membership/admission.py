@@ -152,11 +152,11 @@ def _add_node(job: JobState, node: JobNode) -> int:
 
     # A pod may be back before it is missed. Its name then gets a suffix.
     living_hosts = {other.name for other in job.nodes if other.state != "lost"}
-    plain_name = node.name
+    base_name = node.name
     suffix = 0
     while node.name in living_hosts:
         suffix += 1
-        node.name = f"{plain_name}+{suffix}"
+        node.name = f"{base_name}+{suffix}"
 
     job.nodes.append(node)
     job.mark_hosts_changed()
@@ -195,7 +195,7 @@ def attach_program(job: JobState, request: AttachProgram, agent: str, attached_r
     actor.node = job.find_node_of_agent(agent) or 0
     actor.host = request.host
     role.version = job.publish_update()
-    job.incarnate(actor, actor.incarnation + 1)
+    job.set_incarnation(actor, actor.incarnation + 1)
     return actor
 
 

@@ -52,7 +52,7 @@ def leave_failing_hosts(job: JobState) -> set[str]:
         if not failure_count or has_moved_already:
             continue
 
-        unit = placement.find_unit_of(job, culprit)
+        unit = placement.list_actors_moving_with(job, culprit)
         running = [actor for actor in unit if actor.desired]
         if not unit or not all(_can_start_again(job, actor) for actor in running):
             continue

@@ -227,7 +227,7 @@ def _rank_destinations(
 # -- failing hosts ------------------------------------------------------------------------------
 
 
-def find_unit_of(job: JobState, actor: Actor) -> list[Actor]:
+def list_actors_moving_with(job: JobState, actor: Actor) -> list[Actor]:
     """Return the actors that leave a failing host with this one, itself included.
 
     Those are all of its role there, so that local ranks get no gaps, and what is collocated with

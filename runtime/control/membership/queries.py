@@ -49,7 +49,7 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
         case requests.GetExitCause():
             return _find_exit_cause(job, query.peer)
         case requests.ListActors():
-            return [_summarize(actor, ActorSummary) for actor in job.iter_actors()]
+            return [_summarize_actor(actor, ActorSummary) for actor in job.iter_actors()]
         case requests.GetMembershipStatus():
             return _describe_status(job)
         case requests.GetProgram():
@@ -193,13 +193,13 @@ def _describe_status(job: JobState) -> MembershipStatus:
         restarts=job.restarts,
         reason=job.reason or _describe_awaited_hosts(job),
         since_s=job.now - job.stage_since,
-        members=[_summarize(actor, ActorStatus) for actor in workers],
+        members=[_summarize_actor(actor, ActorStatus) for actor in workers],
         nodes=job.nodes,
         reservations=list(job.reservations.values()),
     )
 
 
-def _summarize(actor: Actor, summary_class: type[SummaryT]) -> SummaryT:
+def _summarize_actor(actor: Actor, summary_class: type[SummaryT]) -> SummaryT:
     """Copy those attributes of an actor that `summary_class` has as fields."""
     return summary_class(*[getattr(actor, name) for name in summary_class.__struct_fields__])
 

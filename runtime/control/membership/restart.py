@@ -6,8 +6,8 @@
 
 The decision has two steps. `handle_exit` records the failure and marks actors as `start_pending`.
 Once their processes have ended and they have hosts, `start_pending_actors` starts them, or gives
-up if `_find_refusal` finds a reason. Each gang, or single actor, may be restarted `max` times. A
-lost host uses up none of these restarts.
+up if `_find_reason_not_to_restart` finds one. Each gang, or single actor, may be restarted `max`
+times. A lost host uses up none of these restarts.
 
 What a worker does after it was asked to stop is no failure, unless it loses a save in a job that
 would count as finished. Which failure was the first is decided in `control/failures.py`.
@@ -34,7 +34,7 @@ from runtime.errors import join_names
 
 RESTART_GRACE_S = 2.0
 """The time to stop for ranks that have lost a partner. They cannot save a whole step any more."""
-_SAME_FAILURES = 3
+_MAX_IDENTICAL_FAILURES = 3
 """After this many equal errors at the same step, a restart is taken to be hopeless."""
 _FAILURES_KEPT = 256
 """How many past failures the job, and each role, remembers."""
@@ -65,7 +65,7 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         return
     elif not was_to_run:
         is_dismissed = job.stage == "running" and not actor.start_pending
-        if is_dismissed or _has_only_obeyed(role, report):
+        if is_dismissed or _has_ended_on_request(role, report):
             return
 
     job.failures.append(death)
@@ -123,7 +123,7 @@ def _classify_exit(death: Death) -> ExitKind:
     return "failed"
 
 
-def _has_only_obeyed(role: Role, report: ReportExit) -> bool:
+def _has_ended_on_request(role: Role, report: ReportExit) -> bool:
     """Return whether a worker that was to stop has ended because of that."""
     if report.lost:
         return False  # The loss of its host may have caused the stop.
@@ -233,7 +233,7 @@ def _restart(job: JobState, role: Role, actors: list[Actor], places: Places | No
     is_displaced = any(actor.displaced for actor in actors)
     first_failure = None if is_displaced else find_first_failure(failures)
     if first_failure is not None:
-        refusal = _find_refusal(job, role, leader, first_failure, failures)
+        refusal = _find_reason_not_to_restart(job, role, leader, first_failure, failures)
         if refusal is not None:
             _give_up(job, role, actors, refusal)
             return
@@ -258,7 +258,7 @@ def _restart(job: JobState, role: Role, actors: list[Actor], places: Places | No
         job.start_actor(actor, incarnation)
 
 
-def _find_refusal(
+def _find_reason_not_to_restart(
     job: JobState, role: Role, leader: Actor, first_failure: Death, failures: list[Death]
 ) -> str | None:
     """Return why there is no restart after these failures, or None if there is one.
@@ -287,10 +287,10 @@ def _find_refusal(
     signature = ErrorSignature(
         error.get("type"), error.get("message"), error.get("traceback"), step
     )
-    leader.last_errors = [*leader.last_errors, signature][-_SAME_FAILURES:]
-    if error and step is not None and leader.last_errors == [signature] * _SAME_FAILURES:
+    leader.last_errors = [*leader.last_errors, signature][-_MAX_IDENTICAL_FAILURES:]
+    if error and step is not None and leader.last_errors == [signature] * _MAX_IDENTICAL_FAILURES:
         return (
-            f"{name} failed with the same error at step {step} in {_SAME_FAILURES} "
+            f"{name} failed with the same error at step {step} in {_MAX_IDENTICAL_FAILURES} "
             "attempts running: not restarted again"
         )
     return None
@@ -324,7 +324,7 @@ def _give_up(job: JobState, role: Role, actors: list[Actor], reason: str) -> Non
         reason = f"{first_failure.name} failed ({first_failure.summary})"
     names = join_names([actor.name for actor in actors], 4)
     job.notify_user(f"{reason}; the job goes on without {names}")
-    _dismiss(job, role, actors, reason)
+    _dismiss_actors(job, role, actors, reason)
 
 
 # -- restarts and removals without a failure ----------------------------------------------------
@@ -344,10 +344,10 @@ def remove_role(job: JobState, role: Role, why: str, grace_s: float | None = Non
     """Stop the workers of a role. `reconcile.py` forgets the role when they have ended."""
     role.removing = True
     role.driver = False
-    _dismiss(job, role, role.actors, why, grace_s)
+    _dismiss_actors(job, role, role.actors, why, grace_s)
 
 
-def _dismiss(
+def _dismiss_actors(
     job: JobState, role: Role, actors: list[Actor], why: str, grace_s: float | None = None
 ) -> None:
     """Let the job go on without these actors. They are a whole role, or have no processes."""

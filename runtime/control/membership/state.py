@@ -251,7 +251,7 @@ class JobState:
         role.version = self.publish_update()
         self.mark_hosts_changed()
 
-    def incarnate(self, actor: Actor, incarnation: int) -> None:
+    def set_incarnation(self, actor: Actor, incarnation: int) -> None:
         """Give an actor the identity of a new process."""
         actor.incarnation = incarnation
         # The addition's number keeps the name unique when a role is removed and added again.
@@ -269,7 +269,7 @@ class JobState:
 
     def start_actor(self, actor: Actor, incarnation: int) -> None:
         """Have an actor's agent start a new incarnation of it."""
-        self.incarnate(actor, incarnation)
+        self.set_incarnation(actor, incarnation)
         actor.desired = "run"
         arrival_time = self.now if incarnation else None
         self.roles[actor.role].arrival_times.setdefault(actor.node, arrival_time)

@@ -151,7 +151,7 @@ class ShardLeases(StateMachine):
             case requests.LeaseShard():
                 return _lease_shard(self._get_dataset(request), request, client)
             case requests.AckShard():
-                return _acknowledge(self._get_dataset(request), request, client)
+                return _record_consumed_samples(self._get_dataset(request), request, client)
             case requests.ReleaseShard():
                 shard = self._get_dataset(request).find_leased_shard(request, client)
                 if shard is not None:
@@ -290,8 +290,8 @@ def _lease_shard(
 
     open_shards = dataset.open_shards.setdefault(epoch, {})
     handed_out = dataset.handed_out.get(epoch, 0)
-    given_back = (place for place, shard in open_shards.items() if not shard.holder)
-    place = next(given_back, handed_out)
+    returned_places = (place for place, shard in open_shards.items() if not shard.holder)
+    place = next(returned_places, handed_out)
     if place == dataset.shard_count:
         return None
 
@@ -301,7 +301,9 @@ def _lease_shard(
     return ShardLease(epoch, place, shard.consumed, dataset.generation)
 
 
-def _acknowledge(dataset: _DatasetRecord, request: requests.AckShard, client: str) -> bool:
+def _record_consumed_samples(
+    dataset: _DatasetRecord, request: requests.AckShard, client: str
+) -> bool:
     """Record consumed samples of a shard. Return whether its epoch has no open shard any more."""
     shard = dataset.find_leased_shard(request, client)
     if shard is None:

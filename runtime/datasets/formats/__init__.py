@@ -98,16 +98,16 @@ def _is_list_of_names(value: Any) -> bool:
     return isinstance(value, list | tuple) and all(isinstance(name, str | int) for name in value)
 
 
-_SWITCH = (lambda value: isinstance(value, bool), "True or False")
+_BOOLEAN_OPTION = (lambda value: isinstance(value, bool), "True or False")
 _OPTIONS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "columns": (_is_list_of_names, "a list of names"),
     "delimiter": (lambda value: isinstance(value, str) and len(value) == 1, "one character"),
     "encoding": (_is_encoding, "the name of an encoding, such as 'cp1252'"),
     "field": (lambda value: isinstance(value, str), "the key of the rows, such as 'data'"),
-    "lines": _SWITCH,
+    "lines": _BOOLEAN_OPTION,
     "orient": (lambda value: value in json.ORIENTS, f"one of {json.ORIENTS}"),
-    "quoting": _SWITCH,
-    "split_at_cr": _SWITCH,
+    "quoting": _BOOLEAN_OPTION,
+    "split_at_cr": _BOOLEAN_OPTION,
 }
 """For each option, the test of its value, and what to write instead."""
 

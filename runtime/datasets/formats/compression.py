@@ -11,7 +11,7 @@ from typing import IO, Any
 
 from runtime.datasets.formats.scanning import FileScan, import_package, is_system_error
 
-_BEGINNINGS = {
+_MAGIC_BYTES_BY_CODEC = {
     "gzip": rb"\x1f\x8b\x08",
     "zstd": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",  # pzstd begins with a skippable frame.
     "bzip2": rb"BZh[1-9](1AY&SY|\x17rE8P)",
@@ -26,7 +26,7 @@ _ZSTD_WINDOW_BYTES = 1 << 31
 
 def detect_codec(head: bytes) -> str | None:
     """Return the codec of a file that begins so, if it has one."""
-    for codec, beginning in _BEGINNINGS.items():
+    for codec, beginning in _MAGIC_BYTES_BY_CODEC.items():
         if re.match(beginning, head):
             return codec
     return None

@@ -135,7 +135,7 @@ class _Table:
         self._scan = file_scan
         self.quoting = quoting
         self.columns: list[str] = list(file_scan.decoding.get("columns") or ())
-        self._has_given_columns = bool(self.columns)
+        self._has_explicit_columns = bool(self.columns)
 
         # Excel reads a first line such as "sep=;" as the delimiter.
         head = list(islice(LineReader(file_scan), _HEAD_LINES))
@@ -232,8 +232,8 @@ class _Table:
     def _check_cells(self, row: list[str], unnamed: list[int], *, is_first: bool) -> None:
         """Refuse a row that repeats the names of the columns, or whose cells do not fit them."""
         columns = self.columns
-        if row == columns and (len(row) > 1 or (is_first and self._has_given_columns)):
-            advice = ", or leave columns= out" if self._has_given_columns else ""
+        if row == columns and (len(row) > 1 or (is_first and self._has_explicit_columns)):
+            advice = ", or leave columns= out" if self._has_explicit_columns else ""
             raise self._lines.make_error(f"has the names of the columns: remove the row{advice}")
 
         if any(row[number].strip(BLANK) for number in unnamed if number < len(row)):

@@ -155,7 +155,7 @@ def _scan_field(file_scan: FileScan, field: str) -> Iterator[int]:
     for key in stream.read_keys():
         if key != field:
             keys.append(key)
-            _skip(stream)
+            _skip_value(stream)
         elif is_found:
             raise stream.make_error(f"has the field {field!r} a second time")
         elif stream.peek() != "[":
@@ -170,7 +170,7 @@ def _scan_field(file_scan: FileScan, field: str) -> Iterator[int]:
     _expect_end(stream, "field= is for a file with one document; for jsonl, leave it out")
 
 
-def _skip(stream: JsonStream) -> None:
+def _skip_value(stream: JsonStream) -> None:
     try:
         stream.skip_value()
     except RecursionError:

@@ -90,7 +90,7 @@ class JsonStream:
 
     def read_items(self) -> Iterator[Any]:
         """Enter the array at the position, and return an iterator over its items."""
-        self._consume_sign("[")
+        self._consume_punctuation("[")
         return (self.read_value() for _ in self._visit_members("]"))
 
     def read_remaining_values(self) -> Iterator[Any]:
@@ -103,12 +103,12 @@ class JsonStream:
 
     def read_keys(self) -> Iterator[str]:
         """Yield the keys of the object at the position. The caller reads or skips each value."""
-        self._consume_sign("{")
+        self._consume_punctuation("{")
         for _ in self._visit_members("}"):
             if self.peek() != '"':
                 raise self._make_unexpected_text_error("a key in double quotes")
             key = self.read_value()
-            self._consume_sign(":")
+            self._consume_punctuation(":")
             yield key
 
     def skip_value(self) -> None:
@@ -134,12 +134,12 @@ class JsonStream:
             self._position += 1
             return
         yield
-        while self._consume_sign("," + closing) == ",":
+        while self._consume_punctuation("," + closing) == ",":
             if self.peek() == closing:
                 raise self.make_error(f"has a comma before {closing!r}, which JSON does not allow")
             yield
 
-    def _consume_sign(self, signs: str) -> str:
+    def _consume_punctuation(self, signs: str) -> str:
         sign = self.peek()
         if not sign or sign not in signs:
             raise self._make_unexpected_text_error(" or ".join(map(repr, signs)))

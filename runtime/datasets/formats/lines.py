@@ -48,10 +48,10 @@ def _detect_encoding(scan: FileScan) -> tuple[str, int]:
         if head.startswith(byte_order_mark):
             return encoding, len(byte_order_mark)
 
-    given_encoding = codecs.lookup(scan.decoding.get("encoding") or "utf-8").name
-    if given_encoding.startswith("utf"):
+    declared_encoding = codecs.lookup(scan.decoding.get("encoding") or "utf-8").name
+    if declared_encoding.startswith("utf"):
         return json.detect_encoding(head), 0
-    return given_encoding, 0
+    return declared_encoding, 0
 
 
 def _detect_cr_ends(scan: FileScan) -> bool:

@@ -30,7 +30,7 @@ def count_rows(file: IO[bytes], path: str, decoding: Decoding) -> int:
     file_scan = FileScan(file, path, decoding, BytesIO)
     file_scan.refuse_other_content("parquet")
     compression.refuse_compressed_table(file_scan)
-    counts = _count_by_group(_open(file_scan))
+    counts = _count_by_group(_open_parquet_file(file_scan))
     decoding["ends"] = list(accumulate(counts))
     return sum(counts)
 
@@ -40,7 +40,7 @@ def read_rows(
 ) -> Iterator[Any]:
     """Yield a range of rows. Their row groups are read from the beginning."""
     file_scan = FileScan(file, path, decoding | {"warnings": []}, BytesIO)
-    parquet_file = _open(file_scan)
+    parquet_file = _open_parquet_file(file_scan)
     group_start = 0
     for group, count in enumerate(_count_by_group(parquet_file)):
         if group_start < end and start < group_start + count:
@@ -57,7 +57,7 @@ def _warn_once(warning: str) -> None:
     log.warning("%s", warning)
 
 
-def _open(file_scan: FileScan) -> Any:
+def _open_parquet_file(file_scan: FileScan) -> Any:
     """Open a parquet file with pyarrow, and choose its columns."""
     parquet = import_package("pyarrow.parquet")
     with tables.report_damage(file_scan, "it as parquet"):

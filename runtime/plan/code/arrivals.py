@@ -131,7 +131,7 @@ class Arrival:
             slots["__globals__"] = {}
             for name, value in sent.items():
                 self._merge_global(function.__globals__, name, value, fingerprints[name])
-            _point_defaults_at_kept(slots, sent, _modules[header.origin])
+            _rebind_defaults_to_kept_globals(slots, sent, _modules[header.origin])
         if function in known:
             return
         fill(function, state)
@@ -308,7 +308,7 @@ def _note_change() -> None:
     outdated_children.update(multiprocessing.active_children())
 
 
-def _point_defaults_at_kept(
+def _rebind_defaults_to_kept_globals(
     slots: dict[str, Any], sent: dict[str, Any], module: _ReceivedModule
 ) -> None:
     """Keep `x is DEFAULT` true in `def f(x=DEFAULT)`, where an earlier `DEFAULT` was kept."""

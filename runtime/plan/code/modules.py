@@ -182,11 +182,11 @@ def _import_or_explain(folders: LateFolders, module_name: str, qualname: str) ->
     try:
         return importlib.import_module(module_name)
     except ModuleNotFoundError as error:
-        wanted = f"{module_name}.{qualname}".rstrip(".")
+        full_name = f"{module_name}.{qualname}".rstrip(".")
         searched = ", ".join(folder for folder, _ in folders)
         raise ModuleNotFoundError(
-            f"{wanted} cannot be imported on this host ({error}). The sender has added {searched} "
-            "to its sys.path: give every host these files",
+            f"{full_name} cannot be imported on this host ({error}). "
+            f"The sender has added {searched} to its sys.path: give every host these files",
             name=error.name,
         ) from error
 

@@ -14,7 +14,7 @@ from runtime.plan.code import modules
 from runtime.wire import sharded
 from runtime.wire.sharded import Reducer
 
-_DISPATCHER_CODE = functools.singledispatch(repr).__code__  # type: ignore[attr-defined]
+_SINGLEDISPATCH_WRAPPER_CODE = functools.singledispatch(repr).__code__  # type: ignore[attr-defined]
 _DISPATCHER_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 
 # A bare `object()` cannot be weakly referred to, so the few that travel are kept for good.
@@ -68,7 +68,7 @@ def _find_sentinel(token: bytes) -> object:
 
 def is_dispatcher(function: FunctionType) -> bool:
     """Tell whether `functools.singledispatch` has made `function`."""
-    return function.__code__ is _DISPATCHER_CODE
+    return function.__code__ is _SINGLEDISPATCH_WRAPPER_CODE
 
 
 def describe_dispatcher(dispatcher: Any) -> tuple[dict[type, Any], dict[str, Any]]:

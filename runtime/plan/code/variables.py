@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from runtime.plan.code import modules
 
-_ASSIGNING = ("STORE_GLOBAL", "DELETE_GLOBAL")
+_GLOBAL_ASSIGNMENT_OPCODES = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _MOST_WRAPPERS = 16
 
 
@@ -29,7 +29,7 @@ def find_names(code: CodeType) -> GlobalNames:
     used = set()
     assigned = set()
     for instruction in dis.get_instructions(code):
-        if instruction.opname in _ASSIGNING:
+        if instruction.opname in _GLOBAL_ASSIGNMENT_OPCODES:
             assigned.add(instruction.argval)
         elif instruction.opname == "LOAD_GLOBAL":
             used.add(instruction.argval)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
-from runtime.job_toml import job_from_table, job_from_toml
+from runtime.job_toml import job_from_toml, parse_job_table
 from runtime.plan.devices import MASK_VARIABLE, divide_devices, parse_mask
 from runtime.plan.placement import HostCapacity
 from runtime.plan.plan import Facts, Host
@@ -27,7 +27,7 @@ def role(total, each=1, **more):
 
 def seen(roles, hosts=None, job=None, **facts):
     """Return, by role, "host:mask" of each worker. The job's file must give the same."""
-    spec = job_from_toml(job_from_table({"roles": roles, **(job or {})}, []).to_toml())
+    spec = job_from_toml(parse_job_table({"roles": roles, **(job or {})}, []).to_toml())
     launches = make_plan(
         spec, hosts or [Host("a")], Facts("j", **{"gpu_count": 4, **facts})
     ).launches
@@ -129,7 +129,7 @@ def test_no_device_is_given_out_more_than_once(shapes, gpus):
         f"r{i}": role(n * k, each, per_group=k, kind=kind)
         for i, (n, k, each, kind) in enumerate(shapes)
     }
-    job = job_from_table({"roles": roles}, [])
+    job = parse_job_table({"roles": roles}, [])
     load = Counter()
     found = divide_devices(
         job, [HostCapacity(f"h{n}", devices=list(map(str, range(gpus)))) for n in range(12)]
@@ -143,7 +143,7 @@ def test_no_device_is_given_out_more_than_once(shapes, gpus):
 
 
 def test_collocation_alone_refuses_no_job():
-    job = job_from_table(
+    job = parse_job_table(
         {"roles": {name: role(4, None) for name in "xy"}, "collocation": [["x", "y"]]}, []
     )
     assert [

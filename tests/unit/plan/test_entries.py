@@ -5,7 +5,7 @@ import pytest
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.job.entry_text import parse_entry
-from runtime.job_toml import job_from_table
+from runtime.job_toml import parse_job_table
 from runtime.plan.entries import check_entries
 
 
@@ -80,5 +80,5 @@ def test_variables_are_seen_however_their_module_is_imported(tmp_path, monkeypat
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(text)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "lib"))
-    job = job_from_table({"roles": {"r": {"entry": "t.py"}}}, [])
+    job = parse_job_table({"roles": {"r": {"entry": "t.py"}}}, [])
     assert check_entries(job, str(tmp_path)).roles["r"].preload == ()

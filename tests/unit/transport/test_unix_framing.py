@@ -48,10 +48,10 @@ def decoded(data: bytes, cuts: list[int], space: memoryview) -> list[tuple[list[
         piece = data[at : at + min(len(room), cuts[turn % len(cuts)])]
         room[: len(piece)] = piece
         at, turn = at + len(piece), turn + 1
-        parts = decoder.next_message(len(piece))
+        parts = decoder.parse_next_message(len(piece))
         while parts is not None:
             found.append(([bytes(part) for part in parts], decoder.descriptor_count))
-            parts = decoder.next_message()
+            parts = decoder.parse_next_message()
         space[: len(piece)] = b"\xee" * len(piece)  # others use it, too
     assert (decoder._start, decoder._leftover, decoder._large_part_sizes) == (decoder._end, b"", [])
     return found
@@ -96,7 +96,7 @@ def test_large_parts_are_written_from_where_they_lie_and_received_writable() -> 
         room = decoder.get_buffer()
         piece, data = data[: len(room)], data[len(room) :]
         room[: len(piece)] = piece
-        parts = decoder.next_message(len(piece))
+        parts = decoder.parse_next_message(len(piece))
     assert data == b""
     view = memoryview(parts[1])
     assert not view.readonly
@@ -107,11 +107,11 @@ def test_handles_are_told_apart_from_buffers() -> None:
     data = b"".join(encode([b"h", b"buffer", bytes(20)], frozenset({2}), 0))
     decoder = StreamDecoder(make_scratch(), LIMITS)
     decoder.get_buffer()[: len(data)] = data
-    assert decoder.next_message(len(data)) == [b"h", b"buffer", bytes(20)]
+    assert decoder.parse_next_message(len(data)) == [b"h", b"buffer", bytes(20)]
     assert decoder.handle_indexes == [2]
     plain = b"".join(encode([b"h"], frozenset(), 0))
     decoder.get_buffer()[: len(plain)] = plain
-    assert decoder.next_message(len(plain)) == [b"h"]
+    assert decoder.parse_next_message(len(plain)) == [b"h"]
     assert decoder.handle_indexes == []
 
 
@@ -130,5 +130,5 @@ def test_what_is_more_than_allowed_is_refused_before_it_comes(data: bytes, phras
     decoder = StreamDecoder(make_scratch(), LIMITS)
     decoder.get_buffer()[: len(data)] = data
     with pytest.raises(WireError) as caught:
-        decoder.next_message(len(data))
+        decoder.parse_next_message(len(data))
     assert caught.value.reason == phrase

@@ -462,7 +462,10 @@ class AgentSession(Service):
         await self._end_own_part(f"is left by this host, {command.reason}", code=command.code)
 
     async def _end_job(self, reason: str) -> None:
-        """Stop the whole job, then kill it, and then leave in any case. Only a master does this."""
+        """Ask the job to stop, kill it after a grace period, and then end this host's own part.
+
+        Only the master does this.
+        """
         self.spawn(self.ask(StopJob(reason, HOST_LOST)), "stop")
         await asyncio.sleep(_LEAVE_GRACE_S)
         self.spawn(self.ask(KillJob(reason, HOST_LOST)), "kill")

@@ -57,7 +57,7 @@ class AttachedProgram:
 
     @property
     def has_ended(self) -> bool:
-        """Tell whether the program has stopped being a peer, or has failed to become one."""
+        """Return whether the program has stopped being a peer, or has failed to become one."""
         return self._thread.future.done()
 
     def wait_until_attached(self) -> None:

@@ -317,7 +317,7 @@ class Run:
 
     @property
     def _is_peer(self) -> bool:
-        """Tell whether this `Run` connects the program to a job that still runs."""
+        """Return whether this `Run` connects the program to a job that still runs."""
         return (
             self._attachment is not None and not self._attachment.has_ended and self.outcome is None
         )

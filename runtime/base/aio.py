@@ -49,7 +49,7 @@ class Service:
 
     @property
     def running(self) -> bool:
-        """Tell whether the service has started, and has neither failed nor begun to close."""
+        """Return whether the service has started, and has neither failed nor begun to close."""
         return self._group is not None and not self._closing and self._error is None
 
     async def start(self) -> None:

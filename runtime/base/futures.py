@@ -37,7 +37,7 @@ _HANDOVER_TIMEOUT_S = 1.0
 
 
 def is_main_thread() -> bool:
-    """Tell whether signal handlers run on the calling thread."""
+    """Return whether signal handlers run on the calling thread."""
     return threading.get_ident() == threading.main_thread().ident
 
 
@@ -54,15 +54,15 @@ class SafeFuture(concurrent.futures.Future[T]):
         """Functions that wake waiting threads. They may be called more than once."""
 
     def done(self) -> bool:
-        """Tell whether the future has a result or an error, or was cancelled."""
+        """Return whether the future has a result or an error, or was cancelled."""
         return _OUTCOME_DECISION in self._decisions
 
     def cancelled(self) -> bool:
-        """Tell whether the future was cancelled."""
+        """Return whether the future was cancelled."""
         return self._decisions.get(_OUTCOME_DECISION) is _CANCELLED
 
     def running(self) -> bool:
-        """Tell whether an executor has begun the work. For a call's future this is never true."""
+        """Return whether an executor has begun the work. For a call's future this is never true."""
         return self._decisions.get(_START_DECISION) is _RUNNING and not self.done()
 
     def result(self, timeout: float | None = None) -> T:
@@ -174,7 +174,7 @@ class SafeFuture(concurrent.futures.Future[T]):
             raise TimeoutError
 
     def _may_be_signal(self, error: BaseException) -> bool:
-        """Tell whether `error`, which user code has raised on this thread, must not be caught."""
+        """Return whether `error`, which user code has raised on this thread, must not be caught."""
         return not isinstance(error, Exception) and is_main_thread()
 
     def _call_back(self, callback: Callable[[Any], object]) -> None:

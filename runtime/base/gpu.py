@@ -48,7 +48,7 @@ def count_installed() -> int:
 
 
 def is_cuda_started() -> bool:
-    """Tell whether torch has initialised CUDA in this process."""
+    """Return whether torch has initialised CUDA in this process."""
     torch = get_imported("torch")
     return torch is not None and bool(torch.cuda.is_initialized())
 

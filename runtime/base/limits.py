@@ -36,7 +36,7 @@ def explain(error: BaseException) -> str:
 
 
 def is_reached(error: OSError) -> bool:
-    """Tell whether `error` says that this process lacks descriptors or memory."""
+    """Return whether `error` says that this process lacks descriptors or memory."""
     return error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOBUFS)
 
 

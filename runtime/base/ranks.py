@@ -25,7 +25,7 @@ def get_rank() -> int:
 
 
 def is_rank_set() -> bool:
-    """Tell whether `RANK` is set, as our launcher and torchrun do even for a single process."""
+    """Return whether `RANK` is set, as our launcher and torchrun do even for a single process."""
     return "RANK" in os.environ
 
 

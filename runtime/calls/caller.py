@@ -490,7 +490,7 @@ class Caller:
     # -- queries, which any thread may make -----------------------------------------------------
 
     def explain_delay(self, call: OutgoingCall) -> str:
-        """Say why `call` has no answer yet."""
+        """Explain why `call` has no answer yet."""
         if call in self._decoding:
             return (
                 "its answer, or an earlier one, is being unpickled here, which may import modules"

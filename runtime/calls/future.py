@@ -327,7 +327,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         self.add_done_callback(lambda _: wait.end())
 
     def _describe_subject(self) -> str:
-        """Say what is awaited, without the progress, so that equal waits have equal words."""
+        """Describe what is awaited, without the progress, so that equal waits have equal words."""
         names = sorted({repr(call) for call in list(self._calls)})
         if not names:
             return self._describe()

@@ -230,7 +230,7 @@ class Route:
         self._queue = {**retried, **self._queue}
 
     def explain_delay(self, call: OutgoingCall) -> str:
-        """Say why `call`, which waits here, has not been sent."""
+        """Explain why `call`, which waits here, has not been sent."""
         if call in self._behind_gpu:
             return "its tensors, or those of an earlier call, wait for work on this process's GPU"
         if call in self._behind_broadcast:

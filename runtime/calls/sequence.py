@@ -230,7 +230,7 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
 
 
 def _get_error(piece: PieceResult) -> Exception | None:
-    """Return the error of a piece that is done. A cancellation counts as one."""
+    """Return the error or cancellation of one member's finished call, or None if it succeeded."""
     try:
         error = piece.future.exception()
     except concurrent.futures.CancelledError as cancellation:

@@ -111,7 +111,7 @@ def start_call(
 
 
 def describe_wait(caller: Caller, method: str, target: str, calls: Sequence[OutgoingCall]) -> str:
-    """Say which of `calls` are still unanswered, and why."""
+    """Describe which of `calls` are still unanswered, and why."""
     open_calls = [call for call in list(calls) if call.callback is not None]
     subject = f"the result of {method}() of {target}"
     if not open_calls:

@@ -82,7 +82,7 @@ def _compute_group_limit(step_timeout_s: float) -> int:
 
 
 def _describe_failure(outcome: report.Outcome) -> str:
-    """Say why a job has failed. `outcome.reason` would cut a process group's message short."""
+    """Explain why a job has failed. `outcome.reason` would cut a process group's message short."""
     if outcome.failures:
         error = outcome.failures[0].error
         if error and error["type"].endswith(RendezvousError.__name__):

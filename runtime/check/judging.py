@@ -16,5 +16,5 @@ def judge(survey: Survey) -> list[Finding]:
 
 
 def has_failed(findings: Iterable[Finding]) -> bool:
-    """Tell whether any check has failed. Warnings do not count."""
+    """Return whether any check has failed. Warnings do not count."""
     return any(finding.status is Status.FAILED for finding in findings)

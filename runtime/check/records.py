@@ -121,7 +121,7 @@ class CheckJobRecord:
 
     @property
     def passed(self) -> bool:
-        """Tell whether the job has ended without any error."""
+        """Return whether the job has ended without any error."""
         has_errors = any(result.error for result in self.results)
         return self.ended and not self.failure and not has_errors
 
@@ -153,7 +153,7 @@ class HostRecord:
 
     @property
     def usable(self) -> bool:
-        """Tell whether jobs can be started on this host."""
+        """Return whether jobs can be started on this host."""
         return not self.refusal and self.versions is not None and bool(self.versions.torch)
 
     @property

@@ -42,7 +42,7 @@ def render(findings: Sequence[Finding], width: int) -> str:
 
 
 def summarize(findings: Sequence[Finding]) -> str:
-    """Say in one line whether the check has passed."""
+    """Describe in one line whether the check has passed."""
     counts = Counter(status for _, status in {(item.check, item.status) for item in findings})
     failures = counts[Status.FAILED]
     warnings = counts[Status.WARNING]

@@ -43,7 +43,7 @@ class MemoryLayout(NamedTuple):
         return range(start, end)
 
     def is_expanded(self) -> bool:
-        """Tell whether elements of this view share memory with each other."""
+        """Return whether elements of this view share memory with each other."""
         steps = zip(self.shape, self.strides, strict=True)
         return any(length > 1 and stride == 0 for length, stride in steps)
 

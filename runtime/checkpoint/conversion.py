@@ -32,12 +32,12 @@ class Conversion:
 
     @property
     def may_round(self) -> bool:
-        """Tell whether floats lose digits."""
+        """Return whether floats lose digits."""
         return self._target_range.step > self._saved_range.step > 0
 
     @property
     def needs_check(self) -> bool:
-        """Tell whether there are values that would become quite different ones."""
+        """Return whether there are values that would become quite different ones."""
         saved = self._saved_range
         target = self._target_range
         if saved.is_complex and not target.is_complex:

@@ -55,7 +55,7 @@ class SavedTensor(NamedTuple):
 
     @property
     def is_sharded(self) -> bool:
-        """Tell whether this was a DTensor or came in chunks, and not a rank's plain tensor."""
+        """Return whether this was a DTensor or came in chunks, and not a rank's plain tensor."""
         return self.mesh is not None or any(chunk.box.shape != self.shape for chunk in self.chunks)
 
     @property

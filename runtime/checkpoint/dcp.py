@@ -334,7 +334,7 @@ def _flatten_node(node: Any, torch_path: Path, saved_path: Path) -> Iterator[_Fl
 
 
 def _holds_tensor_or_dict(node: Any) -> bool:
-    """Tell whether a node is a tensor or a dict, or a list with one of these at any depth."""
+    """Return whether a node is a tensor or a dict, or a list with one of these at any depth."""
     if isinstance(node, list):
         return any(map(_holds_tensor_or_dict, node))
     kind, _ = open_node(node)

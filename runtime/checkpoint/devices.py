@@ -43,14 +43,14 @@ class LiveValue:
         return LiveValue()
 
     def is_on_device(self) -> bool:
-        """Tell whether this is a tensor in the memory of a GPU or another accelerator."""
+        """Return whether this is a tensor in the memory of a GPU or another accelerator."""
         # A lazy module makes its parameters itself, on their device.
         if not is_tensor(self.value) or is_torch_instance(self.value, "UninitializedTensorMixin"):
             return False
         return self.value.device.type not in ("cpu", "meta")
 
     def matches(self, shape: list[int], dtype: Any) -> bool:
-        """Tell whether this is a tensor on a device, with that shape and dtype."""
+        """Return whether this is a tensor on a device, with that shape and dtype."""
         return self.is_on_device() and (list(self.value.shape), self.value.dtype) == (shape, dtype)
 
 
@@ -82,7 +82,7 @@ class DeviceMemory:
             self._claimed_bytes[local.device, local.untyped_storage().data_ptr()] += local.nbytes
 
     def is_borrowed(self, local: Any) -> bool:
-        """Tell whether this is a view of memory of which the state has only a part.
+        """Return whether this is a view of memory of which the state has only a part.
 
         Such memory has another owner, like a data set on the GPU whose rows a replay buffer keeps.
         Ask after the last `claim`.
@@ -91,7 +91,7 @@ class DeviceMemory:
         return bool(self._claimed_bytes[local.device, storage.data_ptr()] < storage.nbytes())
 
     def is_contested(self, local: Any) -> bool:
-        """Tell whether different values belong in this memory. Ask after the last `claim`."""
+        """Return whether different values belong in this memory. Ask after the last `claim`."""
         if self._contested is None:
             self._contested = self._find_contested()
         return (local.device, local.data_ptr()) in self._contested
@@ -136,7 +136,7 @@ class StagedTensor:
         return tensor
 
     def is_intact(self) -> bool:
-        """Tell whether the memory of `own` still has the saved bytes."""
+        """Return whether the memory of `own` still has the saved bytes."""
         import torch
 
         now = torch.empty_like(self.host).copy_(self.local)
@@ -193,7 +193,7 @@ class ObjectLoadPlan:
 
 
 def can_be_filled(tensor: Any) -> bool:
-    """Tell whether an object's tensor is of a kind that can stand for a newly read one."""
+    """Return whether an object's tensor is of a kind that can stand for a newly read one."""
     if is_sharded(tensor):
         return True
     is_ordinary_tensor = type(tensor).__name__ in ("Tensor", "Parameter") and not tensor.is_nested
@@ -203,11 +203,11 @@ def can_be_filled(tensor: Any) -> bool:
 
 
 def _is_dense(tensor: Any) -> bool:
-    """Tell whether each element has memory of its own, without gaps, in any order of dimensions."""
+    """Return whether the elements neither overlap nor leave gaps, in any order of dimensions."""
     by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
     return bool(tensor.permute(by_stride).is_contiguous())
 
 
 def _is_freed(tensor: Any) -> bool:
-    """Tell whether a tensor has no memory, as when its owner has offloaded it."""
+    """Return whether a tensor has no memory, as when its owner has offloaded it."""
     return bool(tensor.untyped_storage().nbytes() == 0)

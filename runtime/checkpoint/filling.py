@@ -266,7 +266,7 @@ def _was_sharded(leaf: Leaf) -> bool:
 
 
 def _can_hold(array: Any, shape: list[int], dtype: Any) -> bool:
-    """Tell whether an array of the program can be filled. Any other is replaced."""
+    """Return whether an array of the program can be filled. Any other is replaced."""
     are_numbers = array.dtype.kind in _NUMBER_KINDS and dtype.kind in _NUMBER_KINDS
     return are_numbers and array.flags.writeable and list(array.shape) == shape
 

@@ -113,7 +113,7 @@ def make_dict(node: dict[str, Any]) -> Any:
 
 
 def is_flat_list(node: Any) -> bool:
-    """Tell whether a node is a list of numbers, text and None, without a loop in Python."""
+    """Return whether a node is a list of numbers, text and None, without a loop in Python."""
     return isinstance(node, list) and SCALARS.issuperset(map(type, node))
 
 

@@ -58,7 +58,7 @@ def refuse_or_warn(catalog: Catalog, sharded: Path) -> None:
 
 
 def _is_own_path(catalog: Catalog) -> bool:
-    """Tell whether the path has only lone shards, or has nothing yet and names this rank."""
+    """Return whether the path has only lone shards, or has nothing yet and names this rank."""
     has_lone_shards = False
     steps = catalog.list_state_steps()
     with catalog.use_store("read checkpoints") as store:

@@ -170,7 +170,7 @@ def _read_generation(store: Store, step: int) -> int | None:
 
 
 def _is_restorable(store: Store, step: int) -> bool:
-    """Tell whether a step may count for `keep_last_n`. Its tensors' bytes are not read."""
+    """Return whether a step may count for `keep_last_n`. Its tensors' bytes are not read."""
     try:
         manifest = read(store, step)
         # Steps with a generation were checked at their commit.
@@ -217,7 +217,7 @@ def _list_suspect_folders(store: Store) -> list[tuple[str, int]]:
 
 
 def _is_orphaned(store: Store, step: int, folder: str) -> bool:
-    """Tell whether a folder of parts is certainly not the one that the step's manifest names.
+    """Return whether a folder of parts is certainly not the one that the step's manifest names.
 
     This reads the manifest itself, since a network file system's listing may be out of date.
     """

@@ -30,7 +30,7 @@ class ObjectPlan(NamedTuple):
 
 
 def needs_dict(owner: Any) -> bool:
-    """Tell whether an object loads its state with code of torch, which takes nothing but a dict."""
+    """Return whether an object loads its state with torch's code, which takes only a dict."""
     return _is_defined_in(owner.load_state_dict, "torch.")
 
 

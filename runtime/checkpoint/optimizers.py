@@ -196,7 +196,7 @@ def _match_parameters(
 
 
 def _has_equal_shapes(optimizer: Any) -> bool:
-    """Tell whether two parameters have one shape, so that a swap of their state would not show."""
+    """Return whether two parameters have one shape, so that swapped states would not show."""
     shapes = [parameter.shape for parameter in _list_params(optimizer.param_groups)]
     return len(set(shapes)) < len(shapes)
 
@@ -279,7 +279,7 @@ def _is_of_torch(optimizer: Any) -> bool:
 
 
 def _has_custom_loading(optimizer: Any) -> bool:
-    """Tell whether user code takes part in `load_state_dict`, as to keep moments in fp32."""
+    """Return whether user code takes part in `load_state_dict`, as to keep moments in fp32."""
     has_hooks = any(
         getattr(optimizer, f"_optimizer_load_state_dict_{when}_hooks", None)
         for when in ("pre", "post")

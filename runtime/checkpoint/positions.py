@@ -22,7 +22,7 @@ _VARYING_KEYS = ("epoch", "position", "own")
 
 
 def is_position(node: dict[str, Any]) -> bool:
-    """Tell whether a node of an index is the state of a dataset in ordered mode."""
+    """Return whether a node of an index is the state of a dataset in ordered mode."""
     # The length spares large dicts from being decoded.
     if "dict" not in node or len(node["dict"]) > 32:
         return False

@@ -348,7 +348,7 @@ def _refuse_missing(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> No
 
 
 def _holds_weights(value: Any) -> bool:
-    """Tell whether a value holds tensors, arrays or objects, which must not stay unread."""
+    """Return whether a value holds tensors, arrays or objects, which must not stay unread."""
     if isinstance(value, Mapping):
         return any(map(_holds_weights, value.values()))
     if isinstance(value, list | tuple) and not isinstance(value, ParameterTarget):

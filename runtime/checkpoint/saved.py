@@ -79,7 +79,7 @@ class SavedStep:
         return coverage.assemble(path, holdings)
 
     def are_equal(self, first: SavedTensor, second: SavedTensor, boxes: Iterable[Box] = ()) -> bool:
-        """Tell whether two copies have the same chunks with the same bytes.
+        """Return whether two copies have the same chunks with the same bytes.
 
         With `boxes`, only the chunks that reach into them count. Bytes are read only where the
         copies lie in different blobs, and only up to the first chunk that differs.

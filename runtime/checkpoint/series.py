@@ -143,7 +143,7 @@ class Series:
         return [file for file in self._list_files() if file.step == step]
 
     def _is_visible(self, file: CheckpointFile) -> bool:
-        """Tell whether this rank may load a file: its own, or rank 0's."""
+        """Return whether this rank may load a file: its own, or rank 0's."""
         return file.rank in (0, self._rank)
 
     def _choose_file(self, step: int) -> CheckpointFile:
@@ -222,7 +222,7 @@ class Series:
         return hashlib.sha256(self._folder.read(file.name)).hexdigest()
 
     def _has_rank_zero_saved(self, file: CheckpointFile, data: memoryview) -> bool:
-        """Tell whether rank 0 has saved these bytes already, without writing them."""
+        """Return whether rank 0 has saved these bytes already, without writing them."""
         if file.rank == 0 or not self._read_digests(file._replace(rank=0)):
             return False
         digest = hashlib.sha256()
@@ -231,7 +231,7 @@ class Series:
         return self._equals_rank_zero(file, digest.hexdigest())
 
     def _equals_rank_zero(self, file: CheckpointFile, digest: str) -> bool:
-        """Tell whether the file of another rank would have the same digest as rank 0's."""
+        """Return whether the file of another rank would have the same digest as rank 0's."""
         if file.rank == 0:
             return False
         rank_zero_file = file._replace(rank=0)

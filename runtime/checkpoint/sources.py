@@ -104,7 +104,7 @@ class ChunkChooser:
         return sorted(dims) or None
 
     def was_interleaved(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
-        """Tell whether format 2 has stored this very shard as if it were one box.
+        """Return whether format 2 has stored this very shard as if it were one box.
 
         Such boxes leave a gap in the tensor, so they cannot be mistaken for real ones.
         """
@@ -189,7 +189,7 @@ class ChunkChooser:
 
 
 def _have_stages_moved(copies: list[SavedTensor], world: int) -> bool:
-    """Tell whether a job that has shrunk to `world` ranks must have given them other stages.
+    """Return whether a job that has shrunk to `world` ranks must have given them other stages.
 
     All stages of a job have the same number of data-parallel replicas. If that would no longer
     hold with each rank in the stage that it saved, some ranks are in another one now.
@@ -212,7 +212,7 @@ def _have_stages_moved(copies: list[SavedTensor], world: int) -> bool:
 
 
 def _is_covered(boxes: list[Box], chunks: Sequence[TensorChunk]) -> bool:
-    """Tell whether `chunks` cover each of `boxes` exactly once."""
+    """Return whether `chunks` cover each of `boxes` exactly once."""
     saved = [chunk.box for chunk in chunks]
     if saved == boxes:
         return True

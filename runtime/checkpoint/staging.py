@@ -64,7 +64,7 @@ class Stage:
         self._save = save
 
     def done(self) -> bool:
-        """Tell whether the save has reached this point, or has ended before it."""
+        """Return whether the save has reached this point, or has ended before it."""
         return self._reached.done() or self._save.done()
 
     def result(self, timeout: float | None = None) -> None:

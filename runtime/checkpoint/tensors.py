@@ -45,12 +45,12 @@ class LocalShard(NamedTuple):
 
 
 def is_tensor(value: Any) -> bool:
-    """Tell whether this is a tensor, without importing torch."""
+    """Return whether this is a tensor, without importing torch."""
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
 def is_torch_instance(value: Any, name: str) -> bool:
-    """Tell whether a value is an instance of torch's class `name`, without importing torch."""
+    """Return whether a value is an instance of torch's class `name`, without importing torch."""
     return any(
         base.__name__ == name and base.__module__.startswith("torch.")
         for base in type(value).__mro__
@@ -58,13 +58,13 @@ def is_torch_instance(value: Any, name: str) -> bool:
 
 
 def is_sharded(value: Any) -> bool:
-    """Tell whether this is a DTensor."""
+    """Return whether this is a DTensor."""
     kind = type(value)
     return hasattr(kind, "_local_tensor") and hasattr(kind, "device_mesh") and is_tensor(value)
 
 
 def is_wrapper(value: Any) -> bool:
-    """Tell whether this is a tensor subclass that keeps its values in other tensors."""
+    """Return whether this is a tensor subclass that keeps its values in other tensors."""
     return hasattr(type(value), "__tensor_flatten__") and is_tensor(value) and not value.is_nested
 
 

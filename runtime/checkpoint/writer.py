@@ -256,7 +256,7 @@ class PartWriter:
         return self._ask(committed)
 
     def _is_over(self, step: int) -> bool:
-        """Tell whether nobody else is saving that step. Return False if the master cannot say."""
+        """Return whether nobody else is saving that step. Return False if the master cannot say."""
         answer = self._ask(ListOtherSteps(self._token, self._rank))
         if not isinstance(answer, OtherSteps):
             return False

@@ -67,7 +67,7 @@ class GroupStep:
         self.failures: dict[int, str] = {}
         """The cause for each rank in which the step has failed."""
         self.pauses: dict[int, _Pause] = {}
-        """The ranks whose future was cancelled, until it is decided whether they run the step."""
+        """The ranks whose call was cancelled and is held back, until all run it or none does."""
         self.unfinished_ranks: list[int] = []
         """The ranks for which a failed rank holds its later calls."""
         self.has_process_group = False

@@ -68,7 +68,7 @@ class _CountedCall:
 
 
 class StepGate:
-    """Stands before each method of one worker, and lets a call through, holds it or refuses it."""
+    """Decides for each call of one worker whether it runs now, waits or is refused."""
 
     def __init__(self, count: Callable[[int], CollectiveCounts | None] = count_collectives) -> None:
         """Create a gate. `count` is `count_collectives`, or a stand-in for it in tests."""
@@ -339,9 +339,10 @@ class StepGate:
         self._refusal = reason
 
     async def pause(self, number: int) -> object:
-        """Keep a cancelled sync step from beginning until `resume`, and return a `PauseAnswer`.
+        """Hold back a cancelled call of a sync method until `resume`, and return a `PauseAnswer`.
 
-        Without a process group the other ranks do not matter, and the step is withdrawn at once.
+        The program first asks all ranks, since the call must run on all of them or on none. Without
+        a process group the other ranks do not matter, and the call is withdrawn at once.
         """
         has_process_group = self._has_process_group()
         if has_process_group:

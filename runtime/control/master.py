@@ -118,7 +118,7 @@ class Master:
         return self._follow_entry(self.plane.handle_loss(peer, cause, now), now)
 
     def explain_wait(self, call: CallId) -> str | None:
-        """Say in words what a command waits for. Return None if it does not wait."""
+        """Describe what a command waits for. Return None if it does not wait."""
         query = self._waiting.get(call.client, {}).get(call.id)
         if query is None:
             return self.plane.explain_wait(call)

@@ -164,7 +164,7 @@ _HEARTBEAT_TAG = get_tag(Heartbeat)
 
 
 def is_heartbeat(command: object) -> bool:
-    """Tell whether a command carries a `Heartbeat`, without decoding the request."""
+    """Return whether a command carries a `Heartbeat`, without decoding the request."""
     return (
         isinstance(command, Envelope)
         and command.state_machine == MASTER

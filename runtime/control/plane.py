@@ -115,7 +115,7 @@ class _ClientRecord(Payload):
     """The outcome of each command that the client may send again."""
 
     def wants_answer(self, number: int) -> bool:
-        """Tell whether the client may still wait for the answer to a command."""
+        """Return whether the client may still wait for the answer to a command."""
         return number >= self.newest or number in self.open
 
 
@@ -197,7 +197,7 @@ class ControlPlane:
         return self._deadline
 
     def explain_wait(self, call: CallId) -> str | None:
-        """Say in words what a command waits for. Return None if it does not wait."""
+        """Describe what a command waits for. Return None if it does not wait."""
         client = self._clients.get(call.client)
         if client is None or call.id not in client.waiting:
             return None

@@ -197,7 +197,7 @@ class Requester:
 
 
 def _has_outcome(attempt: Attempt) -> bool:
-    """Tell whether an attempt has ended in another way than by not reaching the master."""
+    """Return whether an attempt has ended in another way than by not reaching the master."""
     if not attempt.done() or attempt.cancelled():
         return False
     return not isinstance(attempt.exception(), PeerLostError)

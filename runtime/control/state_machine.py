@@ -139,7 +139,7 @@ class StateMachine:
         return None
 
     def explain_wait(self, call: CallId) -> str | None:
-        """Say in words what a request waits for. Return None if it does not wait here."""
+        """Describe what a request waits for. Return None if it does not wait here."""
         return None
 
     def dump(self) -> dict[str, Any]:
@@ -185,7 +185,7 @@ def find_request_class(
 
 
 def is_query(receiver: RequestReceiver, data: Mapping[str, Any]) -> bool:
-    """Tell whether `data` is one of the read-only requests of `receiver`."""
+    """Return whether `data` is one of the read-only requests of `receiver`."""
     request_class = _index_by_tag(receiver.accepts).get(str(data.get("op")))
     return request_class is not None and request_class.read_only
 

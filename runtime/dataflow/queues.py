@@ -94,7 +94,7 @@ class QueueDescriptor:
         return None if self._is_data_queue() else _POLL_S
 
     def close(self) -> None:
-        """Record that the reader has finished, so that it does no work again after a restart."""
+        """Close the queue when its reader has finished, so that a restarted reader ends at once."""
         if self._is_data_queue():
             self.get_queue().close()
 

@@ -125,7 +125,7 @@ class Blend(SampleSource):
         return samples
 
     def summarize(self) -> str:
-        """Say in one line how much of each source the first epoch takes."""
+        """Describe in one line how much of each source the first epoch takes."""
         counts = self._order.count(self._length)
         shares = []
         for source, count in zip(self._sources, counts, strict=True):

@@ -39,7 +39,7 @@ def refuse_second_sharding(cursor: Cursor) -> None:
 
 
 def is_called_by_accelerate() -> bool:
-    """Tell whether the caller runs for one of accelerate's loaders, which read one batch ahead."""
+    """Return whether the caller runs for a loader of accelerate, which reads one batch ahead."""
     if "accelerate" not in sys.modules:
         return False
     return bool(_list_calling_classes() & {_DISPATCHING_CLASS_NAME, _READING_AHEAD})

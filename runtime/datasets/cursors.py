@@ -66,7 +66,7 @@ class Cursor:
         raise NotImplementedError
 
     def is_spent(self) -> bool:
-        """Tell whether a loop has got the epoch's last item, and has not come back for more."""
+        """Return whether a loop has got the epoch's last item, and has not come back for more."""
         return False
 
     def finish(self) -> bool:
@@ -149,7 +149,7 @@ class OrderedCursor(Cursor):
 
     @property
     def is_at_loaded_position(self) -> bool:
-        """Tell whether a state was loaded, and the cursor has not moved since."""
+        """Return whether a state was loaded, and the cursor has not moved since."""
         return self._is_loaded and self.mark is None
 
     def get_position(self) -> tuple[int, int]:
@@ -209,7 +209,7 @@ class OrderedCursor(Cursor):
             yield task
 
     def has_steps(self, size: int) -> bool:
-        """Tell whether the epoch has a step left, if steps take `size` samples."""
+        """Return whether the epoch has a step left, if steps take `size` samples."""
         firsts, _ = self.list_steps(self.get_position()[0], size)
         return bool(firsts)
 
@@ -294,6 +294,6 @@ class OrderedCursor(Cursor):
         return not taken and (self.in_step or not position)
 
     def _is_position_valid_for_all_ranks(self) -> bool:
-        """Tell whether the position says all there is to know, on any number of ranks."""
+        """Return whether any number of ranks could resume from the position alone."""
         _, taken = self.get_position()
         return self._is_between_steps() or (self.world == 1 and not taken)

@@ -54,7 +54,7 @@ class DatasetFiles:
     warnings: list[str] = field(default_factory=list)
 
     def summarize(self, samples: int) -> str:
-        """Say in one line what was taken, and what was left out."""
+        """Describe in one line what was taken, and what was left out."""
         summary = _format_count(samples, "sample")
         if self.files:
             summary += f" in {_format_count(len(self.files), 'file')} ({_name_files(self.files)})"

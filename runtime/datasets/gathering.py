@@ -17,7 +17,7 @@ from runtime.datasets.prepared import PreparedLoader
 
 
 def gather(original: Callable[[Any], Any], tensor: Any) -> Any:
-    """Stand in for `gather`, which `gather_for_metrics` calls, too."""
+    """Replace accelerate's `gather`, which `gather_for_metrics` calls, too."""
     from accelerate.state import GradientState
     from accelerate.utils import recursively_apply
 
@@ -27,7 +27,7 @@ def gather(original: Callable[[Any], Any], tensor: Any) -> Any:
 
 
 def _may_be_uneven(loader: Any) -> bool:
-    """Tell whether the ranks may have different numbers of samples in the current step.
+    """Return whether the ranks may have different numbers of samples in the current step.
 
     All ranks must give the same answer, since it decides which collectives they run.
     """

@@ -342,7 +342,10 @@ class _BatchMaker:
         return [self._dataset[index] for index in indices]
 
     def _make_batch_from_stream(self, delivered_count: int) -> Answer:
-        """Make the next batch of an `IterableDataset`. A successor first skips what was read."""
+        """Make the next batch of an `IterableDataset`.
+
+        A helper process that replaces a dead one first skips the batches that were delivered.
+        """
         if self._stream is None or not delivered_count:
             rest = islice(self._dataset, delivered_count * self._size, None)
             # A generator has ended once it has raised, which `islice` does not promise.

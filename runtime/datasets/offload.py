@@ -77,7 +77,7 @@ def patch_dataloader(num_actors: int = 4, prefetch: int = 2) -> Callable[[], Non
 
 
 def is_dataloader_patched() -> bool:
-    """Tell whether `patch_dataloader`, or another library, makes the iterators of all loaders."""
+    """Return whether `patch_dataloader`, or another library, makes the iterators of all loaders."""
     from torch.utils.data import DataLoader
 
     return DataLoader._get_iterator.__module__ != DataLoader.__module__

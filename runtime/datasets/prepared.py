@@ -81,7 +81,7 @@ class PreparedLoader(ShardedLoader):
 
 
 def skip_first_batches(original: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
-    """Stand in for `skip_first_batches`."""
+    """Skip batches of a `ShardedLoader`, and leave other loaders to accelerate's `original`."""
     if isinstance(dataloader, ShardedLoader):
         return dataloader.skip(num_batches)
     return original(dataloader, num_batches)
@@ -90,7 +90,7 @@ def skip_first_batches(original: Callable[..., Any], dataloader: Any, num_batche
 def prepare_data_loader(
     original: Callable[..., Any], dataloader: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    """Stand in for `prepare_data_loader`."""
+    """Prepare a loader of a `ShardedDataset`, and leave others to accelerate's `original`."""
     dataset = getattr(dataloader, "dataset", None)
     if not isinstance(dataset, ShardedDataset):
         return original(dataloader, *args, **kwargs)
@@ -136,7 +136,7 @@ def _ask_placement(
 def _is_left_to_accelerate(
     dataloader: DataLoader[Any], group: ReaderGroup, settings: dict[str, Any]
 ) -> bool:
-    """Tell whether accelerate is to treat a plain `DataLoader` like any other.
+    """Return whether accelerate is to treat a plain `DataLoader` like any other.
 
     Where it would lose samples, the loop over it is refused.
     """

@@ -317,7 +317,7 @@ class ReadProgress:
 
 
 def _needs_agreement(cursor: Cursor) -> bool:
-    """Tell whether other ranks may share the source, and `register` has not compared it."""
+    """Return whether other ranks may share the source, and `register` has not compared it."""
     if not isinstance(cursor, OrderedCursor) or isinstance(cursor.source, FileSource):
         return False
     return not (cursor.is_group_explicit and cursor.world == 1)

@@ -116,7 +116,7 @@ def _list_bucket(url: str, keys: dict[str, int] | None = None) -> Listing:
 
 
 def _matches_pattern(parts: list[str], pattern: list[str]) -> bool:
-    """Tell whether the segments of a key match those of a pattern, in which ** matches many."""
+    """Return whether the segments of a key match those of a pattern, in which ** matches many."""
     if not parts or not pattern:
         return parts == pattern
     if pattern[0] == "**":

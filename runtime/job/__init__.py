@@ -134,7 +134,7 @@ class RoleSpec:
 
     @property
     def sets_up_process_group(self) -> bool:
-        """Tell whether a worker calls `init_process_group` before it runs the entry.
+        """Return whether a worker calls `init_process_group` before it runs the entry.
 
         Only elastic roles do. For a function or a class it is the default. A script or a module
         must ask for it, since under torchrun it makes the group itself.
@@ -147,7 +147,7 @@ class RoleSpec:
 
     @property
     def checks_node(self) -> bool:
-        """Tell whether a worker tests its node first. Elastic functions and classes do."""
+        """Return whether a worker tests its node first. Elastic functions and classes do."""
         return self.kind == "elastic" and self.entry.form == "object" and self.comm_pre_check
 
 

@@ -144,7 +144,7 @@ async def stop_job(arguments: Namespace) -> int:
 
 
 def _describe_stop(job: JobRecord, force: bool) -> str:
-    """Say how long a stop may take, and how much of that the workers have to finish their step."""
+    """Describe how long a stop may take, and how long the workers have to finish their step."""
     if force:
         return f"killing job {job.job_id}"
     timeout_s = job_client.compute_stop_timeout(job, force=False)

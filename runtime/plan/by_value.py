@@ -193,7 +193,7 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return resolvers.make_node, (sendable, make, arguments), *rest
 
     def _goes_by_name(self, value: Any) -> bool:
-        """Tell whether the receiver has `value`. The ranks of a script have the same `__main__`."""
+        """Return whether the receiver has `value`. The ranks of a script share its `__main__`."""
         return has_name(value) and value not in arrivals.known
 
     def _find_late_folders(self) -> modules.LateFolders:
@@ -349,7 +349,7 @@ def _reduce_for_child(value: Any) -> Any:
 
 
 def _is_up_to_date(child: Any) -> bool:
-    """Tell whether `child` has inherited everything that has arrived here."""
+    """Return whether `child` has inherited everything that has arrived here."""
     method = getattr(child, "_start_method", None) or multiprocessing.get_start_method()
     return method == "fork" and child not in arrivals.outdated_children
 

@@ -221,7 +221,7 @@ def take_devices(
 
 
 def _describe_shortage(roles: Sequence[RoleSpec], free: Mapping[str, _Shares]) -> str:
-    """Say in words how many devices these roles need, and how many each host has left."""
+    """Describe how many devices these roles need, and how many each host has left."""
     requests = []
     for role in roles:
         workers = "workers" if role.total > 1 else "worker"

@@ -114,7 +114,7 @@ def _find_shared_env(launches: list[Launch]) -> dict[str, str]:
 
 
 def _format_restart(restart: Restart, has_spares: bool) -> str:
-    """Say in a few words when a role is restarted."""
+    """Describe in a few words when a role is restarted."""
     if restart.policy == "never":
         words = "never"
     elif restart.max:

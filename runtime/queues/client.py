@@ -155,7 +155,7 @@ class QueueClient:
         self.endpoint.mailbox.run(self._send_or_wait, request)
 
     def describe_wait(self, message_class: type) -> str:
-        """Say in words what a request of this class waits for."""
+        """Describe what a request of this class waits for."""
         if self._owner is None:
             return f"queue {self._name!r}: it has no owner (is_master=True) yet, or none any more"
         awaited = _AWAITED_BY_REQUEST.get(message_class, "an answer")

@@ -251,7 +251,7 @@ class QueueOwner:
         return GetResult(headers, None), items
 
     def _describe_wait(self, request: GetItems) -> str:
-        """Say what a get waits for, and what the queue has."""
+        """Describe what a get waits for, and what the queue has."""
         awaited = f"{request.min_size} items" if request.min_size > 1 else "1 item"
         if request.min_version is not None:
             awaited += f" of version {request.min_version} or newer"

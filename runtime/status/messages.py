@@ -216,7 +216,7 @@ class AttachRequest(Request[AttachAnswer], tag="attach"):
 
     host: str
     owner: bool
-    """The program has started the job, and is its driver."""
+    """Whether the program has started the job, and is its driver."""
 
 
 AgentRequest = (

@@ -54,7 +54,7 @@ class StorageBackend:
         return await self._run_on_file(name, write)
 
     async def exists(self, name: str) -> bool:
-        """Tell whether there are bytes of that name."""
+        """Return whether there are bytes of that name."""
         try:
             await self.stat(name)
         except FileNotFoundError:

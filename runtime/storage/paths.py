@@ -111,7 +111,7 @@ def resolve_folder(path: str | os.PathLike[str], below: str = "") -> str:
 
 
 def is_series_name(name: str) -> bool:
-    """Tell whether `name` is valid for a series of checkpoints, whose folder it names."""
+    """Return whether `name` is valid for a series of checkpoints, whose folder it names."""
     return _SERIES_NAME.fullmatch(name) is not None
 
 

@@ -67,7 +67,7 @@ class Store(Protocol):
         """Return the store of a folder in this one. The folder need not exist."""
 
     def exists(self) -> bool:
-        """Tell whether the folder exists."""
+        """Return whether the folder exists."""
 
     def create(self) -> None:
         """Create the folder and its parents, durably."""
@@ -144,5 +144,5 @@ def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]
 
 
 def is_old(modified_s: float, now_s: float) -> bool:
-    """Tell whether a file is a leftover. Both times must be the store's, since clocks differ."""
+    """Return whether a file is a leftover. Both times must be the store's, since clocks differ."""
     return now_s - modified_s > ABANDONED_S

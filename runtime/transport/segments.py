@@ -120,7 +120,7 @@ def find_segment_use(buffer: Buffer) -> SegmentUse | None:
 
 
 def compute_offset(buffer: Buffer, use: SegmentUse) -> int:
-    """Return where `buffer` begins in the segment of `use`."""
+    """Return the byte offset of `buffer` within the shared memory `use.segment`."""
     buffer_address = ctypes.addressof(ctypes.c_char.from_buffer(buffer))
     return buffer_address - use.segment.address
 

@@ -296,6 +296,6 @@ class _WorkerLifecycle:
         error_report.report_error(error, error_file, step, is_final=is_final)
 
     def _compute_grace_s(self) -> float:
-        """Return how long a clean-up may take: the job's timeout, or until a later deadline."""
+        """Return the seconds for clean-up: the shutdown timeout, or more if the stop allows it."""
         deadline = self._stop_request.deadline or 0.0
         return max(self._spec.shutdown_timeout_s, round(deadline - time.monotonic()))

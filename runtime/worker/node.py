@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 _CLOSE_TIMEOUT_S = 2.0
 _LEAVE_TIMEOUT_S = 1.0
 _ONE_HOST_TIMEOUT_S = 3.0
-"""Stands for the heartbeat timeout in a job whose master cannot move."""
+"""The heartbeat timeout that is assumed in a job whose master cannot move to another host."""
 _CLOSED_MESSAGE = "the node of this process has been closed: nobody can be reached any more"
 
 

@@ -171,7 +171,7 @@ class StoreRendezvous:
                 records[rank] = record
 
     def _describe_missing(self, missing: list[int]) -> str:
-        """Say which ranks have not come, and where they may be looking instead."""
+        """Describe which ranks have not come, and where they may be looking instead."""
         if len(missing) == 1:
             subject = f"rank {missing[0]} has"
         else:
@@ -319,7 +319,7 @@ def _open_server(port: int, marker_key: str) -> Any:
 
 
 def _describe_rank_0_host(hosts: Sequence[str]) -> str:
-    """Say where rank 0 is, and whether the other ranks look for it elsewhere.
+    """Describe where rank 0 is, and whether the other ranks look for it elsewhere.
 
     A foreign address is not refused at the start, since it may be forwarded to this host.
     """

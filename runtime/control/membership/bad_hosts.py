@@ -22,7 +22,7 @@ _EXCESS_FAILURES = 2
 
 
 def is_on_trial(job: JobState, role: Role, number: int) -> bool:
-    """Return whether a node has only just got a role that was started on other hosts before."""
+    """Return whether host `number` came late, and has had `role` for less than `TRIAL_S`."""
     node = job.nodes[number]
     came_late = node.joined or node.replaces >= 0
     if not came_late or node.has_launcher or node.state != "up":

@@ -228,10 +228,10 @@ def _rank_destinations(
 
 
 def list_actors_moving_with(job: JobState, actor: Actor) -> list[Actor]:
-    """Return the actors that leave a failing host with this one, itself included.
+    """Return the actors that must move to another host together with `actor`, including itself.
 
-    Those are all of its role there, so that local ranks get no gaps, and what is collocated with
-    them. The list is empty if the actor cannot move.
+    These are all actors of its role on its host, so that local ranks get no gaps, and the actors
+    that are collocated with them. The list is empty if `actor` cannot move.
     """
     role = job.roles[actor.role]
     if role.reservation:
@@ -431,7 +431,7 @@ def compute_free_shares(job: JobState) -> dict[int, dict[str, float]]:
 
 
 def describe_device_holders(job: JobState) -> str:
-    """Say in words how many devices each role and each reservation holds."""
+    """Describe how many devices each role and each reservation holds."""
     holdings = []
     for role in job.roles.values():
         if not _is_covered_by_reservation(job, role):

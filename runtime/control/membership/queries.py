@@ -205,7 +205,7 @@ def _summarize_actor(actor: Actor, summary_class: type[SummaryT]) -> SummaryT:
 
 
 def _describe_awaited_hosts(job: JobState) -> str:
-    """Say in words which hosts the job waits for. The text is empty if it waits for none."""
+    """Describe which hosts the job waits for. The text is empty if it waits for none."""
     if job.stage == "new":
         count = sum(node.state == "up" and not node.spare for node in job.nodes)
         return f"waiting for hosts: {count} of {job.settings.most} are there"

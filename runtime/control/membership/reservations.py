@@ -219,7 +219,7 @@ def _take_gpus(request: ReserveBundles, node: int, free: dict[str, float]) -> li
 def _describe_shortage(
     job: JobState, request: ReserveBundles, node: int, usable: list[int], placed: list[ReservedNode]
 ) -> str:
-    """Say in words why no host has room for a node, and who holds the GPUs."""
+    """Explain why no host has room for a node, and who holds the GPUs."""
     count = request.bundle_counts[node]
     if request.gpus_per_bundle < 1:
         needed = f"{count} × {request.gpus_per_bundle:.3g} GPUs free"

@@ -114,7 +114,7 @@ class Membership(StateMachine):
         return []
 
     def explain_wait(self, call: CallId) -> str | None:
-        """Say why a request that waits for room does not fit."""
+        """Explain why a request that waits for room does not fit."""
         for waiting in self._job.waiting_requests:
             if waiting.call == call:
                 return waiting.why

@@ -202,7 +202,7 @@ class _Table:
             self._scan.warn("joined rows", doubt, self._first_row)
 
     def _lines_look_like_rows(self) -> bool:
-        """Tell whether the lines of the current row could be rows of their own."""
+        """Return whether the lines of the current row could be rows of their own."""
         if self.delimiter != ",":
             outer_lines = (self._row_lines[0], self._row_lines[-1])
             return all(line.count(self.delimiter) >= len(self.columns) - 1 for line in outer_lines)
@@ -306,7 +306,7 @@ class _Table:
             self._scan.warn("names", doubt, self._lines.row)
 
     def _look_like_sample(self, names: list[str]) -> bool:
-        """Tell whether a name is a sentence, or comes again in its column, as labels do."""
+        """Return whether a name is a sentence, or comes again in its column, as labels do."""
         if any(len(name.split()) > 4 or re.search(r"\w{3}[.!?]$|[。！？]", name) for name in names):
             return True
         rows = _split_head(self._head, self.delimiter, self.quoting)

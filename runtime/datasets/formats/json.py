@@ -109,7 +109,7 @@ def _expect_end(stream: JsonStream, advice: str) -> None:
 
 
 def _is_array_of_rows(file_scan: FileScan) -> bool:
-    """Tell whether the file is an array of rows, rather than jsonl whose samples are lists."""
+    """Return whether the file is an array of rows, rather than jsonl whose samples are lists."""
     if file_scan.decoding.get("lines") is False:
         return True
 
@@ -236,7 +236,7 @@ def _is_split(document: dict[str, Any]) -> bool:
 
 
 def _is_by_column(document: dict[str, Any]) -> bool:
-    """Tell whether all values are objects with the same keys, or arrays of the same length."""
+    """Return whether all values are objects with the same keys, or arrays of the same length."""
     columns = list(document.values())
     if all(isinstance(column, dict) for column in columns):
         return all(column.keys() == columns[0].keys() for column in columns)

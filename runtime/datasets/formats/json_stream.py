@@ -147,12 +147,12 @@ class JsonStream:
         return sign
 
     def _may_be_incomplete(self, failure: int) -> bool:
-        """Tell whether parsing may have failed at this place only because the buffer ends."""
+        """Return whether parsing may have failed at this place only because the buffer ends."""
         is_near_end = failure + _LONGEST_TOKEN >= len(self._buffer)
         return is_near_end or self._is_open_string(failure)
 
     def _is_open_string(self, failure: int) -> bool:
-        """Tell whether a string without an end begins here. `json` reports it at its beginning."""
+        """Return whether an unterminated string begins here. `json` reports it at its beginning."""
         if not self._buffer.startswith('"', failure):
             return False
         try:

@@ -55,7 +55,7 @@ def _detect_encoding(scan: FileScan) -> tuple[str, int]:
 
 
 def _detect_cr_ends(scan: FileScan) -> bool:
-    """Tell whether most lines at the file's beginning end with a CR alone."""
+    """Return whether most lines at the file's beginning end with a CR alone."""
     encoding, _ = _detect_encoding(scan)
     head = scan.read_head(_HEAD_BYTES).decode(encoding, "replace")
     lone_returns = len(re.findall(r"\r(?![\r\n])", head))

@@ -53,7 +53,7 @@ class FileScan:
                 raise self.make_error(f"is not {format}, but {actual}: register it as {actual!r}")
 
     def has_ending(self, ending: str) -> bool:
-        """Tell whether the name has this ending, such as ".tsv", also before that of a codec."""
+        """Return whether the name has this ending, such as ".tsv", also before that of a codec."""
         name, last = os.path.splitext(self.path.lower())
         is_unpacked = self.file is self._copy
         return last == ending or (is_unpacked and name.endswith(ending))

@@ -250,7 +250,7 @@ def get_record(function: FunctionType) -> tuple[Origin, dict[str, bytes]] | None
 
 
 def shares_globals(function: FunctionType, origin: Origin) -> bool:
-    """Tell whether `function` has the globals that the functions from `origin` share."""
+    """Return whether `function` has the globals that the functions from `origin` share."""
     return function.__globals__ is _modules[origin].shared_globals
 
 

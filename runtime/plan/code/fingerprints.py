@@ -101,7 +101,7 @@ class Fingerprinter:
         return fingerprints
 
     def uses_assigned_global(self, function: FunctionType) -> bool:
-        """Tell whether `function` uses a global that any function of its module assigns."""
+        """Return whether `function` uses a global that any function of its module assigns."""
         namespace = function.__globals__
         names = variables.find_names(function.__code__)
         if not names.used or modules.find_library(function):
@@ -208,7 +208,7 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
 
 
 def _is_simple_dataclass(cls: type) -> bool:
-    """Tell whether `cls` is a dataclass whose defaults hold nothing that the program can change."""
+    """Return whether `cls` is a dataclass whose defaults the program cannot change."""
     fields = vars(cls).get("__dataclass_fields__")
     if fields is None:
         return False

@@ -61,7 +61,7 @@ class Deferred:
 
 
 def has_name(value: Any) -> bool:
-    """Tell whether a function or class can be found under its own name in its module."""
+    """Return whether a function or class can be found under its own name in its module."""
     try:
         return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
     except (AttributeError, KeyError):
@@ -69,7 +69,7 @@ def has_name(value: Any) -> bool:
 
 
 def is_importable(value: Any) -> bool:
-    """Tell whether a worker can import a function or class by its name."""
+    """Return whether a worker can import a function or class by its name."""
     if not has_name(value) or value.__module__ == "__main__":
         return False
     if value.__module__.startswith(_PICKLING_MODULES):
@@ -79,7 +79,7 @@ def is_importable(value: Any) -> bool:
 
 
 def _is_registered(module_name: str) -> bool:
-    """Tell whether cloudpickle was asked to send a module, or its package, by value."""
+    """Return whether cloudpickle was asked to send a module, or its package, by value."""
     for registered in cloudpickle.list_registry_pickle_by_value():
         if f"{module_name}.".startswith(f"{registered}."):
             return True
@@ -87,7 +87,7 @@ def _is_registered(module_name: str) -> bool:
 
 
 def is_installed(module: object) -> bool:
-    """Tell whether `module` belongs to the standard library or to an installed package."""
+    """Return whether `module` belongs to the standard library or to an installed package."""
     file = getattr(module, "__file__", None)
     return isinstance(file, str) and file.startswith(_LIBRARY_PREFIXES)
 
@@ -102,7 +102,7 @@ def find_library(function: FunctionType) -> str | None:
 
 
 def is_loaded_by_hand(module: object) -> bool:
-    """Tell whether `module` is Python code that an `import` of its name would not give."""
+    """Return whether `module` is Python code that an `import` of its name would not give."""
     if type(module) is not ModuleType:
         return False
     if module not in _loaded_by_hand:
@@ -111,7 +111,7 @@ def is_loaded_by_hand(module: object) -> bool:
 
 
 def _is_off_the_path(module: ModuleType) -> bool:
-    """Tell whether no worker would get this module by importing its name."""
+    """Return whether no worker would get this module by importing its name."""
     name = module.__name__
     has_run_python_code = "__builtins__" in vars(module)
     if name == "__main__" or not has_run_python_code or is_installed(module):
@@ -148,7 +148,7 @@ def _find_late_folders(path: tuple[str, ...]) -> LateFolders:
 
 
 def is_in_folders(module_name: str, folders: LateFolders) -> bool:
-    """Tell whether a module was imported from one of `folders`."""
+    """Return whether a module was imported from one of `folders`."""
     module = sys.modules.get(module_name)
     file = getattr(module, "__file__", None)
     if file is None or module_name in ("__main__", __name__):

@@ -67,7 +67,7 @@ def _find_sentinel(token: bytes) -> object:
 
 
 def is_dispatcher(function: FunctionType) -> bool:
-    """Tell whether `functools.singledispatch` has made `function`."""
+    """Return whether `functools.singledispatch` has made `function`."""
     return function.__code__ is _SINGLEDISPATCH_WRAPPER_CODE
 
 

@@ -20,7 +20,7 @@ _received: dict[str, Any] = {}
 
 @functools.lru_cache(maxsize=1024)
 def is_node(kind: type) -> bool:
-    """Tell whether objects of `kind` are parts of an OmegaConf config."""
+    """Return whether objects of `kind` are parts of an OmegaConf config."""
     return any(
         base.__module__ == "omegaconf.base" and base.__name__ == "Node" for base in kind.__mro__
     )

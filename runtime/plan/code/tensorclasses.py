@@ -37,7 +37,7 @@ class _Definition(NamedTuple):
 
 
 def is_tensorclass(cls: type) -> bool:
-    """Tell whether `tensordict.tensorclass` has decorated `cls` itself."""
+    """Return whether `tensordict.tensorclass` has decorated `cls` itself."""
     return "_is_tensorclass" in vars(cls) and "__expected_keys__" in vars(cls)
 
 

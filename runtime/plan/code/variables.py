@@ -73,12 +73,12 @@ def find_assigned(namespace: dict[str, Any]) -> set[str]:
 
 
 def _is_running(code: CodeType) -> bool:
-    """Tell whether the calling thread is inside of `code`."""
+    """Return whether the calling thread is inside of `code`."""
     return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
 
 
 def is_made_by_dataclass(member: Any) -> bool:
-    """Tell whether `member` is a method that `dataclasses` has compiled, or a wrapper of one."""
+    """Return whether `member` is a method that `dataclasses` has compiled, or a wrapper of one."""
     return any(part.__code__.co_qualname.startswith("__create_fn__") for part in unwrap(member))
 
 

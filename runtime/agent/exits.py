@@ -18,6 +18,12 @@ from runtime.plan.worker_spec import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
+_DETAIL_TYPES = {"stage": str, "timed_out": bool}
+"""The details that a worker adds to its error if its process group has not formed."""
+
+_SENDABLE_INTEGERS = range(-(1 << 63), 1 << 64)
+"""The integers that msgpack can encode."""
+
 _FLAGS_FIELD = 6
 """The index of the kernel's flags in /proc/PID/stat, counted from the field after the name."""
 
@@ -73,9 +79,8 @@ def add_error_file(death: Death, path: str) -> Death:
             error["blames"] = [str(name) for name in blames]
         details = record.get("details")
         if isinstance(details, dict):
-            error["details"] = details
-        step = record.get("step")
-        death = replace(death, error=error, step=int(step) if isinstance(step, int) else None)
+            error["details"] = _select_known_details(details)
+        death = replace(death, error=error, step=_read_step(record.get("step")))
 
         if "monotonic" in record:
             return _backdate_to_error(death, float(record["monotonic"]))
@@ -89,6 +94,22 @@ def add_error_file(death: Death, path: str) -> Death:
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as problem:
         logger.warning("cannot read %s: %s", path, problem)
         return death
+
+
+def _select_known_details(details: dict[str, Any]) -> dict[str, Any]:
+    """Return the details that this package writes. Others may hold what no message can carry."""
+    return {
+        name: details[name]
+        for name, expected_type in _DETAIL_TYPES.items()
+        if isinstance(details.get(name), expected_type)
+    }
+
+
+def _read_step(value: object) -> int | None:
+    """Return the step of an error file, or None if it has none that a message can carry."""
+    if isinstance(value, int) and value in _SENDABLE_INTEGERS:
+        return int(value)
+    return None
 
 
 def _estimate_write_time(timestamp: float, modified: float) -> float:

@@ -58,6 +58,14 @@ def test_the_actors_that_an_error_blames_are_copied(tmp_path: Path, blames, copi
     assert add_error_file(DEATH, path).error.get("blames") == copied
 
 
+def test_what_no_message_can_carry_is_left_out(tmp_path: Path) -> None:
+    details = {"stage": "gloo", "timed_out": True, "run": 10**30}
+    path = written(tmp_path / "e", {"message": "bad", "details": details, "step": 10**30})
+    death = add_error_file(DEATH, path)
+    assert death.error["details"] == {"stage": "gloo", "timed_out": True}
+    assert death.step is None
+
+
 def test_no_file_is_no_report(tmp_path: Path) -> None:
     assert add_error_file(DEATH, str(tmp_path / "none")) == DEATH
 

@@ -7,6 +7,7 @@ warn. The first rank to ask has that right until its own wait ends. `base/waits.
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -17,6 +18,8 @@ from runtime.control.warning_claims import ClaimWarning, ReleaseWarning
 from runtime.errors import Closed, RuntimeFault
 
 _MASTER_TIMEOUT_S = 2.0
+_LOOP_TIMEOUT_S = 1.0
+"""How long the node's loop may take to pick up a warning, before it is logged without a claim."""
 _MAX_SUBJECT_CHARACTERS = 500
 
 
@@ -43,9 +46,27 @@ class RoleWarningFilter(Service):
             return
         subject = str(wait.subject)[:_MAX_SUBJECT_CHARACTERS]
 
+        # The loop may never get to it: with `Node.from_env`, the wait can block that very loop.
+        # So a timer stands by, and whichever of the two takes this lock handles the warning.
+        is_handled = threading.Lock()
+
+        def warn_without_claim() -> None:
+            if is_handled.acquire(blocking=False) and wait.is_open:
+                log_warning()
+
+        timer = threading.Timer(_LOOP_TIMEOUT_S, warn_without_claim)
+        timer.daemon = True
+        with suppress(RuntimeError):  # The process may start no more threads.
+            timer.start()
+
         def start_task() -> None:
-            with suppress(Closed):
+            timer.cancel()
+            if not is_handled.acquire(blocking=False):
+                return
+            try:
                 self.spawn(self._warn_if_first(subject, log_warning, has_ended), "warn")
+            except Closed:
+                log_warning()
 
         self._call_on_loop(start_task)
 

@@ -24,7 +24,6 @@ from runtime.base.threads import start_daemon
 from runtime.errors import (
     BarrierBroken,
     PeerLostError,
-    RemoteError,
     RendezvousError,
     RuntimeFault,
     WorkerFailureError,
@@ -100,16 +99,34 @@ def report_error(
 
 
 def list_blamed_workers(error: BaseException) -> list[str]:
-    """Return the names of the other workers whose failure has caused `error`."""
-    if isinstance(error, RemoteError):
-        return []  # It may have the type of one of the errors below, but it is another worker's.
-    if isinstance(error, PeerLostError) and error.role:
-        return [format_actor_name(error.role, error.rank)]
-    if isinstance(error, BarrierBroken):
-        return list(error.missing)
-    if isinstance(error, WorkerFailureError):
-        return [format_actor_name(failure.role, failure.rank) for failure in error.failures]
-    return []
+    """Return the names of the other workers whose deaths `error` or its causes report.
+
+    A worker that has only raised is not among them: an earlier death of it explains nothing.
+    """
+    names: list[str] = []
+    pending: list[BaseException | None] = [error]
+    seen: set[int] = set()
+    while pending:
+        current = pending.pop(0)
+        if current is None or id(current) in seen:
+            continue
+        seen.add(id(current))
+        pending.append(current.__cause__)
+
+        # A `RemoteError` of one of these classes has the attributes of the original, if they could
+        # be sent. So it names the worker that the callee has lost, and not the callee.
+        if isinstance(current, PeerLostError) and current.role:
+            names.append(format_actor_name(current.role, current.rank))
+        elif isinstance(current, BarrierBroken):
+            names += getattr(current, "missing", ())
+        elif isinstance(current, BaseExceptionGroup):
+            pending += current.exceptions
+        elif isinstance(current, WorkerFailureError):
+            for failure in getattr(current, "failures", ()):
+                if failure.error is None:
+                    names.append(format_actor_name(failure.role, failure.rank))
+                pending.append(failure.error)
+    return list(dict.fromkeys(names))
 
 
 def trim_traceback(error: BaseException) -> TracebackType | None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from runtime.base import program
+from runtime.cluster.call_errors import build_group_error
 from runtime.errors import (
     BarrierBroken,
     Failure,
@@ -18,6 +19,7 @@ from runtime.errors import (
     WorkerFailureError,
 )
 from runtime.job import Entry
+from runtime.wire import remote
 from runtime.worker import error_report, objects, process_group
 from tests.support.worker_process import write
 
@@ -55,6 +57,41 @@ def test_exit_codes_are_those_of_the_interpreter(
 )
 def test_an_error_names_the_workers_that_have_caused_it(error: Exception, names: list[str]) -> None:
     assert error_report.list_blamed_workers(error) == names
+
+
+def _build_error_of_group(error: Exception, *, is_raised_by_rank: bool) -> WorkerFailureError:
+    """Build the error of a call in which rank 3 of the group "policy" has failed with `error`."""
+    if is_raised_by_rank:
+        encoded = remote.encode_error(error)
+        error = remote.decode_error(encoded.body, encoded.buffers, role="policy", rank=3)
+    return build_group_error("step", [Failure("policy", 3, "host", "cause", (), error)])
+
+
+def test_a_rank_of_a_group_is_blamed_if_it_has_died_and_not_if_it_has_raised() -> None:
+    death = PeerLostError("gone", role="policy", rank=3)
+    died = _build_error_of_group(death, is_raised_by_rank=False)
+    raised = _build_error_of_group(ValueError("a bad batch"), is_raised_by_rank=True)
+    assert error_report.list_blamed_workers(died) == ["policy-3"]
+    assert error_report.list_blamed_workers(raised) == []
+
+
+@pytest.mark.parametrize(
+    "loss",
+    [
+        PeerLostError("gone", role="judge", rank=0),
+        BarrierBroken("broken", "epoch", ["judge-0"]),
+        ExceptionGroup("calls", [PeerLostError("gone", role="judge", rank=0)]),
+    ],
+)
+def test_the_worker_that_a_rank_of_a_group_has_lost_is_blamed(loss: Exception) -> None:
+    error = _build_error_of_group(loss, is_raised_by_rank=True)
+    assert error_report.list_blamed_workers(error) == ["judge-0"]
+
+
+def test_an_error_that_is_raised_from_a_loss_blames_the_lost_worker() -> None:
+    error = PeerLostError("no rewards")
+    error.__cause__ = PeerLostError("gone", role="judge", rank=0)
+    assert error_report.list_blamed_workers(error) == ["judge-0"]
 
 
 def _names(error: BaseException) -> list[str]:

@@ -5,6 +5,7 @@ The control plane never sees a `JobSpec`. It gets only what placement and restar
 
 from __future__ import annotations
 
+import sys
 from typing import Any, Literal
 
 from msgspec import field
@@ -76,8 +77,8 @@ class RoleDescription(Payload):
     """A key that is the same for all roles that share their hosts."""
     policy: Literal["gang", "one", "never", "none"] = "none"
     """The restart policy. "none" means that somebody else starts the role's processes."""
-    max: int = 0
-    """How often a gang, or a single actor, may be restarted after a failure."""
+    max: int | float = 0
+    """How often a gang, or a single actor, may be restarted after a failure. It may be infinite."""
     only_killed: bool = False
     """Whether only a death by signal leads to a restart."""
     driver: bool = False
@@ -116,12 +117,16 @@ def _describe_role(role: RoleSpec, collocation: str) -> RoleDescription:
     join_timeout_s = 0.0
     if role.node_group_failover:
         _, join_timeout_s = role.node_group_failover
+    nnodes = None
+    if role.nnodes:
+        # The most may be `math.inf`, for a role that takes every host.
+        nnodes = [int(min(count, sys.maxsize)) for count in role.nnodes]
     return RoleDescription(
         name=role.name,
         kind=role.kind,
         total=role.total,
         per_group=role.per_group,
-        nnodes=list(role.nnodes) if role.nnodes else None,
+        nnodes=nnodes,
         nproc_per_node=role.nproc_per_node,
         # The role may have been given numbers and truth values of other types, such as numpy's.
         accelerator=float(get_device_request(role)),

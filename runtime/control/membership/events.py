@@ -33,7 +33,7 @@ class ActorsRestarting(Event, tag="restarting"):
     hosts: list[str]
     attempt: int
     """How many restarts are used up, including this one if it follows a failure."""
-    max: int
+    max: int | float
     """How many restarts are allowed."""
     failure: Death | None
     """The failure that has caused the restart. None means that the restart uses up none."""

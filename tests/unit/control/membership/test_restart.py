@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
+from runtime.base.messages import decode, encode
+from runtime.control.membership.events import ActorsRestarting
 from runtime.errors import MisuseError
+from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.plan.job_setup import make_role_descriptions
 from tests.unit.control.rig import KILLED, WELL, Rig, end_of, ops, role, spread
 
 
@@ -45,6 +51,19 @@ def test_a_save_that_fails_at_the_end_of_a_job_fails_the_job() -> None:
     end = end_of(rig.exits("judge-1", code=0, signal=15, cause="SIGTERM", stopped=True))
     assert (end["code"], end["first"]["name"], end["others"]) == (1, "judge-0", [])
     assert end["reason"] == "judge-0 could not save at the end of the job"
+
+
+def test_a_role_may_have_no_limit_on_its_restarts_and_hosts() -> None:
+    entry = Entry("script", "train.py")
+    unlimited = RoleSpec(
+        "w", "elastic", entry, restart=Restart("gang", math.inf), nnodes=(1, math.inf)
+    )
+    (description,) = make_role_descriptions(JobSpec("job", {"w": unlimited}))
+    rig = Rig(encode(description), nodes=[{}])
+    for incarnation in range(1, 6):
+        (start,) = rig.exits("w-0", **KILLED)
+        assert start["actors"] == {"w-0": incarnation}
+    assert decode(rig.emitted[-1], ActorsRestarting).max == math.inf
 
 
 def test_a_gang_restarts_whole_once_all_have_stopped() -> None:

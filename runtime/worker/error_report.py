@@ -23,6 +23,7 @@ from runtime.base.limits import ThreadLimitError
 from runtime.base.threads import start_daemon
 from runtime.errors import (
     BarrierBroken,
+    Failure,
     PeerLostError,
     RendezvousError,
     RuntimeFault,
@@ -87,7 +88,7 @@ def report_error(
         "monotonic": failed_at,
         "blames": list_blamed_workers(error),
     }
-    if isinstance(error, RendezvousError) and error.details:
+    if isinstance(error, RendezvousError) and getattr(error, "details", None):
         record["details"] = error.details
     # The disk may hang, so the file is written on a thread if there is one to be had.
     try:
@@ -113,16 +114,18 @@ def list_blamed_workers(error: BaseException) -> list[str]:
         seen.add(id(current))
         pending.append(current.__cause__)
 
-        # A `RemoteError` of one of these classes has the attributes of the original, if they could
-        # be sent. So it names the worker that the callee has lost, and not the callee.
-        if isinstance(current, PeerLostError) and current.role:
-            names.append(format_actor_name(current.role, current.rank))
+        # A `RemoteError` of one of these classes has the attributes of the original, so it names
+        # the worker that the callee has lost. It may lack some, and so may a user's subclass.
+        if isinstance(current, PeerLostError) and getattr(current, "role", None):
+            names.append(format_actor_name(current.role, getattr(current, "rank", -1)))
         elif isinstance(current, BarrierBroken):
             names += getattr(current, "missing", ())
         elif isinstance(current, BaseExceptionGroup):
             pending += current.exceptions
         elif isinstance(current, WorkerFailureError):
             for failure in getattr(current, "failures", ()):
+                if not isinstance(failure, Failure):
+                    continue
                 if failure.error is None:
                     names.append(format_actor_name(failure.role, failure.rank))
                 pending.append(failure.error)
@@ -171,7 +174,7 @@ def _write_error_file(path: str, record: dict[str, Any]) -> None:
     try:
         os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
         with open(temporary_path, "w", encoding="utf-8", errors="backslashreplace") as file:
-            json.dump(record, file)
+            json.dump(record, file, default=repr)
         os.replace(temporary_path, path)
     except OSError as error:
         logger.warning("cannot write the error file %s: %s", path, error)

@@ -94,6 +94,19 @@ def test_an_error_that_is_raised_from_a_loss_blames_the_lost_worker() -> None:
     assert error_report.list_blamed_workers(error) == ["judge-0"]
 
 
+@pytest.mark.parametrize(
+    "base", [PeerLostError, BarrierBroken, WorkerFailureError, RendezvousError]
+)
+def test_a_subclass_without_our_attributes_is_reported(tmp_path: Path, base: type) -> None:
+    class OwnError(base):
+        def __init__(self) -> None:
+            Exception.__init__(self, "mine")
+
+    path = tmp_path / "error.json"
+    error_report.report_error(OwnError(), str(path))
+    assert json.loads(path.read_text())["blames"] == []
+
+
 def _names(error: BaseException) -> list[str]:
     frames, names = error_report.trim_traceback(error), []
     while frames is not None:

@@ -167,7 +167,7 @@ class KeyEntry(NamedTuple):
 
 
 class KeyValue:
-    """The class of `kv`: small values that the whole job sees, by key.
+    """A store of small values that the whole job sees, by key. Use it as `runtime.kv`.
 
     A value is anything that can be sent, up to 1 MiB. Every change of a key gives it a version that
     no key has had before. All methods raise `Timeout` after `timeout` seconds (None: no limit).

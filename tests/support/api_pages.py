@@ -24,6 +24,19 @@ class Topic(NamedTuple):
         prefix = f"{self.module}.".removeprefix("runtime.")
         return [name if "." in name else prefix + name for name in self.names.split()]
 
+    @property
+    def imports(self):
+        """Say where the page's names are imported from, with the exceptions."""
+        names_by_module = {}
+        for name in self.names.split():
+            module, _, short_name = name.rpartition(".")
+            if module:
+                names_by_module.setdefault(module, []).append(f"`{short_name}`")
+        clauses = [f"`{self.module}`"]
+        for module, names in names_by_module.items():
+            clauses.append(f"{' and '.join(names)} from `runtime.{module}`")
+        return ", but ".join(clauses)
+
 
 CORE = {
     "JobBuilder": "describe a job and its roles",
@@ -39,6 +52,7 @@ CORE = {
     "barrier": "wait for the other workers",
     "kv": "share small values",
     "lock": "let one worker at a time do something",
+    "data.loader": "give each rank its batches, and resume where they stopped",
     "CheckpointManager": "save and restore a training state",
     "RuntimeFault": "catch any error of the runtime",
 }
@@ -53,6 +67,13 @@ REPLACEMENTS = {
     "DataLoaderIter": "loader",
 }
 """The names that users know from other systems, and what new code uses instead."""
+
+REPLACEMENT_LIMITS = {
+    "TrainingOrchestrator": "They need a job. At a standing coordinator, use this class.",
+    "ShardManager": "To read shards with code of your own, use `ShardIterator`.",
+    "DataLoaderIter": "That takes no `IterableDataset`, for which this class remains.",
+}
+"""What the replacement of a name cannot do."""
 
 _ERRORS = [name for name in runtime.__all__ if name in vars(runtime.errors)]
 
@@ -159,9 +180,7 @@ def write_pages():
 def _write_overview():
     core_rows = [f"| {_link(name, 'api/')} | {purpose} |" for name, purpose in CORE.items()]
     *topics, other_systems = TOPICS
-    topic_rows = [
-        f"| [{topic.title}](api/{topic.page}.md) | `{topic.module}` |" for topic in topics
-    ]
+    topic_rows = [f"| [{topic.title}](api/{topic.page}.md) | {topic.imports} |" for topic in topics]
     return _join(
         "# API",
         "## Core",
@@ -179,7 +198,7 @@ def _write_overview():
 def _write_topic(topic):
     parts = [
         f"# {topic.title}",
-        f"Import these names from `{topic.module}`. The manual explains them in {topic.manual}. "
+        f"Import these names from {topic.imports}. The manual explains them in {topic.manual}. "
         "This page is made from the docstrings, and is part of the [API](../api.md).",
     ]
     for name, path in zip(topic.names.split(), topic.paths, strict=True):
@@ -189,16 +208,18 @@ def _write_topic(topic):
             parts.append(f"Its full name is `runtime.{path}`.")
         if name in REPLACEMENTS:
             links = " and ".join(map(_link, REPLACEMENTS[name].split()))
-            parts.append(f"In new code use {links}.")
+            limit = REPLACEMENT_LIMITS.get(name, "")
+            parts.append(f"In new code use {links}. {limit}".rstrip())
         parts += _describe(short_name, attrgetter(path)(runtime))
     return _join(*parts)
 
 
 def _link(name, folder=""):
     """Link to the entry of a name."""
+    short_name = name.rpartition(".")[2]
     for topic in TOPICS:
-        if any(path.rpartition(".")[2] == name for path in topic.paths):
-            return f"[`{name}`]({folder}{topic.page}.md#{name.lower()})"
+        if any(path.rpartition(".")[2] == short_name for path in topic.paths):
+            return f"[`{name}`]({folder}{topic.page}.md#{short_name.lower()})"
     raise KeyError(name)
 
 

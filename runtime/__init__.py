@@ -11,6 +11,13 @@ from runtime.base.version import VERSION as _VERSION
 # Importing `typing` takes longer than all the rest of this module.
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from runtime import checkpoint as checkpoint
+    from runtime import cluster as cluster
+    from runtime import data as data
+    from runtime import dataflow as dataflow
+    from runtime import datasets as datasets
+    from runtime import errors as errors
+    from runtime import job_toml as job_toml
     from runtime.api.builder import DLJobBuilder as DLJobBuilder
     from runtime.api.builder import JobBuilder as JobBuilder
     from runtime.api.roles import add_roles as add_roles
@@ -237,5 +244,6 @@ _EXPORTS = LazyExports(
     submodules=["checkpoint", "cluster", "data", "dataflow", "datasets", "errors", "job_toml"],
 )
 __all__ = sorted([*_EXPORTS.names, "__version__"])
-__getattr__ = _EXPORTS.find
 __dir__ = _EXPORTS.list_names
+if not TYPE_CHECKING:
+    __getattr__ = _EXPORTS.find

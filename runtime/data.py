@@ -12,5 +12,6 @@ _EXPORTS = LazyExports(
     __name__, {"runtime.datasets.blend": ["blend"], "runtime.datasets.public": ["loader"]}
 )
 __all__ = _EXPORTS.names
-__getattr__ = _EXPORTS.find
 __dir__ = _EXPORTS.list_names
+if not TYPE_CHECKING:
+    __getattr__ = _EXPORTS.find

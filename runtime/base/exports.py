@@ -15,7 +15,8 @@ class LazyExports:
     """The public names of the module `owner`, listed by the module that each comes from.
 
     The owner takes `find` as its `__getattr__` and `list_names` as its `__dir__`. It repeats the
-    names as imports below `TYPE_CHECKING`, where type checkers and editors see them.
+    names as imports below `TYPE_CHECKING`, where type checkers and editors see them. It hides
+    `__getattr__` from them, since they would otherwise accept every misspelled name.
     `submodules` become attributes of the owner without an `import` statement of their own.
     """
 

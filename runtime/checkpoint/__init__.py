@@ -52,5 +52,6 @@ _EXPORTS = LazyExports(
     },
 )
 __all__ = _EXPORTS.names
-__getattr__ = _EXPORTS.find
 __dir__ = _EXPORTS.list_names
+if not TYPE_CHECKING:
+    __getattr__ = _EXPORTS.find

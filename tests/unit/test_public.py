@@ -49,7 +49,8 @@ def test_the_design_s_names_are_there() -> None:
 )
 def test_type_checkers_see_the_same_names_from_the_same_modules(topic) -> None:
     package = importlib.import_module(f"runtime{topic}")
-    assert _typed_names(package) == package._EXPORTS.module_by_name
+    submodules = dict.fromkeys(package._EXPORTS._submodules, package.__name__)
+    assert _typed_names(package) == package._EXPORTS.module_by_name | submodules
     # A submodule of the same name would replace the export when it is imported.
     exported = [getattr(package, name) for name in package._EXPORTS.names]
     assert [value for value in exported if inspect.ismodule(value)] == []

@@ -20,6 +20,8 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from typing import IO
 
+import aiofiles.os
+
 from runtime.errors import ConfigError
 from runtime.launcher import ssh
 from runtime.launcher.dial import build_remote_argv
@@ -42,9 +44,9 @@ async def sync_directory(hosts: Sequence[Host], directory: str, settings: DialSe
 
     Raise `ConfigError` if the directory does not exist, and `HostsFailed` if hosts do not get it.
     """
-    if not await asyncio.to_thread(os.path.isdir, directory):
+    if not await aiofiles.os.path.isdir(directory):
         raise ConfigError(f"--sync {directory}: no such directory")
-    folder = await asyncio.to_thread(os.path.abspath, directory)
+    folder = await aiofiles.os.path.abspath(directory)
     copy_limit = asyncio.Semaphore(_MAX_CONCURRENT_COPIES)
 
     async def copy_in_turn(host: Host) -> HostFailure | None:

@@ -74,6 +74,13 @@ class ProcessGroupConfig:
     start_timeout_s: int = 600
 
 
+# Pickles of version 0.1 use these names.
+Coordinator = CoordinatorConfig
+Checkpoint = CheckpointConfig
+Storage = StorageConfig
+Dataset = DatasetConfig
+
+
 @dataclass(frozen=True)
 class Config:
     """All settings of a process. `source` is the file that they were read from, or ""."""
@@ -85,6 +92,11 @@ class Config:
     storage: StorageConfig = field(default_factory=StorageConfig)
     dataset: DatasetConfig = field(default_factory=DatasetConfig)
     process_group: ProcessGroupConfig = field(default_factory=ProcessGroupConfig)
+
+    def __setstate__(self, state: dict[str, object]) -> None:
+        # Pickles of version 0.1 lack this section.
+        vars(self)["process_group"] = ProcessGroupConfig()
+        vars(self).update(state)
 
     @classmethod
     def from_file(cls, path: str | os.PathLike[str]) -> Config:

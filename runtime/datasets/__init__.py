@@ -15,6 +15,7 @@ a *position* is a place in that order. A *cursor* deals positions to a rank, as 
     registering files     finding, splits, braces, storage, index
     reading files         samples, by way of cache/ and formats/
     comparing datasets    fingerprint
+    pickles of 0.1        pipeline
     readers of one's own  shares, ring
 
 A *shard* is a run of `shard_size` samples of registered files, which is shuffled or leased as one.
@@ -47,5 +48,6 @@ _EXPORTS = LazyExports(
     },
 )
 __all__ = _EXPORTS.names
-__getattr__ = _EXPORTS.find
 __dir__ = _EXPORTS.list_names
+if not TYPE_CHECKING:
+    __getattr__ = _EXPORTS.find

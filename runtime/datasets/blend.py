@@ -209,7 +209,7 @@ def _open_member(dataset: Any, seed: int | None) -> SampleSource:
 
 def _unwrap_dataset(dataset: ShardedDataset) -> SampleSource:
     """Return the samples of a `ShardedDataset`. The blend does not use its position."""
-    source = dataset._source
+    source = dataset._progress.source
     extras = [f".{kind}()" for kind, _ in dataset._stages if kind != "map"]
     if dataset._size is not None:
         extras.append("batch_size=")

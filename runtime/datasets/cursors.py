@@ -7,6 +7,7 @@ Tasks may be taken far ahead, and on another thread; only the `mark` counts for 
 from __future__ import annotations
 
 import logging
+from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -297,3 +298,9 @@ class OrderedCursor(Cursor):
         """Return whether any number of ranks could resume from the position alone."""
         _, taken = self.get_position()
         return self._is_between_steps() or (self.world == 1 and not taken)
+
+
+# Pickles of version 0.1 use these names. See `pipeline.py`.
+Task = ReadTask
+Ordered = Namespace
+Dynamic = Namespace

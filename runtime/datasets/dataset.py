@@ -42,19 +42,19 @@ class ShardedDataset(IterableDataset[Any]):
     ) -> None:
         seed = choose_seed(dataset_id, options.pop("shuffle", False), options.pop("seed", None))
         files = look_up(dataset_id, registry) if isinstance(dataset_id, str) else None
-        self._source: SampleSource
+        source: SampleSource
         if files is None:
-            self._source = open_source(dataset_id, seed=seed)
+            source = open_source(dataset_id, seed=seed)
         elif mode == "ordered":
-            self._source = open_files(files, mix)
+            source = open_files(files, mix)
         else:
             # A rank has only the shard that it has leased, so it can neither mix nor read ahead.
-            self._source = FileSource(files.name, files.index, mix=1)
+            source = FileSource(files.name, files.index, mix=1)
 
         self._size = None if batch_size is None else check_int("batch_size", batch_size, 1)
         self._stages: tuple[Stage, ...] = ()
-        self._progress = ReadProgress(make_cursor(self._source, files, mode, epoch, options))
-        self._source.prepare()
+        self._progress = ReadProgress(make_cursor(source, files, mode, epoch, options))
+        source.prepare()
 
     def map(self, function: Callable[[Any], Any]) -> ShardedDataset:
         """Return a dataset of `function(item)`. As with the next three methods, nothing is read
@@ -105,7 +105,7 @@ class ShardedDataset(IterableDataset[Any]):
 
     def __iter__(self) -> Iterator[Any]:
         def read_tasks(tasks: Iterator[ReadTask]) -> MarkedItems:
-            return read_items(self._source, tasks, self._stages)
+            return read_items(self._progress.source, tasks, self._stages)
 
         def read_rest(cursor: Cursor) -> MarkedItems:
             return read_tasks(cursor.deal_tasks(self._size))
@@ -123,3 +123,7 @@ class ShardedDataset(IterableDataset[Any]):
         derived = copy(self)
         derived._stages = (*self._stages, (kind, argument))
         return derived
+
+
+# Pickles of version 0.1 use this name. See `pipeline.py`.
+_Progress = ReadProgress

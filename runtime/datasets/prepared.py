@@ -216,7 +216,7 @@ class _EvaluationSamples(Dataset[Any]):
     """All samples of a dataset that only maps, in the order of epoch 0."""
 
     def __init__(self, dataset: ShardedDataset) -> None:
-        self._source = dataset._source
+        self._source = dataset._progress.source
         self._functions = [function for kind, function in dataset._stages if kind == "map"]
 
     def __len__(self) -> int:

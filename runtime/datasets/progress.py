@@ -16,6 +16,8 @@ from runtime.base.checks import check_int
 from runtime.datasets import callers, groups
 from runtime.datasets.cursors import Cursor, OrderedCursor, ReadTask
 from runtime.datasets.file_source import FileSource
+from runtime.datasets.pipeline import convert_cursor
+from runtime.datasets.source import SampleSource
 from runtime.datasets.stages import MarkedItems
 from runtime.errors import MisuseError
 
@@ -67,7 +69,18 @@ class ReadProgress:
         return vars(self) | {"_open_loops": None, "_stages": None}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
+        is_of_first_version = "_reading" in state
+        if is_of_first_version:
+            ReadProgress.__init__(self, convert_cursor(state["_cursor"]))
+            # This holds how far the workers of a plain `DataLoader` had come.
+            self._shared.copy_(state["_shared"])
+            return
         vars(self).update(state, _open_loops=weakref.WeakSet())
+
+    @property
+    def source(self) -> SampleSource:
+        """Return the source in which the cursor moves."""
+        return self._cursor.source
 
     @property
     def cursor(self) -> Cursor:

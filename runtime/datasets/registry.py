@@ -8,6 +8,7 @@ import logging
 import os
 import sys
 import zlib
+from argparse import Namespace
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future
@@ -342,3 +343,7 @@ def _digest_facts(index: Index) -> str:
 
 def _encode_index(index: Index) -> bytes:
     return json.dumps(vars(index), sort_keys=True).encode()
+
+
+# Pickles of version 0.1 use this name. See `pipeline.py`.
+Registered = Namespace

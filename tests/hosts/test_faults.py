@@ -200,6 +200,8 @@ TALKING = WRITE_PID + (
     "import runtime, time\n"
     "runtime.export_rpc_method('rank', lambda: rank)\n"
     "runtime.barrier('exported', timeout=20)\n"
+    # A first call makes the connections. One that is still being made does not outlast a cut.
+    "runtime.RoleGroup('trainer').call('rank').result(60)\n"
     "print('ready', flush=True)\n"
     "while not pathlib.Path('go').exists():\n"
     "    assert runtime.RoleGroup('trainer').call('rank').result(60) == [*range(6)]\n"

@@ -69,7 +69,7 @@ def group_overlapping(views: Iterable[MemoryLayout]) -> list[list[int]]:
 def find_conflict(views: Sequence[MemoryLayout], contents: Sequence[Any]) -> tuple[int, int] | None:
     """Return the positions of two views that would overwrite each other's values, if any.
 
-    `contents` has the bytes for each view, row by row. They are tried out in spare memory.
+    `contents` has the bytes for each view, row by row. The writes are simulated in spare memory.
     """
     spans = [view.compute_span() for view in views]
     base = min(span.start for span in spans)

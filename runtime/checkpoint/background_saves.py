@@ -16,32 +16,32 @@ from runtime.base.futures import SafeFuture
 
 
 class _BackgroundSave(NamedTuple):
-    """The step that is being saved. `owner` is the executor of the manager that saves it."""
+    """A save that runs in the background. `owner` is the executor of the manager that began it."""
 
     owner: object
     step: int
 
 
-_saves: dict[SafeFuture[None], _BackgroundSave] = {}
+_tracked_saves: dict[SafeFuture[None], _BackgroundSave] = {}
 """The saves that are still to be written and those that failed, in the order of the calls."""
 
 
 def remember(owner: object, step: int, written: SafeFuture[None]) -> None:
     """Track a save until it has succeeded or `forget` is called."""
-    _saves[written] = _BackgroundSave(owner, step)
+    _tracked_saves[written] = _BackgroundSave(owner, step)
     written.add_done_callback(_forget_if_successful)
 
 
 def forget(written: SafeFuture[None]) -> None:
     """Stop tracking a save, because the program has seen its outcome."""
-    _saves.pop(written, None)
+    _tracked_saves.pop(written, None)
 
 
 def find_unfinished(owner: object) -> dict[SafeFuture[None], int]:
     """Return the saves of `owner` that are still to be written, with their steps, oldest first."""
     return {
         written: save.step
-        for written, save in _saves.copy().items()
+        for written, save in _tracked_saves.copy().items()
         if save.owner is owner and not written.done()
     }
 
@@ -49,7 +49,7 @@ def find_unfinished(owner: object) -> dict[SafeFuture[None], int]:
 def take_failures(owner: object) -> list[BaseException]:
     """Return the errors of the failed saves of `owner`, oldest first, and stop tracking them."""
     failures = []
-    for written, save in _saves.copy().items():
+    for written, save in _tracked_saves.copy().items():
         if save.owner is not owner:
             continue
         failure = _get_failure(written)
@@ -61,7 +61,7 @@ def take_failures(owner: object) -> list[BaseException]:
 
 def find_unseen_failure() -> BaseException | None:
     """Return the first error of a save in this process that the program has not seen, or None."""
-    for written in list(_saves):
+    for written in list(_tracked_saves):
         failure = _get_failure(written)
         if failure is not None:
             return failure
@@ -80,4 +80,4 @@ def _get_failure(written: SafeFuture[None]) -> BaseException | None:
 
 exit_checks.register(find_unseen_failure)
 # The child of a fork is not responsible for the saves of its parent.
-os.register_at_fork(after_in_child=_saves.clear)
+os.register_at_fork(after_in_child=_tracked_saves.clear)

@@ -30,7 +30,7 @@ SPAN_BYTES = 16 * BLOCK_BYTES
 """The approximate size of one read from the store."""
 _DIGEST_BYTES = 32
 _READER_THREADS = 8
-_FEW_CORES = 2
+_MAX_CORES_FOR_SERIAL_READS = 2
 
 T = TypeVar("T")
 
@@ -45,17 +45,17 @@ CHECKSUMS: dict[int, Callable[[memoryview], bytes]] = {
 
 
 def compute_stored_size(size: int) -> int:
-    """Return the size of `size` bytes with their table, which is the space that `seal` needs."""
-    return size + _divide_up(size, BLOCK_BYTES) * _DIGEST_BYTES
+    """Return the stored size of a blob: `size` bytes of data plus the table of block digests."""
+    return size + _divide_rounding_up(size, BLOCK_BYTES) * _DIGEST_BYTES
 
 
 def _compute_data_size(stored: int) -> int:
-    """Return the size of a stored blob without its table."""
-    return stored - _divide_up(stored, BLOCK_BYTES + _DIGEST_BYTES) * _DIGEST_BYTES
+    """Return the size of a stored blob without the table of block digests at its end."""
+    return stored - _divide_rounding_up(stored, BLOCK_BYTES + _DIGEST_BYTES) * _DIGEST_BYTES
 
 
 def seal(stored: memoryview) -> str:
-    """Write the table behind the bytes, and return the blob's id."""
+    """Write the digest of each block behind a blob's data, and return the blob's id."""
     size = _compute_data_size(len(stored))
     data = stored[:size]
     checksum = CHECKSUMS[FORMAT]
@@ -65,7 +65,10 @@ def seal(stored: memoryview) -> str:
 
 
 class BlobRange(NamedTuple):
-    """A range of a blob, and the callback that gets its bytes. They are valid during the call."""
+    """A byte range of a blob to read, and the callback `take` that receives the bytes.
+
+    The bytes are valid only while the callback runs.
+    """
 
     blob: str
     start: int
@@ -77,11 +80,11 @@ class BlobReader:
     """Reads the blobs of one step. Raises `CheckpointCorrupt`, and the store's `OSError`."""
 
     def __init__(self, store: Store, manifest: Mapping[str, Any]) -> None:
-        self._parts = store.open_subfolder(manifest["folder"])
+        self._parts_folder = store.open_subfolder(manifest["folder"])
         self._step = manifest["step"]
         self._checksum = CHECKSUMS[manifest["format"]]
         self._extents: Mapping[str, list[list[int]]] = manifest["blobs"]
-        self._tables: dict[str, memoryview] = {}
+        self._digest_tables: dict[str, memoryview] = {}
 
     def get_size(self, blob: str) -> int:
         """Return the size of a blob's data."""
@@ -104,11 +107,11 @@ class BlobReader:
 
         def read(span: _BlockSpan) -> tuple[_BlockSpan, memoryview]:
             size = min(span.end, self.get_size(span.blob)) - span.start
-            buffer = _take_buffer(spare_buffers, size)
+            buffer = _take_spare_buffer(spare_buffers, size)
             self._read_blocks(span.blob, span.start, buffer[:size])
             return span, buffer
 
-        for span, buffer in self._map_reads(read, _join_to_spans(ranges)):
+        for span, buffer in self._read_spans(read, _join_to_spans(ranges)):
             for _, start, end, take in span.ranges:
                 take(buffer[start - span.start : end - span.start])
             spare_buffers.append(buffer)
@@ -120,51 +123,56 @@ class BlobReader:
             ranges += cut_into_ranges(blob, 0, self.get_size(blob), take=lambda data: None)
         self.fetch(ranges)
 
-    def _map_reads(
+    def _read_spans(
         self, read: Callable[[_BlockSpan], T], spans: Iterable[_BlockSpan]
     ) -> Iterator[T]:
-        """Call `read` for each span, ahead of the caller where that is faster."""
+        """Call `read` for each span of blocks, on threads that read ahead where that is faster."""
         # The kernel reads ahead in files by itself. Without spare cores, threads only push each
         # other's buffers out of the processor's cache, which costs half as much time again.
-        if self._parts.is_file_system and len(os.sched_getaffinity(0)) <= _FEW_CORES:
+        if (
+            self._parts_folder.is_file_system
+            and len(os.sched_getaffinity(0)) <= _MAX_CORES_FOR_SERIAL_READS
+        ):
             return map(read, spans)
         return map_on_threads(read, spans, _READER_THREADS)
 
     def _read_blocks(self, blob: str, start: int, into: memoryview) -> None:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""
-        table = self._load_table(blob)
-        self._read_stored(blob, start, into)
+        table = self._load_block_digests(blob)
+        self._read_unchecked(blob, start, into)
         for offset in range(0, len(into), BLOCK_BYTES):
             block = into[offset : offset + BLOCK_BYTES]
             entry = (start + offset) // BLOCK_BYTES * _DIGEST_BYTES
             if self._checksum(block) != table[entry : entry + _DIGEST_BYTES]:
                 raise self._make_damage_error(blob, start + offset, start + offset + len(block))
 
-    def _load_table(self, blob: str) -> memoryview:
+    def _load_block_digests(self, blob: str) -> memoryview:
         """Return the digests of a blob's blocks. They are read and checked once."""
-        if blob not in self._tables:
+        if blob not in self._digest_tables:
             start = self.get_size(blob)
             end = compute_stored_size(start)
             table = allocate(end - start)
-            self._read_stored(blob, start, table)
+            self._read_unchecked(blob, start, table)
             if sha256(table).hexdigest() != blob:
                 raise self._make_damage_error(blob, start, end)
-            self._tables[blob] = table
-        return self._tables[blob]
+            self._digest_tables[blob] = table
+        return self._digest_tables[blob]
 
-    def _read_stored(self, blob: str, start: int, into: memoryview) -> None:
+    def _read_unchecked(self, blob: str, start: int, into: memoryview) -> None:
         """Fill `into` from a stored blob, from byte `start` on, without checking the bytes."""
         filled = 0
-        for name, offset, length in self._locate(blob, start, start + len(into)):
+        for name, offset, length in self._locate_extents(blob, start, start + len(into)):
             try:
-                read_count = self._parts.read_into(name, offset, into[filled : filled + length])
+                read_count = self._parts_folder.read_into(
+                    name, offset, into[filled : filled + length]
+                )
             except FileNotFoundError:
-                raise self._make_error(name, "is missing") from None
+                raise self._make_corruption_error(name, "is missing") from None
             if read_count < length:
-                raise self._make_error(name, "is too short")
+                raise self._make_corruption_error(name, "is too short")
             filled += length
 
-    def _locate(self, blob: str, start: int, end: int) -> Iterator[tuple[str, int, int]]:
+    def _locate_extents(self, blob: str, start: int, end: int) -> Iterator[tuple[str, int, int]]:
         """Yield the file, the offset and the length of each extent in a range of a stored blob."""
         for rank, offset, length in self._extents[blob]:
             if start < length and end > 0:
@@ -174,12 +182,14 @@ class BlobReader:
             end -= length
 
     def _make_damage_error(self, blob: str, start: int, end: int) -> CheckpointCorrupt:
-        names = " or ".join(name for name, _, _ in self._locate(blob, start, end))
-        return self._make_error(names, "is damaged: its bytes are not those that were saved")
+        names = " or ".join(name for name, _, _ in self._locate_extents(blob, start, end))
+        return self._make_corruption_error(
+            names, "is damaged: its bytes are not those that were saved"
+        )
 
-    def _make_error(self, name: str, problem: str) -> CheckpointCorrupt:
+    def _make_corruption_error(self, name: str, problem: str) -> CheckpointCorrupt:
         return CheckpointCorrupt(
-            f"step {self._step}: {self._parts.path}/{name} {problem}", self._step, name
+            f"step {self._step}: {self._parts_folder.path}/{name} {problem}", self._step, name
         )
 
 
@@ -193,9 +203,9 @@ class _BlockSpan(NamedTuple):
 
     @classmethod
     def enclose(cls, ranges: list[BlobRange]) -> _BlockSpan:
-        """Make the span of sorted ranges of one blob."""
+        """Return the smallest span of whole blocks around these sorted ranges of one blob."""
         first_block = ranges[0].start // BLOCK_BYTES
-        end_block = _divide_up(max(blob_range.end for blob_range in ranges), BLOCK_BYTES)
+        end_block = _divide_rounding_up(max(blob_range.end for blob_range in ranges), BLOCK_BYTES)
         return cls(ranges[0].blob, first_block * BLOCK_BYTES, end_block * BLOCK_BYTES, ranges)
 
 
@@ -222,7 +232,7 @@ def _join_to_spans(ranges: Iterable[BlobRange]) -> Iterator[_BlockSpan]:
         yield _BlockSpan.enclose(joined)
 
 
-def _take_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
+def _take_spare_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
     """Take a spare buffer of at least `size` bytes, or make one. Any thread may call this."""
     try:
         buffer = spare_buffers.pop()
@@ -235,5 +245,5 @@ def _take_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
     return allocate(max(size, SPAN_BYTES + 2 * BLOCK_BYTES))
 
 
-def _divide_up(size: int, unit: int) -> int:
+def _divide_rounding_up(size: int, unit: int) -> int:
     return (size + unit - 1) // unit

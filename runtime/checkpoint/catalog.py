@@ -49,7 +49,7 @@ class Catalog:
             raise CheckpointError(f"cannot {action} in {self.path}: {reason}") from error
 
     def list_steps(self) -> list[int]:
-        """Return the steps of both kinds, in ascending order."""
+        """Return the steps that were saved as states or as bytes, in ascending order."""
         return sorted({*self.series.list_steps(), *self.list_state_steps()})
 
     def list_state_steps(self) -> list[int]:
@@ -58,7 +58,7 @@ class Catalog:
             return manifests.list_steps(store)
 
     def list_other_folders(self) -> list[str]:
-        """Return the subfolders that may hold the series which the user meant."""
+        """Return the subfolders that belong to no step, which may be other checkpoint series."""
         with self.use_store("list checkpoints") as store:
             return [name for name in store.list_folders() if not PARTS_FOLDER_NAME.fullmatch(name)]
 
@@ -70,11 +70,11 @@ class Catalog:
         with suppress(FileNotFoundError):
             return self.series.verify(step)
         if not is_state:
-            raise self._make_missing_error(step)
+            raise self._make_missing_step_error(step)
         return True
 
     def delete(self, step: int) -> None:
-        """Remove a step, of whichever kinds it was saved as."""
+        """Remove a step, whether it was saved as a state, as bytes, or as both."""
         is_state = step in self.list_state_steps()
         if is_state:
             with self.use_store(f"delete step {step}") as store:
@@ -83,20 +83,20 @@ class Catalog:
             self.series.delete(step)
             return
         if not is_state:
-            raise self._make_missing_error(step)
+            raise self._make_missing_step_error(step)
 
     # Bytes
 
     def load(self, step: int | None) -> bytes:
-        """Return the bytes of a step, or with None those of the newest that is whole."""
+        """Return the bytes saved as `step`. If it is None, use the newest undamaged step."""
         if step == 0:
             self._warn_of_later_steps()
         with suppress(FileNotFoundError):
             if step is not None:
                 return self.series.fetch(step)
-            return _read_newest(self.series.list_steps(), self.series.fetch)
+            return _read_newest_intact_step(self.series.list_steps(), self.series.fetch)
         advice = "a state, by save(): read it with restore()"
-        raise self._explain_missing(step, self.list_state_steps(), advice)
+        raise self._explain_missing_step(step, self.list_state_steps(), advice)
 
     def _warn_of_later_steps(self) -> None:
         """Warn a program that takes step 0 for "the latest", and would train from the start again.
@@ -123,14 +123,14 @@ class Catalog:
         if world == 1:
             steps = self.list_state_steps()
             if steps:
-                return _read_newest(steps, restore_step)
+                return _read_newest_intact_step(steps, restore_step)
         return restore_step(self.find_newest_state())
 
     def find_newest_state(self) -> int:
         """Return the highest step that was saved as a state."""
         steps = self.list_state_steps()
         if not steps:
-            self._report_other_contents()
+            self._report_unrecognized_contents()
             raise self._explain_missing_state(None)
         return steps[-1]
 
@@ -141,7 +141,7 @@ class Catalog:
         raise self._explain_missing_state(step)
 
     def _restore_step(self, target: Any, rank: int, world: int, step: int) -> Any:
-        """Restore one step. If it is damaged, say whether it was deleted, or how to go on."""
+        """Restore one step. If it is damaged, the error says that it was deleted, or what to do."""
         from runtime.checkpoint.restoring import StateRestorer  # This imports numpy.
 
         with self.use_store(f"restore step {step}") as store:
@@ -171,7 +171,7 @@ class Catalog:
                 message = f"step {step} in {store.path} cannot be restored: {fault}"
                 raise CheckpointCorrupt(message, step, name_manifest(step))
 
-    def _report_other_contents(self) -> None:
+    def _report_unrecognized_contents(self) -> None:
         """Raise or warn if a path without states has something else that the user may have meant.
 
         Programs take `FileNotFoundError` for their first run, and would silently train anew.
@@ -206,9 +206,13 @@ class Catalog:
     # Errors for missing steps
 
     def _explain_missing_state(self, step: int | None) -> Exception:
-        return self._explain_missing(step, self.series.list_steps(), "bytes: read it with load()")
+        return self._explain_missing_step(
+            step, self.series.list_steps(), "bytes: read it with load()"
+        )
 
-    def _explain_missing(self, step: int | None, other_steps: list[int], advice: str) -> Exception:
+    def _explain_missing_step(
+        self, step: int | None, other_steps: list[int], advice: str
+    ) -> Exception:
         """Make the error for a step that was not saved as the kind that is asked for.
 
         `other_steps` are those of the other kind, and `advice` says how to read one of them.
@@ -219,9 +223,9 @@ class Catalog:
             return CheckpointError(message, meant_step)
         if step is None:
             return FileNotFoundError(f"there is no checkpoint in {self.path}")
-        return self._make_missing_error(step)
+        return self._make_missing_step_error(step)
 
-    def _make_missing_error(self, step: int) -> FileNotFoundError:
+    def _make_missing_step_error(self, step: int) -> FileNotFoundError:
         steps = self.list_steps()
         hint = "there is no checkpoint at all"
         if steps:
@@ -229,7 +233,7 @@ class Catalog:
         return FileNotFoundError(f"no checkpoint of step {step} in {self.path}: {hint}")
 
 
-def _read_newest(steps: list[int], read: Callable[[int], T]) -> T:
+def _read_newest_intact_step(steps: list[int], read: Callable[[int], T]) -> T:
     """Read the newest step that is not damaged. If all are, raise the error of the newest."""
     first_failure: CheckpointError | None = None
     for step in reversed(steps):

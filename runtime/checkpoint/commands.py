@@ -65,22 +65,25 @@ def run(arguments: Namespace) -> int:
 def _list_steps(catalog: Catalog, arguments: Namespace) -> int:
     """Print one row for each step, as a table or as JSON."""
     with catalog.use_store("list checkpoints") as store:
-        rows = [*_summarize_states(store, catalog.list_state_steps()), *_summarize_bytes(store)]
+        rows = [
+            *_summarize_states(store, catalog.list_state_steps()),
+            *_summarize_byte_checkpoints(store),
+        ]
     rows.sort(key=lambda row: row.step)
 
     if arguments.json:
         # Metadata may hold NaN or infinity, which JSON lacks. They become strings.
         lenient_json = json.dumps([row._asdict() for row in rows])
-        _print_line(json.dumps(json.loads(lenient_json, parse_constant=str)))
+        _print_output_line(json.dumps(json.loads(lenient_json, parse_constant=str)))
         return 0
 
-    _print_line(f"{'step':>8}  {'kind':7}  ranks  {'MiB':>10}  {'saved':19}  metadata")
+    _print_output_line(f"{'step':>8}  {'kind':7}  ranks  {'MiB':>10}  {'saved':19}  metadata")
     for row in rows:
         saved = datetime.fromtimestamp(int(row.saved))
         metadata = json.dumps(row.metadata, ensure_ascii=False) if row.metadata else ""
         mib = row.size / 2**20
         line = f"{row.step:8}  {row.kind:7}  {row.ranks:5}  {mib:10,.2f}  {saved}  {metadata:.100}"
-        _print_line(line.rstrip())
+        _print_output_line(line.rstrip())
     return 0
 
 
@@ -100,7 +103,7 @@ def _summarize_state(store: Store, step: int) -> _StepSummary:
     return _StepSummary(step, "state", len(manifest["ranks"]), size, manifest["metadata"], saved)
 
 
-def _summarize_bytes(store: Store) -> Iterator[_StepSummary]:
+def _summarize_byte_checkpoints(store: Store) -> Iterator[_StepSummary]:
     """Yield a row for each step that was saved as bytes."""
     names_by_step: dict[int, list[str]] = {}
     for name in store.list_files():
@@ -123,11 +126,11 @@ def _verify_steps(catalog: Catalog, arguments: Namespace) -> int:
         try:
             has_digests = catalog.verify(step)
         except CheckpointCorrupt as error:
-            _print_line(str(error))
+            _print_output_line(str(error))
             exit_code = 1
         else:
             verdict = "ok" if has_digests else "has no digest to compare with"
-            _print_line(f"step {step}: {verdict}")
+            _print_output_line(f"step {step}: {verdict}")
     return exit_code
 
 
@@ -140,7 +143,7 @@ def _remove_steps(catalog: Catalog, arguments: Namespace) -> int:
         )
     for step in dict.fromkeys(arguments.steps):
         catalog.delete(step)
-        _print_line(f"step {step} is removed")
+        _print_output_line(f"step {step} is removed")
     return 0
 
 
@@ -161,7 +164,7 @@ def _export_step(catalog: Catalog, arguments: Namespace) -> int:
         if error.errno is None:
             raise  # There is no such step.
         raise CheckpointError(f"cannot write {out}: {error.strerror}") from None
-    _print_line(f"step {step} is in {out}")
+    _print_output_line(f"step {step} is in {out}")
     return 0
 
 
@@ -200,6 +203,6 @@ def _is_safetensors(out: str) -> bool:
     return out.lower().endswith(".safetensors")
 
 
-def _print_line(line: str) -> None:
+def _print_output_line(line: str) -> None:
     sys.stdout.write(line + "\n")
     sys.stdout.flush()

@@ -14,7 +14,7 @@ from typing import Any
 from runtime.errors import ConfigError
 from runtime.storage.store import WRITE_BYTES
 
-_PACKAGES = {"zstd": ("zstandard", "zstandard"), "lz4": ("lz4.frame", "lz4")}
+_PACKAGES_BY_COMPRESSION = {"zstd": ("zstandard", "zstandard"), "lz4": ("lz4.frame", "lz4")}
 """The module to import and the package to install, for each compression that needs one."""
 _GZIP_WBITS = 16 + zlib.MAX_WBITS
 _FASTEST_LEVEL = 1
@@ -23,9 +23,9 @@ _FASTEST_LEVEL = 1
 
 def check_available(compression: str | None) -> None:
     """Raise `ConfigError` unless this compression exists and its package is installed."""
-    if compression not in (None, "gzip", *_PACKAGES):
+    if compression not in (None, "gzip", *_PACKAGES_BY_COMPRESSION):
         raise ConfigError(f"compression={compression!r}: allowed are 'none', 'gzip', 'zstd', 'lz4'")
-    if compression in _PACKAGES:
+    if compression in _PACKAGES_BY_COMPRESSION:
         _import_codec(compression)
 
 
@@ -70,7 +70,7 @@ def decompress(stored: bytes, compression: str | None) -> bytes:
 
 
 def _import_codec(compression: str) -> Any:
-    module, package = _PACKAGES[compression]
+    module, package = _PACKAGES_BY_COMPRESSION[compression]
     try:
         return importlib.import_module(module)
     except ImportError:

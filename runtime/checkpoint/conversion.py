@@ -20,24 +20,27 @@ class _ValueRange(NamedTuple):
 
 
 class Conversion:
-    """The conversion of one tensor or array. Both dtypes are torch's, or both numpy's."""
+    """The conversion of a saved tensor or array to the dtype of its target.
+
+    Both dtypes are torch's, or both numpy's.
+    """
 
     def __init__(self, saved: Any, target: Any, path: Path) -> None:
-        self._saved_range = _find_range(saved)
-        self._target_range = _find_range(target)
+        self._saved_range = _find_value_range(saved)
+        self._target_range = _find_value_range(target)
         self.description = (
-            f"{format_path(path)} was saved as {_name_dtype(saved)}, "
-            f"but is {_name_dtype(target)} here"
+            f"{format_path(path)} was saved as {_format_dtype(saved)}, "
+            f"but is {_format_dtype(target)} here"
         )
 
     @property
     def may_round(self) -> bool:
-        """Return whether floats lose digits."""
+        """Return whether converting to the target dtype can cost floats some precision."""
         return self._target_range.step > self._saved_range.step > 0
 
     @property
     def needs_check(self) -> bool:
-        """Return whether there are values that would become quite different ones."""
+        """Return whether the saved dtype has values that the target dtype cannot represent."""
         saved = self._saved_range
         target = self._target_range
         if saved.is_complex and not target.is_complex:
@@ -50,11 +53,11 @@ class Conversion:
         return bool(saved.step) or saved.lowest < target.lowest or saved.highest > target.highest
 
     def check(self, _into: Any, values: Any) -> None:
-        """Raise `MisfitError` if one of the saved `values` does not survive."""
+        """Raise `MisfitError` if the target dtype cannot represent one of the saved `values`."""
         numbers = _as_array(values)
-        lost = self._find_lost(numbers.real)
+        lost = self._mask_unrepresentable_values(numbers.real)
         if self._saved_range.is_complex and self._target_range.is_complex:
-            lost |= self._find_lost(numbers.imag)
+            lost |= self._mask_unrepresentable_values(numbers.imag)
         elif self._saved_range.is_complex:
             lost |= numbers.imag != 0
         if lost.any():
@@ -63,7 +66,7 @@ class Conversion:
                 "give it the saved dtype"
             )
 
-    def _find_lost(self, numbers: Any) -> Any:
+    def _mask_unrepresentable_values(self, numbers: Any) -> Any:
         """Return a mask of the real `numbers` that the target dtype cannot hold."""
         target = self._target_range
         if numbers.dtype.kind == "f":
@@ -81,9 +84,9 @@ class Conversion:
         return (magnitude > target.highest) | (magnitude > lowest_bit * (2 / target.step - 1))
 
 
-def _find_range(dtype: Any) -> _ValueRange:
+def _find_value_range(dtype: Any) -> _ValueRange:
     """Return the range of a dtype of torch or numpy."""
-    if _name_dtype(dtype) == "bool":
+    if _format_dtype(dtype) == "bool":
         return _ValueRange(0, 1, 0)
     library: Any = np
     if isinstance(dtype, np.dtype):
@@ -110,7 +113,7 @@ def _as_array(values: Any) -> Any:
     return values.numpy()
 
 
-def _name_dtype(dtype: Any) -> str:
+def _format_dtype(dtype: Any) -> str:
     if isinstance(dtype, np.dtype):
         return dtype.name
     return str(dtype).removeprefix("torch.")

@@ -19,7 +19,10 @@ from runtime.checkpoint.index import Leaf, Path, format_path
 
 
 class TensorChunk(NamedTuple):
-    """A box of a tensor. It lies row by row in the blob with the id `blob`, from byte `at` on."""
+    """A saved rectangular part of a tensor.
+
+    It is stored row by row in the blob with the id `blob`, from byte `at` on.
+    """
 
     box: Box
     blob: str
@@ -27,7 +30,7 @@ class TensorChunk(NamedTuple):
 
 
 class Holding(NamedTuple):
-    """The chunks that one rank has saved at one path. `blobs` has its blobs' ids by name."""
+    """The chunks of one tensor that one rank has saved. `blobs` maps blob names to ids."""
 
     rank: int
     leaf: Leaf
@@ -64,8 +67,8 @@ class SavedTensor(NamedTuple):
         return self.dtype, self.shape, self.chunks
 
     def find_flaw(self) -> Flaw | None:
-        """Return an element that the chunks do not cover exactly once, a missing one if any."""
-        return _find_worst_flaw(self.shape, tuple(chunk.box for chunk in self.chunks))
+        """Return an element that no chunk covers, else one that several cover, else None."""
+        return _find_gap_or_overlap(self.shape, tuple(chunk.box for chunk in self.chunks))
 
     def describe(self, flaw: Flaw) -> str:
         """Describe a gap or an overlap in this tensor for the user."""
@@ -79,7 +82,10 @@ class SavedTensor(NamedTuple):
 
 
 def assemble(path: Path, holdings: Iterable[Holding]) -> list[SavedTensor]:
-    """Return the copies of tensors that the ranks have saved at one path, by their lowest rank."""
+    """Combine the chunks that the ranks have saved at `path` into copies of the tensor.
+
+    The copies are sorted by their lowest rank.
+    """
     groups = defaultdict[Any, list[Holding]](list)
     for holding in holdings:
         leaf = holding.leaf
@@ -89,7 +95,7 @@ def assemble(path: Path, holdings: Iterable[Holding]) -> list[SavedTensor]:
 
     copies = []
     for group in groups.values():
-        copies += _assemble_group(path, group)
+        copies += _assemble_tensor_copies(path, group)
     return sorted(copies, key=lambda copy: copy.ranks[0])
 
 
@@ -105,12 +111,12 @@ def find_fault(holdings: Mapping[Path, list[Holding]]) -> str | None:
 
 
 @lru_cache(maxsize=64)  # most tensors of a model are cut in the same few ways
-def _find_worst_flaw(shape: tuple[int, ...], boxes: tuple[Box, ...]) -> Flaw | None:
+def _find_gap_or_overlap(shape: tuple[int, ...], boxes: tuple[Box, ...]) -> Flaw | None:
     return min(find_flaws(Box.whole(shape), boxes), key=lambda flaw: flaw.times, default=None)
 
 
-def _assemble_group(path: Path, group: list[Holding]) -> list[SavedTensor]:
-    """Return the copies among holdings of one dtype, shape and mesh."""
+def _assemble_tensor_copies(path: Path, group: list[Holding]) -> list[SavedTensor]:
+    """Combine the ranks' chunks of one dtype, shape and mesh into copies of the tensor."""
     leaf = group[0].leaf
     shape = tuple(leaf["shape"])
 

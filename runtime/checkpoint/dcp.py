@@ -62,7 +62,7 @@ class _WrittenBlob(NamedTuple):
 
 
 class _FlatItem(NamedTuple):
-    """A node of an index that torch takes as one item."""
+    """A saved value that is one entry of the flattened state dict of torch's checkpointing."""
 
     torch_path: Path
     """The path as torch has it, with all keys of dicts as text."""
@@ -127,7 +127,7 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
         """Write this rank's part. Its index goes to the coordinator in the result."""
         self._folder, rank = plan.storage_data
         # Each item has a dict of its own, since a rank may hold several shards of one name.
-        items = [{item.index.fqn: _resolve_item(item, planner)} for item in plan.items]
+        items = [{item.index.fqn: _resolve_write_item(item, planner)} for item in plan.items]
         snapshot = Snapshot(items, f"{rank}:")
         with self._copy_to_host(snapshot) as memory:
             blobs = {
@@ -156,7 +156,7 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
 
         # If torch has flattened the state, `planner_data` has the path of each flat name.
         paths = metadata.planner_data or {name: (name,) for name in nodes}
-        tree = _nest_nodes({paths[name]: nodes[name] for name in paths})
+        tree = _build_index_from_paths({paths[name]: nodes[name] for name in paths})
         index = json.dumps(tree).encode()
         with_space_for_table = bytearray(index.ljust(compute_stored_size(len(index))))
         # The index has a file of its own, as if one more rank had written it.
@@ -220,7 +220,9 @@ class DcpReader(_NoCheckpointId, StorageReader):
                 self._items[".".join(map(str, item.torch_path))] = item
 
     def read_metadata(self, *args: Any, **kwargs: Any) -> Metadata:
-        descriptions = {name: _describe_node(item.node) for name, item in self._items.items()}
+        descriptions = {
+            name: _make_storage_metadata(item.node) for name, item in self._items.items()
+        }
         paths = {name: item.torch_path for name, item in self._items.items()}
         return Metadata(descriptions, paths)
 
@@ -273,8 +275,8 @@ class DcpReader(_NoCheckpointId, StorageReader):
         return _make_done_future(None)
 
 
-def _resolve_item(item: WriteItem, planner: SavePlanner) -> Any:
-    """Return the plain value or the shard that one item of a plan stands for."""
+def _resolve_write_item(item: WriteItem, planner: SavePlanner) -> Any:
+    """Return the plain value or the tensor shard that torch's `WriteItem` asks to save."""
     data = planner.resolve_data(item)
     if isinstance(data, io.BytesIO):
         # Unpickling is safe, since this very process has just pickled the value.
@@ -299,8 +301,8 @@ def _find_partial_tensor(plan: SavePlan) -> str | None:
     return None
 
 
-def _describe_node(node: Any) -> TensorStorageMetadata | BytesStorageMetadata:
-    """Describe a node to torch: as a tensor of one chunk, or as an opaque value."""
+def _make_storage_metadata(node: Any) -> TensorStorageMetadata | BytesStorageMetadata:
+    """Return torch's metadata for a saved value: a tensor of one chunk, or opaque bytes."""
     kind, leaf = open_node(node)
     if kind != "tensor":
         return BytesStorageMetadata()
@@ -322,7 +324,7 @@ def _locate_shard(item: ReadItem, into: Any, target: Any, path: Path) -> LocalSh
 
 
 def _flatten_node(node: Any, torch_path: Path, saved_path: Path) -> Iterator[_FlatItem]:
-    """Yield the items into which torch would flatten a node."""
+    """Yield the entries of torch's flattened state dict for a node of the saved index."""
     kind, content = open_node(node)
     is_flattened = kind in DICTS or (kind == "list" and _holds_tensor_or_dict(node))
     if not is_flattened:
@@ -341,7 +343,7 @@ def _holds_tensor_or_dict(node: Any) -> bool:
     return kind == "tensor" or kind in DICTS
 
 
-def _nest_nodes(nodes: dict[Path, Any]) -> Any:
+def _build_index_from_paths(nodes: dict[Path, Any]) -> Any:
     """Build an index from nodes by their paths. A number in a path is a position in a list."""
     if () in nodes:
         return nodes[()]
@@ -350,8 +352,8 @@ def _nest_nodes(nodes: dict[Path, Any]) -> Any:
         children.setdefault(path[0], {})[path[1:]] = node
     if children and all(isinstance(key, int) for key in children):
         length = max(children) + 1
-        return [_nest_nodes(children.get(position, {})) for position in range(length)]
-    return {"dict": [[key, _nest_nodes(below)] for key, below in children.items()]}
+        return [_build_index_from_paths(children.get(position, {})) for position in range(length)]
+    return {"dict": [[key, _build_index_from_paths(below)] for key, below in children.items()]}
 
 
 def _make_done_future(value: Any) -> Future[Any]:

@@ -60,15 +60,15 @@ class DeviceMemory:
     def __init__(self) -> None:
         self.spare_bytes = LARGE_BYTES
         """The device memory that a restore may use beside the state: that of its largest tensor."""
-        self._claims = defaultdict[Any, list[tuple[int, int, Any]]](list)
+        self._memory_claims_by_device = defaultdict[Any, list[tuple[int, int, Any]]](list)
         """By device, the start, the end and the content of each claim."""
-        self._contested: set[tuple[Any, int]] | None = None
+        self._conflicting_claims: set[tuple[Any, int]] | None = None
         self._claimed_bytes = Counter[tuple[Any, int]]()
         """The claimed bytes of each storage, by its device and address."""
         self._claimed_addresses: set[tuple[Any, int]] = set()
 
     def claim(self, local: Any, leaf: Mapping[str, Any]) -> None:
-        """Note that the saved tensor `leaf` belongs where `local` is."""
+        """Record that the saved tensor `leaf` is to be restored into the memory of `local`."""
         if local.device.type == "cpu" or not local.numel():
             return
         self.spare_bytes = max(self.spare_bytes, local.nbytes)
@@ -76,7 +76,9 @@ class DeviceMemory:
         last_element = sum((size - 1) * stride for size, stride in steps)
         start = local.data_ptr()
         end = start + (last_element + 1) * local.element_size()
-        self._claims[local.device].append((start, end, (start, local.stride(), leaf)))
+        self._memory_claims_by_device[local.device].append(
+            (start, end, (start, local.stride(), leaf))
+        )
         if (local.device, start) not in self._claimed_addresses:  # tied tensors count once
             self._claimed_addresses.add((local.device, start))
             self._claimed_bytes[local.device, local.untyped_storage().data_ptr()] += local.nbytes
@@ -91,15 +93,18 @@ class DeviceMemory:
         return bool(self._claimed_bytes[local.device, storage.data_ptr()] < storage.nbytes())
 
     def is_contested(self, local: Any) -> bool:
-        """Return whether different values belong in this memory. Ask after the last `claim`."""
-        if self._contested is None:
-            self._contested = self._find_contested()
-        return (local.device, local.data_ptr()) in self._contested
+        """Return whether different saved tensors would be restored into this tensor's memory.
 
-    def _find_contested(self) -> set[tuple[Any, int]]:
+        Call this only after the last `claim`.
+        """
+        if self._conflicting_claims is None:
+            self._conflicting_claims = self._find_conflicting_claims()
+        return (local.device, local.data_ptr()) in self._conflicting_claims
+
+    def _find_conflicting_claims(self) -> set[tuple[Any, int]]:
         """Return the device and the address of each claim that overlaps one with other content."""
         contested = set()
-        for device, claims in self._claims.items():
+        for device, claims in self._memory_claims_by_device.items():
             overlapping: list[list[tuple[int, Any]]] = []
             reached = 0
             for start, end, content in sorted(claims, key=lambda claim: claim[0]):
@@ -115,7 +120,10 @@ class DeviceMemory:
 
 
 class StagedTensor:
-    """A saved tensor that waits in `host` and that could take the memory of the tensor `own`."""
+    """A saved tensor that is read into host memory (`host`) before an object loads it.
+
+    `own` is the object's present tensor, whose device memory it may reuse.
+    """
 
     def __init__(self, host: Any, own: Any) -> None:
         self.host = host
@@ -124,7 +132,7 @@ class StagedTensor:
         self.is_in_place = False
 
     def hand_out(self) -> Any:
-        """Return the tensor for `load_state_dict`."""
+        """Return the tensor to pass to `load_state_dict`, on the device of the object's own."""
         import torch
 
         if self.is_in_place:
@@ -149,24 +157,28 @@ class ObjectLoadPlan:
 
     def __init__(self, memory: DeviceMemory) -> None:
         self._memory = memory
-        self._staged: list[StagedTensor] = []
+        self._staged_tensors: list[StagedTensor] = []
 
     def stage(self, host: Any, own: Any, leaf: Mapping[str, Any]) -> StagedTensor:
         """Note that `host` will have the saved values of `own`, or of this rank's shard of it."""
         staged = StagedTensor(host, own)
         self._memory.claim(staged.local, leaf)
-        self._staged.append(staged)
+        self._staged_tensors.append(staged)
         return staged
 
     def run(self, load: Callable[[], object]) -> None:
-        """Call `load`, which gives the object what the staged tensors hand out."""
-        is_small = sum(staged.host.nbytes for staged in self._staged) <= self._memory.spare_bytes
-        if is_small or not self._try_in_place(load):
+        """Call `load` to restore the object, reusing its device memory if the tensors are large."""
+        is_small = (
+            sum(staged.host.nbytes for staged in self._staged_tensors) <= self._memory.spare_bytes
+        )
+        if is_small or not self._try_loading_in_place(load):
             load()
 
-    def _try_in_place(self, load: Callable[[], object]) -> bool:
+    def _try_loading_in_place(self, load: Callable[[], object]) -> bool:
         """Load through the object's own tensors. If that fails, they get their old values back."""
-        chosen = [staged for staged in self._staged if self._may_overwrite(staged)]
+        chosen = [
+            staged for staged in self._staged_tensors if self._may_overwrite_live_tensor(staged)
+        ]
         old_values = [staged.local.cpu() for staged in chosen]
         has_worked = False
         try:
@@ -175,16 +187,18 @@ class ObjectLoadPlan:
                 staged.is_in_place = True
             load()
             # An object that clears its tensors before it copies has cleared what it was given.
-            has_worked = all(_is_freed(staged.local) or staged.is_intact() for staged in chosen)
+            has_worked = all(
+                _is_storage_freed(staged.local) or staged.is_intact() for staged in chosen
+            )
         finally:
             if not has_worked:
                 for staged, old in zip(chosen, old_values, strict=True):
                     staged.is_in_place = False
-                    if not _is_freed(staged.local):
+                    if not _is_storage_freed(staged.local):
                         staged.local.copy_(old)
         return has_worked
 
-    def _may_overwrite(self, staged: StagedTensor) -> bool:
+    def _may_overwrite_live_tensor(self, staged: StagedTensor) -> bool:
         local = staged.local
         if not local.numel() or not _is_dense(local) or self._memory.is_contested(local):
             return False
@@ -193,13 +207,15 @@ class ObjectLoadPlan:
 
 
 def can_be_filled(tensor: Any) -> bool:
-    """Return whether an object's tensor is of a kind that can stand for a newly read one."""
+    """Return whether an object's tensor can be overwritten with saved values, not replaced."""
     if is_sharded(tensor):
         return True
     is_ordinary_tensor = type(tensor).__name__ in ("Tensor", "Parameter") and not tensor.is_nested
     if not is_ordinary_tensor or str(tensor.layout) != "torch.strided":
         return False
-    return not (tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or _is_freed(tensor))
+    return not (
+        tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or _is_storage_freed(tensor)
+    )
 
 
 def _is_dense(tensor: Any) -> bool:
@@ -208,6 +224,6 @@ def _is_dense(tensor: Any) -> bool:
     return bool(tensor.permute(by_stride).is_contiguous())
 
 
-def _is_freed(tensor: Any) -> bool:
+def _is_storage_freed(tensor: Any) -> bool:
     """Return whether a tensor has no memory, as when its owner has offloaded it."""
     return bool(tensor.untyped_storage().nbytes() == 0)

@@ -22,8 +22,8 @@ from runtime.processes.writers import has_orphaned_writer
 AGENT_DID_NOT_ACCEPT = "its agent has died, or has too many open files: raise `ulimit -n`"
 """The explanation for a connection that the agent has reset without reading it."""
 
-_TIMEOUT_S = 1800.0
-_POLL_S = 0.05
+_WAIT_TIMEOUT_S = 1800.0
+_POLL_INTERVAL_S = 0.05
 
 
 def wait_for_earlier_saves(path: str) -> None:
@@ -37,7 +37,7 @@ def wait_for_earlier_saves(path: str) -> None:
         if not has_answered:
             raise CheckpointError(f"{path}: cannot wait for earlier saves: {AGENT_DID_NOT_ACCEPT}")
     # Other writers were started outside of a job, or by an earlier attempt of torchrun.
-    _wait_while(lambda: has_orphaned_writer(path), path)
+    _wait_while_busy(lambda: has_orphaned_writer(path), path)
 
 
 def _wait_for_saves_of_job(saver: SaverIdentity, path: str) -> bool:
@@ -53,25 +53,25 @@ def _wait_for_saves_of_job(saver: SaverIdentity, path: str) -> bool:
             # The agent answers by closing the connection.
             poller = select.poll()
             poller.register(connection, select.POLLIN)
-            _wait_while(lambda: not poller.poll(1000), path)
+            _wait_while_busy(lambda: not poller.poll(1000), path)
             connection.recv(1)
         except ConnectionError:
             return False
     return True
 
 
-def _wait_while(is_busy: Callable[[], bool], path: str) -> None:
-    """Poll until `is_busy` is false. Warn if that takes long, and give up after `_TIMEOUT_S`."""
+def _wait_while_busy(is_busy: Callable[[], bool], path: str) -> None:
+    """Poll until `is_busy` is false. Warn of a long wait, and give up at the timeout."""
     started = time.monotonic()
     has_warned = False
     with waits.Wait(lambda: f"a save of an earlier process to {path}") as wait:
         while is_busy():
             waited_s = time.monotonic() - started
-            if waited_s > _TIMEOUT_S:
+            if waited_s > _WAIT_TIMEOUT_S:
                 raise CheckpointError(
-                    f"{path}: an earlier save is still being written after {_TIMEOUT_S:g} s"
+                    f"{path}: an earlier save is still being written after {_WAIT_TIMEOUT_S:g} s"
                 )
             if waited_s > waits.WARN_AFTER_S and not has_warned:
                 has_warned = True
                 wait.warn()
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)

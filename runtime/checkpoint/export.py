@@ -57,18 +57,20 @@ class Export:
             if key:
                 self._selection = _find_key(self._step, key)
             by_path = self._step.list_tensors(self._selection.path)
-        self._copies = {path: copies for path, copies in by_path.items() if self._is_selected(path)}
+        self._tensors_by_path = {
+            path: copies for path, copies in by_path.items() if self._is_selected(path)
+        }
         """The different tensors that the ranks have saved at each path."""
 
     def write_folder(self, folder: str, max_shard_bytes: int) -> None:
         """Write the weights of one model as `from_pretrained` reads them."""
         named = []
-        for tensor in self._choose_copies(refuse_weights=True):
+        for tensor in self._choose_one_tensor_per_path(refuse_weights=True):
             keys = self._get_relative_keys(tensor.path)
             # A rank that runs several pipeline stages has them in a list.
             if len(keys) > 1 and isinstance(keys[0], int):
                 keys = keys[1:]
-            self._refuse_unless_weight(keys, tensor)
+            self._require_flat_state_dict(keys, tensor)
             named.append((_join_keys(keys), tensor))
         if all(name.startswith(_DDP_PREFIX) for name, _ in named):
             named = [(name.removeprefix(_DDP_PREFIX), tensor) for name, tensor in named]
@@ -80,28 +82,28 @@ class Export:
                 "you save"
             )
         with self._catalog.use_store(self._action):
-            named = _drop_tied(self._step, named)
-        tensors = self._plan_reads(named)
+            named = _drop_tied_weights(self._step, named)
+        tensors = self._make_lazy_tensors(named)
         safetensors_files.write_folder(tensors, folder, max_shard_bytes)
 
     def write_safetensors(self, path: str) -> None:
         """Write all tensors, also tied ones, so that `load_state_dict` misses none."""
         named = [
             (_join_keys(self._get_relative_keys(tensor.path)), tensor)
-            for tensor in self._choose_copies()
+            for tensor in self._choose_one_tensor_per_path()
         ]
-        tensors = self._plan_reads(named)
+        tensors = self._make_lazy_tensors(named)
         with replace_atomically(path) as file:
             safetensors_files.write_file(tensors, file)
 
     def write_torch_file(self, path: str) -> None:
         """Write tensors and plain data for `torch.load`. All of it is in memory at once."""
-        tensors = self._choose_copies()
-        value = self._read_own_value()
+        tensors = self._choose_one_tensor_per_path()
+        value = self._read_selected_value()
         own_paths = self._step.list_paths(self._selection.rank)
         for tensor in tensors:
             if tensor.path not in own_paths:
-                self._insert_foreign_tensor(value, tensor)
+                self._insert_tensor_of_other_rank(value, tensor)
         value = self._rename_and_convert(value, self._selection.path)
         with replace_atomically(path) as file:
             try:
@@ -122,13 +124,13 @@ class Export:
             return keys
         return (_join_keys(keys[:1]).removeprefix(self._selection.prefix), *keys[1:])
 
-    def _choose_copies(self, *, refuse_weights: bool = False) -> list[SavedTensor]:
+    def _choose_one_tensor_per_path(self, *, refuse_weights: bool = False) -> list[SavedTensor]:
         """Return one tensor for each path.
 
         Data-parallel ranks may differ in buffers, such as running means. Where shards or matrices
         differ, they are those of stages or experts, and one of them is not the model.
         """
-        differing = [copies for copies in self._copies.values() if len(copies) > 1]
+        differing = [copies for copies in self._tensors_by_path.values() if len(copies) > 1]
         for first, *others in differing:
             if first.mesh is not None and all(other.mesh == first.mesh for other in others):
                 continue  # These are replicas of one DTensor that have drifted apart.
@@ -148,10 +150,13 @@ class Export:
                 self._step.number,
                 join_names([format_path(copies[0].path) for copies in differing], 3),
             )
-        return [copies[0] for copies in self._copies.values()]
+        return [copies[0] for copies in self._tensors_by_path.values()]
 
-    def _refuse_unless_weight(self, keys: Path, tensor: SavedTensor) -> None:
-        """Refuse anything but a flat `state_dict()`, or `from_pretrained` would skip all names."""
+    def _require_flat_state_dict(self, keys: Path, tensor: SavedTensor) -> None:
+        """Raise unless a tensor is an entry of a flat `state_dict()`.
+
+        `from_pretrained` would silently skip the names of any other tensors.
+        """
         if len(keys) > 1 and not str(keys[0]).endswith("_extra_state"):
             raise MisuseError(
                 f"a folder takes the weights of one model, "
@@ -161,7 +166,7 @@ class Export:
 
     # Reading them
 
-    def _plan_reads(self, named: Iterable[tuple[str, SavedTensor]]) -> dict[str, LazyTensor]:
+    def _make_lazy_tensors(self, named: Iterable[tuple[str, SavedTensor]]) -> dict[str, LazyTensor]:
         """Return a lazy tensor for each name. Refuse two tensors of one name, or none at all."""
         paths: dict[str, Path] = {}
         planned = {}
@@ -174,24 +179,26 @@ class Export:
                 )
             paths[name] = tensor.path
             dtype = self._choose_dtype(getattr(torch, tensor.dtype))
-            planned[name] = LazyTensor(dtype, tensor.shape, partial(self._read_converted, tensor))
+            planned[name] = LazyTensor(
+                dtype, tensor.shape, partial(self._read_converted_tensor, tensor)
+            )
         if not planned:
             raise MisuseError("there is no tensor in that: export to a .pt file")
         return planned
 
-    def _read(self, tensor: SavedTensor) -> Any:
+    def _read_tensor(self, tensor: SavedTensor) -> Any:
         with self._catalog.use_store(self._action):
             return read_whole(self._step, tensor)
 
-    def _read_converted(self, tensor: SavedTensor) -> torch.Tensor:
-        return self._convert(self._read(tensor), tensor.path)
+    def _read_converted_tensor(self, tensor: SavedTensor) -> torch.Tensor:
+        return self._convert_to_export_dtype(self._read_tensor(tensor), tensor.path)
 
     def _choose_dtype(self, saved: torch.dtype) -> torch.dtype:
         if self._dtype is not None and saved in _CONVERTIBLE_DTYPES:
             return self._dtype
         return saved
 
-    def _convert(self, tensor: torch.Tensor, path: Path) -> torch.Tensor:
+    def _convert_to_export_dtype(self, tensor: torch.Tensor, path: Path) -> torch.Tensor:
         """Convert a tensor to the dtype of the export, and refuse values that would overflow."""
         converted = tensor.to(self._choose_dtype(tensor.dtype))
         if converted is tensor:
@@ -206,7 +213,7 @@ class Export:
 
     # The file for torch.load
 
-    def _read_own_value(self) -> Any:
+    def _read_selected_value(self) -> Any:
         """Read the selected value as the first rank that has it saved it."""
         rank, path, _ = self._selection
         with self._catalog.use_store(self._action) as store:
@@ -218,7 +225,7 @@ class Export:
             reader.fetch()
             return finish()
 
-    def _insert_foreign_tensor(self, value: Any, tensor: SavedTensor) -> None:
+    def _insert_tensor_of_other_rank(self, value: Any, tensor: SavedTensor) -> None:
         """Add a tensor that only other ranks have, such as a later pipeline stage's."""
         keys = tensor.path[len(self._selection.path) :]
         for key in keys[:-1]:
@@ -229,14 +236,14 @@ class Export:
             else:
                 value = None
         if keys and isinstance(value, dict) and keys[-1] not in value:
-            value[keys[-1]] = self._read(tensor)
+            value[keys[-1]] = self._read_tensor(tensor)
         else:
             log.warning("%s of rank %d is left out", format_path(tensor.path), tensor.ranks[0])
 
     def _rename_and_convert(self, value: Any, path: Path) -> Any:
         """Give the entries of a value their plain names, and its tensors the export's dtype."""
         if isinstance(value, torch.Tensor):
-            return self._convert(value, path)
+            return self._convert_to_export_dtype(value, path)
         if type(value) in (list, tuple):
             return type(value)(
                 self._rename_and_convert(item, (*path, number)) for number, item in enumerate(value)
@@ -273,7 +280,7 @@ def _join_keys(keys: Iterable[Any]) -> str:
     return ".".join([*unwrapped_modules, last]) or "tensor"
 
 
-def _drop_tied(
+def _drop_tied_weights(
     step: SavedStep, named: Iterable[tuple[str, SavedTensor]]
 ) -> list[tuple[str, SavedTensor]]:
     """Keep the first name of tensors that shared their memory, as `save_pretrained` does."""
@@ -299,14 +306,14 @@ def _find_key(step: SavedStep, key: str) -> KeySelection:
     failures = []
     for rank in range(len(step.ranks)):
         try:
-            return _follow_key(step.read_index(rank), KeySelection(rank, ()), key)
+            return _resolve_dotted_key(step.read_index(rank), KeySelection(rank, ()), key)
         except LookupError as error:
             failures.append(error)
     raise CheckpointError(f"step {step.number} in {step.path}: {failures[0]}", step.number)
 
 
-def _follow_key(node: Any, reached: KeySelection, key: str) -> KeySelection:
-    """Follow a key with dots from a node. The keys of the state may have dots themselves."""
+def _resolve_dotted_key(node: Any, reached: KeySelection, key: str) -> KeySelection:
+    """Look up a dotted key below a node of the index. The state's own keys may contain dots."""
     kind, content = open_node(node)
     if kind not in (*DICTS, "list", "tuple"):
         raise LookupError(f"{format_path(reached.path)} has no keys: no --key {key}")
@@ -318,7 +325,7 @@ def _follow_key(node: Any, reached: KeySelection, key: str) -> KeySelection:
     for text in sorted(by_text, key=len, reverse=True):
         if key.startswith(f"{text}."):
             below = reached._replace(path=(*reached.path, by_text[text]))
-            return _follow_key(children[by_text[text]], below, key.removeprefix(f"{text}."))
+            return _resolve_dotted_key(children[by_text[text]], below, key.removeprefix(f"{text}."))
 
     # The names in a module's state dict begin with those of its submodules.
     if any(_join_keys([text]).startswith(f"{key}.") for text in by_text):

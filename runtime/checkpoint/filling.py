@@ -31,7 +31,7 @@ _NUMBER_KINDS = "biufc"
 
 
 class _Fill(NamedTuple):
-    """The chunks that go into one shard. `dtype` is the saved one."""
+    """A planned read: the saved chunks to copy into one shard, and their saved `dtype`."""
 
     path: Path
     shard: LocalShard
@@ -48,7 +48,7 @@ class TensorFiller:
     def __init__(self, step: SavedStep, chooser: ChunkChooser) -> None:
         self.device_memory = DeviceMemory()
         self._step = step
-        self._chooser = chooser
+        self._chunk_chooser = chooser
         self._new_fills: list[_Fill] = []
         self._in_place_fills: dict[
             tuple[aliases.MemoryLayout, Any, tuple[TensorChunk, ...]], _Fill
@@ -61,11 +61,11 @@ class TensorFiller:
         """The first warning of each kind."""
 
     def plan_array(self, kind: str, leaf: Leaf, target: Any, path: Path) -> Finish:
-        """Plan an array, a scalar of numpy, or long bytes."""
+        """Plan to restore a numpy array, a numpy scalar, or a long `bytes` value."""
         refuse_other_tensor(kind, leaf, target, path)
         dtype = np.dtype(leaf["dtype"])
         is_array = kind == "array" and isinstance(target, np.ndarray)
-        if is_array and _can_hold(target, leaf["shape"], dtype):
+        if is_array and _can_fill_array(target, leaf["shape"], dtype):
             self.fill_in_place(LocalShard.whole(target), leaf, path)
             return lambda: target
 
@@ -78,7 +78,7 @@ class TensorFiller:
         return lambda: result
 
     def plan_tensor(self, leaf: Leaf, target: Any, path: Path, live: LiveValue) -> Finish:
-        """Plan a tensor. Without a target it goes to the device of the `live` value."""
+        """Plan to restore a tensor. Without a target it goes to the device of the `live` value."""
         if is_tensor(target):
             shard = shard_of(target, path)
             refuse_other_tensor("tensor", leaf, target, path)
@@ -90,10 +90,10 @@ class TensorFiller:
 
         if target is None and _was_sharded(leaf):
             self._gathered_path = path
-        return self._plan_via_host(leaf, _get_torch_dtype(leaf), path, live)
+        return self._plan_read_via_host_memory(leaf, _get_torch_dtype(leaf), path, live)
 
     def fill_in_place(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
-        """Plan to fill memory that the program has."""
+        """Plan to read saved values directly into the program's existing tensor or array."""
         fill = self._make_fill(shard, leaf, path)
         if not fill.chunks:
             return
@@ -107,11 +107,11 @@ class TensorFiller:
         self._warnings.setdefault(kind, warning)
 
     def fetch(self) -> None:
-        """Check what can only be told from the saved values, and then read all that was planned."""
+        """Run the checks that need the saved values, then read all planned tensors and arrays."""
         fills = [*self._in_place_fills.values(), *self._new_fills]
-        self._check_conversions(fills)
+        self._check_dtype_conversions(fills)
         self._check_shared_memory()
-        self._read(fills)
+        self._read_into_shards(fills)
 
         if self._has_shards and self._gathered_path:
             self.warn_later(
@@ -119,13 +119,16 @@ class TensorFiller:
                 f"{format_path(self._gathered_path)} was sharded, and is a whole plain tensor now; "
                 "for an optimizer, pass the object",
             )
-        for warning in [*self._warnings.values(), *self._chooser.list_warnings()]:
+        for warning in [*self._warnings.values(), *self._chunk_chooser.list_warnings()]:
             log.warning("step %d: %s", self._step.number, warning)
 
     def _plan_optimizer_tensor(
         self, leaf: Leaf, parameter_target: ParameterTarget, path: Path, live: LiveValue
     ) -> Finish:
-        """Plan a tensor of a parameter's state. The optimizer moves what stays on the CPU here."""
+        """Plan to restore a tensor of an optimizer's state for one parameter.
+
+        If it is left on the CPU here, the optimizer moves it while loading.
+        """
         parameter = parameter_target.parameter
         dtype = _get_torch_dtype(leaf)
         if path[-1] in parameter_target.same_shape:
@@ -144,13 +147,13 @@ class TensorFiller:
         elif is_sharded(parameter) and list(parameter.shape) == leaf["shape"]:
             result = optimizers.make_like(parameter, dtype)
         elif is_sharded(parameter):
-            split_dims = self._chooser.list_split_dims(leaf, path)
+            split_dims = self._chunk_chooser.list_split_dims(leaf, path)
             if split_dims is not None:
                 result = optimizers.make_on_parameter_mesh(
                     parameter, leaf["shape"], dtype, split_dims
                 )
         if result is None:
-            return self._plan_via_host(leaf, dtype, path, live, parameter_target)
+            return self._plan_read_via_host_memory(leaf, dtype, path, live, parameter_target)
 
         shard = shard_of(result, path)
         self.device_memory.claim(shard.local, leaf)
@@ -170,7 +173,7 @@ class TensorFiller:
                 "optimizer a load_state_dict() of its own",
             )
 
-    def _plan_via_host(
+    def _plan_read_via_host_memory(
         self,
         leaf: Leaf,
         dtype: Any,
@@ -207,15 +210,15 @@ class TensorFiller:
     ) -> _Fill:
         """Choose the saved chunks that go into a shard."""
         self._has_shards |= shard.mesh is not None
-        if self._chooser.was_interleaved(leaf, path, shard):
+        if self._chunk_chooser.was_interleaved(leaf, path, shard):
             shard = shard._replace(interleaved=())
         is_array = isinstance(shard.local, np.ndarray)
         dtype = np.dtype(leaf["dtype"]) if is_array else _get_torch_dtype(leaf)
         find_ranks = parameter_target.find_ranks if parameter_target else None
-        chunks = self._chooser.choose(leaf, path, shard, find_ranks, is_new)
+        chunks = self._chunk_chooser.choose(leaf, path, shard, find_ranks, is_new)
         return _Fill(path, shard, chunks, dtype)
 
-    def _check_conversions(self, fills: list[_Fill]) -> None:
+    def _check_dtype_conversions(self, fills: list[_Fill]) -> None:
         """Refuse values that their new dtype cannot hold, and warn of those that it rounds."""
         ranges: list[BlobRange] = []
         for fill in fills:
@@ -234,9 +237,9 @@ class TensorFiller:
         views = [view for view, _, _ in self._in_place_fills]
         fills = list(self._in_place_fills.values())
         for group in aliases.group_overlapping(views):
-            trials = [_redirect_to_host(fills[position]) for position in group]
-            self._read(trials)
-            contents = [_get_bytes(trial.shard.local) for trial in trials]
+            trials = [_redirect_fill_to_host_memory(fills[position]) for position in group]
+            self._read_into_shards(trials)
+            contents = [_view_as_bytes(trial.shard.local) for trial in trials]
             conflict = aliases.find_conflict([views[position] for position in group], contents)
             if conflict is not None:
                 first, second = (format_path(trials[position].path) for position in conflict)
@@ -245,7 +248,7 @@ class TensorFiller:
                     "their memory here: untie them, or clone() one"
                 )
 
-    def _read(self, fills: list[_Fill]) -> None:
+    def _read_into_shards(self, fills: list[_Fill]) -> None:
         ranges: list[BlobRange] = []
         for fill in fills:
             ranges += list_shard_ranges(fill.shard, fill.chunks, fill.dtype)
@@ -265,8 +268,8 @@ def _was_sharded(leaf: Leaf) -> bool:
     return "mesh" in leaf or any(chunk["shape"] != leaf["shape"] for chunk in leaf["chunks"])
 
 
-def _can_hold(array: Any, shape: list[int], dtype: Any) -> bool:
-    """Return whether an array of the program can be filled. Any other is replaced."""
+def _can_fill_array(array: Any, shape: list[int], dtype: Any) -> bool:
+    """Return whether an existing array can take saved values of this shape and dtype in place."""
     are_numbers = array.dtype.kind in _NUMBER_KINDS and dtype.kind in _NUMBER_KINDS
     return are_numbers and array.flags.writeable and list(array.shape) == shape
 
@@ -277,8 +280,8 @@ def _get_torch_dtype(leaf: Leaf) -> Any:
     return getattr(torch, leaf["dtype"])
 
 
-def _redirect_to_host(fill: _Fill) -> _Fill:
-    """Return the same fill, into new dense memory."""
+def _redirect_fill_to_host_memory(fill: _Fill) -> _Fill:
+    """Return a copy of a planned read whose destination is new dense host memory."""
     local = fill.shard.local
     if isinstance(local, np.ndarray):
         spare = np.empty(local.shape, local.dtype)
@@ -287,7 +290,7 @@ def _redirect_to_host(fill: _Fill) -> _Fill:
     return fill._replace(shard=fill.shard._replace(local=spare))
 
 
-def _get_bytes(dense: Any) -> Any:
+def _view_as_bytes(dense: Any) -> Any:
     if isinstance(dense, np.ndarray):
         return dense.reshape(-1).view(np.uint8)
     import torch

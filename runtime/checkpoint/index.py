@@ -24,9 +24,9 @@ ARRAYS = ("array", "scalar", "bytes")
 """The kinds of nodes that are read as arrays of numpy."""
 SCALARS = frozenset((int, float, bool, str, type(None)))
 """The types whose values stand for themselves in an index."""
-_CONTAINERS = (*DICTS, "list", "tuple", "deque")
+_CONTAINER_KINDS = (*DICTS, "list", "tuple", "deque")
 
-_FROM_TEXT: dict[str, Callable[[str], Any]] = {
+_TEXT_PARSERS_BY_KIND: dict[str, Callable[[str], Any]] = {
     "base64": base64.b64decode,
     "float": float,
     "complex": complex,
@@ -41,7 +41,7 @@ class MisfitError(Exception):
 
 
 class NeedsBlobError(Exception):
-    """A node has tensors or arrays in it."""
+    """A value cannot be decoded from the index alone, since it contains tensors or arrays."""
 
 
 def format_path(path: Path) -> str:
@@ -67,7 +67,7 @@ def open_node(node: Any) -> tuple[str, Any]:
 
 
 def decode_key(node: Any) -> Any:
-    """Return the value of a node that could be the key of a dict."""
+    """Decode a node of the index that holds a dict key."""
     if not isinstance(node, dict):
         return node
     kind, content = open_node(node)
@@ -75,11 +75,11 @@ def decode_key(node: Any) -> Any:
         return tuple(map(decode_key, content.values()))
     if kind == "set":
         return frozenset(map(decode_key, content.values()))
-    return _FROM_TEXT[kind](content)
+    return _TEXT_PARSERS_BY_KIND[kind](content)
 
 
 def decode_inline_value(node: Any) -> Any:
-    """Return the value of a node that needs no other blob, or raise `NeedsBlobError`."""
+    """Decode a value that is stored wholly in the index, or else raise `NeedsBlobError`."""
     if isinstance(node, list):
         return list(node) if is_flat_list(node) else list(map(decode_inline_value, node))
     if not isinstance(node, dict):
@@ -96,8 +96,8 @@ def decode_inline_value(node: Any) -> Any:
         return deque(decode_inline_value(content), node["maxlen"])
     if kind == "set":
         return set(decode_key(node))
-    if kind in _FROM_TEXT:
-        return _FROM_TEXT[kind](content)
+    if kind in _TEXT_PARSERS_BY_KIND:
+        return _TEXT_PARSERS_BY_KIND[kind](content)
     raise NeedsBlobError(kind)
 
 
@@ -124,7 +124,7 @@ def walk(node: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
     if isinstance(node, dict):
         yield path, node
     kind, content = open_node(node)
-    if kind in _CONTAINERS:
+    if kind in _CONTAINER_KINDS:
         for key, item in content.items():
             if type(item) not in SCALARS:
                 yield from walk(item, (*path, key))

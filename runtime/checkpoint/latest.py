@@ -82,7 +82,10 @@ def make_notification(
     metadata: Mapping[str, Any] | None,
     worker_id: str | None = None,
 ) -> NotifyCheckpoint:
-    """Check a user's arguments and make the request. Without `worker_id` it names the caller."""
+    """Check the arguments of `notify_checkpoint`, and build the request to the master.
+
+    Without `worker_id`, the request names the calling worker.
+    """
     path = os.fspath(path)
     if not path:
         log.warning("notify_checkpoint has no path: give the folder or address of the checkpoint")

@@ -27,12 +27,12 @@ MANIFEST_NAME = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.manifest\.json")
 PARTS_FOLDER_NAME = re.compile(r"checkpoint-(0|[1-9][0-9]*)\.[0-9a-f]{12}\.parts")
 
 _COMPRESSION_BY_SUFFIX = {suffix: kind for kind, suffix in _SUFFIX_BY_COMPRESSION.items()}
-_FILE_NAME = re.compile(
+_FILE_NAME_PATTERN = re.compile(
     r"checkpoint-(?P<step>0|[1-9][0-9]*)(?:\.rank(?P<rank>[1-9][0-9]*))?\.ckpt"
     r"(?P<suffix>|\.gz|\.zst|\.lz4)"
 )
-_DIGEST_LINE = re.compile(r"(?P<digest>[0-9a-f]{64})  (?P<name>.+)")
-_GENERATION_LINE = re.compile(rb"^# generation ([0-9]+)$", re.MULTILINE)
+_DIGEST_LINE_PATTERN = re.compile(r"(?P<digest>[0-9a-f]{64})  (?P<name>.+)")
+_GENERATION_LINE_PATTERN = re.compile(rb"^# generation ([0-9]+)$", re.MULTILINE)
 
 
 class CheckpointFile(NamedTuple):
@@ -54,7 +54,7 @@ class CheckpointFile(NamedTuple):
 
 def parse_file_name(name: str) -> CheckpointFile | None:
     """Return the checkpoint file of this name, or None if the name is not that of one."""
-    match = _FILE_NAME.fullmatch(name)
+    match = _FILE_NAME_PATTERN.fullmatch(name)
     if match is None:
         return None
     return CheckpointFile(
@@ -77,7 +77,7 @@ def format_digest_file(name: str, digests: tuple[str, ...], generation: int = 0)
 
 def read_generation(text: bytes) -> int | None:
     """Return the generation that a digest file records, if any."""
-    match = _GENERATION_LINE.search(text)
+    match = _GENERATION_LINE_PATTERN.search(text)
     return int(match[1]) if match else None
 
 
@@ -85,7 +85,7 @@ def read_digests(name: str, text: bytes) -> tuple[str, ...]:
     """Return the digests that the text of a digest file allows for the file `name`."""
     digests = []
     for line in text.decode("utf-8", "replace").splitlines():
-        match = _DIGEST_LINE.fullmatch(line)
+        match = _DIGEST_LINE_PATTERN.fullmatch(line)
         if match is not None and match["name"] == name:
             digests.append(match["digest"])
     return tuple(digests)

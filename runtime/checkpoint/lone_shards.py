@@ -37,13 +37,14 @@ _RANK_IN_PATH = re.compile(
 
 
 def refuse_or_warn(catalog: Catalog, sharded: Path) -> None:
-    """Warn if the path seems to be this rank's own, and else raise `MisuseError`.
+    """Raise `MisuseError` because a rank saves only its part of a sharded tensor.
 
-    `sharded` is the place in the state of a tensor of which the rank has only a part.
+    Only warn if the checkpoint path seems to be used by this rank alone. `sharded` is the tensor's
+    place in the state.
     """
     problem = f"{format_path(sharded)} is sharded, and this rank has only a part of it"
     remedy = "Call save() on all ranks of the job, on one path and without alone=True"
-    if not _is_own_path(catalog):
+    if not _is_path_of_this_rank_only(catalog):
         raise MisuseError(
             f"{problem}, so the whole could never be restored. {remedy}. If each rank does save "
             "its own part, give it a new path with its number, such as checkpoints/rank0"
@@ -57,8 +58,12 @@ def refuse_or_warn(catalog: Catalog, sharded: Path) -> None:
     )
 
 
-def _is_own_path(catalog: Catalog) -> bool:
-    """Return whether the path has only lone shards, or has nothing yet and names this rank."""
+def _is_path_of_this_rank_only(catalog: Catalog) -> bool:
+    """Return whether the checkpoint path seems to be used by this rank alone.
+
+    That is so if all its steps are one rank's incomplete shards, or if it has no steps yet and
+    contains this rank's number.
+    """
     has_lone_shards = False
     steps = catalog.list_state_steps()
     with catalog.use_store("read checkpoints") as store:
@@ -71,11 +76,11 @@ def _is_own_path(catalog: Catalog) -> bool:
                 has_lone_shards = True
 
     numbers_in_path = {int(digits) for digits in _RANK_IN_PATH.findall(catalog.path)}
-    return has_lone_shards or not numbers_in_path.isdisjoint(_list_own_numbers())
+    return has_lone_shards or not numbers_in_path.isdisjoint(_list_numbers_naming_this_rank())
 
 
-def _list_own_numbers() -> list[int]:
-    """Return the numbers by which a program may name this rank's path."""
+def _list_numbers_naming_this_rank() -> list[int]:
+    """Return the numbers that a program may put into a path to identify this rank."""
     distributed = sys.modules.get("torch.distributed")
     if distributed is not None and distributed.is_initialized():
         numbers = [distributed.get_rank()]

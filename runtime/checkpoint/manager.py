@@ -39,7 +39,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Bytes = bytes | bytearray | memoryview
-_Write = Callable[[], SaveResult]
+_WriteFunction = Callable[[], SaveResult]
 """A function that does one save on the background thread."""
 
 _MAX_SAVES_IN_FLIGHT = 2
@@ -157,7 +157,7 @@ class CheckpointManager:
         is_alone = alone or identify_saver().world == 1
         partial_tensor = snapshot.first_partial_tensor
         if is_alone and partial_tensor is not None and not self._has_checked_lone_shards:
-            self._wait_for_states()
+            self._wait_for_state_saves()
             lone_shards.refuse_or_warn(self._catalog, partial_tensor)
             self._has_checked_lone_shards = True
 
@@ -166,7 +166,7 @@ class CheckpointManager:
         )
         # After a fork, this is another stager than the one that `__init__` got.
         self._stager = get_stager(self._path)
-        run_in_background = partial(self._submit_and_log_failure, step, snapshot.size)
+        run_in_background = partial(self._submit_save_and_log_failure, step, snapshot.size)
         return self._stager.save(snapshot, step, options, alone, run_in_background)
 
     def restore(self, state: Any = None, step: int | None = None) -> Any:
@@ -184,7 +184,7 @@ class CheckpointManager:
                 f"restore() takes a state, not the path {state}: "
                 "CheckpointManager(folder) says where, and step= which"
             )
-        self._wait_for_states()
+        self._wait_for_state_saves()
         step = _check_optional_step(step)
         rank, world = self._get_rank_and_world()
         state = self._catalog.restore(state, step, rank, world)
@@ -195,7 +195,7 @@ class CheckpointManager:
         """Return a `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`."""
         from runtime.checkpoint.dcp import DcpWriter
 
-        self._wait_for_states()
+        self._wait_for_state_saves()
         step = check_int("step", step, 0)
         return DcpWriter(self._address, step, self._keep_last_n, ranks.get_role())
 
@@ -205,7 +205,7 @@ class CheckpointManager:
         """
         from runtime.checkpoint.dcp import DcpReader
 
-        self._wait_for_states()
+        self._wait_for_state_saves()
         step = _check_optional_step(step)
         if step is None:
             step = self._catalog.find_newest_state()
@@ -226,7 +226,7 @@ class CheckpointManager:
         while (blocking_save := self._find_blocking_save()) is not None:
             await self._wait_until_done(blocking_save, None, f"the save before step {step}")
         size, write = self._prepare_write(data, step)
-        self._submit_and_log_failure(step, size, write)
+        self._submit_save_and_log_failure(step, size, write)
 
     def save_sync(self, data: Bytes, step: int) -> None:
         """Save bytes as `step`, and return when they are durable. Raise what goes wrong."""
@@ -236,7 +236,7 @@ class CheckpointManager:
         while (blocking_save := self._find_blocking_save()) is not None:
             wait_for_all([blocking_save])
         # No name may hold the copy of the bytes, or the traceback of an error would keep it.
-        written = self._submit(step, *self._prepare_write(data, step))
+        written = self._submit_save(step, *self._prepare_write(data, step))
         wait_for_all([written])
         background_saves.forget(written)
         try:
@@ -246,46 +246,48 @@ class CheckpointManager:
 
     async def load(self, step: int | None = None) -> bytes:
         """Return the bytes of `step`. Without a step, do as `load_latest` does."""
-        return await self._run(self._load, _check_optional_step(step))
+        return await self._run_after_saves(self._load_bytes, _check_optional_step(step))
 
     def load_sync(self, step: int | None = None) -> bytes:
-        return self._run_sync("load", self._load, _check_optional_step(step))
+        return self._run_after_saves_sync("load", self._load_bytes, _check_optional_step(step))
 
     async def load_latest(self) -> bytes:
         """Return the bytes of the newest step that is whole. Log and skip damaged steps."""
-        return await self._run(self._load, None)
+        return await self._run_after_saves(self._load_bytes, None)
 
     def load_latest_sync(self) -> bytes:
-        return self._run_sync("load_latest", self._load, None)
+        return self._run_after_saves_sync("load_latest", self._load_bytes, None)
 
     async def load_checkpoint(self, name: str, step: int | None = None) -> bytes:
-        """Do `load` in the series `name`."""
+        """Return the bytes of a step, as `load` does, from the series of checkpoints `name`."""
         return await CheckpointManager(self._backend, name=name, rank=self._rank).load(step)
 
     # Both kinds
 
     async def list_checkpoints(self) -> list[int]:
         """Return the complete steps in ascending order, including those of earlier processes."""
-        return await self._run(self._list_steps)
+        return await self._run_after_saves(self._list_steps)
 
     def list_checkpoints_sync(self) -> list[int]:
-        return self._run_sync("list_checkpoints", self._list_steps)
+        return self._run_after_saves_sync("list_checkpoints", self._list_steps)
 
     async def delete(self, step: int) -> None:
         """Remove `step`. If it holds bytes, a rank other than 0 removes only its own file."""
-        await self._run(self._catalog.delete, check_int("step", step, 0))
+        await self._run_after_saves(self._catalog.delete, check_int("step", step, 0))
 
     def delete_sync(self, step: int) -> None:
-        self._run_sync("delete", self._catalog.delete, check_int("step", step, 0))
+        self._run_after_saves_sync("delete", self._catalog.delete, check_int("step", step, 0))
 
     async def verify(self, step: int) -> bool:
         """Compare all files of `step` with their digests, and raise `CheckpointCorrupt` if one
         differs. Return False if a file was put there by hand and has no digest, and else True.
         """
-        return await self._run(self._catalog.verify, check_int("step", step, 0))
+        return await self._run_after_saves(self._catalog.verify, check_int("step", step, 0))
 
     def verify_sync(self, step: int) -> bool:
-        return self._run_sync("verify", self._catalog.verify, check_int("step", step, 0))
+        return self._run_after_saves_sync(
+            "verify", self._catalog.verify, check_int("step", step, 0)
+        )
 
     async def wait(self, timeout: float | None = None) -> None:
         """Wait until all saves so far are durable, or raise `Timeout` after `timeout` seconds.
@@ -294,14 +296,14 @@ class CheckpointManager:
         """
         all_written = self._executor.submit(_do_nothing)
         await self._wait_until_done(all_written, timeout, "saves to be written")
-        self._raise_failures()
+        self._raise_unseen_failures()
 
     def wait_sync(self, timeout: float | None = None) -> None:
         _refuse_on_peer_loop("wait_sync", "wait")
         all_written = self._executor.submit(_do_nothing)
         if not wait_for_all([all_written], timeout):
-            raise self._make_timeout(timeout)
-        self._raise_failures()
+            raise self._make_timeout_error(timeout)
+        self._raise_unseen_failures()
 
     def statistics(self) -> CheckpointStatistics:
         """Return the counts of saves, failures, loads and bytes, and the time of the last save."""
@@ -310,19 +312,21 @@ class CheckpointManager:
 
     # Saving in the background
 
-    def _prepare_write(self, data: Bytes, step: int) -> tuple[int, _Write]:
+    def _prepare_write(self, data: Bytes, step: int) -> tuple[int, _WriteFunction]:
         """Copy `data` if it is mutable. Return its size, and the function that saves it."""
         frozen = data if isinstance(data, bytes) else bytes(data)
         return len(frozen), partial(_commit_bytes, self._series, step, memoryview(frozen))
 
-    def _submit(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
-        written = self._executor.submit(self._write_and_count, step, size, write)
+    def _submit_save(self, step: int, size: int, write: _WriteFunction) -> SafeFuture[None]:
+        written = self._executor.submit(self._write_and_update_statistics, step, size, write)
         background_saves.remember(self._executor, step, written)
         return written
 
-    def _submit_and_log_failure(self, step: int, size: int, write: _Write) -> SafeFuture[None]:
-        written = self._submit(step, size, write)
-        written.add_done_callback(partial(_log_failure, step))
+    def _submit_save_and_log_failure(
+        self, step: int, size: int, write: _WriteFunction
+    ) -> SafeFuture[None]:
+        written = self._submit_save(step, size, write)
+        written.add_done_callback(partial(_log_save_failure, step))
         return written
 
     def _find_blocking_save(self) -> SafeFuture[None] | None:
@@ -332,7 +336,7 @@ class CheckpointManager:
             return None
         return next(iter(unfinished))
 
-    def _write_and_count(self, step: int, size: int, write: _Write) -> None:
+    def _write_and_update_statistics(self, step: int, size: int, write: _WriteFunction) -> None:
         """Do one save, and add it to the statistics."""
         started = time.monotonic()
         try:
@@ -346,7 +350,7 @@ class CheckpointManager:
         duration_s = time.monotonic() - started
         self._statistics = replace(self._statistics, last_step=step, last_save_s=duration_s)
 
-    def _raise_failures(self) -> None:
+    def _raise_unseen_failures(self) -> None:
         """Raise the first failure that the program has not seen, with the later ones as notes."""
         failures = background_saves.take_failures(self._executor)
         if not failures:
@@ -362,7 +366,7 @@ class CheckpointManager:
 
     # Reading
 
-    def _load(self, step: int | None) -> bytes:
+    def _load_bytes(self, step: int | None) -> bytes:
         data = self._catalog.load(step)
         self._add_to_statistics(loads=1)
         return data
@@ -371,7 +375,7 @@ class CheckpointManager:
         wait_for_earlier_saves(self._path)
         return self._catalog.list_steps()
 
-    def _wait_for_states(self) -> None:
+    def _wait_for_state_saves(self) -> None:
         """Wait for this process's last `save`, and for those that dead trainers have left."""
         get_stager(self._path).wait()
         wait_for_earlier_saves(self._path)
@@ -383,12 +387,12 @@ class CheckpointManager:
 
     # Waiting for the background thread
 
-    async def _run(self, function: Callable[..., T], *args: Any) -> T:
+    async def _run_after_saves(self, function: Callable[..., T], *args: Any) -> T:
         """Call `function` on the background thread, after the saves so far."""
         return await asyncio.wrap_future(self._executor.submit(function, *args))
 
-    def _run_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
-        """Do `_run` and block. `async_name` is the method to suggest if blocking is refused."""
+    def _run_after_saves_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
+        """Do `_run_after_saves` and block. If blocking is refused, suggest `async_name`."""
         _refuse_on_peer_loop(f"{async_name}_sync", async_name)
         return self._executor.submit(function, *args).result()
 
@@ -405,9 +409,9 @@ class CheckpointManager:
             remaining_s = None if timeout is None else timeout - silent_s
             if await _wait_for_event(done, remaining_s):
                 return
-        raise self._make_timeout(timeout)
+        raise self._make_timeout_error(timeout)
 
-    def _make_timeout(self, timeout: float | None) -> Timeout:
+    def _make_timeout_error(self, timeout: float | None) -> Timeout:
         unfinished = background_saves.find_unfinished(self._executor)
         steps = ", ".join(map(str, unfinished.values())) or "?"
         return Timeout(
@@ -435,7 +439,7 @@ def _refuse_on_peer_loop(sync_name: str, async_name: str) -> None:
         peer_loop.refuse_blocking(node.loop, f"{sync_name}()", f"`await manager.{async_name}(...)`")
 
 
-def _log_failure(step: int, written: Future[None]) -> None:
+def _log_save_failure(step: int, written: Future[None]) -> None:
     error = written.exception()
     if error is not None:
         log.error("checkpoint of step %d failed: %s", step, error)

@@ -30,9 +30,9 @@ log = logging.getLogger(__name__)
 _FILE_TEMPLATE = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
 """A manifest's file: JSON whose second line is the manifest, and whose first has its checksum."""
 _GENERATION_PATTERN = re.compile(rb'\n\{"format": \d+, "generation": (\d+),')
-_HEAD_BYTES = 256
+_MANIFEST_HEAD_BYTES = 256
 """The generation lies within so many bytes. A whole manifest of many ranks has megabytes."""
-_REQUESTS_AT_ONCE = 16
+_MAX_CONCURRENT_REQUESTS = 16
 
 
 def list_steps(store: Store) -> list[int]:
@@ -78,10 +78,10 @@ def compute_part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
 
 
 def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -> int:
-    """Make a step exist whose parts are durable, and return how many steps have expired.
+    """Commit a step by writing its manifest, and return how many old steps have expired.
 
-    It replaces an earlier step of its number. After a `CheckpointError` there is no new manifest;
-    after an `OSError` that is not known.
+    The ranks' parts must be durable already. An earlier step of the same number is replaced. After
+    a `CheckpointError` there is no new manifest; after an `OSError` that is not known.
     """
     step = manifest["step"]
     generations = _read_generations(store)
@@ -116,7 +116,7 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
 
 
 def _publish_manifest(store: Store, manifest: Mapping[str, Any]) -> None:
-    """Write a manifest, unless its parts are gone."""
+    """Write a step's manifest, unless the part files that it names have been removed."""
     name = name_manifest(manifest["step"])
     text = _wrap_with_checksum(json.dumps(manifest).encode())
     # A writer may freeze here, and wake when its successor has cleared its parts away and saved
@@ -151,7 +151,7 @@ def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
             "same file system or S3, and no other job may save on this path"
         )
 
-    list(map_on_threads(check, sizes, _REQUESTS_AT_ONCE))
+    list(map_on_threads(check, sizes, _MAX_CONCURRENT_REQUESTS))
 
 
 def _read_generations(store: Store) -> dict[int, int | None]:
@@ -162,7 +162,7 @@ def _read_generations(store: Store) -> dict[int, int | None]:
 
 def _read_generation(store: Store, step: int) -> int | None:
     try:
-        head = store.read(name_manifest(step), 0, _HEAD_BYTES)
+        head = store.read(name_manifest(step), 0, _MANIFEST_HEAD_BYTES)
     except OSError:
         return None  # An old manifest that cannot be read must not fail a new save.
     match = _GENERATION_PATTERN.search(head)
@@ -170,7 +170,10 @@ def _read_generation(store: Store, step: int) -> int | None:
 
 
 def _is_restorable(store: Store, step: int) -> bool:
-    """Return whether a step may count for `keep_last_n`. Its tensors' bytes are not read."""
+    """Return whether a step looks restorable, and so counts toward `keep_last_n`.
+
+    The bytes of its tensors are not read.
+    """
     try:
         manifest = read(store, step)
         # Steps with a generation were checked at their commit.
@@ -194,7 +197,7 @@ def remove_orphaned_parts(store: Store, is_over: Callable[[int], bool]) -> None:
     """
     with warn_if_cleanup_fails(store):
         with store.lock():
-            for folder, step in _list_suspect_folders(store):
+            for folder, step in _list_possibly_orphaned_folders(store):
                 if is_over(step) and _is_orphaned(store, step, folder):
                     # Without this, a power loss could bring back a manifest without its parts.
                     store.sync()
@@ -202,7 +205,7 @@ def remove_orphaned_parts(store: Store, is_over: Callable[[int], bool]) -> None:
         store.sweep(lambda name: bool(MANIFEST_NAME.fullmatch(name)))
 
 
-def _list_suspect_folders(store: Store) -> list[tuple[str, int]]:
+def _list_possibly_orphaned_folders(store: Store) -> list[tuple[str, int]]:
     """Return the folders of parts that may be orphaned, each with its step."""
     matches = map(PARTS_FOLDER_NAME.fullmatch, store.list_folders())
     step_by_folder = {match[0]: int(match[1]) for match in matches if match}

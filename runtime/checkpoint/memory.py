@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-_REGISTER_PORTABLE = 1
+_CUDA_HOST_REGISTER_PORTABLE = 1
 """`cudaHostRegisterPortable`: the memory counts as pinned for all devices."""
 
 
@@ -48,10 +48,10 @@ class StagingMemory:
         self._is_pinned = False
 
     def fill(self, snapshot: Snapshot) -> None:
-        """Copy a state here. The copy is complete when this returns."""
+        """Copy a snapshot of the state into this memory, and return when the copy is complete."""
         if snapshot.gpus and not self._has_tried_to_pin:
             self._has_tried_to_pin = True
-            self._pin(snapshot.gpus[0])
+            self._pin_memory(snapshot.gpus[0])
         new_file = None if self._has_pages else self.fd
         snapshot.copy_into(self.view, new_file, pinned=self._is_pinned)
 
@@ -62,22 +62,26 @@ class StagingMemory:
                 self.view = memoryview(mmap.mmap(self.fd, 0, mmap.MAP_SHARED | mmap.MAP_POPULATE))
         self._has_pages = True
 
-    def _pin(self, device: Any) -> None:
+    def _pin_memory(self, device: Any) -> None:
         """Pin the memory so that GPUs copy to it directly, or warn if that fails."""
         # A CUDA call that fails leaves its error with the calling thread, whose next kernel launch
         # would raise it, and not every torch binds cudaGetLastError. So a thread of its own makes
         # the call. We wait for it: beside the training it could break the capture of a CUDA graph.
-        registering = SerialExecutor("pin checkpoint memory").submit(self._register, device)
+        registering = SerialExecutor("pin checkpoint memory").submit(
+            self._register_with_cuda, device
+        )
         try:
             registering.result()
         except RuntimeError as error:
             _warn_of_pageable_memory(str(error))
 
-    def _register(self, device: Any) -> None:
+    def _register_with_cuda(self, device: Any) -> None:
         """Register the memory with CUDA. Raise `RuntimeError` if CUDA refuses."""
         with _use_cudart(device) as cudart:
             code = int(
-                cudart.cudaHostRegister(_get_address(self.view), len(self.view), _REGISTER_PORTABLE)
+                cudart.cudaHostRegister(
+                    _get_address(self.view), len(self.view), _CUDA_HOST_REGISTER_PORTABLE
+                )
             )
         if code != 0:
             raise RuntimeError(f"cudaHostRegister gave CUDA error {code}")
@@ -86,10 +90,10 @@ class StagingMemory:
         self._has_pages = True
         # The finalizer holds the view, so the memory is unregistered before it is unmapped.
         # At exit CUDA may be gone already, and the kernel frees everything.
-        weakref.finalize(self, _unregister, self.view, device, os.getpid()).atexit = False
+        weakref.finalize(self, _unregister_from_cuda, self.view, device, os.getpid()).atexit = False
 
 
-def _unregister(view: memoryview, device: Any, owner_pid: int) -> None:
+def _unregister_from_cuda(view: memoryview, device: Any, owner_pid: int) -> None:
     # The child of a fork must not call CUDA, and the registration is its parent's.
     if os.getpid() != owner_pid:
         return

@@ -13,9 +13,9 @@ from pathlib import Path
 
 from runtime.processes import cgroups
 
-_STEP_BYTES = 16 << 20
+_ALLOCATION_STEP_BYTES = 16 << 20
 """How much memory is taken between two measurements."""
-_WRITER_BYTES = 16 << 20
+_WRITER_PROCESS_BYTES = 16 << 20
 """The approximate memory of the process that writes a rank's part."""
 
 
@@ -23,21 +23,25 @@ def reserve(fd: int, size: int, local_ranks: int) -> None:
     """Make an empty file in memory `size` bytes long. Raises `OSError` if they do not fit."""
     limits = cgroups.find_memory_limits()
     # The other ranks may be taking a step just now, and each will need a writer.
-    spare = (local_ranks - 1) * min(size, _STEP_BYTES) + local_ranks * _WRITER_BYTES
+    spare = (local_ranks - 1) * min(
+        size, _ALLOCATION_STEP_BYTES
+    ) + local_ranks * _WRITER_PROCESS_BYTES
     os.ftruncate(fd, size)
-    available, _ = _measure_available(limits)
+    available, _ = _measure_available_memory(limits)
     share = (available - spare) // local_ranks
     if size <= share // 2:
         return  # The pages come with the copy, which is faster.
-    for taken in range(0, size, _STEP_BYTES):
-        available, limit = _measure_available(limits)
+    for taken in range(0, size, _ALLOCATION_STEP_BYTES):
+        available, limit = _measure_available_memory(limits)
         if taken + available < size + spare:
             free = max(0, taken + available - spare)
-            raise OSError(_explain_shortage(size, free, limit, local_ranks))
-        _allocate(fd, taken, min(_STEP_BYTES, size - taken))
+            raise OSError(_explain_memory_shortage(size, free, limit, local_ranks))
+        _allocate(fd, taken, min(_ALLOCATION_STEP_BYTES, size - taken))
 
 
-def _measure_available(limits: list[cgroups.MemoryLimit]) -> tuple[int, cgroups.MemoryLimit | None]:
+def _measure_available_memory(
+    limits: list[cgroups.MemoryLimit],
+) -> tuple[int, cgroups.MemoryLimit | None]:
     """Return the bytes that still fit, and the cgroup limit that decides this, if one does."""
     import psutil
 
@@ -69,7 +73,7 @@ def _allocate(fd: int, start: int, size: int) -> None:
             raise
 
 
-def _explain_shortage(
+def _explain_memory_shortage(
     size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int
 ) -> str:
     text = f"a copy of the state needs {_format_size(size)} of memory"

@@ -15,7 +15,10 @@ from runtime.errors import join_names
 
 
 class Template(dict[Any, Any]):
-    """The entries of a dict that are read in place. The dict itself is made anew, as saved."""
+    """Those entries of a dict that are restored in place.
+
+    The dict itself is rebuilt with the keys that were saved.
+    """
 
 
 class ObjectPlan(NamedTuple):
@@ -31,7 +34,7 @@ class ObjectPlan(NamedTuple):
 
 def needs_dict(owner: Any) -> bool:
     """Return whether an object loads its state with torch's code, which takes only a dict."""
-    return _is_defined_in(owner.load_state_dict, "torch.")
+    return _is_defined_in_package(owner.load_state_dict, "torch.")
 
 
 def list_module_paths(state: Any) -> Iterator[Path]:
@@ -48,7 +51,7 @@ def list_module_paths(state: Any) -> Iterator[Path]:
 
 
 def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, Any]) -> ObjectPlan:
-    """Plan to restore a module. All is read in place but what the module may resize as it loads."""
+    """Plan to restore a torch module in place, except for buffers that loading may resize."""
     own_state = module.state_dict()
     # Either side may have been compiled, so entries are matched by their plain names.
     own_names = {strip_compile_prefix(name): name for name in own_state}
@@ -103,18 +106,18 @@ def _refuse_different_entries(own_names: set[str], saved_names: set[str]) -> Non
 def _find_resizable_buffers(module: Any) -> set[str]:
     """Return the names of the buffers below modules that load with code of their own."""
     buffers = {name for name, _ in module.named_buffers(remove_duplicate=False)}
-    if not buffers or not _is_defined_in(module.load_state_dict, "torch.nn."):
+    if not buffers or not _is_defined_in_package(module.load_state_dict, "torch.nn."):
         return buffers
     custom_prefixes = []
     for name, submodule in module.named_modules(remove_duplicate=False):
-        uses_torch_loader = _is_defined_in(submodule._load_from_state_dict, "torch.nn.")
+        uses_torch_loader = _is_defined_in_package(submodule._load_from_state_dict, "torch.nn.")
         if submodule._load_state_dict_pre_hooks or not uses_torch_loader:
             custom_prefixes.append(f"{name}." if name else "")
     prefixes = tuple(custom_prefixes)
     return {name for name in buffers if name.startswith(prefixes)}
 
 
-def _is_defined_in(method: Any, package: str) -> bool:
+def _is_defined_in_package(method: Any, package: str) -> bool:
     return str(getattr(method, "__module__", "")).startswith(package)
 
 
@@ -125,11 +128,11 @@ def plan_other_object(owner: Any) -> ObjectPlan:
     def load(state: Any) -> None:
         owner.load_state_dict(_restore_nested_integer_keys(state, own))
 
-    return ObjectPlan(_select_fixed(own), own, load)
+    return ObjectPlan(_select_entries_restored_in_place(own), own, load)
 
 
 def restore_integer_keys(own: Mapping[Any, Any], saved: dict[Any, Any]) -> dict[Any, Any]:
-    """Make keys numbers again where those of `own` are, since `dcp.save` makes text of all."""
+    """Turn text keys into integers where those of `own` are, since `dcp.save` stores text."""
     are_digits = all(isinstance(key, str) and key.removeprefix("-").isdecimal() for key in saved)
     if are_digits and set(map(type, own)) == {int}:
         for key in list(saved):
@@ -148,19 +151,20 @@ def _restore_nested_integer_keys(state: Any, own: Any) -> Any:
     return state
 
 
-def _select_fixed(value: Any) -> Any:
-    """Keep what must fit as it is: objects, DTensors and other tensor subclasses.
+def _select_entries_restored_in_place(value: Any) -> Any:
+    """Return the parts of a state that are restored in place, or None if there are none.
 
-    All else may differ, like the size of a replay buffer.
+    These are stateful objects, DTensors and other tensor subclasses. All else may differ from what
+    was saved, like the size of a replay buffer.
     """
     if find_stateful(value) is not None or is_wrapper(value):
         return value
     if isinstance(value, Mapping):
-        entries = {key: _select_fixed(item) for key, item in value.items()}
+        entries = {key: _select_entries_restored_in_place(item) for key, item in value.items()}
         template = Template((key, kept) for key, kept in entries.items() if kept is not None)
         return template or None
     if isinstance(value, list | tuple) and not SCALARS.issuperset(map(type, value)):
-        items = [_select_fixed(item) for item in value]
+        items = [_select_entries_restored_in_place(item) for item in value]
         if any(item is not None for item in items):
             return items
     return None

@@ -23,7 +23,7 @@ _MOMENT_KEYS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
 
 
 class ParameterTarget(NamedTuple):
-    """The target for one parameter's state, in place of tensors that a new optimizer lacks."""
+    """Describes how to restore one parameter's optimizer state, which a new optimizer lacks."""
 
     parameter: Any
     same_shape: tuple[str, ...]
@@ -50,13 +50,13 @@ class SavedOptimizer(NamedTuple):
 def plan_optimizer(
     optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
 ) -> ObjectPlan:
-    """Plan to restore an optimizer. `names` has those of all restored tensors, by their memory."""
+    """Plan to restore an optimizer. `names` maps each restored tensor's memory to its names."""
     own_groups = optimizer.param_groups
     own_sizes = [len(group["params"]) for group in own_groups]
     saved_sizes = [len(group["params"]) for group in saved.groups]
     if own_sizes != saved_sizes:
         raise LookupError(f"has groups of {own_sizes} parameters, but was saved with {saved_sizes}")
-    _refuse_other_kind(optimizer, saved.groups)
+    _refuse_state_of_other_algorithm(optimizer, saved.groups)
 
     orders, is_identified = _match_parameters(optimizer, saved, names)
     if is_torch_instance(optimizer, "LBFGS") and orders[0] != sorted(orders[0]):
@@ -84,7 +84,7 @@ def plan_optimizer(
                 group["param_names"] = [group["param_names"][position] for position in order]
         optimizer.load_state_dict(state | {"state": by_number})
 
-    moments = _MOMENT_KEYS if _is_of_torch(optimizer) else ()
+    moments = _MOMENT_KEYS if _is_torch_optimizer(optimizer) else ()
     is_cast = not _has_custom_loading(optimizer)
     find_ranks = saved.find_ranks if is_identified else None
     targets = Template(
@@ -123,7 +123,9 @@ def make_on_parameter_mesh(
     for placement in parameter.placements:
         dim = None
         if not placement.is_replicate():
-            dim = _follow_dim(placement.dim % parameter.ndim, parameter.shape, shape, split_dims)
+            dim = _find_matching_state_dim(
+                placement.dim % parameter.ndim, parameter.shape, shape, split_dims
+            )
         if dim is None:
             placements.append(Replicate())
         elif hasattr(placement, "split_factor") and shape[dim] == parameter.shape[placement.dim]:
@@ -133,10 +135,13 @@ def make_on_parameter_mesh(
     return empty(shape, dtype=dtype, device_mesh=parameter.device_mesh, placements=placements)
 
 
-def _follow_dim(
+def _find_matching_state_dim(
     dim: int, parameter_shape: Sequence[int], shape: list[int], split_dims: list[int]
 ) -> int | None:
-    """Return which of `split_dims` of a state's `shape` stands for a parameter's dimension."""
+    """Return the dimension of an optimizer state tensor that matches the parameter's `dim`.
+
+    Only `split_dims` are candidates. Return None if none of them matches.
+    """
     has_same_ndim = len(shape) == len(parameter_shape)
     for state_dim in split_dims:
         is_as_long = shape[state_dim] == parameter_shape[dim]
@@ -152,7 +157,10 @@ def _follow_dim(
 def _match_parameters(
     optimizer: Any, saved: SavedOptimizer, names: Mapping[Any, set[str]]
 ) -> tuple[list[list[int]], bool]:
-    """Return the saved position of each parameter by group, and whether names have told all."""
+    """Return each parameter's position in the saved optimizer, for each parameter group.
+
+    The second result says whether names sufficed to match them.
+    """
     sizes = [len(group["params"]) for group in saved.groups]
     own_names = []
     for group in optimizer.param_groups:
@@ -161,7 +169,7 @@ def _match_parameters(
 
     # The best guide is where the parameters lie in the state.
     if list(map(len, saved.parameters)) == sizes and any(map(any, own_names)):
-        orders, renamed = _match_names(saved.parameters, own_names)
+        orders, renamed = _match_parameters_by_name(saved.parameters, own_names)
         restored_names = set().union(*names.values())
         for before, now in renamed:
             # If both are restored, this cannot be the same tensor under a new name.
@@ -179,14 +187,16 @@ def _match_parameters(
                 "not restored with it. Restore both in one call, and it goes by their names"
             )
         return by_position, False
-    saved_labels = [list(map(_unwrap_name, group["param_names"])) for group in saved.groups]
+    saved_labels = [
+        list(map(_strip_wrapper_prefixes, group["param_names"])) for group in saved.groups
+    ]
     own_labels = []
     for group in optimizer.param_groups:
-        own_labels.append([{_unwrap_name(name)} for name in group["param_names"]])
+        own_labels.append([{_strip_wrapper_prefixes(name)} for name in group["param_names"]])
     flat_labels = list(chain.from_iterable(saved_labels))
     if len(set(flat_labels)) < len(flat_labels):  # as when each of several models has a "weight"
         return by_position, False
-    orders, renamed = _match_names(saved_labels, own_labels)
+    orders, renamed = _match_parameters_by_name(saved_labels, own_labels)
     if renamed:
         log.warning(
             "the optimizer's parameter %r gets the state that was saved for %r, by its position",
@@ -201,7 +211,7 @@ def _has_equal_shapes(optimizer: Any) -> bool:
     return len(set(shapes)) < len(shapes)
 
 
-def _match_names(
+def _match_parameters_by_name(
     saved_names: Sequence[Sequence[str | None]], own_names: Sequence[Sequence[set[str]]]
 ) -> tuple[list[list[int]], list[tuple[str, str]]]:
     """Match parameters by name, and the rest in their order.
@@ -245,14 +255,14 @@ def _match_names(
     return orders, renamed
 
 
-def _unwrap_name(name: str) -> str:
+def _strip_wrapper_prefixes(name: str) -> str:
     """Leave out what DDP and `torch.compile` add to a parameter's name."""
     return strip_compile_prefix(name).removeprefix("module.")
 
 
-def _refuse_other_kind(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
+def _refuse_state_of_other_algorithm(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
     """Refuse the state of another algorithm, with which the next step would fail."""
-    if not _is_of_torch(optimizer) or _has_custom_loading(optimizer):
+    if not _is_torch_optimizer(optimizer) or _has_custom_loading(optimizer):
         return
     if all(optimizer.defaults.keys() <= group.keys() for group in groups):
         return
@@ -274,7 +284,7 @@ def _refuse_other_kind(optimizer: Any, groups: list[Mapping[str, Any]]) -> None:
         )
 
 
-def _is_of_torch(optimizer: Any) -> bool:
+def _is_torch_optimizer(optimizer: Any) -> bool:
     return bool(type(optimizer).__module__.startswith("torch.optim"))
 
 

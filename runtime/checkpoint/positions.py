@@ -18,11 +18,11 @@ The dataset refuses it when it is loaded, so a program that wants only the model
 """
 
 _DATASET_STATE_KEYS = frozenset(("format", "mode", "epoch", "position", "own"))
-_VARYING_KEYS = ("epoch", "position", "own")
+_KEYS_THAT_MAY_DIFFER_BY_RANK = ("epoch", "position", "own")
 
 
 def is_position(node: dict[str, Any]) -> bool:
-    """Return whether a node of an index is the state of a dataset in ordered mode."""
+    """Return whether a node of an index is the saved read position of an ordered dataset."""
     # The length spares large dicts from being decoded.
     if "dict" not in node or len(node["dict"]) > 32:
         return False
@@ -38,14 +38,16 @@ def mark_differing(tree: Any, list_saved: Callable[[Path], list[Any]]) -> None:
     positions = [(path, node) for path, node in walk(tree) if is_position(node)]
     for path, node in positions:
         states = [decode_inline_value(saved) for saved in list_saved(path)]
-        places = list(_list_places(states, decode_inline_value(node)))
+        places = list(_list_epochs_and_positions(states, decode_inline_value(node)))
         if any(place != places[0] for place in places):
             node["dict"].append([RANKS_DIFFERED, places])
 
 
-def _list_places(states: list[dict[str, Any]], own: dict[str, Any]) -> Iterator[list[int]]:
+def _list_epochs_and_positions(
+    states: list[dict[str, Any]], own: dict[str, Any]
+) -> Iterator[list[int]]:
     """Yield [epoch, position] of each state that belongs to the same dataset as `own`."""
-    identifying_keys = own.keys() - _VARYING_KEYS
+    identifying_keys = own.keys() - _KEYS_THAT_MAY_DIFFER_BY_RANK
     for state in states:
         if any(state.get(key) != own[key] for key in identifying_keys):
             continue

@@ -62,51 +62,54 @@ class StateRestorer:
         """The saved rank whose index this rank goes by."""
         self.tree = self._step.read_index(self._index_rank)
         chooser = ChunkChooser(self._step, self._index_rank, world, layers=set())
-        self._filler = TensorFiller(self._step, chooser)
-        self._targets: list[tuple[Path, Any]] = []
+        self._tensor_filler = TensorFiller(self._step, chooser)
+        self._target_tensors: list[tuple[Path, Any]] = []
         """The tensors that are filled in place, among which optimizers find their parameters."""
-        self._postponed: list[Callable[[], None]] = []
+        self._postponed_optimizer_plans: list[Callable[[], None]] = []
         """The functions that plan the optimizers, once all other tensors are known."""
 
     def restore(self, target: Any) -> Any:
         """Restore the step into `target`, as `CheckpointManager.restore` describes."""
         if self._world != len(self._step.ranks):
-            self._go_to_own_stage(target)
+            self._select_index_of_own_pipeline_stage(target)
             positions.mark_differing(self.tree, self._step.list_positions)
 
         # A dict as the target selects the top-level keys that are read.
         kind, saved = open_node(self.tree)
         is_selection = isinstance(target, Mapping) and target and find_stateful(target) is None
-        with self._report_misfits():
+        with self._convert_misfit_errors():
             if kind in DICTS and is_selection:
-                _refuse_missing([key for key in target if key not in saved], saved, ())
+                _refuse_missing_keys([key for key in target if key not in saved], saved, ())
                 selected = {key: saved[key] for key in target}
                 finish = self._plan_dict(self.tree, selected, target, (), LiveValue(target))
             else:
-                finish = self._plan(self.tree, target, (), LiveValue(target))
+                finish = self._plan_node(self.tree, target, (), LiveValue(target))
         self.fetch()
         return finish()
 
     def plan_value(self, node: Any, path: Path, live: LiveValue) -> Finish:
         """Plan to read one node into new memory. Its tensors go to the devices of `live`."""
-        with self._report_misfits():
-            return self._plan(node, None, path, live)
+        with self._convert_misfit_errors():
+            return self._plan_node(node, None, path, live)
 
     def fill(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
         """Plan to fill one shard of a tensor."""
-        with self._report_misfits():
-            self._filler.fill_in_place(shard, leaf, path)
+        with self._convert_misfit_errors():
+            self._tensor_filler.fill_in_place(shard, leaf, path)
 
     def fetch(self) -> None:
-        """Read all that was planned."""
-        with self._report_misfits():
-            while self._postponed:
-                self._postponed.pop(0)()
-            self._targets.clear()
-            self._filler.fetch()
+        """Read the bytes of all tensors and arrays that have been planned."""
+        with self._convert_misfit_errors():
+            while self._postponed_optimizer_plans:
+                self._postponed_optimizer_plans.pop(0)()
+            self._target_tensors.clear()
+            self._tensor_filler.fetch()
 
-    def _go_to_own_stage(self, target: Any) -> None:
-        """Go by the first rank that saved this rank's layers, if the own rank saved other ones."""
+    def _select_index_of_own_pipeline_stage(self, target: Any) -> None:
+        """Switch to the index of a saved rank that had this rank's pipeline stage, if needed.
+
+        That is the first rank which saved all layers of the modules in `target`.
+        """
         layers = set(objects.list_module_paths(target))
         if not layers:
             return
@@ -115,12 +118,12 @@ class StateRestorer:
             if ranks:
                 self._index_rank = ranks[0]
                 self.tree = self._step.read_index(self._index_rank)
-        self._filler = TensorFiller(
+        self._tensor_filler = TensorFiller(
             self._step, ChunkChooser(self._step, self._index_rank, self._world, layers)
         )
 
     @contextmanager
-    def _report_misfits(self) -> Iterator[None]:
+    def _convert_misfit_errors(self) -> Iterator[None]:
         """Turn a `MisfitError` of the block into a `CheckpointError` that names the step."""
         try:
             yield
@@ -129,8 +132,8 @@ class StateRestorer:
             message = f"step {step.number} in {step.path} does not fit: {error}"
             raise CheckpointError(message, step.number) from None
 
-    def _plan(self, node: Any, target: Any, path: Path, live: LiveValue) -> Finish:
-        """Plan to read a node. It goes into `target` where that has a place for it."""
+    def _plan_node(self, node: Any, target: Any, path: Path, live: LiveValue) -> Finish:
+        """Plan to restore one node of the index, in place into `target` where that is possible."""
         # Plain data that has no target needs no plan.
         if target is None or isinstance(target, ParameterTarget):
             try:
@@ -147,21 +150,21 @@ class StateRestorer:
         kind, content = open_node(node)
         if kind == "tensor":
             if is_tensor(target):
-                _refuse_subclass(target, path)
-                self._targets.append((path, target))
-            return self._filler.plan_tensor(content, target, path, live)
+                _refuse_tensor_subclass_target(target, path)
+                self._target_tensors.append((path, target))
+            return self._tensor_filler.plan_tensor(content, target, path, live)
         if kind in ARRAYS:
-            return self._filler.plan_array(kind, content, target, path)
+            return self._tensor_filler.plan_array(kind, content, target, path)
         if kind in DICTS and "subclass" in node and is_tensor(target):
             return self._plan_subclass(node, target, path)
 
-        _refuse_other_kind(kind, content, target, path)
+        _refuse_kind_mismatch(kind, content, target, path)
         if kind in DICTS:
             return self._plan_dict(node, content, target, path, live)
         if kind == "deque":
             items = self._plan_list("list", content, (), path, live)
             into = target if isinstance(target, deque) else deque(maxlen=node["maxlen"])
-            return partial(_refill, into, items)
+            return partial(_refill_deque, into, items)
         if kind in ("list", "tuple"):
             own = target if isinstance(target, list | tuple) else ()
             return self._plan_list(kind, content, own, path, live)
@@ -170,7 +173,7 @@ class StateRestorer:
     def _plan_dict(
         self, node: Any, saved: dict[Any, Any], target: Any, path: Path, live: LiveValue
     ) -> Finish:
-        """Plan a dict. A mutable target is updated in place, and any other is replaced."""
+        """Plan to restore a dict, in place if the target is mutable, and else as a new one."""
         if isinstance(target, Mapping):
             own = target
         else:
@@ -192,7 +195,7 @@ class StateRestorer:
     def _plan_list(
         self, kind: str, saved: dict[int, Any], target: Any, path: Path, live: LiveValue
     ) -> Finish:
-        """Plan a list or a tuple. A list that is the target gets the saved items in place."""
+        """Plan to restore a list or a tuple. A target that is a list is updated in place."""
         own: dict[int, Any]
         if isinstance(target, ParameterTarget):
             own = dict.fromkeys(saved, target)
@@ -213,9 +216,9 @@ class StateRestorer:
     ) -> dict[Any, Finish]:
         """Plan each saved child of a container, with the target's child of the same key."""
         missing = [key for key in own if key not in saved and _holds_weights(own[key])]
-        _refuse_missing(missing, saved, path)
+        _refuse_missing_keys(missing, saved, path)
         return {
-            key: self._plan(item, own.get(key), (*path, key), live.get_child(key))
+            key: self._plan_node(item, own.get(key), (*path, key), live.get_child(key))
             for key, item in saved.items()
         }
 
@@ -231,7 +234,7 @@ class StateRestorer:
             )
         # The text of an object without __repr__ has its address, and so says nothing.
         if context != node["context"] and " at 0x" not in context:
-            self._filler.warn_later(
+            self._tensor_filler.warn_later(
                 "subclass",
                 f"{format_path(path)} was saved with {node['context']}, but has {context} here",
             )
@@ -241,7 +244,7 @@ class StateRestorer:
     def _plan_object(self, node: Any, owner: Any, target: Any, path: Path) -> Finish:
         """Plan to read the state of `owner`, and to call its `load_state_dict` at the end."""
         kind, saved = open_node(node)
-        description = _describe_kind(kind, saved)
+        description = _describe_node_kind(kind, saved)
         if kind not in DICTS and objects.needs_dict(owner):
             raise MisfitError(
                 f"{format_path(path)} was saved as {description}, "
@@ -255,8 +258,8 @@ class StateRestorer:
                 object_plan = make_plan()
             except LookupError as error:
                 raise MisfitError(f"{format_path(path)} {error}") from error
-            load_plan = ObjectLoadPlan(self._filler.device_memory)
-            state = self._plan(
+            load_plan = ObjectLoadPlan(self._tensor_filler.device_memory)
+            state = self._plan_node(
                 node, object_plan.template, path, LiveValue(object_plan.live, load_plan)
             )
             pending.append(partial(load_plan.run, lambda: object_plan.load(state())))
@@ -265,7 +268,9 @@ class StateRestorer:
         if is_torch_instance(owner, "Module") and kind in DICTS:
             plan(lambda: objects.plan_module(owner, saved, node.get("versions", {})))
         elif is_torch_instance(owner, "Optimizer") and kind in DICTS and "param_groups" in saved:
-            self._postponed.append(partial(plan, lambda: self._match_optimizer(node, owner, path)))
+            self._postponed_optimizer_plans.append(
+                partial(plan, lambda: self._plan_optimizer_by_parameter_names(node, owner, path))
+            )
         else:
             plan(lambda: objects.plan_other_object(owner))
 
@@ -280,8 +285,10 @@ class StateRestorer:
 
         return finish
 
-    def _match_optimizer(self, node: Any, optimizer: Any, path: Path) -> ObjectPlan:
-        """Plan an optimizer, whose parameters are looked up among the restored tensors."""
+    def _plan_optimizer_by_parameter_names(
+        self, node: Any, optimizer: Any, path: Path
+    ) -> ObjectPlan:
+        """Plan to restore an optimizer, finding its parameters among the restored tensors."""
         content = open_node(node)[1]
         parameters = node.get("parameters", [])
         saved = SavedOptimizer(
@@ -293,7 +300,7 @@ class StateRestorer:
 
         names = defaultdict[Any, set[str]](set)
         if parameters:
-            for target_path, tensor in self._targets:
+            for target_path, tensor in self._target_tensors:
                 names[identify_memory(tensor)].add(name_tensor(target_path))
             names.pop(None, None)
         return optimizers.plan_optimizer(optimizer, saved, names)
@@ -309,14 +316,14 @@ def _add_note_to_errors(note: str) -> Iterator[None]:
         raise
 
 
-def _describe_kind(kind: str, content: Any) -> str:
+def _describe_node_kind(kind: str, content: Any) -> str:
     """Name the kind of a node for a message."""
     if kind:
         return kind
     return "None" if content is None else type(content).__name__
 
 
-def _refuse_other_kind(kind: str, content: Any, target: Any, path: Path) -> None:
+def _refuse_kind_mismatch(kind: str, content: Any, target: Any, path: Path) -> None:
     """Refuse to replace tensors or objects by a value of another kind."""
     if kind in DICTS:
         fits = isinstance(target, Mapping)
@@ -325,12 +332,12 @@ def _refuse_other_kind(kind: str, content: Any, target: Any, path: Path) -> None
     if not fits and kind != "deque" and _holds_weights(target):
         own_kind = "dict" if isinstance(target, Template) else type(target).__name__
         raise MisfitError(
-            f"{format_path(path)} was saved as {_describe_kind(kind, content)}, "
+            f"{format_path(path)} was saved as {_describe_node_kind(kind, content)}, "
             f"but is a {own_kind} here"
         )
 
 
-def _refuse_subclass(target: Any, path: Path) -> None:
+def _refuse_tensor_subclass_target(target: Any, path: Path) -> None:
     if list_parts(target) is not None:
         raise MisfitError(
             f"{format_path(path)} was saved as a plain tensor, "
@@ -339,7 +346,7 @@ def _refuse_subclass(target: Any, path: Path) -> None:
         )
 
 
-def _refuse_missing(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> None:
+def _refuse_missing_keys(keys: list[Any], saved: Mapping[Any, Any], path: Path) -> None:
     if keys:
         raise MisfitError(
             f"{format_path(path)} was saved without {join_names(list(map(repr, keys)), 5)}; "
@@ -361,7 +368,7 @@ def _replace_items(into: list[Any], items: list[Any]) -> list[Any]:
     return into
 
 
-def _refill(into: deque[Any], items: Finish) -> deque[Any]:
+def _refill_deque(into: deque[Any], items: Finish) -> deque[Any]:
     # The old items leave the GPU before the new ones arrive.
     into.clear()
     into.extend(items())

@@ -15,7 +15,7 @@ Generations = Mapping[int, int | None]
 
 
 def choose_generation(step: int, generations: Generations) -> int:
-    """Return the lowest generation that puts a new save of `step` after all that exist."""
+    """Return the lowest generation that sorts a new save of `step` after all existing saves."""
     if not generations:
         return 0
     last_generation, last_step = max(
@@ -32,9 +32,10 @@ def choose_expired(
     keep_last_n: int,
     is_good: Callable[[int], bool] = lambda step: True,
 ) -> list[int]:
-    """Return the steps to remove, now that `saved_step` is committed.
+    """Return the steps to remove for `keep_last_n`, now that `saved_step` is committed.
 
-    Only steps that are good count. A bad one goes when it is older than all that count.
+    Only steps that pass `is_good` count toward the limit. Any other step is removed once it is
+    older than all that count.
     """
     if len(generations) <= keep_last_n:
         return []

@@ -33,9 +33,11 @@ _DTYPE_NAMES = {
     torch.uint8: "U8",
     torch.bool: "BOOL",
 }
-_ONLY_SHARD = "model.safetensors"
+_SINGLE_SHARD_FILE_NAME = "model.safetensors"
 _INDEX_FILE_NAME = "model.safetensors.index.json"
-_WEIGHT_FILES = re.compile(r"model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json")
+_WEIGHT_FILE_PATTERN = re.compile(
+    r"model(-\d{5}-of-\d{5})?\.safetensors|model\.safetensors\.index\.json"
+)
 
 
 class LazyTensor(NamedTuple):
@@ -93,7 +95,7 @@ def write_folder(tensors: Mapping[str, LazyTensor], folder: str, max_shard_bytes
                 write_file(shard, file)
 
         # from_pretrained would prefer an old single file to the index, and mix old and new shards.
-        for name in filter(_WEIGHT_FILES.fullmatch, os.listdir(folder)):
+        for name in filter(_WEIGHT_FILE_PATTERN.fullmatch, os.listdir(folder)):
             os.unlink(os.path.join(folder, name))
 
 
@@ -110,7 +112,7 @@ def _split_into_shards(
         shards[-1][name] = tensor
         size += tensor.nbytes
     if len(shards) == 1:
-        return {_ONLY_SHARD: shards[0]}
+        return {_SINGLE_SHARD_FILE_NAME: shards[0]}
     return {
         f"model-{number:05}-of-{len(shards):05}.safetensors": shard
         for number, shard in enumerate(shards, 1)

@@ -19,7 +19,7 @@ from runtime.checkpoint.index import INDEX, Leaf, Path, walk
 from runtime.errors import CheckpointError
 from runtime.storage.store import Store
 
-_INDEX_READERS = 8
+_INDEX_READER_THREADS = 8
 
 
 class _IndexOutline(NamedTuple):
@@ -41,8 +41,8 @@ class SavedStep:
         self.blobs = BlobReader(store, manifest)
         self.ranks: list[Mapping[str, str]] = manifest["ranks"]
         """For each rank that saved, the ids of its blobs by name."""
-        self._outlines: dict[str, _IndexOutline] = {}
-        self._digests: dict[tuple[str, int, int], bytes] = {}
+        self._index_outlines: dict[str, _IndexOutline] = {}
+        self._chunk_digests: dict[tuple[str, int, int], bytes] = {}
 
     def find_fault(self) -> str | None:
         """Describe a tensor whose chunks do not cover it exactly once, from the indexes alone."""
@@ -72,7 +72,7 @@ class SavedStep:
         return by_path
 
     def list_copies(self, path: Path, ranks: set[int] | None = None) -> list[SavedTensor]:
-        """Return all copies that were saved at a path, by all ranks or by `ranks`."""
+        """Return the copies of the tensor at `path` that all ranks, or `ranks`, have saved."""
         holdings = self._holdings.get(path, [])
         if ranks is not None:
             holdings = [holding for holding in holdings if holding.rank in ranks]
@@ -102,22 +102,22 @@ class SavedStep:
 
     def find_optimizer_ranks(self, path: Path, parameters: Any) -> set[int]:
         """Return the ranks whose optimizer at `path` was saved for parameters of these names."""
-        self._read_outlines(range(len(self.ranks)))
+        self._read_index_outlines(range(len(self.ranks)))
         return {
             rank
             for rank, ids in enumerate(self.ranks)
-            if self._outlines[ids[INDEX]].parameters.get(path) == parameters
+            if self._index_outlines[ids[INDEX]].parameters.get(path) == parameters
         }
 
     def find_ranks_with(self, paths: set[Path]) -> list[int]:
         """Return the ranks that have saved tensors at all of `paths`."""
-        self._read_outlines(range(len(self.ranks)))
+        self._read_index_outlines(range(len(self.ranks)))
         return [rank for rank in range(len(self.ranks)) if paths <= self.list_paths(rank)]
 
     def list_positions(self, path: Path) -> list[Any]:
         """Return the nodes of all ranks that have saved a position in a dataset at `path`."""
-        self._read_outlines(range(len(self.ranks)))
-        by_rank = [self._outlines[ids[INDEX]].positions for ids in self.ranks]
+        self._read_index_outlines(range(len(self.ranks)))
+        by_rank = [self._index_outlines[ids[INDEX]].positions for ids in self.ranks]
         return [saved[path] for saved in by_rank if path in saved]
 
     def read_index(self, rank: int) -> Any:
@@ -126,8 +126,8 @@ class SavedStep:
 
     def list_paths(self, rank: int) -> set[Path]:
         """Return the paths of one rank's tensors."""
-        self._read_outlines([rank])
-        return set(self._outlines[self.ranks[rank][INDEX]].tensors)
+        self._read_index_outlines([rank])
+        return set(self._index_outlines[self.ranks[rank][INDEX]].tensors)
 
     @cached_property
     def _holdings(self) -> dict[Path, list[Holding]]:
@@ -135,20 +135,22 @@ class SavedStep:
 
     def _collect_holdings(self, ranks: Iterable[int]) -> dict[Path, list[Holding]]:
         ranks = list(ranks)
-        self._read_outlines(ranks)
+        self._read_index_outlines(ranks)
         holdings = defaultdict[Path, list[Holding]](list)
         for rank in ranks:
             ids = self.ranks[rank]
-            for path, leaf in self._outlines[ids[INDEX]].tensors.items():
+            for path, leaf in self._index_outlines[ids[INDEX]].tensors.items():
                 holdings[path].append(Holding(rank, leaf, ids))
         return dict(holdings)
 
-    def _read_outlines(self, ranks: Iterable[int]) -> None:
+    def _read_index_outlines(self, ranks: Iterable[int]) -> None:
         """Read the indexes of `ranks`, in parallel, unless they have been read before."""
-        unread = list({self.ranks[rank][INDEX] for rank in ranks} - self._outlines.keys())
+        unread = list({self.ranks[rank][INDEX] for rank in ranks} - self._index_outlines.keys())
         if not unread:
             return
-        texts = map_on_threads(self.blobs.read_whole, unread, min(_INDEX_READERS, len(unread)))
+        texts = map_on_threads(
+            self.blobs.read_whole, unread, min(_INDEX_READER_THREADS, len(unread))
+        )
         for blob, text in zip(unread, texts, strict=True):
             outline = _IndexOutline({}, {}, {})
             for path, node in walk(json.loads(text)):
@@ -158,25 +160,25 @@ class SavedStep:
                     outline.parameters[path] = node["parameters"]
                 elif positions.is_position(node):
                     outline.positions[path] = node
-            self._outlines[blob] = outline
+            self._index_outlines[blob] = outline
 
     def _hash_chunk(self, chunk: TensorChunk, dtype: str) -> bytes:
         """Return a digest of a chunk's bytes. They are read only once."""
         end = chunk.at + chunk.box.size * _get_element_size(dtype)
         key = (chunk.blob, chunk.at, end)
-        if key not in self._digests:
+        if key not in self._chunk_digests:
             digest = sha256()
             self.blobs.fetch(blobs.cut_into_ranges(chunk.blob, chunk.at, end, digest.update))
-            self._digests[key] = digest.digest()
-        return self._digests[key]
+            self._chunk_digests[key] = digest.digest()
+        return self._chunk_digests[key]
 
 
 def select_chunks(chunks: Iterable[TensorChunk], boxes: list[Box]) -> list[TensorChunk]:
-    """Return the chunks that reach into any of `boxes`."""
+    """Return the saved chunks of a tensor that overlap any of the regions in `boxes`."""
     return [chunk for chunk in chunks if any(chunk.box.intersect(box) for box in boxes)]
 
 
 def _get_element_size(dtype: str) -> int:
-    """Return the size of an element. torch's names have it in bits; those without have one byte."""
+    """Return the bytes of one element of a dtype, from the bits in its name, or else 1."""
     bits = re.search(r"\d+", dtype)
     return max(1, int(bits[0]) // 8) if bits else 1

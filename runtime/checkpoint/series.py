@@ -77,7 +77,9 @@ class Series:
     def list_steps(self) -> list[int]:
         """Return the steps that `fetch` can load, in ascending order."""
         with self._use_store("list", None):
-            return sorted({file.step for file in self._list_files() if self._is_visible(file)})
+            return sorted(
+                {file.step for file in self._list_files() if self._may_this_rank_load(file)}
+            )
 
     def commit(self, step: int, data: memoryview) -> CommitResult:
         """Make `data` the content of `step`, durably.
@@ -88,28 +90,30 @@ class Series:
         with self._use_store("save", file):
             self._folder.create()
             self.open_store(claim=True)
-            if self._has_rank_zero_saved(file, data):
+            if self._has_rank_zero_saved_same_bytes(file, data):
                 with self._folder.lock():
                     self._remove_own_files(step)
-                    return CommitResult(0, self._clean_up(step))
+                    return CommitResult(0, self._clean_up_after_commit(step))
 
             digest = hashlib.sha256()
-            parts = _hash_in_passing(compress(data, self._compression), digest.update)
+            parts = _hash_while_yielding(compress(data, self._compression), digest.update)
             generation = self._choose_generation(step)
             # The slow write comes before the lock, which is held only for the renames.
             with self._folder.stage(file.name, parts, len(data)) as staged, self._folder.lock():
-                stored_bytes = self._publish(file, staged, digest.hexdigest(), generation)
-                return CommitResult(stored_bytes, self._clean_up(step))
+                stored_bytes = self._publish_with_digest(
+                    file, staged, digest.hexdigest(), generation
+                )
+                return CommitResult(stored_bytes, self._clean_up_after_commit(step))
 
     def fetch(self, step: int) -> bytes:
         """Return the bytes of `step`: this rank's own if it has any, and otherwise rank 0's."""
         with self._use_store("load", CheckpointFile(step, self._rank)):
-            file = self._choose_file(step)
+            file = self._choose_file_to_load(step)
         with self._use_store("load", file):
             try:
-                stored = self._read_checked(file)
+                stored = self._read_verified_file(file)
             except FileNotFoundError:  # Another process has deleted it since it was listed.
-                raise self._make_missing_error(step) from None
+                raise self._make_missing_step_error(step) from None
             return _decompress_file(file, stored)
 
     def verify(self, step: int) -> bool:
@@ -117,20 +121,20 @@ class Series:
         with self._use_store("verify", CheckpointFile(step, self._rank)):
             files = self._list_step_files(step)
             if not files:
-                raise self._make_missing_error(step)
+                raise self._make_missing_step_error(step)
             for file in files:
-                _decompress_file(file, self._read_checked(file))
+                _decompress_file(file, self._read_verified_file(file))
             return all(self._read_digests(file) for file in files)
 
     def delete(self, step: int) -> None:
         """Remove `step`. Rank 0 removes the files of all ranks, and another rank only its own."""
         with self._use_store("delete", CheckpointFile(step, self._rank)):
             if not self._list_step_files(step):
-                raise self._make_missing_error(step)
+                raise self._make_missing_step_error(step)
             with self._folder.lock():
                 for file in self._list_step_files(step):
                     if self._rank in (0, file.rank):
-                        self._remove(file)
+                        self._remove_file_and_digest(file)
                 self._folder.sync()
 
     # Reading the folder
@@ -142,15 +146,15 @@ class Series:
     def _list_step_files(self, step: int) -> list[CheckpointFile]:
         return [file for file in self._list_files() if file.step == step]
 
-    def _is_visible(self, file: CheckpointFile) -> bool:
+    def _may_this_rank_load(self, file: CheckpointFile) -> bool:
         """Return whether this rank may load a file: its own, or rank 0's."""
         return file.rank in (0, self._rank)
 
-    def _choose_file(self, step: int) -> CheckpointFile:
-        """Choose the file to load: this rank's before rank 0's, and the last compression saved."""
-        files = [file for file in self._list_step_files(step) if self._is_visible(file)]
+    def _choose_file_to_load(self, step: int) -> CheckpointFile:
+        """Choose a step's file to load, preferring this rank's to rank 0's, and then the newest."""
+        files = [file for file in self._list_step_files(step) if self._may_this_rank_load(file)]
         if not files:
-            raise self._make_missing_error(step)
+            raise self._make_missing_step_error(step)
         return max(files, key=lambda file: (file.rank, self._read_commit_time(file)))
 
     def _read_commit_time(self, file: CheckpointFile) -> float:
@@ -175,7 +179,7 @@ class Series:
             except OSError:
                 return b""  # An old file that cannot be read must not fail a new save.
 
-        files = [file for file in self._list_files() if self._is_visible(file)]
+        files = [file for file in self._list_files() if self._may_this_rank_load(file)]
         texts = map_small_reads(self._folder, read_digest_file, files)
         return {
             file: read_generation(text)
@@ -194,7 +198,7 @@ class Series:
         latest = max((generation or 0 for generation in by_file.values()), default=0)
         return max(latest, retention.choose_generation(step, own_by_step))
 
-    def _read_checked(self, file: CheckpointFile) -> bytes:
+    def _read_verified_file(self, file: CheckpointFile) -> bytes:
         """Return the bytes of a file, or raise `CheckpointCorrupt` unless they match its digest."""
         stored = self._folder.read(file.name)
         if self._matches_digest(file, stored):
@@ -221,16 +225,16 @@ class Series:
     def _hash_file(self, file: CheckpointFile) -> str:
         return hashlib.sha256(self._folder.read(file.name)).hexdigest()
 
-    def _has_rank_zero_saved(self, file: CheckpointFile, data: memoryview) -> bool:
+    def _has_rank_zero_saved_same_bytes(self, file: CheckpointFile, data: memoryview) -> bool:
         """Return whether rank 0 has saved these bytes already, without writing them."""
         if file.rank == 0 or not self._read_digests(file._replace(rank=0)):
             return False
         digest = hashlib.sha256()
         for part in compress(data, self._compression):
             digest.update(part)
-        return self._equals_rank_zero(file, digest.hexdigest())
+        return self._has_same_digest_as_rank_zero(file, digest.hexdigest())
 
-    def _equals_rank_zero(self, file: CheckpointFile, digest: str) -> bool:
+    def _has_same_digest_as_rank_zero(self, file: CheckpointFile, digest: str) -> bool:
         """Return whether the file of another rank would have the same digest as rank 0's."""
         if file.rank == 0:
             return False
@@ -241,12 +245,12 @@ class Series:
 
     # Changing the folder. The caller holds its lock.
 
-    def _publish(
+    def _publish_with_digest(
         self, file: CheckpointFile, staged: StagedFile, digest: str, generation: int
     ) -> int:
         """Publish a staged file with its digest, and return the number of bytes stored."""
         # Rank 0 may have committed the same bytes while these were written.
-        if self._equals_rank_zero(file, digest):
+        if self._has_same_digest_as_rank_zero(file, digest):
             self._remove_own_files(file.step)
             return 0
 
@@ -263,7 +267,7 @@ class Series:
             if not old_digests:
                 # The file may have its name, though not durably. A failed save must not be seen.
                 with suppress(OSError):
-                    self._remove(file)
+                    self._remove_file_and_digest(file)
             raise
 
         with warn_if_cleanup_fails(self._folder):
@@ -273,7 +277,7 @@ class Series:
                 return staged.size
             if old_digests or was_overtaken:
                 allow_digests(digest)
-            self._remove_superseded(file, digest)
+            self._remove_superseded_files(file, digest)
         return staged.size
 
     def _find_current_digests(self, file: CheckpointFile) -> tuple[str, ...]:
@@ -282,7 +286,7 @@ class Series:
             return ()
         return self._read_digests(file) or (self._hash_file(file),)
 
-    def _remove_superseded(self, file: CheckpointFile, digest: str) -> None:
+    def _remove_superseded_files(self, file: CheckpointFile, digest: str) -> None:
         """Remove the files of the same step that a new file makes needless.
 
         These are the same rank's files in another compression and, for rank 0, the files of other
@@ -296,40 +300,40 @@ class Series:
                 continue  # A user has put it there.
             is_duplicate = file.rank == 0 and other_digests == (digest,)
             if other.rank == file.rank or is_duplicate:
-                self._remove(other)
+                self._remove_file_and_digest(other)
 
     def _remove_own_files(self, step: int) -> None:
         for file in self._list_step_files(step):
             if file.rank == self._rank:
-                self._remove(file)
+                self._remove_file_and_digest(file)
 
-    def _remove(self, file: CheckpointFile) -> None:
+    def _remove_file_and_digest(self, file: CheckpointFile) -> None:
         # The checkpoint goes first: without its digest it would be loaded unchecked.
         self._folder.remove(file.name)
         self._folder.remove(file.digest_name)
 
-    def _clean_up(self, committed_step: int) -> list[int]:
+    def _clean_up_after_commit(self, committed_step: int) -> list[int]:
         """Remove expired steps and leftovers after a commit, and return the expired steps."""
         expired: list[int] = []
         with warn_if_cleanup_fails(self._folder):
-            expired = self._expire(committed_step)
+            expired = self._remove_expired_steps(committed_step)
             names = set(self._folder.list_files())
             for name in names:
                 checkpoint_name = name.removesuffix(DIGEST_SUFFIX)
                 if checkpoint_name not in names and parse_file_name(checkpoint_name):
-                    self._remove_lone_digest(checkpoint_name, committed_step)
-            self._folder.sweep(self._is_own_name)
+                    self._remove_orphaned_digest(checkpoint_name, committed_step)
+            self._folder.sweep(self._is_file_of_this_rank)
         return expired
 
-    def _is_own_name(self, name: str) -> bool:
+    def _is_file_of_this_rank(self, name: str) -> bool:
         file = parse_file_name(name)
         return file is not None and file.rank == self._rank
 
-    def _remove_lone_digest(self, checkpoint_name: str, committed_step: int) -> None:
-        """Remove a digest, unless another rank may be just about to publish its checkpoint."""
+    def _remove_orphaned_digest(self, checkpoint_name: str, committed_step: int) -> None:
+        """Remove a digest without a checkpoint, unless another rank may soon publish that file."""
         digest_name = checkpoint_name + DIGEST_SUFFIX
         with suppress(FileNotFoundError):
-            if self._is_own_name(checkpoint_name):
+            if self._is_file_of_this_rank(checkpoint_name):
                 self._folder.remove(digest_name)
                 return
             # The step that was just committed tells the time by the store's own clock.
@@ -339,7 +343,7 @@ class Series:
             if is_old(self._folder.stat(digest_name).modified_s, now_s):
                 self._folder.remove(digest_name)
 
-    def _expire(self, step: int) -> list[int]:
+    def _remove_expired_steps(self, step: int) -> list[int]:
         """Remove this rank's files of the steps that need not stay, and return those steps."""
         if self._keep_last_n is None:
             return []
@@ -351,7 +355,7 @@ class Series:
 
         own_files = [file for file in by_file if file.rank == self._rank and file.step in expired]
         for file in own_files:
-            self._remove(file)
+            self._remove_file_and_digest(file)
         return sorted({file.step for file in own_files})
 
     # Errors
@@ -364,10 +368,10 @@ class Series:
             yield
         except OSError as error:
             if isinstance(error, FileNotFoundError) and error.errno is None:
-                raise  # It comes from `_make_missing_error`, not from the store.
+                raise  # It comes from `_make_missing_step_error`, not from the store.
             raise self._make_storage_error(verb, file, error) from error
 
-    def _make_missing_error(self, step: int) -> FileNotFoundError:
+    def _make_missing_step_error(self, step: int) -> FileNotFoundError:
         return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}")
 
     def _make_storage_error(
@@ -397,7 +401,7 @@ def _decompress_file(file: CheckpointFile, stored: bytes) -> bytes:
         ) from error
 
 
-def _hash_in_passing(
+def _hash_while_yielding(
     parts: Iterator[bytes | memoryview], update: Callable[[bytes | memoryview], None]
 ) -> Iterator[bytes | memoryview]:
     """Yield `parts`, and give each to the `update` of a digest first."""

@@ -34,8 +34,8 @@ from runtime.errors import MisuseError
 
 LARGE_BYTES = 64 << 10
 """The size from which a tensor or a run of bytes counts as large."""
-_ALIGNMENT = 64
-_MAX_GROUPS = 16
+_ALIGNMENT_BYTES = 64
+_MAX_KEYS_WITH_OWN_BLOBS = 16
 """The most top-level keys that get blobs of their own.
 
 A state with more keys is one group, or the manifest would grow with ranks × tensors.
@@ -89,13 +89,13 @@ class Snapshot:
     """
 
     def __init__(self, state: Any, prefix: str = "") -> None:
-        self._prefix = prefix
-        self._groups_by_key = isinstance(state, Mapping) and len(state) <= _MAX_GROUPS
+        self._blob_name_prefix = prefix
+        self._groups_by_key = isinstance(state, Mapping) and len(state) <= _MAX_KEYS_WITH_OWN_BLOBS
         self._blob_sizes = Counter[str]()
-        self._copies: list[_Copy] = []
+        self._planned_copies: list[_Copy] = []
         self._places_by_memory: dict[tuple[Any, ...], dict[str, Any]] = {}
         """The place of each copy, by a key that is equal for views of the same memory."""
-        self._replications: dict[tuple[Any, ...], int] = {}
+        self._replication_numbers: dict[tuple[Any, ...], int] = {}
         """A number for each way in which the state's DTensors are replicated."""
         self._tensors: list[tuple[Path, Any]] = []
         """The tensors outside of optimizers, among which these find their parameters."""
@@ -105,13 +105,13 @@ class Snapshot:
         """The path of the first tensor of which this rank has only a part."""
 
         try:
-            self.tree = self._encode(state, ())
+            self.tree = self._encode_value(state, ())
             """The root node of the index (`index.py`)."""
         except RecursionError:
             raise MisuseError("the state contains itself, or is nested too deeply") from None
-        self._name_parameters()
+        self._record_optimizer_parameter_names()
         index = json.dumps(self.tree, separators=(",", ":")).encode()
-        self._assign_place(prefix + INDEX, np.frombuffer(index, np.uint8))
+        self._assign_blob_offset(prefix + INDEX, np.frombuffer(index, np.uint8))
 
         # Now that their sizes are known, lay the blobs out one after the other.
         self.blobs: dict[str, tuple[int, int]] = {}
@@ -121,7 +121,7 @@ class Snapshot:
         for name, data_size in self._blob_sizes.items():
             stored_size = compute_stored_size(data_size)
             self.blobs[name] = (self.size, stored_size)
-            self.size = _align(self.size + stored_size)
+            self.size = _round_up_to_alignment(self.size + stored_size)
 
         devices = dict.fromkeys(tensor.device for tensor in self._list_source_tensors())
         self.gpus = [device for device in devices if device.type == "cuda"]
@@ -137,7 +137,7 @@ class Snapshot:
         """
         self._wait_for_offloading()
         try:
-            for blob, offset, source in self._copies:
+            for blob, offset, source in self._planned_copies:
                 blob_start, _ = self.blobs[blob]
                 start = blob_start + offset
                 end = start + source.nbytes
@@ -149,7 +149,7 @@ class Snapshot:
                 else:
                     _copy_tensor(source, memory[start:end], pinned)
                 # What an earlier save left in the padding would make equal blobs differ.
-                memory[end : _align(end)] = bytes(-end % _ALIGNMENT)
+                memory[end : _round_up_to_alignment(end)] = bytes(-end % _ALIGNMENT_BYTES)
         finally:
             # Also after an error: the memory must not be freed while a GPU writes to it.
             if pinned:
@@ -169,9 +169,9 @@ class Snapshot:
                 sys.modules["torch"].cuda.current_stream(device).synchronize()
 
     def _list_source_tensors(self) -> list[Any]:
-        return [copy.source for copy in self._copies if is_tensor(copy.source)]
+        return [copy.source for copy in self._planned_copies if is_tensor(copy.source)]
 
-    def _encode(self, value: Any, path: Path) -> Any:
+    def _encode_value(self, value: Any, path: Path) -> Any:
         """Return the node of the index for a value, and assign places to the tensors in it."""
         # numpy's scalars come first, since some are subclasses of Python's numbers.
         if isinstance(value, np.ndarray | np.generic) and not isinstance(value, str):
@@ -193,7 +193,7 @@ class Snapshot:
             return self._encode_object(owner, path)
         if isinstance(value, Mapping):
             pairs = [
-                [self._encode_key(key, path), self._encode(item, (*path, key))]
+                [self._encode_key(key, path), self._encode_value(item, (*path, key))]
                 for key, item in value.items()
             ]
             return {_get_dict_kind(value): pairs} | _encode_versions(value)
@@ -201,7 +201,9 @@ class Snapshot:
             # Sorting makes equal sets give equal bytes in every process.
             return {"set": sorted((self._encode_key(item, path) for item in value), key=repr)}
         if isinstance(value, Sequence):
-            items = [self._encode(item, (*path, position)) for position, item in enumerate(value)]
+            items = [
+                self._encode_value(item, (*path, position)) for position, item in enumerate(value)
+            ]
             if isinstance(value, deque):
                 return {"deque": items, "maxlen": value.maxlen}
             return {"tuple": items} if isinstance(value, tuple) else items
@@ -214,12 +216,12 @@ class Snapshot:
             entries = OrderedDict(
                 (strip_compile_prefix(name), item) for name, item in state.items()
             )
-            return self._encode(entries, path) | _encode_versions(state)
+            return self._encode_value(entries, path) | _encode_versions(state)
         if not (is_torch_instance(owner, "Optimizer") and isinstance(state, Mapping)):
-            return self._encode(state, path)
+            return self._encode_value(state, path)
 
         known_count = len(self._tensors)
-        node = self._encode(state, path)
+        node = self._encode_value(state, path)
         for inner_path, tensor in self._tensors[known_count:]:
             if list_parts(tensor) is not None:
                 raise MisuseError(
@@ -232,7 +234,7 @@ class Snapshot:
         self._optimizers.append((owner, node))
         return node
 
-    def _name_parameters(self) -> None:
+    def _record_optimizer_parameter_names(self) -> None:
         """Record in each optimizer's node where its parameters lie in the state."""
         if not self._optimizers:
             return
@@ -260,7 +262,7 @@ class Snapshot:
             subclass_parts = list_parts(value)
             if subclass_parts is not None:
                 inner_tensors, context = subclass_parts
-                node: dict[str, Any] = self._encode(inner_tensors, path)
+                node: dict[str, Any] = self._encode_value(inner_tensors, path)
                 return node | {"subclass": type(value).__name__, "context": context}
             shard = shard_of(value, path)
         dtype = str(shard.local.dtype).removeprefix("torch.")
@@ -278,7 +280,7 @@ class Snapshot:
             )
         if isinstance(key, np.generic):
             key = key.item()
-        return self._encode(key, path)
+        return self._encode_value(key, path)
 
     def _encode_array(self, value: Any, path: Path, kind: str) -> dict[str, Any]:
         if value.dtype.kind in "OVT" or hasattr(value, "mask"):
@@ -290,7 +292,7 @@ class Snapshot:
         return self._encode_leaf(kind, value.dtype.str, LocalShard.whole(value), path)
 
     def _encode_leaf(self, kind: str, dtype: str, shard: LocalShard, path: Path) -> dict[str, Any]:
-        """Assign a place to each box of a shard, and return the node that lists them as chunks."""
+        """Reserve blob space for each part of a shard, and return an index node listing them."""
         is_whole = list(shard.local.shape) == shard.shape
         if not is_whole and self.first_partial_tensor is None and 0 not in shard.shape:
             self.first_partial_tensor = path
@@ -304,7 +306,7 @@ class Snapshot:
                 memory = (view.device, view.data_ptr(), dtype, *layout)
             if memory not in self._places_by_memory:
                 blob = self._choose_blob(shard, is_whole, path)
-                self._places_by_memory[memory] = self._assign_place(blob, view)
+                self._places_by_memory[memory] = self._assign_blob_offset(blob, view)
             place = self._places_by_memory[memory]
             chunks.append({**place, "offset": list(box.offset), "shape": list(box.shape)})
 
@@ -314,21 +316,26 @@ class Snapshot:
         return {kind: leaf}
 
     def _choose_blob(self, shard: LocalShard, is_whole: bool, path: Path) -> str:
-        """Name a blob for the tensors that tend to be equal on the same ranks as this one."""
+        """Return the name of the blob for a tensor.
+
+        Tensors that tend to be equal on the same ranks share a blob.
+        """
         if shard.mesh is None and is_whole:
             category = "large" if shard.local.nbytes >= LARGE_BYTES else "small"
         else:
             replication = (shard.mesh, *(dim is None for dim in shard.split))
-            number = self._replications.setdefault(replication, len(self._replications))
+            number = self._replication_numbers.setdefault(
+                replication, len(self._replication_numbers)
+            )
             category = f"shards {number}"
         group = ascii(path[0]) if self._groups_by_key else ""
-        return f"{self._prefix}{group} {category}".strip()
+        return f"{self._blob_name_prefix}{group} {category}".strip()
 
-    def _assign_place(self, blob: str, source: Any) -> dict[str, Any]:
+    def _assign_blob_offset(self, blob: str, source: Any) -> dict[str, Any]:
         """Append a tensor or an array to a blob, and return its place as the index records it."""
-        offset = _align(self._blob_sizes[blob])
+        offset = _round_up_to_alignment(self._blob_sizes[blob])
         self._blob_sizes[blob] = offset + source.nbytes
-        self._copies.append(_Copy(blob, offset, source))
+        self._planned_copies.append(_Copy(blob, offset, source))
         return {"blob": blob, "at": offset}
 
 
@@ -370,7 +377,7 @@ def _encode_versions(state: Any) -> dict[str, Any]:
 
 
 def _encode_as_text(value: Any, path: Path) -> dict[str, str]:
-    """Encode a value that JSON lacks but that its text describes. Refuse any other."""
+    """Encode as text a value of a type that JSON lacks. Raise if the type is not supported."""
     if isinstance(value, PurePath):
         return {"path": str(value)}
     kind = type(value)
@@ -384,6 +391,6 @@ def _encode_as_text(value: Any, path: Path) -> dict[str, str]:
     )
 
 
-def _align(size: int) -> int:
-    """Round a size up to a multiple of `_ALIGNMENT`."""
-    return size + -size % _ALIGNMENT
+def _round_up_to_alignment(size: int) -> int:
+    """Round a size up to a multiple of `_ALIGNMENT_BYTES`."""
+    return size + -size % _ALIGNMENT_BYTES

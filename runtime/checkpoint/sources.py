@@ -19,17 +19,18 @@ from runtime.checkpoint.tensors import LocalShard
 
 
 class ChunkChooser:
-    """Chooses chunks of one step, for a rank that goes by the index of the saved rank `own`.
+    """Chooses which saved chunks a restoring rank reads for each tensor.
 
-    `layers` are the paths of the tensors in this rank's modules, which tell its pipeline stage.
+    The rank follows the index of the saved rank `own`. `layers` are the paths of the tensors in its
+    modules, which identify its pipeline stage.
     """
 
     def __init__(self, step: SavedStep, own: int, world: int, layers: set[Path]) -> None:
         self._step = step
-        self._layers = layers
+        self._layer_paths = layers
         self._index_rank = own
         self._world = world
-        self._is_same_world = world == len(step.ranks)
+        self._is_same_world_size = world == len(step.ranks)
         self._unsharded_blobs: dict[str, Path] = {}
         """The names of the blobs from which plain tensors are read, each with one tensor's path."""
         self._warnings: dict[str, str] = {}
@@ -62,13 +63,13 @@ class ChunkChooser:
 
         # With the layout that saved, a rank reads back what it wrote.
         is_same_mesh = is_new or leaf.get("mesh") in (None, shard.mesh)
-        is_same_place = self._is_same_world and is_same_mesh
+        is_same_place = self._is_same_world_size and is_same_mesh
         if is_own_enough and (is_same_place or len(self._step.ranks) == 1):
             return own_chunks
 
         # Otherwise all chunks come from one copy, which must be whole.
         ranks = find_ranks() if find_ranks else None
-        copies = self._list_copies(leaf, path, ranks)
+        copies = self._list_candidate_copies(leaf, path, ranks)
         chosen = copies[0]
         flaw = chosen.find_flaw()
         if flaw is not None:
@@ -76,14 +77,16 @@ class ChunkChooser:
 
         # On the same ranks, the mesh says which stage this is.
         is_mesh_known = is_same_place and chosen.mesh is not None
-        other = self._find_different(chosen, copies, boxes, is_mesh_known)
+        other = self._find_differing_copy(chosen, copies, boxes, is_mesh_known)
         if other is not None:
             if shard.mesh is None:
-                is_likely_own = is_new or (self._is_same_world and chosen.mesh is not None)
+                is_likely_own = is_new or (self._is_same_world_size and chosen.mesh is not None)
             else:
                 is_same_shard = is_same_mesh and [chunk.box for chunk in own_chunks] == boxes
-                is_likely_own = is_same_shard and not _have_stages_moved(copies, self._world)
-            self._refuse_or_warn(chosen, other, is_likely_own)
+                is_likely_own = is_same_shard and not _have_pipeline_stages_moved(
+                    copies, self._world
+                )
+            self._refuse_or_warn_of_differing_copies(chosen, other, is_likely_own)
         return select_chunks(chosen.chunks, boxes)
 
     def list_split_dims(self, leaf: Leaf, path: Path) -> list[int] | None:
@@ -95,7 +98,7 @@ class ChunkChooser:
         is_whole = len(chunks) == 1 and list(chunks[0].box.shape) == leaf["shape"]
         if not leaf["shape"] or (is_whole and 1 not in leaf["shape"]):
             return None
-        copy = self._list_copies(leaf, path, None)[0]
+        copy = self._list_candidate_copies(leaf, path, None)[0]
         dims = set()
         for chunk in copy.chunks:
             for dim, length in enumerate(chunk.box.shape):
@@ -108,22 +111,27 @@ class ChunkChooser:
 
         Such boxes leave a gap in the tensor, so they cannot be mistaken for real ones.
         """
-        if "mesh" in leaf or not shard.interleaved or not self._is_same_world:
+        if "mesh" in leaf or not shard.interleaved or not self._is_same_world_size:
             return False
         as_one_box = Box(tuple(shard.offset), tuple(shard.local.shape))
         if [chunk.box for chunk in self._list_own_chunks(leaf)] != [as_one_box]:
             return False
-        return self._list_copies(leaf, path, None)[0].find_flaw() is not None
+        return self._list_candidate_copies(leaf, path, None)[0].find_flaw() is not None
 
     def list_warnings(self) -> list[str]:
         """Return warnings about what the ranks have saved and this rank does not get."""
-        if not self._is_same_world:
-            self._note_other_entries()
+        if not self._is_same_world_size:
+            self._note_tensors_of_other_ranks()
             self._note_manual_sharding()
         return list(self._warnings.values())
 
-    def _refuse_or_warn(self, chosen: SavedTensor, other: SavedTensor, is_likely_own: bool) -> None:
-        """Refuse to choose between two copies, unless the rank seems to have kept its stage."""
+    def _refuse_or_warn_of_differing_copies(
+        self, chosen: SavedTensor, other: SavedTensor, is_likely_own: bool
+    ) -> None:
+        """Raise because two saved copies of a tensor differ, and either could be meant.
+
+        Only warn if this rank seems to have kept its pipeline stage.
+        """
         difference = (
             f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as "
             f"{format_path(chosen.path)}"
@@ -138,20 +146,26 @@ class ChunkChooser:
             )
         self._warnings.setdefault("copies", f"{difference}. These are rank {chosen.ranks[0]}'s")
 
-    def _note_other_entries(self) -> None:
-        """Note tensors that the last rank saved and `own` did not, unless that is another stage."""
+    def _note_tensors_of_other_ranks(self) -> None:
+        """Prepare a warning of tensors that the last rank saved and this rank will not restore.
+
+        There is none if the last rank was in another pipeline stage.
+        """
         if self._step.ranks[-1][INDEX] == self._step.ranks[self._index_rank][INDEX]:
             return
         last_rank_paths = self._step.list_paths(-1)
         extra_paths = last_rank_paths - self._step.list_paths(self._index_rank)
-        if extra_paths and self._layers <= last_rank_paths:
+        if extra_paths and self._layer_paths <= last_rank_paths:
             self._warnings["entries"] = (
                 f"only rank {self._index_rank}'s entries are read; "
                 f"others have also {min(map(format_path, extra_paths))}"
             )
 
     def _note_manual_sharding(self) -> None:
-        """Note what the ranks held apart as plain tensors, which another number of them loses."""
+        """Prepare a warning of plain tensors that differed between the ranks that saved them.
+
+        A restore with another number of ranks loses some of these values.
+        """
         saved_by = self._step.ranks
         for name, path in self._unsharded_blobs.items():
             if name.endswith("large") and len({ids.get(name) for ids in saved_by}) > 1:
@@ -165,8 +179,10 @@ class ChunkChooser:
     def _list_own_chunks(self, leaf: Leaf) -> tuple[TensorChunk, ...]:
         return Holding(self._index_rank, leaf, self._step.ranks[self._index_rank]).list_chunks()
 
-    def _list_copies(self, leaf: Leaf, path: Path, ranks: set[int] | None) -> list[SavedTensor]:
-        """Return the copies that could be the tensor `leaf`; first the one with `own` in it."""
+    def _list_candidate_copies(
+        self, leaf: Leaf, path: Path, ranks: set[int] | None
+    ) -> list[SavedTensor]:
+        """Return the saved copies that could be the tensor `leaf`, with this rank's own first."""
         kind = (leaf["dtype"], tuple(leaf["shape"]))
         copies = [
             copy for copy in self._step.list_copies(path, ranks) if (copy.dtype, copy.shape) == kind
@@ -176,10 +192,10 @@ class ChunkChooser:
             key=lambda copy: (self._index_rank not in copy.ranks, copy.mesh != leaf.get("mesh")),
         )
 
-    def _find_different(
+    def _find_differing_copy(
         self, chosen: SavedTensor, copies: list[SavedTensor], boxes: list[Box], is_mesh_known: bool
     ) -> SavedTensor | None:
-        """Return a copy with other values in `boxes`; if possible, one of another mesh."""
+        """Return a saved copy whose values differ within `boxes`, preferably from another mesh."""
         for copy in sorted(copies, key=lambda copy: copy.mesh == chosen.mesh):
             if is_mesh_known and copy.mesh != chosen.mesh:
                 continue
@@ -188,7 +204,7 @@ class ChunkChooser:
         return None
 
 
-def _have_stages_moved(copies: list[SavedTensor], world: int) -> bool:
+def _have_pipeline_stages_moved(copies: list[SavedTensor], world: int) -> bool:
     """Return whether a job that has shrunk to `world` ranks must have given them other stages.
 
     All stages of a job have the same number of data-parallel replicas. If that would no longer

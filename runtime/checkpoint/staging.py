@@ -54,7 +54,7 @@ _SEND_TIMEOUT_S = 60.0
 
 
 class Stage:
-    """A point that a save reaches. `await` it, or call `result`.
+    """A milestone of a save, such as being durable. To wait for it, `await` it or call `result`.
 
     An error that is raised here is not raised again by the manager's `wait`.
     """
@@ -134,7 +134,7 @@ class Stager:
         """Wait until the last save has succeeded or failed."""
         # Another thread may start a save meanwhile.
         while self.last_save is not None and not self.last_save.ended.done():
-            self._wait_for(self.last_save)
+            self._wait_for_save(self.last_save)
 
     def save(
         self,
@@ -157,7 +157,7 @@ class Stager:
                 "or start them with peer-runtime launch. One rank that has the whole state (no "
                 "shards of FSDP2 or tensor parallelism) can save(..., alone=True)"
             )
-        order = self._make_order(snapshot, step, options, saver)
+        order = self._make_save_order(snapshot, step, options, saver)
         staged = SafeFuture[None]()
         durable = SafeFuture[None]()
 
@@ -165,14 +165,16 @@ class Stager:
             self.wait()
             order.steps_in_progress = list_steps_in_progress(self._path)
             try:
-                memory = self._take_memory(snapshot.size)
+                memory = self._reuse_or_allocate_memory(snapshot.size)
                 memory.fill(snapshot)
-                receive = _hand_over(order, saver, memory, resources)
+                receive = _hand_over_to_writer(order, saver, memory, resources)
             except OSError as error:
-                raise self._make_error(step, limits.explain(error)) from error
+                raise self._make_save_error(step, limits.explain(error)) from error
             # From here on the background thread owns the connection.
             connection = resources.pop_all()
-            follow = partial(self._follow_writer, step, receive, connection, memory, durable)
+            follow = partial(
+                self._handle_writer_reports, step, receive, connection, memory, durable
+            )
             ended = run_in_background(follow)
             self.last_save = _StartedSave(step, ended)
 
@@ -183,17 +185,17 @@ class Stager:
 
     @contextmanager
     def copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
-        """Copy a state into the kept memory, for a caller that writes it to the store itself."""
+        """Copy a state into the reused staging memory, for a caller that stores the copy itself."""
         with self._lock:
             self.wait()
-            memory = self._take_memory(snapshot.size)
+            memory = self._reuse_or_allocate_memory(snapshot.size)
             try:
                 memory.fill(snapshot)
                 yield memory.view
             finally:
-                self._keep_memory(memory)
+                self._keep_memory_for_next_save(memory)
 
-    def _wait_for(self, save: _StartedSave) -> None:
+    def _wait_for_save(self, save: _StartedSave) -> None:
         subject = f"step {save.step} to be saved to {self._path}"
         with waits.Wait(lambda: subject) as wait:
             if wait_for_any([save.ended], waits.WARN_AFTER_S):
@@ -206,7 +208,7 @@ class Stager:
                 wait.warn()
             wait_for_any([save.ended], None)
 
-    def _make_order(
+    def _make_save_order(
         self, snapshot: Snapshot, step: int, options: SaveOptions, saver: SaverIdentity
     ) -> SaveOrder:
         """Describe a save for its writer."""
@@ -233,7 +235,7 @@ class Stager:
             trainer_pid=os.getpid(),
         )
 
-    def _take_memory(self, size: int) -> StagingMemory:
+    def _reuse_or_allocate_memory(self, size: int) -> StagingMemory:
         """Take the memory of the last save if it is large enough, or else allocate new memory."""
         memory = self._memory
         self._memory = None
@@ -242,11 +244,11 @@ class Stager:
         del memory  # Otherwise the old and the new memory would have to fit side by side.
         return StagingMemory(size + _SPARE_BYTES, count_local_ranks())
 
-    def _keep_memory(self, memory: StagingMemory) -> None:
+    def _keep_memory_for_next_save(self, memory: StagingMemory) -> None:
         memory.map_pages()
         self._memory = memory
 
-    def _follow_writer(
+    def _handle_writer_reports(
         self,
         step: int,
         receive: Callable[[], SaveReport],
@@ -266,12 +268,12 @@ class Stager:
                         stored_bytes = report.size
                         durable.set_result(None)
                 report = receive()
-        self._keep_memory(memory)
+        self._keep_memory_for_next_save(memory)
         if report.error:
-            raise self._make_error(step, report.error)
+            raise self._make_save_error(step, report.error)
         return SaveResult(stored_bytes, report.expired)
 
-    def _make_error(self, step: int, reason: str) -> CheckpointError:
+    def _make_save_error(self, step: int, reason: str) -> CheckpointError:
         return CheckpointError(f"cannot save step {step} in {self._path}: {reason}", step)
 
 
@@ -296,7 +298,7 @@ def list_steps_in_progress(path: str) -> list[int]:
     return steps
 
 
-def _hand_over(
+def _hand_over_to_writer(
     order: SaveOrder, saver: SaverIdentity, memory: StagingMemory, resources: ExitStack
 ) -> Callable[[], SaveReport]:
     """Send the memory and the order to the agent, or to a new writer. Raise `OSError`.
@@ -311,7 +313,7 @@ def _hand_over(
         descriptors.send(connection, memory.fd, _SEND_TIMEOUT_S)
     else:
         pid, connection = start_writer(memory.fd, order.begin.path, os.getpid())
-        resources.callback(_reap, pid)
+        resources.callback(_reap_writer, pid)
         resources.enter_context(connection)
         connection.settimeout(None)
     connection.sendall(pack_line(order))
@@ -336,6 +338,6 @@ def _hand_over(
     return receive
 
 
-def _reap(pid: int) -> None:
+def _reap_writer(pid: int) -> None:
     with suppress(ChildProcessError):
         os.waitpid(pid, 0)

@@ -16,7 +16,7 @@ _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
 
 
 class LocalShard(NamedTuple):
-    """A plain tensor or an array that is the whole, or this rank's part, of one of `shape`."""
+    """This rank's part of a tensor or an array whose full shape is `shape`. It may be all of it."""
 
     local: Any
     offset: list[int]
@@ -102,7 +102,7 @@ def shard_of(tensor: Any, path: Path) -> LocalShard:
         offset=offset,
         shape=list(tensor.shape),
         interleaved=tiles if len(tiles) > 1 else (),
-        mesh=_label_mesh(tensor.device_mesh),
+        mesh=_make_mesh_label(tensor.device_mesh),
         split=split,
     )
 
@@ -169,7 +169,7 @@ def _unwrap_subclasses(tensor: Any) -> Any:
     return tensor
 
 
-def _label_mesh(mesh: Any) -> str:
+def _make_mesh_label(mesh: Any) -> str:
     """Return a short label that is equal for meshes of the same ranks."""
     label = _mesh_labels.get(mesh)
     if label is None:

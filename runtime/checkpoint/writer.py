@@ -57,13 +57,16 @@ from runtime.storage.store import Store, put
 
 
 class AskCommits(Protocol):
-    """A function that sends a request to the commits (`control/commits`) and returns the answer."""
+    """A function that sends a request to the commit state machine and returns the answer.
+
+    That state machine is in `control/commits`.
+    """
 
     def __call__(self, request: SaveRequest[AnswerT], /) -> AnswerT: ...
 
 
 def main() -> None:
-    """Write saves until one fails or the parent has no more."""
+    """Run the writer process: write saves until one fails or the parent sends no more."""
     parent = _ParentConnection(socket.socket(fileno=0))
     logging.getLogger("runtime").addHandler(_LogForwarder(parent))
     memory_fd: int | None = int(sys.argv[1])
@@ -119,7 +122,10 @@ class _ParentConnection:
         return None
 
     def ask(self, request: SaveRequest[AnswerT]) -> AnswerT:
-        """Ask the commits through the agent. Without an agent, answer that the save has failed."""
+        """Send a request to the commit state machine through the agent, and return the answer.
+
+        If the agent is gone, the answer is that the save has failed.
+        """
         self.send(request)
         request_class: type = type(request)
         answer = self.receive(find_answer_type(request_class))
@@ -142,7 +148,7 @@ class _LogForwarder(logging.Handler):
 
 
 class _LocalCommits:
-    """A private copy of the commits, for a save outside of a job. Its one rank never waits."""
+    """A commit state machine in this process, for a save by a single rank outside of a job."""
 
     def __init__(self, begin: BeginSave) -> None:
         self._commits = Commits()
@@ -160,7 +166,7 @@ class PartWriter:
     def __init__(self, order: SaveOrder, memory: memoryview, ask: AskCommits, store: Store) -> None:
         self._order = order
         self._memory = memory
-        self._ask = ask
+        self._ask_commits = ask
         self._store = store
         self._token = order.begin.token
         self._rank = order.begin.rank
@@ -171,33 +177,33 @@ class PartWriter:
     def run(self, report: Callable[[PartDurable], object]) -> SaveEnded:
         """Write this rank's part, `report` that, and return the outcome of the whole save."""
         try:
-            outcome = self._write(report)
+            outcome = self._write_until_outcome(report)
         except OSError as error:
             # After an OSError of the commit, the manifest may be there all the same.
-            outcome = self._fail(error.strerror or str(error), discard=False)
+            outcome = self._fail_save(error.strerror or str(error), discard=False)
         except CheckpointError as error:
-            outcome = self._fail(str(error), discard=True)
+            outcome = self._fail_save(str(error), discard=True)
         if outcome.discard and self._has_written:
             with suppress(OSError):  # The next save cleans up what is left.
                 self._store.open_subfolder(self._folder).remove_all()
         return SaveEnded(outcome.error, self._expired_count)
 
-    def _fail(self, reason: str, *, discard: bool) -> SaveOutcome:
-        """End the save for all ranks. `discard` says that no manifest can name its parts."""
+    def _fail_save(self, reason: str, *, discard: bool) -> SaveOutcome:
+        """Fail the save for all ranks. `discard` says that no manifest can refer to its parts."""
         if self._order.begin.world > 1:
             reason = f"rank {self._rank} on {socket.gethostname()}: {reason}"
-        answer = self._ask(ReportSaveFailed(self._token, self._rank, reason, discard))
+        answer = self._ask_commits(ReportSaveFailed(self._token, self._rank, reason, discard))
         if isinstance(answer, SaveOutcome):
             return answer
         # The save needs nothing more from this rank, and may still succeed.
-        return self._ask(GetSaveOutcome(self._token, self._rank))
+        return self._ask_commits(GetSaveOutcome(self._token, self._rank))
 
-    def _write(self, report: Callable[[PartDurable], object]) -> SaveOutcome:
-        """Go through the steps of a save, until the commits answer with its outcome."""
+    def _write_until_outcome(self, report: Callable[[PartDurable], object]) -> SaveOutcome:
+        """Do each stage of the save, until the commit state machine answers with the outcome."""
         self._prepare_store()
         blobs = self._offer_blobs()
         # The commits divide the writing, so that a blob which several ranks have is written once.
-        assignment = self._ask(GetShare(self._token, self._rank))
+        assignment = self._ask_commits(GetShare(self._token, self._rank))
         if isinstance(assignment, SaveOutcome):
             return assignment
 
@@ -210,10 +216,10 @@ class PartWriter:
         report(PartDurable(sum(map(len, share))))
 
         # Only the last rank to finish gets the manifest.
-        answer = self._ask(ReportWritten(self._token, self._rank))
+        answer = self._ask_commits(ReportWritten(self._token, self._rank))
         if isinstance(answer, WriteManifest):
-            return self._commit(answer.manifest)
-        return self._ask(GetSaveOutcome(self._token, self._rank))
+            return self._commit_step(answer.manifest)
+        return self._ask_commits(GetSaveOutcome(self._token, self._rank))
 
     def _prepare_store(self) -> None:
         """Go to the role's folder, and remove what a crash has left, which may fill the disk."""
@@ -222,10 +228,13 @@ class PartWriter:
         if self._rank == 0:
             # A store that does not answer is to fail the save now. Cleaning up would only warn.
             manifests.list_steps(self._store)
-            manifests.remove_orphaned_parts(self._store, self._is_over)
+            manifests.remove_orphaned_parts(self._store, self._is_nobody_saving_step)
 
     def _offer_blobs(self) -> dict[str, memoryview]:
-        """Hash this rank's blobs and offer them to the commits. Return their bytes by id."""
+        """Hash this rank's blobs, and offer their ids to the commit state machine.
+
+        Return the bytes of each blob by its id.
+        """
         bytes_by_id = {}
         offers = {}
         for name, (offset, size) in self._order.blobs.items():
@@ -233,11 +242,11 @@ class PartWriter:
             blob_id = seal(stored)
             bytes_by_id[blob_id] = stored
             offers[name] = OfferedBlob(blob_id, size)
-        self._ask(OfferBlobs(self._token, self._rank, offers, self._order.metadata))
+        self._ask_commits(OfferBlobs(self._token, self._rank, offers, self._order.metadata))
         return bytes_by_id
 
-    def _commit(self, draft: ManifestDraft) -> SaveOutcome:
-        """Write the manifest, and report that the step counts."""
+    def _commit_step(self, draft: ManifestDraft) -> SaveOutcome:
+        """Write the step's manifest, and report that the step is committed."""
         manifest = {
             "step": draft.step,
             "metadata": json.loads(draft.metadata),
@@ -253,11 +262,11 @@ class PartWriter:
             name=self._order.trainer_name,
             size=manifests.compute_part_sizes(manifest).total(),
         )
-        return self._ask(committed)
+        return self._ask_commits(committed)
 
-    def _is_over(self, step: int) -> bool:
+    def _is_nobody_saving_step(self, step: int) -> bool:
         """Return whether nobody else is saving that step. Return False if the master cannot say."""
-        answer = self._ask(ListOtherSteps(self._token, self._rank))
+        answer = self._ask_commits(ListOtherSteps(self._token, self._rank))
         if not isinstance(answer, OtherSteps):
             return False
         return step not in answer.steps and step not in self._order.steps_in_progress

@@ -28,11 +28,11 @@ class Balancer:
 
     def assign(self, items: list[CallPart], targets: list[list[int]]) -> list[CallPart]:
         """Return the items, each with the ranks of the target that is to get it."""
-        targets = self._keep_living(targets)
+        targets = self._select_living_targets(targets)
         loads = Counter({target[0]: len(self._caller.open_calls[target[0]]) for target in targets})
         parts = []
         for item in items:
-            target = self._choose(targets, loads)
+            target = self._choose_target(targets, loads)
             loads[target[0]] += 1
             parts.append(item._replace(ranks=target))
         return parts
@@ -55,7 +55,7 @@ class Balancer:
                 sent_count += 1
         return sent + self._caller.send(method, self.assign(items[sent_count:], targets))
 
-    def _choose(self, targets: list[list[int]], loads: Counter[int]) -> list[int]:
+    def _choose_target(self, targets: list[list[int]], loads: Counter[int]) -> list[int]:
         """Return the target for the next item. `loads` is by the first rank of each target."""
         if self._strategy == "random":
             # This leaves alone the generator that the program has seeded.
@@ -70,11 +70,13 @@ class Balancer:
     def _wait_for_answer_unless_idle(self, targets: list[list[int]]) -> None:
         """Wait for the next answer from any target, unless one of them has nothing to do."""
         open_calls = self._caller.open_calls
-        calls_by_target = [list(open_calls[target[0]]) for target in self._keep_living(targets)]
+        calls_by_target = [
+            list(open_calls[target[0]]) for target in self._select_living_targets(targets)
+        ]
         if all(calls_by_target):
             wait_for_any(list(itertools.chain(*calls_by_target)))
 
-    def _keep_living(self, targets: list[list[int]]) -> list[list[int]]:
+    def _select_living_targets(self, targets: list[list[int]]) -> list[list[int]]:
         """Return the targets without a dead rank. If none is left, return all, whose calls fail."""
         living = [target for target in targets if self._caller.dead_ranks.isdisjoint(target)]
         return living or targets

@@ -73,7 +73,7 @@ class BatchedDataDict(dict[str, Any]):
         without rows may lack columns.
         """
         tables = [split_into_columns(batch) for batch in batches]
-        keys = _find_shared_keys(tables)
+        keys = _find_common_columns(tables)
         pad_values = pad_value_dict or {}
         joiner = ColumnJoiner(pad_values)
         joined = cls()
@@ -229,8 +229,10 @@ class BatchedDataDict(dict[str, Any]):
         for plans in plans_by_shard:
             shard_rows = list(chain.from_iterable(chain.from_iterable(plans)))
             batch = self.select_indices(shard_rows)
-            batch.micro_batch_indices = [_list_bounds(plan) for plan in plans]
-            batch.micro_batch_lengths = [_list_lengths(plan, lengths, is_packed) for plan in plans]
+            batch.micro_batch_indices = [_list_micro_batch_bounds(plan) for plan in plans]
+            batch.micro_batch_lengths = [
+                _list_micro_batch_lengths(plan, lengths, is_packed) for plan in plans
+            ]
             batch._input_key = None if is_packed else settings["input_key"]
             shard_batches.append(batch)
             order += shard_rows
@@ -366,13 +368,15 @@ def _describe_row_counts(row_counts: Mapping[str, int | None]) -> str:
     return ", ".join(texts)
 
 
-def _list_bounds(plan: packing.MicroBatches) -> list[list[int]]:
+def _list_micro_batch_bounds(plan: packing.MicroBatches) -> list[list[int]]:
     """Return the start and end of each micro-batch, once their rows stand one after the other."""
     starts = accumulate(map(len, plan), initial=0)
     return [[start, end] for start, end in pairwise(starts)]
 
 
-def _list_lengths(plan: packing.MicroBatches, lengths: list[int], is_packed: bool) -> list[int]:
+def _list_micro_batch_lengths(
+    plan: packing.MicroBatches, lengths: list[int], is_packed: bool
+) -> list[int]:
     """Return the sequence length of each micro-batch: all its tokens, or its longest row."""
     combine = sum if is_packed else max
     return [combine(map(lengths.__getitem__, rows)) for rows in plan]
@@ -391,7 +395,7 @@ def _has_rows(table: Mapping[str, Any]) -> bool:
     return any(count_rows(column) != 0 for column in table.values())
 
 
-def _find_shared_keys(tables: Sequence[Mapping[str, Any]]) -> list[str]:
+def _find_common_columns(tables: Sequence[Mapping[str, Any]]) -> list[str]:
     """Return the columns of the batches that have rows, which must all have the same."""
     tables_with_rows = [table for table in tables if _has_rows(table)]
     require_same_columns(tables_with_rows)

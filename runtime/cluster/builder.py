@@ -9,7 +9,7 @@ from runtime.errors import MisuseError
 from runtime.job import Entry
 from runtime.plan import shipping
 
-_CLASS_PATH = re.compile(r"[\w.]+[.:][\w.]+")
+_CLASS_PATH_PATTERN = re.compile(r"[\w.]+[.:][\w.]+")
 """Matches "pkg.mod:Class" and "pkg.mod.Class"."""
 
 
@@ -22,12 +22,12 @@ class WorkerBuilder:
     def __init__(self, worker_class: Any, /, *args: Any, **kwargs: Any) -> None:
         self.args = args
         self.kwargs = kwargs
-        self.entry = _make_entry(worker_class)
+        self.entry = _make_class_reference(worker_class)
 
 
-def _make_entry(worker_class: Any) -> Entry:
+def _make_class_reference(worker_class: Any) -> Entry:
     """Return how a worker finds the class: by its path, or pickled if it has none."""
-    if isinstance(worker_class, str) and _CLASS_PATH.fullmatch(worker_class):
+    if isinstance(worker_class, str) and _CLASS_PATH_PATTERN.fullmatch(worker_class):
         if ":" in worker_class:
             return Entry("object", worker_class)
         module, _, name = worker_class.rpartition(".")

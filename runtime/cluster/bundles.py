@@ -37,7 +37,7 @@ class PlacementGroup(NamedTuple):
 
 
 class Bundles:
-    """One reservation, from the moment that it is asked for until it is released."""
+    """A cluster's reservation of bundles (slots for workers), from its request to its release."""
 
     def __init__(
         self, cluster: object, gpus_per_bundle: float, port_range: tuple[int, int]

@@ -122,7 +122,7 @@ class GroupCaller:
         return combined
 
     def _divide_into_steps(self, method: str, parts: Sequence[CallPart]) -> list[GroupStep | None]:
-        """Return the step of each part. A rank that gets several parts has each in another step."""
+        """Assign each part of a call to a step, so that no rank has two parts in one step."""
         if len(parts) == 1:
             return [self.lockstep.begin_step(method, parts[0].ranks)]
 
@@ -159,7 +159,7 @@ class GroupCaller:
     # -- on the peer loop ---------------------------------------------------------------------
 
     def _start_calls(self, calls: list[tuple[_RankCall, submit.PreparedCall]]) -> None:
-        """Start the calls, all in one turn of the loop."""
+        """Send the calls to their ranks, all in one iteration of the event loop."""
         for call, prepared in calls:
             if call.step is not None and self.lockstep.fault and not call.step.is_rescue:
                 call.future.settle(error=self.lockstep.build_refusal())
@@ -183,7 +183,7 @@ class GroupCaller:
             self.dead_ranks.add(rank)
             self._fail_with_stderr_tail(method, call, error)
         else:
-            self._fail(method, call, error, describe_error(error))
+            self._fail_call(method, call, error, describe_error(error))
 
     def _fail_with_stderr_tail(self, method: str, call: _RankCall, error: Exception) -> None:
         """Fail the call to a dead worker, after asking its agent for its last lines."""
@@ -193,7 +193,7 @@ class GroupCaller:
             lines: list[str] = []
             if not answer.cancelled() and not answer.exception():
                 lines = decode_answer(request, answer.result())
-            self._fail(method, call, error, cause, lines)
+            self._fail_call(method, call, error, cause, lines)
 
         agent = self._agents[call.rank]
         request = peer_messages.GetLastLines(self._actor_names[call.rank])
@@ -202,7 +202,7 @@ class GroupCaller:
         )
         query.add_done_callback(on_lines)
 
-    def _fail(
+    def _fail_call(
         self, method: str, call: _RankCall, error: Exception, cause: str, lines: Sequence[str] = ()
     ) -> None:
         host = self._agents[call.rank].host

@@ -17,14 +17,15 @@ from runtime.worker import process_group
 CollectiveCounts = dict[str, int]
 """A count for each process group and backend, under a name that is the same in all ranks."""
 
-_readers: WeakKeyDictionary[Any, dict[str, Callable[[], int]]] = WeakKeyDictionary()
+_count_readers_by_group: WeakKeyDictionary[Any, dict[str, Callable[[], int]]] = WeakKeyDictionary()
 """For each process group, the functions that read its counts."""
 
 
 def count_collectives(group_size: int) -> CollectiveCounts | None:
-    """Return the counts, or None if this worker shares no process group with others.
+    """Return how many collectives this worker has begun in each process group.
 
-    `group_size` is the number of workers in its worker group.
+    Return None if it shares no process group with others. `group_size` is the number of workers in
+    its worker group.
     """
     if not process_group.is_member():
         return None
@@ -42,17 +43,17 @@ def count_collectives(group_size: int) -> CollectiveCounts | None:
     counts = {}
     with suppress(AttributeError):
         for group in list(c10d._world.pg_map):
-            readers = _readers.get(group)
+            readers = _count_readers_by_group.get(group)
             if readers is None:
-                readers = _find_readers(group)
-                _readers[group] = readers
+                readers = _find_count_readers(group)
+                _count_readers_by_group[group] = readers
             for name, read in readers.items():
                 counts[name] = read()
     return counts
 
 
-def _find_readers(group: Any) -> dict[str, Callable[[], int]]:
-    """Return a function that reads the count, for each backend of `group` that has one."""
+def _find_count_readers(group: Any) -> dict[str, Callable[[], int]]:
+    """Return a function that reads the count of collectives, for each backend that keeps one."""
     readers = {}
     for device in group._device_types:
         with suppress(AttributeError, RuntimeError):

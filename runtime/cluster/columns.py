@@ -23,7 +23,7 @@ from runtime.errors import MisuseError
 KeyPath = tuple[str, ...]
 """The name of a column, followed by the keys that lead to an entry of a TensorDict in it."""
 
-_NOT_NUMBERS = "OSUT"
+_NON_NUMERIC_DTYPE_KINDS = "OSUT"
 """The codes of numpy's `dtype.kind` for objects, bytes and text."""
 
 
@@ -96,7 +96,7 @@ def truncate(column: Any, dim: int, length: int, only_width: int | None = None) 
 
 
 def move(value: Any, device: Any) -> Any:
-    """Return `value` with all tensors in it on the device. What holds none is not copied."""
+    """Return `value` with all its tensors on the device. Parts without tensors are not copied."""
     # This check comes first, since lists of token ids are long.
     if isinstance(value, int | float | str):
         return value
@@ -159,16 +159,16 @@ class ColumnJoiner:
         if all(isinstance(part, torch.Tensor) for part in parts):
             shape = _compute_joined_shape(path, parts)
             dtype = reduce(torch.promote_types, (part.dtype for part in parts))
-            pad = self._choose_pad(path, parts, dtype)
+            pad = self._choose_pad_value(path, parts, dtype)
             return _copy_parts_into(path, parts[0].new_full(shape, pad, dtype=dtype), parts)
-        if any(map(_cannot_be_listed, parts)):
+        if any(map(_loses_meaning_in_list, parts)):
             raise _build_mismatch_error(path)
         return list(chain.from_iterable(parts))
 
     def _join_arrays(self, path: KeyPath, parts: Sequence[Any]) -> Any:
         """Join numpy arrays, and pad them if their widths differ."""
         dtype = np.result_type(*parts)
-        has_numbers = dtype.kind not in _NOT_NUMBERS
+        has_numbers = dtype.kind not in _NON_NUMERIC_DTYPE_KINDS
         if not has_numbers and _is_ragged(parts):
             key = self._find_pad_key(path)
             if key is None or len({part.ndim for part in parts}) > 1:
@@ -178,7 +178,7 @@ class ColumnJoiner:
             if dtype.kind in "SU":  # The pad value may be the longest text.
                 dtype = np.result_type(dtype, np.array(self._pad_values[key], dtype.kind))
         shape = _compute_joined_shape(path, parts)
-        pad = self._choose_pad(path, parts, dtype)
+        pad = self._choose_pad_value(path, parts, dtype)
         return _copy_parts_into(path, np.full(shape, pad, dtype), parts)
 
     def _join_tensordicts(self, path: KeyPath, parts: Sequence[Any]) -> Any:
@@ -203,7 +203,7 @@ class ColumnJoiner:
         keys = (path, path[-1], path[0])
         return next((key for key in keys if key in self._pad_values), None)
 
-    def _choose_pad(self, path: KeyPath, parts: Sequence[Any], dtype: Any) -> Any:
+    def _choose_pad_value(self, path: KeyPath, parts: Sequence[Any], dtype: Any) -> Any:
         """Return the pad value for a column. Raises `MisuseError` if `dtype` cannot hold it."""
         if not _is_ragged(parts):
             return 0  # The parts overwrite all of it.
@@ -212,7 +212,7 @@ class ColumnJoiner:
             self.padded_with_zero.append(_format_path(path))
             return 0
         pad = self._pad_values[key]
-        if not _can_hold(dtype, pad):
+        if not _can_dtype_hold_pad_value(dtype, pad):
             raise MisuseError(
                 f"{_format_path(path)!r} is of {dtype}, which cannot hold the pad value {pad!r}: "
                 "give it another pad value or another dtype"
@@ -237,7 +237,7 @@ def _as_rows(part: Any) -> Any:
     return [part]
 
 
-def _cannot_be_listed(part: Any) -> bool:
+def _loses_meaning_in_list(part: Any) -> bool:
     """Return whether the column would lose its meaning as a part of a list."""
     if is_pandas(part):
         return bool(part.ndim > 1)
@@ -273,7 +273,7 @@ def _find_integer_range(dtype: Any) -> tuple[int, int] | None:
     return None
 
 
-def _can_hold(dtype: Any, pad: Any) -> bool:
+def _can_dtype_hold_pad_value(dtype: Any, pad: Any) -> bool:
     """Return whether a pad value keeps its meaning in a dtype. Rounding to a float is allowed."""
     integer_range = _find_integer_range(dtype)
     if integer_range is None:
@@ -289,7 +289,7 @@ def _copy_parts_into(path: KeyPath, joined: Any, parts: Sequence[Any]) -> Any:
         end = start + len(part)
         region = (slice(start, end), *map(slice, part.shape[1:]))
         joined[region] = part
-        if _has_rounded(part, joined[region]):
+        if _have_integers_lost_digits(part, joined[region]):
             raise MisuseError(
                 f"{_format_path(path)!r} is of {part.dtype} in one batch, and would be rounded "
                 f"when it is joined as {joined.dtype}: give it one dtype in all batches"
@@ -298,7 +298,7 @@ def _copy_parts_into(path: KeyPath, joined: Any, parts: Sequence[Any]) -> Any:
     return joined
 
 
-def _has_rounded(part: Any, stored: Any) -> bool:
+def _have_integers_lost_digits(part: Any, stored: Any) -> bool:
     """Return whether integers have lost digits, as they may when joined with floats."""
     if part.dtype == stored.dtype or _find_integer_range(part.dtype) is None:
         return False

@@ -15,7 +15,7 @@ from runtime.worker.rank_setup import describe_rank, find_device_type
 _POWERSGD_RANK = 4
 """The rank of the matrices with which PowerSGD approximates a gradient."""
 
-_setup = GroupSetup(GroupSettings(), workers=[], shares_gpus=False)
+_group_setup = GroupSetup(GroupSettings(), workers=[], shares_gpus=False)
 """The setup of this worker's group. The default serves a script that torchrun has started."""
 
 
@@ -29,7 +29,7 @@ def init_process_group() -> None:
     if dist.is_initialized():
         return
     on_gpu = _uses_nccl()
-    if on_gpu and _setup.shares_gpus:
+    if on_gpu and _group_setup.shares_gpus:
         raise MisuseError(
             "workers of this group share a GPU, and NCCL needs a different GPU for each rank. Give "
             "the cluster communication_backend='nccl', which keeps its bundles apart, or 'gloo'"
@@ -49,7 +49,7 @@ def ddp(model: Any, **options: Any) -> Any:
     compression.note_use()
     wrapped = DistributedDataParallel(model, **options)
     group = options.get("process_group")
-    method = _setup.settings.compression
+    method = _group_setup.settings.compression
     if method == "powersgd":
         state = powerSGD_hook.PowerSGDState(group, _POWERSGD_RANK)
         wrapped.register_comm_hook(state, powerSGD_hook.powerSGD_hook)
@@ -62,8 +62,8 @@ def ddp(model: Any, **options: Any) -> Any:
 
 def set_group_setup(setup: GroupSetup) -> None:
     """Make the functions of this module follow the settings of a worker group."""
-    global _setup
-    _setup = setup
+    global _group_setup
+    _group_setup = setup
 
 
 def ensure_connected() -> None:
@@ -74,7 +74,7 @@ def ensure_connected() -> None:
         init_process_group()
         return
     # A group of another size has other members, or is an engine's own.
-    has_all_workers = dist.get_world_size() == len(_setup.workers)
+    has_all_workers = dist.get_world_size() == len(_group_setup.workers)
     if has_all_workers and _uses_nccl() and "nccl" in dist.get_backend_config():
         process_group.connect(_describe_own_rank())
 
@@ -88,7 +88,7 @@ def may_use_gpus() -> bool:
 def _uses_nccl() -> bool:
     import torch
 
-    return _setup.settings.backend != "gloo" and may_use_gpus() and torch.cuda.is_available()
+    return _group_setup.settings.backend != "gloo" and may_use_gpus() and torch.cuda.is_available()
 
 
 def _describe_own_rank() -> str:

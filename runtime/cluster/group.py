@@ -48,16 +48,16 @@ from runtime.status.records import WorkerStatus
 
 log = logging.getLogger(__name__)
 
-_COMPRESSIONS = (False, True, "bf16", "fp16", "powersgd")
+_GRADIENT_COMPRESSIONS = (False, True, "bf16", "fp16", "powersgd")
 _NEEDS_ARGUMENTS_HINT = (
     "To give the constructor arguments, write WorkerGroup(cluster, WorkerBuilder(Class, arguments))"
 )
-_NO_TIMEOUT_S = 1e6
+_PRACTICALLY_INFINITE_TIMEOUT_S = 1e6
 _DEFAULT_MAX_RESTARTS = 3
 _MIN_MEMORY_LIMIT = 2**20
 """A smaller limit is a number whose unit was forgotten."""
 _MAX_NAME_LENGTH = 50
-_UNREAD_S = 1.0
+_LOG_UNSEEN_ERROR_AFTER_S = 1.0
 """With `async_communication`, an error is logged if nobody has asked for it in this time."""
 
 
@@ -125,7 +125,7 @@ class WorkerGroup:
         builder = worker_class
         if not isinstance(builder, WorkerBuilder):
             builder = WorkerBuilder(worker_class)
-        strategy = _choose_strategy(load_balancing_strategy, enable_load_balancing)
+        strategy = _choose_balancing_strategy(load_balancing_strategy, enable_load_balancing)
         settings = GroupSettings(
             backend=cluster.communication_backend,
             monitor_memory=bool(cluster.monitor_memory),
@@ -133,7 +133,7 @@ class WorkerGroup:
             rank_based_gpu_selection=bool(rank_based_gpu_selection),
             compression=_choose_compression(enable_gradient_compression),
         )
-        restarts = _count_restarts(max_restarts, restart_on_failure)
+        restarts = _resolve_max_restarts(max_restarts, restart_on_failure)
         memory_limit_bytes = _parse_memory_limit(memory_limit)
 
         cluster.get_placement_groups()  # This may wait for room, so it must not hold the lock.
@@ -204,7 +204,7 @@ class WorkerGroup:
         ranks = spreading.list_leading_ranks(
             self.sharding_annotations, self.world_size, run_rank_0_only_axes
         )
-        return self._send(method_name, [CallPart(ranks, args, kwargs)], ranks)
+        return self._send_call_parts(method_name, [CallPart(ranks, args, kwargs)], ranks)
 
     def run_all_workers_multiple_data(
         self, method_name: str, data_list: Any = None, **kwargs: Any
@@ -254,7 +254,7 @@ class WorkerGroup:
             make_dummy_calls_to_free_axes,
             common_kwargs,
         )
-        return self._send(method_name, parts, result_ranks)
+        return self._send_call_parts(method_name, parts, result_ranks)
 
     def get_all_worker_results(self, future_bundle: list[Any]) -> list[Any]:
         """Return `future_bundle.result()`. A list that holds results is returned as it is."""
@@ -278,7 +278,7 @@ class WorkerGroup:
         rank = check_int("worker_idx", worker_idx, 0)
         if rank >= self.world_size:
             raise MisuseError(f"worker_idx={rank}: {self.name} has {self.world_size} workers")
-        self._check_method(method_name)
+        self._check_method_name(method_name)
         self._supervisor.ensure_callable(only_rank=rank)
         [(_, future)] = self._supervisor.caller.send(method_name, [CallPart([rank], args, kwargs)])
         return future
@@ -297,7 +297,7 @@ class WorkerGroup:
         The strategies are "round_robin" (the default), "least_loaded" and "random".
         """
         parts = self._balancer.assign([CallPart((), args, kwargs)], self._tied_ranks)
-        futures = self._send(method_name, parts, result_ranks=()).futures
+        futures = self._send_call_parts(method_name, parts, result_ranks=()).futures
         if len(futures) == 1:
             return futures[0]
         return self._supervisor.caller.combine(method_name, futures)
@@ -350,8 +350,10 @@ class WorkerGroup:
         if not lifetimes.is_registered(self._supervisor):
             return True
         if cleanup_method:
-            self._check_method(cleanup_method)
-        deadline = time.monotonic() + (_NO_TIMEOUT_S if timeout is None else timeout)
+            self._check_method_name(cleanup_method)
+        deadline = time.monotonic() + (
+            _PRACTICALLY_INFINITE_TIMEOUT_S if timeout is None else timeout
+        )
 
         has_cleanup_failed = False
         if cleanup_method and not force:
@@ -373,7 +375,7 @@ class WorkerGroup:
             # Code that was written for blocking calls would never see an error.
             rank_futures = future.futures if isinstance(future, MultiWorkerFuture) else [future]
             for rank_future in rank_futures:
-                rank_future._report_unseen_error_after(_UNREAD_S)
+                rank_future._report_unseen_error_after(_LOG_UNSEEN_ERROR_AFTER_S)
             return future
         try:
             return future.result()
@@ -381,7 +383,7 @@ class WorkerGroup:
             future.cancel()
             raise
 
-    def _check_method(self, method: str) -> None:
+    def _check_method_name(self, method: str) -> None:
         known_methods = self._supervisor.methods
         if method not in known_methods:
             suggestion = suggest_name(str(method), known_methods)
@@ -390,11 +392,11 @@ class WorkerGroup:
                 f"it has {join_names(sorted(known_methods))}"
             )
 
-    def _send(
+    def _send_call_parts(
         self, method: str, parts: list[CallPart], result_ranks: Sequence[int]
     ) -> MultiWorkerFuture:
         """Send `parts`, and return a future of the results of `result_ranks`."""
-        self._check_method(method)
+        self._check_method_name(method)
         self._supervisor.ensure_callable()
         sent = self._supervisor.caller.send(method, parts)
         return MultiWorkerFuture(method, sent, result_ranks, self._supervisor.mark_stranded)
@@ -415,7 +417,7 @@ class WorkerGroup:
         result_ranks = [target[0] for target in targets]
 
         if self._balances_load:
-            self._check_method(method)
+            self._check_method_name(method)
             self._supervisor.ensure_callable()
             sent = self._balancer.send(method, items, targets, may_block=may_block)
             give_up = self._supervisor.mark_stranded
@@ -427,7 +429,7 @@ class WorkerGroup:
                 "enable_load_balancing=True takes any number"
             )
         parts = [item._replace(ranks=target) for item, target in zip(items, targets, strict=True)]
-        return self._send(method, parts, result_ranks)
+        return self._send_call_parts(method, parts, result_ranks)
 
 
 def _assign_ranks(tied: list[TiedBundles]) -> list[list[int]]:
@@ -458,7 +460,7 @@ def _choose_role_name(wished_name: str) -> str:
     return name
 
 
-def _choose_strategy(strategy: str | None, balances_load: bool) -> str:
+def _choose_balancing_strategy(strategy: str | None, balances_load: bool) -> str:
     """Return the strategy of load balancing. Warn if most calls will not use it."""
     if strategy is None:
         return "round_robin"
@@ -474,13 +476,13 @@ def _choose_strategy(strategy: str | None, balances_load: bool) -> str:
 
 def _choose_compression(option: bool | str) -> str | None:
     """Return the method of gradient compression that `enable_gradient_compression` asks for."""
-    chosen = check_choice("enable_gradient_compression", option, _COMPRESSIONS)
+    chosen = check_choice("enable_gradient_compression", option, _GRADIENT_COMPRESSIONS)
     if isinstance(chosen, str):
         return chosen
     return "bf16" if chosen else None
 
 
-def _count_restarts(max_restarts: int, restart_on_failure: bool) -> int:
+def _resolve_max_restarts(max_restarts: int, restart_on_failure: bool) -> int:
     """Return how often the group restarts by itself. Warn if `max_restarts` has no effect."""
     if restart_on_failure:
         return check_int("max_restarts", max_restarts, 0)

@@ -34,7 +34,7 @@ from runtime.worker import process_group
 
 log = logging.getLogger(__name__)
 
-_READ_AT_CUDA_START = (
+_VARIABLES_READ_AT_CUDA_START = (
     MASK_VARIABLE,
     "CUDA_DEVICE_MAX_CONNECTIONS",
     "CUDA_DEVICE_ORDER",
@@ -46,21 +46,21 @@ _READ_AT_CUDA_START = (
 
 
 class GroupWorker:
-    """The class entry of a group's role."""
+    """The object in each worker process of a group, which builds and hosts the user's object."""
 
     def __init__(self) -> None:
         self._settings = GroupSettings()
         self._user_class: Any = None
         self._configured_kwargs: dict[str, Any] = {}
         """The constructor's arguments that the class's `configure_worker` has returned."""
-        self._hosted: HostedObject | None = None
-        self._gate = StepGate()
-        self._meter = UsageMeter()
+        self._hosted_object: HostedObject | None = None
+        self._step_gate = StepGate()
+        self._usage_meter = UsageMeter()
 
     def teardown(self) -> None:
         """Let the calls that run come to their end, and then free the user's object."""
-        if self._hosted is not None:
-            self._hosted.close()
+        if self._hosted_object is not None:
+            self._hosted_object.close()
 
     @rpc(messages.LOAD_METHOD)
     def load(self, class_reference: str | bytes, encoded_setup: object) -> None:
@@ -90,16 +90,18 @@ class GroupWorker:
         """Run the constructor, export the object's methods, and return their names."""
         own_gpu = gpu.get_selected()
         user_loop.restore_on_main_thread()
-        with _warn_of_late_variables():
+        with _warn_of_variables_set_after_cuda_start():
             instance = self._user_class(*args, **kwargs | self._configured_kwargs)
-        self._hosted = HostedObject(instance, reports_memory=self._settings.monitor_memory)
+        self._hosted_object = HostedObject(instance, reports_memory=self._settings.monitor_memory)
         gpu.adopt_main_threads_choice()
-        _warn_if_moved_from(own_gpu)
+        _warn_if_gpu_changed(own_gpu)
 
-        names = self._hosted.list_public_methods()
+        names = self._hosted_object.list_public_methods()
         for name in names:
-            export_rpc_method(name, self._gate.wrap(name, self._hosted.make_handler(name)))
-        for name, method in self._gate.list_control_methods().items():
+            export_rpc_method(
+                name, self._step_gate.wrap(name, self._hosted_object.make_handler(name))
+            )
+        for name, method in self._step_gate.list_control_methods().items():
             export_rpc_method(name, peer_loop_rpc(name)(method))
         return names
 
@@ -111,7 +113,7 @@ class GroupWorker:
     @peer_loop_rpc(messages.INSPECT_METHOD)
     def inspect(self) -> object:
         """Return a `WorkerActivity`: which call has been running for longest, and where it is."""
-        call = self._hosted.find_oldest_call() if self._hosted else None
+        call = self._hosted_object.find_oldest_call() if self._hosted_object else None
         if call is None:
             return encode(WorkerActivity(has_process_group=process_group.is_member()))
         frames = call.extract_user_frames()
@@ -128,7 +130,7 @@ class GroupWorker:
     @peer_loop_rpc(messages.USAGE_METHOD)
     def measure_usage(self) -> object:
         """Return this worker's `WorkerUsage`."""
-        return encode(self._meter.measure_usage())
+        return encode(self._usage_meter.measure_usage())
 
 
 def _run_configure_worker(user_class: Any, setup: WorkerSetup) -> dict[str, Any]:
@@ -194,7 +196,7 @@ def _select_gpu(device: str) -> None:
         gpu.select(int(os.environ["LOCAL_RANK"]) % count)
 
 
-def _warn_if_moved_from(own_gpu: int | None) -> None:
+def _warn_if_gpu_changed(own_gpu: int | None) -> None:
     """Warn if the constructor has left this worker on another GPU than its own."""
     if own_gpu is None or own_gpu == gpu.get_selected():
         return
@@ -208,12 +210,14 @@ def _warn_if_moved_from(own_gpu: int | None) -> None:
 
 
 @contextmanager
-def _warn_of_late_variables() -> Iterator[None]:
+def _warn_of_variables_set_after_cuda_start() -> Iterator[None]:
     """Warn if the block changes a variable that CUDA, which has been started, has read already."""
     was_started = gpu.is_cuda_started()
     before = dict(os.environ)
     yield
-    changed = [name for name in _READ_AT_CUDA_START if os.environ.get(name) != before.get(name)]
+    changed = [
+        name for name in _VARIABLES_READ_AT_CUDA_START if os.environ.get(name) != before.get(name)
+    ]
     if was_started and changed:
         log.warning(
             "the constructor has changed %s after CUDA was started, so only child processes see "

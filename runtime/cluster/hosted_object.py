@@ -20,7 +20,7 @@ from runtime.calls.method import copy_rpc_options
 from runtime.cluster import usage
 from runtime.errors import Closed
 
-_POLL_S = 0.01
+_POLL_INTERVAL_S = 0.01
 _END_OF_STREAM = object()
 
 _finalized_objects: list[Any] = []
@@ -83,13 +83,13 @@ class HostedObject:
         undecorated = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
         handler: Callable[..., Any]
         if inspect.isgeneratorfunction(method):
-            handler = self._iterate
+            handler = self._iterate_generator
         elif inspect.isasyncgenfunction(method):
-            handler = self._iterate_async
+            handler = self._iterate_async_generator
         elif inspect.iscoroutinefunction(undecorated):
-            handler = self._call_async
+            handler = self._call_async_method
         else:
-            handler = self._call
+            handler = self._call_sync_method
         return copy_rpc_options(method, functools.partial(handler, name))
 
     def find_oldest_call(self) -> RunningCall | None:
@@ -99,7 +99,7 @@ class HostedObject:
     def close(self) -> None:
         """Wait for the async calls that still run, and then finalize the object."""
         while any(not call.is_stream for call in self._running_calls.copy().values()):
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
         instance = self._instance
         self._instance = None
         # A stream, a task or a global may still refer to the object, and the process ends without
@@ -118,7 +118,7 @@ class HostedObject:
 
     # -- the four kinds of handler ------------------------------------------------------------
 
-    def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    def _call_sync_method(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call a sync method."""
         self._restore_context_variables()
         with self._track_call(name):
@@ -130,7 +130,7 @@ class HostedObject:
                 return user_loop.get().run_until_complete(result)
             return result
 
-    async def _call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+    async def _call_async_method(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call an async method, which may lie under a sync decorator."""
         self._restore_context_variables()
         with self._track_call(name):
@@ -143,7 +143,7 @@ class HostedObject:
                 return await result
             return result
 
-    def _iterate(self, name: str, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+    def _iterate_generator(self, name: str, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
         """Yield the items of a generator method. It counts as running only while it makes one."""
         self._restore_context_variables()
         with closing(self._get_method(name)(*args, **kwargs)) as items:
@@ -154,8 +154,10 @@ class HostedObject:
                     return
                 yield item
 
-    async def _iterate_async(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
-        """Yield the items of an async generator method, as `_iterate` does."""
+    async def _iterate_async_generator(
+        self, name: str, /, *args: Any, **kwargs: Any
+    ) -> AsyncIterator[Any]:
+        """Yield the items of an async generator method, as `_iterate_generator` does."""
         self._restore_context_variables()
         async with aclosing(self._get_method(name)(*args, **kwargs)) as items:
             while True:

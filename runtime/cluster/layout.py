@@ -69,7 +69,7 @@ class GroupLayout:
                 "NODE_RANK": str(used_nodes.index(place.cluster_node)),
                 "LOCAL_RANK": str(bundles_on_node.index(place.bundle)),
                 "LOCAL_WORLD_SIZE": str(len(bundles_on_node)),
-                MASK_VARIABLE: self._format_mask(place.cluster_node, visible_bundles),
+                MASK_VARIABLE: self._format_visible_devices(place.cluster_node, visible_bundles),
             }
             setups.append(self._build_worker_setup(place, env | settings.env_vars))
         return setups
@@ -87,7 +87,7 @@ class GroupLayout:
             bundle_indices=bundle_indices,
         )
 
-    def _format_mask(self, cluster_node: int, bundles: list[int]) -> str:
+    def _format_visible_devices(self, cluster_node: int, bundles: list[int]) -> str:
         """Return the `CUDA_VISIBLE_DEVICES` that shows the GPUs of these bundles, each once."""
         gpu_ids = self._nodes[cluster_node].gpu_ids
         if not gpu_ids:

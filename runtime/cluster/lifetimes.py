@@ -88,7 +88,7 @@ def shut_down(
 
     # The calls of all groups come first, since one group may need another to finish its own.
     still_in_job = [supervisor for supervisor in supervisors if supervisor.has_job]
-    problems = _finish_calls(still_in_job, timeout_s, at_exit)
+    problems = _wait_for_running_calls(still_in_job, timeout_s, at_exit)
     for supervisor in supervisors:
         grace_s = max(deadline - time.monotonic(), min(timeout_s, _EXIT_GRACE_S))
         problems += supervisor.remove(grace_s)
@@ -117,7 +117,7 @@ def shut_down_implicitly(
     return not problems
 
 
-def _finish_calls(
+def _wait_for_running_calls(
     supervisors: Sequence[GroupSupervisor], timeout_s: float, at_exit: bool
 ) -> list[str]:
     """Wait for the calls to these groups. Return a sentence if some had to be cut off."""
@@ -147,28 +147,31 @@ def _finish_calls(
 
 def sweep_when_dropped(group_or_cluster: object) -> None:
     """Have `sweep` called when the user's group or cluster is garbage collected."""
-    finalizer = weakref.finalize(group_or_cluster, _on_collected, os.getpid())
+    finalizer = weakref.finalize(group_or_cluster, _on_garbage_collected, os.getpid())
     finalizer.atexit = False
 
 
 def sweep() -> bool:
-    """End the dropped groups that are idle, and release the dropped clusters that are empty.
+    """End idle groups and release empty clusters whose user objects were garbage collected.
 
-    Return whether a dropped group is left that is still at work.
+    Return whether such a group is left because it is still at work.
     """
     is_any_busy = False
     with implicit_job.lock:
         for bundles in list(implicit_job.clusters):
             for supervisor in list_supervisors(bundles):
-                if supervisor.is_dropped and not _end_if_idle(supervisor):
+                if supervisor.is_dropped and not _end_dropped_group_if_idle(supervisor):
                     is_any_busy = True
             if bundles.is_dropped and not list_supervisors(bundles):
                 bundles.release()
     return is_any_busy
 
 
-def _end_if_idle(supervisor: GroupSupervisor) -> bool:
-    """End a dropped group unless it is still needed. Return False if it is only busy for now."""
+def _end_dropped_group_if_idle(supervisor: GroupSupervisor) -> bool:
+    """End a garbage collected group unless it is still needed.
+
+    Return False if it is only busy for now.
+    """
     if supervisor.is_busy():
         return False
     if supervisor.owns_queues():  # Others reach a queue by its name.
@@ -179,7 +182,7 @@ def _end_if_idle(supervisor: GroupSupervisor) -> bool:
     return True
 
 
-def _on_collected(pid: int) -> None:
+def _on_garbage_collected(pid: int) -> None:
     # The collector may have interrupted any thread, inside of any lock. So this neither waits nor
     # uses `threading.Thread`, whose start takes locks.
     if os.getpid() == pid and implicit_job.clusters:

@@ -36,12 +36,12 @@ log = logging.getLogger(__name__)
 AFTER_ERROR_S = 5.0
 """How long the other ranks get to finish a step that has failed in one."""
 
-_FIRST_POLL_S = 0.005
-_SLOWEST_POLL_S = 0.25
+_FIRST_POLL_INTERVAL_S = 0.005
+_MAX_POLL_INTERVAL_S = 0.25
 _CANCELLED_TEXT = "the call was cancelled"
 # With a `parent`, calls to the gates overtake the calls that wait for room in the send window.
-_CONTROL_OPTIONS = CallOptions(parent="a step")
-_REPORT_OPTIONS = CallOptions(timeout=2.0, parent="a step")
+_GATE_CALL_OPTIONS = CallOptions(parent="a step")
+_STEP_REPORT_CALL_OPTIONS = CallOptions(timeout=2.0, parent="a step")
 
 
 class _Pause(NamedTuple):
@@ -78,7 +78,10 @@ class GroupStep:
 
 
 class Lockstep:
-    """Numbers the steps of one group, and decides what follows when one fails or is cancelled."""
+    """Keeps the ranks of a group running the same calls (steps) in the same order.
+
+    It numbers the steps, and decides what follows when one fails or is cancelled.
+    """
 
     def __init__(
         self, role: str, endpoint: Endpoint, open_calls: Sequence[Collection[Future[Any]]]
@@ -88,26 +91,26 @@ class Lockstep:
         self._endpoint = endpoint
         self._open_calls = open_calls
         self._world_size = len(open_calls)
-        self._numbers = itertools.count(1)
+        self._step_numbers = itertools.count(1)
         self._last_sync_step = [0] * self._world_size
         """For each rank, the number of the last sync step that was sent to it."""
         self._is_sync_by_method: dict[str, bool] = {}
-        self._monitors: dict[GroupStep, asyncio.Task[None]] = {}
+        self._step_monitor_tasks: dict[GroupStep, asyncio.Task[None]] = {}
         self.fault = ""
         """Why the ranks are out of step, if they are."""
 
     # -- on the program's threads -------------------------------------------------------------
 
     def reset(self, ranks: Sequence[int]) -> None:
-        """Begin afresh, after these ranks have been constructed."""
-        self._run_on_loop(self._reset(ranks))
+        """Restart the tracking of steps, after these ranks have been newly constructed."""
+        self._run_on_loop(self._reset_gates(ranks))
 
     def is_gated(self, method: str) -> bool:
-        """Return whether calls of `method` are steps: it is the user's, and is no generator."""
+        """Return whether calls of `method` are kept in step: true for the user's non-generators."""
         return method in self._is_sync_by_method
 
     def begin_step(self, method: str, ranks: Sequence[int]) -> GroupStep | None:
-        """Return the record of a call that is about to be sent, or None if it is not gated."""
+        """Return the step for a call about to be sent, or None if it is not kept in step."""
         is_sync = self._is_sync_by_method.get(method)
         if is_sync is None:
             return None
@@ -115,7 +118,7 @@ class Lockstep:
         if is_sync:
             previous = {rank: self._last_sync_step[rank] for rank in ranks}
         is_rescue = len(ranks) == 1 and bool(self.fault)
-        step = GroupStep(next(self._numbers), method, ranks, previous)
+        step = GroupStep(next(self._step_numbers), method, ranks, previous)
         step.is_rescue = is_rescue
         return step
 
@@ -131,14 +134,17 @@ class Lockstep:
         return list(Ticket(step.number, len(step.ranks) > 1, previous))
 
     def note_sent(self, step: GroupStep) -> None:
-        """Make later calls wait for this step. Before now, they could wait for one never sent."""
+        """Record that a step has been sent, so that later calls wait for it.
+
+        Recording this earlier could make them wait for a step that is never sent.
+        """
         if step.previous and len(step.ranks) > 1:
             for rank in step.ranks:
                 self._last_sync_step[rank] = step.number
 
     def decide_now(self) -> None:
         """Give the ranks a few seconds to finish failed steps. After that they count as stuck."""
-        self._run_on_loop(self._decide_now())
+        self._run_on_loop(self._settle_failed_steps())
 
     def build_refusal(self) -> WorkerFailureError:
         """Build the error of a call to ranks that are out of step."""
@@ -157,7 +163,7 @@ class Lockstep:
         step.unanswered_ranks.discard(rank)
         if failure is not None and len(step.ranks) > 1:
             step.failures[rank] = failure
-            self._ensure_monitor(step)
+            self._ensure_step_monitor(step)
 
     def cancel(self, step: GroupStep, rank: int, calls: Sequence[OutgoingCall]) -> None:
         """Withdraw the step's `calls` to `rank`, as far as the other ranks allow."""
@@ -170,13 +176,13 @@ class Lockstep:
         elif rank not in step.pauses:
             # The pause is sent now, so that it arrives before any later call of the program.
             step.pauses[rank] = _Pause(self._call_gate(rank, "pause", step.number), calls)
-            self._ensure_monitor(step)
+            self._ensure_step_monitor(step)
 
-    async def _reset(self, ranks: Sequence[int]) -> None:
+    async def _reset_gates(self, ranks: Sequence[int]) -> None:
         """Tell the new workers' gates where the numbering stands, and learn their methods."""
-        for monitor in self._monitors.values():
+        for monitor in self._step_monitor_tasks.values():
             monitor.cancel()
-        last_step = next(self._numbers)
+        last_step = next(self._step_numbers)
         requests = [
             self._call_gate(rank, "reset", rank, self._world_size, last_step) for rank in ranks
         ]
@@ -185,46 +191,46 @@ class Lockstep:
                 self._is_sync_by_method.update(answer)
         self.fault = ""
 
-    async def _decide_now(self) -> None:
-        if self._monitors:
-            await asyncio.wait(self._monitors.values(), timeout=AFTER_ERROR_S)
-        for step in list(self._monitors):
+    async def _settle_failed_steps(self) -> None:
+        if self._step_monitor_tasks:
+            await asyncio.wait(self._step_monitor_tasks.values(), timeout=AFTER_ERROR_S)
+        for step in list(self._step_monitor_tasks):
             if step.unfinished_ranks and step.has_process_group:
                 self._declare_out_of_step(step, f"rank {step.unfinished_ranks} has not finished")
 
-    def _ensure_monitor(self, step: GroupStep) -> None:
-        """Have a task look at a step that has failed or was cancelled in some rank."""
+    def _ensure_step_monitor(self, step: GroupStep) -> None:
+        """Start the task that monitors a failed or cancelled step, unless it runs already."""
         step.has_changed = True
-        if step not in self._monitors and not self.fault and self._endpoint.running:
+        if step not in self._step_monitor_tasks and not self.fault and self._endpoint.running:
             monitor = self._endpoint.spawn(self._monitor_step(step), f"step of {self._role}")
             monitor.add_done_callback(lambda _: self._forget_monitor(step))
-            self._monitors[step] = monitor
+            self._step_monitor_tasks[step] = monitor
 
     def _forget_monitor(self, step: GroupStep) -> None:
-        monitor = self._monitors.pop(step)
+        monitor = self._step_monitor_tasks.pop(step)
         if step.has_changed and not monitor.cancelled():  # The change came as the task ended.
-            self._ensure_monitor(step)
+            self._ensure_step_monitor(step)
 
     async def _monitor_step(self, step: GroupStep) -> None:
-        """Settle what was cancelled of `step`, and compare its ranks until they can go on."""
+        """Resolve the cancelled calls of `step`, and poll its ranks until they can go on."""
         late_at = time.monotonic() + AFTER_ERROR_S
         has_warned = False
-        poll_s = _FIRST_POLL_S
+        poll_s = _FIRST_POLL_INTERVAL_S
         while not self.fault:
             step.has_changed = False
             if step.pauses:
-                await self._withdraw_from_all_or_none(step)
+                await self._withdraw_step_from_all_ranks_or_none(step)
             if not step.failures:
                 return
-            await self._compare_ranks(step, is_late=time.monotonic() > late_at)
+            await self._compare_step_reports(step, is_late=time.monotonic() > late_at)
             if not step.unfinished_ranks:
                 return
             if step.has_process_group and time.monotonic() > late_at and not has_warned:
                 has_warned = self._warn_of_held_calls(step)
             await asyncio.sleep(poll_s)
-            poll_s = min(2 * poll_s, _SLOWEST_POLL_S)
+            poll_s = min(2 * poll_s, _MAX_POLL_INTERVAL_S)
 
-    async def _withdraw_from_all_or_none(self, step: GroupStep) -> None:
+    async def _withdraw_step_from_all_ranks_or_none(self, step: GroupStep) -> None:
         """Withdraw a paused step, unless a rank of its process group is going to run it anyway."""
         pauses = step.pauses
         step.pauses = {}
@@ -247,13 +253,18 @@ class Lockstep:
                 step.unanswered_ranks.discard(rank)
                 step.failures[rank] = _CANCELLED_TEXT
 
-    async def _compare_ranks(self, step: GroupStep, is_late: bool) -> None:
-        """Clear a failed step, or declare the ranks out of step, or note which are unfinished."""
+    async def _compare_step_reports(self, step: GroupStep, is_late: bool) -> None:
+        """Query the ranks of a failed step, and decide from their reports whether they can go on.
+
+        This clears the step, or declares the ranks out of step, or notes which are unfinished.
+        """
         # These are read before the reports are made, which are then final for all other ranks.
         unfinished = set(step.unanswered_ranks)
         failed = set(step.failures)
         queries = [
-            self._call_gate(rank, "report", step.number, rank in failed, options=_REPORT_OPTIONS)
+            self._call_gate(
+                rank, "report", step.number, rank in failed, options=_STEP_REPORT_CALL_OPTIONS
+            )
             for rank in step.ranks
         ]
         answers = await asyncio.gather(*queries)
@@ -294,7 +305,7 @@ class Lockstep:
         if self.fault:
             return
         failed_rank, failure = next(iter(step.failures.items()))
-        last_call = next(self._numbers)
+        last_call = next(self._step_numbers)
         self.fault = (
             f"its ranks are out of step: {step.method}() has failed in rank {failed_rank} "
             f"({failure}), and {consequence}"
@@ -305,7 +316,7 @@ class Lockstep:
                 future._abort(self.build_refusal())
 
     def _warn_of_held_calls(self, step: GroupStep) -> bool:
-        """Warn if calls wait in a rank that has failed. Return whether any do."""
+        """Warn if calls are held back in a rank whose step has failed. Return whether any are."""
         holding_ranks = [rank for rank in step.failures if self._open_calls[rank]]
         if holding_ranks:
             log.warning(
@@ -319,7 +330,7 @@ class Lockstep:
         return bool(holding_ranks)
 
     def _call_gate(
-        self, rank: int, method: str, *args: Any, options: CallOptions = _CONTROL_OPTIONS
+        self, rank: int, method: str, *args: Any, options: CallOptions = _GATE_CALL_OPTIONS
     ) -> asyncio.Future[Any]:
         """Call a control method of a rank's `StepGate` now. An error, too, becomes the result."""
         outcome: asyncio.Future[Any] = self._endpoint.mailbox.loop.create_future()

@@ -16,7 +16,7 @@ from runtime.cluster import lockstep
 from runtime.cluster.call_errors import build_group_error, is_death
 from runtime.errors import Failure, Timeout, WorkerFailureError
 
-_AFTER_DEATH_S = 0.5
+_ANSWER_TIMEOUT_AFTER_DEATH_S = 0.5
 """How long the other ranks get to answer after one has died."""
 
 
@@ -43,8 +43,8 @@ class MultiWorkerFuture(list[Future[Any]]):
         kept = set(kept)
         super().__init__(future for rank, future in sent if rank in kept)
         self._method = method
-        self._sent = sent
-        self._give_up = give_up
+        self._sent_calls = sent
+        self._should_give_up = give_up
         self._is_by_item = by_item
         self.futures = [future for _, future in sent]
         self.called_workers = [rank for rank, _ in sent]
@@ -116,15 +116,15 @@ class MultiWorkerFuture(list[Future[Any]]):
                 return
             time_left = max(0.0, deadline - time.monotonic())
             if any(is_death(failure.error) for failure in self._list_failures()):
-                futures.wait_for_all(pending, min(time_left, _AFTER_DEATH_S))
+                futures.wait_for_all(pending, min(time_left, _ANSWER_TIMEOUT_AFTER_DEATH_S))
                 return
             if futures.wait_for_any(pending, min(time_left, lockstep.AFTER_ERROR_S)):
                 continue
-            if not time_left or self._give_up(self._list_pending_ranks()):
+            if not time_left or self._should_give_up(self._list_pending_ranks()):
                 return
 
     def _list_pending_ranks(self) -> list[int]:
-        return sorted({rank for rank, future in self._sent if not future.done()})
+        return sorted({rank for rank, future in self._sent_calls if not future.done()})
 
     def _list_errors(self) -> list[BaseException]:
         """Return the errors so far. Raises `CancelledError` if a call was cancelled."""
@@ -152,7 +152,7 @@ class MultiWorkerFuture(list[Future[Any]]):
         if refusals:
             error.args = (f"{error}\n{refusals[0]}",)
 
-        keyed_futures = enumerate(self) if self._is_by_item else self._sent
+        keyed_futures = enumerate(self) if self._is_by_item else self._sent_calls
         for key, future in keyed_futures:
             future.add_done_callback(partial(_store_result, error.partial, key))
         return error

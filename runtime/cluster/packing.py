@@ -23,17 +23,20 @@ def plan_padded(
     # The rows are dealt out in order of length, and all shards are cut at the same positions.
     sorted_rows = sorted(rows, key=lengths.__getitem__)
     rows_by_shard = [sorted_rows[shard::shards] for shard in range(shards)]
-    plans = _cut_together(rows_by_shard, lengths, budget)
+    plans = _cut_shards_at_same_positions(rows_by_shard, lengths, budget)
 
     # A shard with one row less may not fill so many micro-batches. Cut alone, each may need fewer.
     if max(map(len, plans)) > min(map(len, rows_by_shard)):
-        plans = [_cut_together([shard_rows], lengths, budget)[0] for shard_rows in rows_by_shard]
+        plans = [
+            _cut_shards_at_same_positions([shard_rows], lengths, budget)[0]
+            for shard_rows in rows_by_shard
+        ]
 
     count = max(map(len, plans))
-    return [_split_until(plan, count) for plan in plans]
+    return [_split_until_count(plan, count) for plan in plans]
 
 
-def _cut_together(
+def _cut_shards_at_same_positions(
     rows_by_shard: list[list[int]], lengths: Sequence[int], budget: int
 ) -> list[MicroBatches]:
     """Begin a micro-batch in all shards wherever one of them needs it. Rows ascend in length."""
@@ -79,7 +82,7 @@ def plan_packed(
         bisect.insort(free_space, (free_tokens - lengths[row], index))
 
     count = round_up(len(micro_batches), shards)
-    micro_batches = _split_until(micro_batches, count)
+    micro_batches = _split_until_count(micro_batches, count)
     if not in_order:
         # Micro-batches of similar size then run at the same time.
         micro_batches.sort(key=lambda batch_rows: -sum(lengths[row] for row in batch_rows))
@@ -91,7 +94,7 @@ def round_up(number: int, unit: int) -> int:
     return int(number + -number % unit)
 
 
-def _split_until(micro_batches: MicroBatches, count: int) -> MicroBatches:
+def _split_until_count(micro_batches: MicroBatches, count: int) -> MicroBatches:
     """Halve the micro-batch with the most rows, in place, until there are `count` of them."""
     while len(micro_batches) < count:
         fullest = max(micro_batches, key=len, default=[])

@@ -58,25 +58,25 @@ class NamedSharding:
 
     def get_ranks_by_coord(self, /, **coords: int) -> list[int]:
         """Return the sorted ranks at these coordinates, or none if they lie outside the grid."""
-        if not self._contains(coords):
+        if not self._contains_coords(coords):
             return []
-        return sorted(map(int, self._select(coords).flat))
+        return sorted(map(int, self._select_by_coords(coords).flat))
 
     def get_ranks(self, /, **coords: int) -> NamedSharding | int:
         """Return the grid of the other axes at these coordinates, or the rank if none is left."""
-        if not self._contains(coords):
+        if not self._contains_coords(coords):
             raise MisuseError(f"{coords} is outside of {self}")
         other_axes = [name for name in self.names if name not in coords]
         if not other_axes:
-            return int(self._select(coords))
-        return NamedSharding(self._select(coords), other_axes)
+            return int(self._select_by_coords(coords))
+        return NamedSharding(self._select_by_coords(coords), other_axes)
 
-    def _contains(self, coords: dict[str, int]) -> bool:
+    def _contains_coords(self, coords: dict[str, int]) -> bool:
         # All sizes are looked up first, so that an unknown axis always raises.
         sizes = {name: self.get_axis_size(name) for name in coords}
         return all(index in range(sizes[name]) for name, index in coords.items())
 
-    def _select(self, coords: dict[str, int]) -> Any:
+    def _select_by_coords(self, coords: dict[str, int]) -> Any:
         """Index the layout with `coords`, and take the whole of each other axis."""
         index = tuple(coords.get(name, slice(None)) for name in self.names)
         return self.layout[index]

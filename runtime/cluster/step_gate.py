@@ -38,8 +38,8 @@ TICKET_KEYWORD = "__step__"
 METHOD_PREFIX = RESERVED_PREFIX + "steps."
 """The prefix of the control methods. No broadcast delays them, and no shutdown waits for them."""
 
-_POLL_S = 0.002
-_REMEMBERED_STEPS = 1024
+_POLL_INTERVAL_S = 0.002
+_MAX_REMEMBERED_STEPS = 1024
 
 
 class Ticket(NamedTuple):
@@ -78,9 +78,9 @@ class StepGate:
         self._is_sync_by_method: dict[str, bool] = {}
         self._async_turn = asyncio.Lock()
 
-        self._last_reached: float = 0
+        self._last_reached_step: float = 0
         """The last sync step that has had its turn, though it may be held."""
-        self._last_passed: float = 0
+        self._last_admitted_step: float = 0
         """The last sync step that was let through."""
         self._skipped_steps: dict[int, int] = {}
         """Sync steps that need not run here, each with the step before it."""
@@ -88,14 +88,14 @@ class StepGate:
         self._withdrawn_steps: set[int] = set()
         self._failed_steps: dict[float, float] = {}
         """Steps that have raised here, each with the number above which calls are held for it."""
-        self._refusal = ""
+        self._refusal_reason = ""
         """Why calls are refused, once the ranks are out of step."""
-        self._refused_up_to: float = 0
+        self._last_call_before_refusal: float = 0
         """The last call that the program made before it knew that the ranks are out of step."""
         self._warned_methods: set[str] = set()
 
         self._running_calls: set[_CountedCall] = set()
-        self._counts_by_step: dict[float, CollectiveCounts | None] = {}
+        self._collective_counts_by_step: dict[float, CollectiveCounts | None] = {}
         """How many collectives each of the latest steps has begun."""
         self._remembered_steps: deque[float] = deque()
 
@@ -115,42 +115,45 @@ class StepGate:
             """Run the method when its turn has come. If it raises, all other calls are held."""
             ticket = Ticket(*kwargs.pop(TICKET_KEYWORD, _NO_TICKET))
             self._wait_for_turn(ticket)
-            call = self._begin_counting(ticket, is_sync=True)
+            call = self._begin_counting_collectives(ticket, is_sync=True)
             try:
                 result = method(*args, **kwargs)
                 self._refuse_collectives_in_rescue(call)
                 return result
             except BaseException as error:
-                self._note_failure(ticket, holds_above=0)
+                self._note_step_failure(ticket, holds_above=0)
                 if ticket == _NO_TICKET:
                     self._warn_of_failure_outside_step(name, error)
                 raise
             finally:
-                self._end_counting(call)
+                self._end_counting_collectives(call)
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
             """Run the method when its turn has come. If it raises, later calls are held."""
             ticket = Ticket(*kwargs.pop(TICKET_KEYWORD, _NO_TICKET))
             await self._wait_for_turn_async(ticket)
-            call = self._begin_counting(ticket, is_sync=False)
+            call = self._begin_counting_collectives(ticket, is_sync=False)
             try:
                 result = await method(*args, **kwargs)
                 self._refuse_collectives_in_rescue(call)
                 return result
             except BaseException as error:
                 # It may have overtaken sync calls, which the other ranks are waiting for.
-                self._note_failure(ticket, holds_above=ticket.number)
+                self._note_step_failure(ticket, holds_above=ticket.number)
                 if ticket == _NO_TICKET:
                     self._warn_of_failure_outside_step(name, error)
                 raise
             finally:
-                self._end_counting(call)
+                self._end_counting_collectives(call)
 
         wrapper = call_sync if is_sync else call_async
         return functools.update_wrapper(wrapper, method)
 
     def _wrap_generator(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
-        """Hold or refuse the start of a stream like any call. A stream is no step itself."""
+        """Wrap a generator method so that its start is held back or refused like any call.
+
+        A stream is not a step itself.
+        """
 
         def iterate_sync(*args: Any, **kwargs: Any) -> Iterator[Any]:
             self._wait_for_turn(_NO_TICKET)
@@ -176,41 +179,48 @@ class StepGate:
     # -- before a call ------------------------------------------------------------------------
 
     async def _wait_for_turn_async(self, ticket: Ticket) -> None:
-        """Hold an async call for as long as needed. Raise if it must not run."""
+        """Delay an async call until the gate admits it. Raise if the call must not run."""
         async with self._async_turn:  # Calls that were held begin in their order.
-            while self._is_held(ticket):  # noqa: ASYNC110 - another thread ends the hold
-                await asyncio.sleep(_POLL_S)
+            while self._is_held_by_failed_step(ticket):  # noqa: ASYNC110 - another thread ends the hold
+                await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _wait_for_turn(self, ticket: Ticket) -> None:
-        """Hold a sync call for as long as needed. Raise if it must not run."""
+        """Block a sync call until the gate admits it. Raise if the call must not run."""
         number = ticket.number
         if ticket.is_step:
-            self._last_reached = max(self._last_reached, number)
-        while self._is_held(ticket) or number in self._paused_steps or self._misses_step(ticket):
-            time.sleep(_POLL_S)
+            self._last_reached_step = max(self._last_reached_step, number)
+        while (
+            self._is_held_by_failed_step(ticket)
+            or number in self._paused_steps
+            or self._is_earlier_step_missing(ticket)
+        ):
+            time.sleep(_POLL_INTERVAL_S)
         if number in self._withdrawn_steps:
             raise WorkerFailureError("the call was cancelled")
         if ticket.is_step:
-            self._last_passed = max(self._last_passed, number)
+            self._last_admitted_step = max(self._last_admitted_step, number)
             if self._skipped_steps or self._withdrawn_steps:
                 self._forget_steps_before(number)
 
-    def _is_held(self, ticket: Ticket) -> bool:
+    def _is_held_by_failed_step(self, ticket: Ticket) -> bool:
         """Return whether a failed step holds this call. Raise if the ranks are out of step."""
-        if self._refusal:
+        if self._refusal_reason:
             if self._is_rescue(ticket):
                 return False
-            raise WorkerFailureError(self._refusal)
+            raise WorkerFailureError(self._refusal_reason)
         if not self._failed_steps:
             return False
         return any(ticket.number > above for above in self._failed_steps.copy().values())
 
     def _is_rescue(self, call: Ticket | _CountedCall) -> bool:
-        """Return whether the program has called this rank alone, knowing that it is out of step."""
-        is_later = self._refused_up_to < call.number < math.inf
-        return bool(self._refusal) and is_later and not call.is_step
+        """Return whether a call is a rescue: one to this rank alone, after the ranks lost step.
 
-    def _misses_step(self, ticket: Ticket) -> bool:
+        The program must have known that they were out of step when it made the call.
+        """
+        is_later = self._last_call_before_refusal < call.number < math.inf
+        return bool(self._refusal_reason) and is_later and not call.is_step
+
+    def _is_earlier_step_missing(self, ticket: Ticket) -> bool:
         """Return whether an earlier step never got here, as when its arguments were unreadable."""
         if self._is_rescue(ticket):
             return False
@@ -219,7 +229,7 @@ class StepGate:
             previous = previous[self._rank]
         while previous in self._skipped_steps:
             previous = self._skipped_steps[previous]
-        return previous > self._last_passed and self._has_process_group()
+        return previous > self._last_admitted_step and self._has_process_group()
 
     def _forget_steps_before(self, number: float) -> None:
         for old_number in [*self._skipped_steps, *self._withdrawn_steps]:
@@ -230,14 +240,16 @@ class StepGate:
     def _has_process_group(self) -> bool:
         return self._count_collectives(self._world_size) is not None
 
-    def _begin_counting(self, ticket: Ticket, is_sync: bool) -> _CountedCall | None:
+    def _begin_counting_collectives(self, ticket: Ticket, is_sync: bool) -> _CountedCall | None:
         """Record the start of a call. Without a process group there is nothing to record."""
         counts = self._count_collectives(self._world_size)
         if counts is None:
             return None
         call = _CountedCall(ticket.number, ticket.is_step, is_sync, counts)
         self._running_calls.add(call)
-        if ticket.number in self._counts_by_step:  # The program has been told that it never ran.
+        if (
+            ticket.number in self._collective_counts_by_step
+        ):  # The program has been told that it never ran.
             self._running_calls.discard(call)
             raise WorkerFailureError("the call was given up")
         if len(self._running_calls) > 1:
@@ -249,15 +261,19 @@ class StepGate:
     # -- after a call -------------------------------------------------------------------------
 
     def _refuse_collectives_in_rescue(self, call: _CountedCall | None) -> None:
-        """Raise if a rescue has begun a collective, which may have met one of another step."""
+        """Raise if a call to this rank alone has begun a collective while the ranks are out of
+        step.
+
+        That collective may have been paired with one of another step.
+        """
         if call is None or not self._is_rescue(call):
             return
-        counts = self._count_since(call.counts_before) or {}
+        counts = self._count_collectives_since(call.counts_before) or {}
         if any(counts.values()):
-            raise WorkerFailureError(f"the call has used a collective, but {self._refusal}")
+            raise WorkerFailureError(f"the call has used a collective, but {self._refusal_reason}")
 
-    def _note_failure(self, ticket: Ticket, holds_above: float) -> None:
-        """Hold the calls with numbers above `holds_above`, if a step has failed."""
+    def _note_step_failure(self, ticket: Ticket, holds_above: float) -> None:
+        """Record that a step has failed here, so that calls numbered above `holds_above` wait."""
         is_awaited_step = ticket.is_step and ticket.number not in self._withdrawn_steps
         if is_awaited_step and self._has_process_group():
             self._failed_steps[ticket.number] = holds_above
@@ -275,18 +291,20 @@ class StepGate:
                 self._rank,
             )
 
-    def _end_counting(self, call: _CountedCall | None) -> None:
+    def _end_counting_collectives(self, call: _CountedCall | None) -> None:
         """Record the end of a call, and remember how many collectives a step has begun."""
         if call is None:
             return
         if call.is_step:
-            self._counts_by_step[call.number] = self._count_since(call.counts_before)
+            self._collective_counts_by_step[call.number] = self._count_collectives_since(
+                call.counts_before
+            )
             self._remembered_steps.append(call.number)
-            while len(self._remembered_steps) > _REMEMBERED_STEPS:
-                self._counts_by_step.pop(self._remembered_steps.popleft(), None)
+            while len(self._remembered_steps) > _MAX_REMEMBERED_STEPS:
+                self._collective_counts_by_step.pop(self._remembered_steps.popleft(), None)
         self._running_calls.discard(call)
 
-    def _count_since(self, before: CollectiveCounts | None) -> CollectiveCounts | None:
+    def _count_collectives_since(self, before: CollectiveCounts | None) -> CollectiveCounts | None:
         """Return how many collectives have begun since the counts `before` were taken."""
         now = self._count_collectives(self._world_size)
         if before is None or now is None:
@@ -299,8 +317,8 @@ class StepGate:
         """Begin with the step after `last_step`. Return for each method whether it is sync."""
         self._rank = rank
         self._world_size = world_size
-        self._last_reached = last_step
-        self._last_passed = last_step
+        self._last_reached_step = last_step
+        self._last_admitted_step = last_step
         return self._is_sync_by_method
 
     async def report(self, number: int, has_failed: bool) -> object:
@@ -312,20 +330,23 @@ class StepGate:
         if current_counts is None:
             return None
         zero_counts = dict.fromkeys(current_counts, 0)
-        if has_failed and self._counts_by_step.setdefault(number, zero_counts) is zero_counts:
+        if (
+            has_failed
+            and self._collective_counts_by_step.setdefault(number, zero_counts) is zero_counts
+        ):
             self._remembered_steps.append(number)
 
         for call in self._running_calls.copy():
             if call.number == number:
-                counts = self._count_since(call.counts_before)
+                counts = self._count_collectives_since(call.counts_before)
                 # If it has ended just now, the counts may include those of the next call.
                 if call in self._running_calls:
                     return encode(StepReport(is_running=True, collectives=counts or {}))
-        counts = self._counts_by_step.get(number, zero_counts)
+        counts = self._collective_counts_by_step.get(number, zero_counts)
         return encode(StepReport(is_running=False, collectives=counts or {}))
 
     async def clear(self, number: int, previous: int | None) -> None:
-        """Go on after a step that has failed or was withdrawn.
+        """Release the calls that wait behind a step that has failed or was withdrawn.
 
         `previous` is the sync step before it, or None if the step is async.
         """
@@ -334,9 +355,12 @@ class StepGate:
             self._skipped_steps[number] = previous
 
     async def refuse(self, reason: str, last_call: int) -> None:
-        """Refuse all calls from now on, except for rescues that are made after `last_call`."""
-        self._refused_up_to = last_call
-        self._refusal = reason
+        """Refuse all further calls, since the ranks are out of step.
+
+        Calls to this rank alone that are made after `last_call` still run.
+        """
+        self._last_call_before_refusal = last_call
+        self._refusal_reason = reason
 
     async def pause(self, number: int) -> object:
         """Hold back a cancelled call of a sync method until `resume`, and return a `PauseAnswer`.
@@ -349,7 +373,7 @@ class StepGate:
             self._paused_steps.add(number)
         else:
             self._withdrawn_steps.add(number)
-        return encode(PauseAnswer(has_process_group, has_begun=number <= self._last_reached))
+        return encode(PauseAnswer(has_process_group, has_begun=number <= self._last_reached_step))
 
     async def resume(self, number: int, is_withdrawn: bool) -> None:
         """End the pause of a step. It then runs, unless it is withdrawn."""

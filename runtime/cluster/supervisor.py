@@ -69,10 +69,10 @@ _ANSWER_TIMEOUT_S = 2.0
 _RESTART_GRACE_S = 0.5
 """How long a living worker has to end when its group restarts."""
 _SHORTEST_GRACE_S = 0.01
-_POLL_S = 0.02
-_CLEAN_EXITS = ("left", "succeeded", "terminated")
+_POLL_INTERVAL_S = 0.02
+_CLEAN_EXIT_CAUSES = ("left", "succeeded", "terminated")
 """The ways in which a worker ends when it obeys the request to stop."""
-_NOT_PASSED_ON = IDENTITY_ENV | {MASK_VARIABLE, "MASTER_ADDR", "MASTER_PORT"}
+_VARIABLES_NOT_PASSED_TO_WORKERS = IDENTITY_ENV | {MASK_VARIABLE, "MASTER_ADDR", "MASTER_PORT"}
 """The program's environment variables that mean something else in a worker."""
 
 
@@ -128,7 +128,7 @@ class GroupSupervisor:
         self._removal_lock = threading.RLock()
         self._is_closed = False
         self._is_removed = False
-        self._version_at_close = sys.maxsize
+        self._membership_version_at_close = sys.maxsize
         """The version of the job's membership at the moment of `close`."""
 
     @property
@@ -193,7 +193,7 @@ class GroupSupervisor:
         run_with_client(lambda client: client.refresh(), "asyncio.to_thread")
         if len(ranks) == len(self._layout.places):
             # They form a new process group, which gets a port of its own.
-            self._release_port()
+            self._release_master_port()
             first_node = self._layout.places[0].cluster_node
             self._master_addr, self._master_port = self.bundles.reserve_port(first_node)
 
@@ -231,7 +231,7 @@ class GroupSupervisor:
 
     def fetch_usage(self) -> list[WorkerUsage | None]:
         """Return what each rank uses, or None for a rank that does not answer."""
-        return self._ask_all(messages.USAGE_METHOD, WorkerUsage)
+        return self._query_all_ranks(messages.USAGE_METHOD, WorkerUsage)
 
     def fetch_busy_ranks(self) -> dict[int, BusyRank]:
         """Return the ranks that are in a call."""
@@ -266,11 +266,11 @@ class GroupSupervisor:
             return False
 
     def _fetch_worker_activities(self) -> list[WorkerActivity | None]:
-        return self._ask_all(messages.INSPECT_METHOD, WorkerActivity)
+        return self._query_all_ranks(messages.INSPECT_METHOD, WorkerActivity)
 
-    def _ask_all(self, method: str, answer_type: type[T]) -> list[T | None]:
+    def _query_all_ranks(self, method: str, answer_type: type[T]) -> list[T | None]:
         """Call a method that all ranks answer at once. A rank that does not gives None."""
-        self._check_open()
+        self._check_not_closed()
         workers = RoleGroup(self.name).options(timeout=_ANSWER_TIMEOUT_S, return_exceptions=True)
         answers: list[T | None] = []
         for answer in workers.call(method).result():
@@ -282,7 +282,7 @@ class GroupSupervisor:
 
     def _fetch_members(self) -> list[ActorStatus]:
         """Return what the master knows of each rank."""
-        self._check_open()
+        self._check_not_closed()
         members = ask_sync(GetMembershipStatus()).members
         return [member for member in members if member.role == self.name]
 
@@ -295,7 +295,7 @@ class GroupSupervisor:
         """
         self.was_called = True
         with self._restart_lock:
-            self._check_open()
+            self._check_not_closed()
             if self._restarts_left and (
                 self._death_noticed.is_set() or self.caller.dead_ranks or self.is_stranded
             ):
@@ -363,10 +363,13 @@ class GroupSupervisor:
         """Have the master start new processes, and wait until it has begun with all of them."""
         ask_sync(RestartRoles(self.name, only_gone=only_dead, grace_s=_RESTART_GRACE_S))
         while any(member.start_pending for member in self._fetch_members()):
-            time.sleep(_POLL_S)
+            time.sleep(_POLL_INTERVAL_S)
 
     def _restart_automatically(self) -> None:
-        """Use up one restart. It counts also if it fails, but not if there was nothing to do."""
+        """Restart the failed workers, and count that against `max_restarts`.
+
+        A restart that fails counts too, but one that had nothing to do does not.
+        """
         self._death_noticed.clear()
         self._restarts_left -= 1
         ranks = self.restart()
@@ -378,15 +381,15 @@ class GroupSupervisor:
         )
 
     def _watch_for_deaths(self, ranks: Sequence[int]) -> None:
-        """Have `_on_death` called when the current process of one of these ranks ends."""
+        """Have `_on_worker_death` called when the current process of one of these ranks ends."""
         control = self._job_context.control
         for member in self._fetch_members():
             if member.rank in ranks:
                 query = control.ask(GetExitCause(member.peer), quiet=True)
                 exit_cause = futures.submit(query, self._job_context.loop)
-                exit_cause.add_done_callback(self._on_death)
+                exit_cause.add_done_callback(self._on_worker_death)
 
-    def _on_death(self, exit_cause: Future[Any]) -> None:
+    def _on_worker_death(self, exit_cause: Future[Any]) -> None:
         """Begin a restart on a thread of its own, since this is called on the peer loop."""
         if exit_cause.cancelled() or exit_cause.exception():
             return
@@ -421,7 +424,7 @@ class GroupSupervisor:
         self._is_closed = True
         if self.has_job and not was_closed:
             with suppress(RuntimeFault):  # The job has ended.
-                self._version_at_close = ask_sync(GetUpdate(since=sys.maxsize)).version
+                self._membership_version_at_close = ask_sync(GetUpdate(since=sys.maxsize)).version
 
     def remove(self, grace_s: float) -> list[str]:
         """End the workers after `close`, and kill those that are left after `grace_s` seconds.
@@ -436,8 +439,8 @@ class GroupSupervisor:
             with suppress(RuntimeFault):  # The job has ended, or the role was never added.
                 ask_sync(RemoveRole(self.name, grace_s=max(_SHORTEST_GRACE_S, float(grace_s))))
                 ask_sync(WaitForRemoval(self.name), quiet=True)
-                self._release_port()
-                update = ask_sync(GetUpdate(since=self._version_at_close))
+                self._release_master_port()
+                update = ask_sync(GetUpdate(since=self._membership_version_at_close))
                 # Without any grace, even idle workers are killed.
                 failures = self._describe_bad_exits(update, expects_kills=not grace_s)
             self._is_removed = True
@@ -452,12 +455,14 @@ class GroupSupervisor:
             # The name of a process is "<role>-<rank>.<random>".
             actor = peer.rpartition(".")[0]
             role = peer.rpartition("-")[0]
-            is_expected = exit_kind in _CLEAN_EXITS or (expects_kills and exit_kind == "killed")
+            is_expected = exit_kind in _CLEAN_EXIT_CAUSES or (
+                expects_kills and exit_kind == "killed"
+            )
             if role == self.name and not is_expected:
                 descriptions.append(f"{actor} ({update.ended[peer]})")
         return descriptions
 
-    def _release_port(self) -> None:
+    def _release_master_port(self) -> None:
         """Give `MASTER_PORT` back to the agent of rank 0, unless its host is gone."""
         if not self._master_port:
             return
@@ -465,7 +470,7 @@ class GroupSupervisor:
         if job_nodes[self._layout.places[0].job_node].state == "up":
             implicit_job.ask_agent(self._agents[0], ReleasePort(self._master_port))
 
-    def _check_open(self) -> None:
+    def _check_not_closed(self) -> None:
         if self._is_closed:
             raise Closed(f"the group {self.name} is shut down")
         if not self.has_job:
@@ -478,7 +483,7 @@ def _find_changed_variables() -> dict[str, str]:
     env_at_start = spec.env if spec else os.environ
     changed = {}
     for name, value in os.environ.copy().items():
-        may_be_passed_on = ENV_NAME.fullmatch(name) and name not in _NOT_PASSED_ON
+        may_be_passed_on = ENV_NAME.fullmatch(name) and name not in _VARIABLES_NOT_PASSED_TO_WORKERS
         if may_be_passed_on and value != env_at_start.get(name):
             changed[name] = value
     return changed

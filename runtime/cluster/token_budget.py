@@ -18,13 +18,20 @@ from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
 
-_MAX_TOKENS = "max_tokens_per_microbatch"
-_LENGTHS_KEY = "input_lengths_key"
-_INPUT_KEY = "input_key"
-_ROUND_TO = "sequence_length_round"
-_PAD_TO = "sequence_length_pad_multiple"
-_ALL_SETTINGS = (_MAX_TOKENS, _LENGTHS_KEY, _ROUND_TO, _PAD_TO, _INPUT_KEY, "algorithm")
-_ALGORITHMS = (
+_MAX_TOKENS_KEY = "max_tokens_per_microbatch"
+_LENGTHS_KEY_SETTING = "input_lengths_key"
+_INPUT_KEY_SETTING = "input_key"
+_LENGTH_ROUND_SETTING = "sequence_length_round"
+_PAD_MULTIPLE_SETTING = "sequence_length_pad_multiple"
+_ALL_SETTINGS = (
+    _MAX_TOKENS_KEY,
+    _LENGTHS_KEY_SETTING,
+    _LENGTH_ROUND_SETTING,
+    _PAD_MULTIPLE_SETTING,
+    _INPUT_KEY_SETTING,
+    "algorithm",
+)
+_PACKING_ALGORITHMS = (
     "concatenative",
     "first_fit_decreasing",
     "modified_first_fit_decreasing",
@@ -50,31 +57,33 @@ def read_token_budget(
     batch: Mapping[str, Any], row_count: int, settings: Mapping[str, Any], *, is_packed: bool
 ) -> TokenBudget:
     """Check `settings` against `batch`, and return what they ask for. Raises `MisuseError`."""
-    _refuse_misspelt(settings)
+    _refuse_misspelt_settings(settings)
     _require_settings(batch, settings, is_packed)
     algorithm = settings.get("algorithm", "best_fit_decreasing")
-    if algorithm not in _ALGORITHMS:
-        raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_ALGORITHMS)}")
-    unit_setting = _PAD_TO if is_packed else _ROUND_TO
+    if algorithm not in _PACKING_ALGORITHMS:
+        raise MisuseError(f"algorithm={algorithm!r}: allowed are {', '.join(_PACKING_ALGORITHMS)}")
+    unit_setting = _PAD_MULTIPLE_SETTING if is_packed else _LENGTH_ROUND_SETTING
     unit = check_int(unit_setting, settings.get(unit_setting, 1), 1)
-    max_tokens = check_int(_MAX_TOKENS, settings[_MAX_TOKENS], 1)
+    max_tokens = check_int(_MAX_TOKENS_KEY, settings[_MAX_TOKENS_KEY], 1)
 
-    exact_lengths = _to_list(batch[settings[_LENGTHS_KEY]])
+    exact_lengths = _to_list(batch[settings[_LENGTHS_KEY_SETTING]])
     lengths = [round_up(length, unit) for length in exact_lengths]
     if len(lengths) != row_count:
-        raise MisuseError(f"{settings[_LENGTHS_KEY]!r} must have one length for each row")
+        raise MisuseError(f"{settings[_LENGTHS_KEY_SETTING]!r} must have one length for each row")
     longest = max(lengths, default=0)
     if longest > max_tokens:
         raise MisuseError(
-            f"row {lengths.index(longest)} has {longest} tokens; {_MAX_TOKENS} is {max_tokens}"
+            f"row {lengths.index(longest)} has {longest} tokens; {_MAX_TOKENS_KEY} is {max_tokens}"
         )
 
-    if not is_packed and _has_tokens_past_lengths(batch[settings[_INPUT_KEY]], exact_lengths):
-        _warn_of_left_padding(settings[_INPUT_KEY])
+    if not is_packed and _has_tokens_past_lengths(
+        batch[settings[_INPUT_KEY_SETTING]], exact_lengths
+    ):
+        _warn_of_left_padding(settings[_INPUT_KEY_SETTING])
     return TokenBudget(lengths, max_tokens, keeps_order=algorithm == "concatenative")
 
 
-def _refuse_misspelt(names: Iterable[str]) -> None:
+def _refuse_misspelt_settings(names: Iterable[str]) -> None:
     """Refuse a name that is nearly a setting's. Others may be part of a larger config."""
     for name in names:
         if name in _ALL_SETTINGS:
@@ -88,9 +97,9 @@ def _require_settings(
     batch: Mapping[str, Any], settings: Mapping[str, Any], is_packed: bool
 ) -> None:
     """Raise `MisuseError` if a setting is missing, or names a column that `batch` lacks."""
-    required = [_MAX_TOKENS, _LENGTHS_KEY]
+    required = [_MAX_TOKENS_KEY, _LENGTHS_KEY_SETTING]
     if not is_packed:
-        required.append(_INPUT_KEY)
+        required.append(_INPUT_KEY_SETTING)
     named_columns = {settings[name] for name in settings if name.endswith("_key")}
     if any(name not in settings for name in required) or not named_columns <= batch.keys():
         raise MisuseError(

@@ -26,9 +26,9 @@ from runtime.plan.hosts import parse_hosts
 
 log = logging.getLogger(__name__)
 
-_LOST_WORK = RuntimeFault("work was cut off")
+_LOST_WORK_ERROR = RuntimeFault("work was cut off")
 """The error with which a job is ended, so that it is not listed as finished."""
-_ANY_PORT = (0, 1)
+_ANY_PORT_RANGE = (0, 1)
 """This range has only port 0, which lets the kernel choose."""
 
 
@@ -121,7 +121,7 @@ class VirtualCluster:
             return True
         problems = lifetimes.shut_down(lifetimes.list_supervisors(bundles), lifetimes.TIMEOUT_S)
         # In a `finally` block, the exception that is on its way out decides how the job is listed.
-        job_error = _LOST_WORK if problems else sys.exception()
+        job_error = _LOST_WORK_ERROR if problems else sys.exception()
         self._release(bundles, job_error)
         return not problems
 
@@ -136,7 +136,7 @@ class VirtualCluster:
         supervisors = lifetimes.list_supervisors(bundles)
         is_finished = lifetimes.shut_down_implicitly(supervisors, force=has_failed)
         if not has_failed and not is_finished:
-            error = _LOST_WORK
+            error = _LOST_WORK_ERROR
         self._release(bundles, error)
 
     def _list_node_sizes(self) -> list[int]:
@@ -150,7 +150,7 @@ class VirtualCluster:
             bundles = Bundles(self, self.gpus_per_bundle, self._port_range)
             try:
                 self._join_job(bundles)
-                self._reserve(bundles)
+                self._reserve_bundles(bundles)
             except BaseException:
                 # The master may have granted them just as the wait was given up, or just after
                 # another thread has shut the cluster down.
@@ -167,7 +167,7 @@ class VirtualCluster:
             implicit_job.clusters.append(bundles)
             self._bundles = bundles
 
-    def _reserve(self, bundles: Bundles) -> None:
+    def _reserve_bundles(self, bundles: Bundles) -> None:
         """Reserve the bundles. Wait for room only if this program cannot make any itself."""
         hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
         request = ReserveBundles(
@@ -205,13 +205,16 @@ class VirtualCluster:
     def _assign(
         self, role: str, per_node: int | Sequence[int] | None, tied: Sequence[TiedBundles] | None
     ) -> tuple[Bundles, list[TiedBundles]]:
-        """Have the master give a group its bundles. Return all of the cluster, and the group's."""
+        """Ask the master to assign bundles to a group.
+
+        Return the cluster's whole reservation, and the bundles that the group got.
+        """
         bundles = self._bundles
         if bundles is None:
             raise Closed(f"the cluster of {role} is shut down")
         request = AssignBundles(bundles.key, role, self._max_groups)
         if tied is not None:
-            request.tied = _check_tied(tied, self._list_node_sizes(), per_node)
+            request.tied = _check_bundle_indices_list(tied, self._list_node_sizes(), per_node)
         else:
             request.counts = _check_workers_per_node(per_node, self._list_node_sizes())
         return bundles, lifetimes.retry_after_making_room(lambda: ask_sync(request), bundles)
@@ -258,10 +261,10 @@ def _check_timeout(timeout: float | None, wait: bool) -> float | None:
 def _check_port_range(ports: tuple[int, int] | None) -> tuple[int, int]:
     if ports and not 0 < ports[0] < ports[-1] <= 65536:
         raise MisuseError(f"port_range={ports!r}: write (low, high), of which high is excluded")
-    return ports or _ANY_PORT
+    return ports or _ANY_PORT_RANGE
 
 
-def _check_tied(
+def _check_bundle_indices_list(
     tied: Sequence[TiedBundles], node_sizes: list[int], per_node: int | Sequence[int] | None
 ) -> list[TiedBundles]:
     """Return `bundle_indices_list` as lists of ints. Raises `MisuseError` if it is wrong."""

@@ -43,14 +43,14 @@ class StorageBackend:
 
     async def write(self, name: str, data: bytes) -> None:
         """Write bytes, and return when they are durable. Readers see the old or the new ones."""
-        await self._run_on_file(name, partial(_write, data=_view_as_bytes(data), replace=True))
+        await self._run_on_file(name, partial(_write_file, data=_view_as_bytes(data), replace=True))
 
     async def write_if_absent(self, name: str, data: bytes) -> bool:
         """Write bytes unless the name is taken, and return whether they were written.
 
         Of several callers one wins. On S3 this needs a server that heeds `If-None-Match`.
         """
-        write = partial(_write, data=_view_as_bytes(data), replace=False)
+        write = partial(_write_file, data=_view_as_bytes(data), replace=False)
         return await self._run_on_file(name, write)
 
     async def exists(self, name: str) -> bool:
@@ -67,11 +67,13 @@ class StorageBackend:
 
     async def delete(self, name: str) -> None:
         """Remove the bytes of that name."""
-        await self._run_on_file(name, _delete)
+        await self._run_on_file(name, _delete_file)
 
     async def list(self, prefix: str = "") -> list[str]:
         """Return the sorted names that begin with `prefix`."""
-        return await self._run(prefix, partial(self._store.list_files_recursively, prefix))
+        return await self._run_in_thread(
+            prefix, partial(self._store.list_files_recursively, prefix)
+        )
 
     async def _run_on_file(self, name: str, work: Callable[[Store, str], T]) -> T:
         """Check `name`, and call `work` in a thread with its folder and its last segment."""
@@ -83,9 +85,9 @@ class StorageBackend:
                 "'run-1/checkpoint-5.ckpt', without '.' and '..'"
             )
         store = self._store.open_subfolder(folder) if folder else self._store
-        return await self._run(name, partial(work, store, file))
+        return await self._run_in_thread(name, partial(work, store, file))
 
-    async def _run(self, name: str, work: Callable[[], T]) -> T:
+    async def _run_in_thread(self, name: str, work: Callable[[], T]) -> T:
         """Call `work` in a thread, and name the whole path in its errors."""
         path = f"{self.address.path}/{name}"
         try:
@@ -119,7 +121,7 @@ class S3Backend(StorageBackend):
 
 
 def attach_own_lease(address: StoreAddress) -> StoreAddress:
-    """Tie an address to the lease of this worker's host."""
+    """Return the address with this host's lease, so that writes wait until the lease is held."""
     spec = context.get_identity()
     # A program that drives a job may outlive it, and has no successor.
     if spec is None or spec.info.role not in spec.job.roles:
@@ -134,7 +136,7 @@ def _view_as_bytes(data: bytes) -> memoryview:
     return memoryview(data).cast("B")
 
 
-def _write(store: Store, name: str, *, data: memoryview, replace: bool) -> bool:
+def _write_file(store: Store, name: str, *, data: memoryview, replace: bool) -> bool:
     """Write a file. Return False if its name is taken and may not be replaced."""
     store.create()
     store.sweep(lambda _: False)
@@ -145,7 +147,7 @@ def _write(store: Store, name: str, *, data: memoryview, replace: bool) -> bool:
     return True
 
 
-def _delete(store: Store, name: str) -> None:
+def _delete_file(store: Store, name: str) -> None:
     store.stat(name)  # Unlike `remove`, this raises `FileNotFoundError`.
     store.remove(name)
     store.sync()

@@ -13,7 +13,7 @@ from ctypes import c_int64
 from runtime.base import syscalls
 
 _SYNC_FILE_RANGE_WRITE = 2
-_NO_DIRECTORY_SYNC = {errno.EINVAL, errno.ENOTSUP}
+_DIRECTORY_SYNC_UNSUPPORTED_ERRNOS = {errno.EINVAL, errno.ENOTSUP}
 """The errors of file systems that cannot sync a directory."""
 
 
@@ -51,7 +51,7 @@ class FileSystem:
         try:
             os.fsync(fd)
         except OSError as error:
-            if error.errno not in _NO_DIRECTORY_SYNC:
+            if error.errno not in _DIRECTORY_SYNC_UNSUPPORTED_ERRNOS:
                 raise
         finally:
             os.close(fd)

@@ -45,7 +45,7 @@ class FolderStore:
         self._files = files or FileSystem()
 
     def open_subfolder(self, name: str) -> FolderStore:
-        return FolderStore(self._join(name), self._files, self._lease_path)
+        return FolderStore(self._join_path(name), self._files, self._lease_path)
 
     def exists(self) -> bool:
         return os.path.isdir(self.path)
@@ -84,7 +84,7 @@ class FolderStore:
         return []
 
     def stat(self, name: str) -> Stat:
-        path = self._join(name)
+        path = self._join_path(name)
         with suppress(NotADirectoryError):
             status = os.stat(path)
             if S_ISREG(status.st_mode):
@@ -93,8 +93,8 @@ class FolderStore:
 
     def read(self, name: str, start: int = 0, size: int | None = None) -> bytes:
         if not start and size is None:
-            return self._files.read(self._join(name))
-        with open(self._join(name), "rb") as file:
+            return self._files.read(self._join_path(name))
+        with open(self._join_path(name), "rb") as file:
             file_size = os.fstat(file.fileno()).st_size
             file.seek(start)
             # `read` allocates all that it is asked for, however short the file is.
@@ -104,7 +104,7 @@ class FolderStore:
             return file.read(min(size, remaining))
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
-        with open(self._join(name), "rb") as file:
+        with open(self._join_path(name), "rb") as file:
             file.seek(start)
             return file.readinto(into)
 
@@ -112,9 +112,9 @@ class FolderStore:
     def stage(
         self, name: str, parts: Iterable[bytes | memoryview], size_hint: int = 0
     ) -> Iterator[StagedFile]:
-        fd, path = self._create_temporary(name)
+        fd, path = self._create_temporary_file(name)
         try:
-            yield StagedFile(path, self._write(fd, parts))
+            yield StagedFile(path, self._write_durably(fd, parts))
         finally:
             try:
                 self._files.unlink(path)
@@ -127,16 +127,16 @@ class FolderStore:
     def publish(self, staged: StagedFile, name: str, *, replace: bool = True) -> None:
         lease.wait_until_held(self._lease_path)
         if replace:
-            self._files.rename(staged.handle, self._join(name))
+            self._files.rename(staged.handle, self._join_path(name))
         else:
             # Unlike a rename, a link fails if the name is taken.
-            os.link(staged.handle, self._join(name))
+            os.link(staged.handle, self._join_path(name))
         self.sync()
 
     def remove(self, name: str) -> None:
         lease.wait_until_held(self._lease_path)
         with suppress(FileNotFoundError):
-            self._files.unlink(self._join(name))
+            self._files.unlink(self._join_path(name))
 
     def remove_all(self) -> None:
         with suppress(FileNotFoundError):
@@ -156,17 +156,17 @@ class FolderStore:
         now_s = os.stat(self.path).st_mtime
         removed = []
         for name in filter(TEMPORARY_NAME.fullmatch, os.listdir(self.path)):
-            if self._remove_if_abandoned(self._join(name), now_s):
+            if self._remove_if_abandoned(self._join_path(name), now_s):
                 removed.append(name)
         return removed
 
-    def _join(self, name: str) -> str:
+    def _join_path(self, name: str) -> str:
         return os.path.join(self.path, name)
 
-    def _create_temporary(self, name: str) -> tuple[int, str]:
+    def _create_temporary_file(self, name: str) -> tuple[int, str]:
         """Create and lock a temporary file for `name`. Return its descriptor and its path."""
         for _ in range(_CREATE_ATTEMPTS):
-            path = self._join(f".{name}.{compute_host_mark()}{secrets.token_hex(3)}.tmp")
+            path = self._join_path(f".{name}.{compute_host_mark()}{secrets.token_hex(3)}.tmp")
             fd = self._files.create(path)
             # Until we hold the lock, a sweep may take the file for abandoned and remove it.
             if try_lock(fd) is not False and os.fstat(fd).st_nlink > 0:
@@ -174,7 +174,7 @@ class FolderStore:
             os.close(fd)
         raise OSError(errno.EAGAIN, "temporary files are swept away as they are made", self.path)
 
-    def _write(self, fd: int, parts: Iterable[bytes | memoryview]) -> int:
+    def _write_durably(self, fd: int, parts: Iterable[bytes | memoryview]) -> int:
         """Write `parts` durably, and return the number of bytes."""
         offset = 0
         flushed = 0

@@ -19,10 +19,10 @@ log = logging.getLogger(__name__)
 LOCK_TIMEOUT_S = 5.0
 """How long to wait for the commit of another process, which takes milliseconds unless it hangs."""
 
-_POLL_S = 0.005
-_HELD_ERRNOS = {errno.EWOULDBLOCK, errno.EACCES}
+_POLL_INTERVAL_S = 0.005
+_LOCK_HELD_ERRNOS = {errno.EWOULDBLOCK, errno.EACCES}
 
-_stuck_folders: set[str] = set()
+_folders_with_lock_timeout: set[str] = set()
 """The folders whose lock this process has waited for in vain, and has not had since."""
 
 
@@ -45,7 +45,7 @@ def try_lock(fd: int) -> bool | None:
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
-        return False if error.errno in _HELD_ERRNOS else None
+        return False if error.errno in _LOCK_HELD_ERRNOS else None
     return True
 
 
@@ -54,7 +54,7 @@ def _wait_for_lock(fd: int, path: str) -> None:
     deadline = time.monotonic() + LOCK_TIMEOUT_S
     while try_lock(fd) is False:
         # A holder that hangs is to delay one save, not every save.
-        if path in _stuck_folders:
+        if path in _folders_with_lock_timeout:
             return
         if time.monotonic() >= deadline:
             log.warning(
@@ -63,7 +63,7 @@ def _wait_for_lock(fd: int, path: str) -> None:
                 path,
                 LOCK_TIMEOUT_S,
             )
-            _stuck_folders.add(path)
+            _folders_with_lock_timeout.add(path)
             return
-        time.sleep(_POLL_S)
-    _stuck_folders.discard(path)
+        time.sleep(_POLL_INTERVAL_S)
+    _folders_with_lock_timeout.discard(path)

@@ -13,16 +13,16 @@ from runtime.storage.s3 import S3Store
 from runtime.storage.store import Store, StoreAddress
 
 # One slash is enough in these two, since `Path("gs://bucket")` has lost the other.
-_ANY_URL = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")
-_S3_URL = re.compile(r"s3a?:/+(.*)", re.IGNORECASE | re.DOTALL)
+_ANY_URL_PATTERN = re.compile(r"[A-Za-z][A-Za-z0-9+.-]*:/")
+_S3_URL_PATTERN = re.compile(r"s3a?:/+(.*)", re.IGNORECASE | re.DOTALL)
 
-_BUCKET_NAME = re.compile(r"[\w.-]+", re.ASCII)
-_SERIES_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
+_BUCKET_NAME_PATTERN = re.compile(r"[\w.-]+", re.ASCII)
+_SERIES_NAME_PATTERN = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,99}")
 
 
 def open_store(address: StoreAddress, files: FileSystem | None = None) -> Store:
     """Return the store at an address. This neither reads nor creates anything."""
-    if _S3_URL.match(address.path):
+    if _S3_URL_PATTERN.match(address.path):
         return S3Store(address)
     return FolderStore(address.path, files, address.lease_path)
 
@@ -43,10 +43,10 @@ def resolve_address(
     if backend.lower() not in ("local", "s3"):
         raise MisuseError(f"backend={backend!r}: allowed are 'local' and 's3'")
 
-    s3_url = _S3_URL.fullmatch(text.strip())
+    s3_url = _S3_URL_PATTERN.fullmatch(text.strip())
     if s3_url:
         bucket_and_prefix = s3_url[1]
-    elif backend.lower() == "local" or _ANY_URL.match(text):
+    elif backend.lower() == "local" or _ANY_URL_PATTERN.match(text):
         # `resolve_folder` refuses the URLs of other kinds of storage.
         if path is None and not text:
             raise MisuseError("give a storage_path, or set path in [storage] of runtime.toml")
@@ -70,7 +70,7 @@ def _make_s3_url(bucket_and_prefix: str) -> str:
     """Return the URL of "bucket/prefix", with its variables replaced and no empty segments."""
     expanded = os.path.expandvars(bucket_and_prefix)
     segments = [segment for segment in expanded.split("/") if segment not in ("", ".")]
-    has_bucket = segments and _BUCKET_NAME.fullmatch(segments[0])
+    has_bucket = segments and _BUCKET_NAME_PATTERN.fullmatch(segments[0])
     if not has_bucket or ".." in segments or "$" in expanded:
         raise MisuseError(
             f"'s3://{expanded}': write 's3://bucket/prefix', "
@@ -86,7 +86,7 @@ def resolve_folder(path: str | os.PathLike[str], below: str = "") -> str:
     would get a name that nobody meant, such as "gs:" or "$SCRATCH".
     """
     text = os.fspath(path)
-    if _ANY_URL.match(text):
+    if _ANY_URL_PATTERN.match(text):
         raise MisuseError(
             f"storage_path={text!r} is an address: write the path of a folder, local or mounted, "
             "such as '/data/checkpoints', or 's3://bucket/prefix', with endpoint_url= for any "
@@ -112,7 +112,7 @@ def resolve_folder(path: str | os.PathLike[str], below: str = "") -> str:
 
 def is_series_name(name: str) -> bool:
     """Return whether `name` is valid for a series of checkpoints, whose folder it names."""
-    return _SERIES_NAME.fullmatch(name) is not None
+    return _SERIES_NAME_PATTERN.fullmatch(name) is not None
 
 
 def locate_series(address: StoreAddress, name: str | None) -> StoreAddress:
@@ -124,6 +124,6 @@ def locate_series(address: StoreAddress, name: str | None) -> StoreAddress:
             f"name={name!r}: allowed are letters, digits, '.', '_' and '-', up to 100, "
             "the first a letter or a digit"
         )
-    if _S3_URL.match(address.path):
+    if _S3_URL_PATTERN.match(address.path):
         return address._replace(path=f"{address.path}/{name}")
     return address._replace(path=resolve_folder(address.path, name))

@@ -22,9 +22,9 @@ from runtime.storage.store import StagedFile, Stat, StoreAddress
 
 PART_BYTES = 16 << 20
 """The usual size of one part of an upload, and of one range of a download."""
-_PLANNED_PARTS = 9000
+_MAX_PLANNED_UPLOAD_PARTS = 9000
 """S3 takes 10,000 parts at most. The rest is room for a size that was only estimated."""
-_REQUESTS_AT_ONCE = 8
+_MAX_CONCURRENT_REQUESTS = 8
 
 
 @dataclass
@@ -84,19 +84,19 @@ class S3Store:
             for entry in page.get("CommonPrefixes", ()):
                 names.append(entry["Prefix"].removeprefix(self._prefix))
         # A folder that has only unfinished uploads counts too, so that it can be cleaned up.
-        names += self._list_uploads().values()
+        names += self._list_unfinished_uploads().values()
         return sorted({name.partition("/")[0] for name in names if "/" in name})
 
     def stat(self, name: str) -> Stat:
-        head = self._head(name)
+        head = self._head_object(name)
         return Stat(head["ContentLength"], head["LastModified"].timestamp())
 
     def read_stamp(self, name: str) -> tuple[int, str]:
         """Return an object's size and its ETag, which changes with its content."""
-        head = self._head(name)
+        head = self._head_object(name)
         return head["ContentLength"], head.get("ETag") or str(head["LastModified"])
 
-    def _head(self, name: str) -> Any:
+    def _head_object(self, name: str) -> Any:
         try:
             return self._client.request("head_object", Key=self._prefix + name)
         except (FileNotFoundError, PermissionError) as error:
@@ -127,7 +127,7 @@ class S3Store:
             return data
 
         offsets = range(start + len(first), end, PART_BYTES)
-        rest = map_on_threads(download_part, offsets, _REQUESTS_AT_ONCE)
+        rest = map_on_threads(download_part, offsets, _MAX_CONCURRENT_REQUESTS)
         return b"".join([first[:size], *rest])
 
     def read_into(self, name: str, start: int, into: memoryview) -> int:
@@ -174,9 +174,9 @@ class S3Store:
         upload = _Upload(mark, complete)
         try:
             size = 0
-            send = partial(self._send_part, key, upload_id)
+            send = partial(self._upload_part, key, upload_id)
             numbered = enumerate(chain(first_bodies, bodies), 1)
-            for part, part_size in map_on_threads(send, numbered, _REQUESTS_AT_ONCE):
+            for part, part_size in map_on_threads(send, numbered, _MAX_CONCURRENT_REQUESTS):
                 sent.append(part)
                 size += part_size
             yield StagedFile(upload, size)
@@ -185,7 +185,7 @@ class S3Store:
                 with suppress(OSError):  # It is left to a later sweep then.
                     self._client.request("abort_multipart_upload", Key=key, UploadId=upload_id)
 
-    def _send_part(
+    def _upload_part(
         self, key: str, upload_id: str, numbered: tuple[int, bytes]
     ) -> tuple[dict[str, Any], int]:
         """Upload one part. Return its entry for the completing request, and its size."""
@@ -214,10 +214,10 @@ class S3Store:
 
     def remove_all(self) -> None:
         self.sweep(lambda name: True)
-        list(map_on_threads(self.remove, self.list_files_recursively(""), _REQUESTS_AT_ONCE))
+        list(map_on_threads(self.remove, self.list_files_recursively(""), _MAX_CONCURRENT_REQUESTS))
 
     def sweep(self, is_own: Callable[[str], bool]) -> None:
-        for upload, name in self._list_uploads().items():
+        for upload, name in self._list_unfinished_uploads().items():
             if is_own(name):
                 with suppress(FileNotFoundError):
                     self._client.request(
@@ -253,7 +253,7 @@ class S3Store:
                 return
             arguments["ContinuationToken"] = page["NextContinuationToken"]
 
-    def _list_uploads(self) -> dict[str, str]:
+    def _list_unfinished_uploads(self) -> dict[str, str]:
         """Return the names of up to 1,000 unfinished uploads by id, or none if that is refused."""
         try:
             page = self._client.request("list_multipart_uploads", Prefix=self._prefix)
@@ -270,7 +270,7 @@ class S3Store:
 
 def choose_part_size(total: int) -> int:
     """Return one size for all parts of an upload. Cloudflare R2 refuses parts of several sizes."""
-    multiple = math.ceil(total / (_PLANNED_PARTS * PART_BYTES))
+    multiple = math.ceil(total / (_MAX_PLANNED_UPLOAD_PARTS * PART_BYTES))
     return max(1, multiple) * PART_BYTES
 
 

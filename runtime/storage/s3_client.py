@@ -25,8 +25,8 @@ log = logging.getLogger(__name__)
 THROTTLE_LIMIT_S = 600.0
 """How long a request is repeated while the server asks to slow down."""
 
-_ATTEMPTS = 5
-_CONNECTIONS = 32
+_MAX_REQUEST_ATTEMPTS = 5
+_MAX_POOL_CONNECTIONS = 32
 _LONGEST_PAUSE_S = 20.0
 _WARN_EVERY_S = 30.0
 _THROTTLING_STATUSES = (429, 503)
@@ -40,7 +40,7 @@ _ERRNO_BY_CODE = {
     "InvalidRange": errno.ERANGE,
 }
 
-_jitter = random.SystemRandom()
+_jitter_random = random.SystemRandom()
 """A generator of its own: ranks often seed `random` alike, and their draws must not change."""
 
 
@@ -55,7 +55,7 @@ class S3Client:
         self._bucket = bucket
         self._clients_by_pid: dict[int, Any] = {}
         self._locks: dict[int, threading.Lock] = {}
-        self._next_warning = 0.0
+        self._next_warning_time = 0.0
         # Amazon's directory buckets know no Content-MD5.
         self._sends_md5 = not bucket.endswith("--x-s3")
 
@@ -103,7 +103,7 @@ class S3Client:
         from botocore.exceptions import BotoCoreError
 
         # boto3 does not repeat a request whose body breaks off.
-        for _ in range(_ATTEMPTS):
+        for _ in range(_MAX_REQUEST_ATTEMPTS):
             answer = self.request("get_object", **arguments)
             try:
                 return answer["Body"].read(), answer
@@ -127,13 +127,13 @@ class S3Client:
                 if status not in _THROTTLING_STATUSES or time.monotonic() >= deadline:
                     raise
             self._warn_of_throttling(status, deadline)
-            time.sleep(_jitter.uniform(pause_s / 2, pause_s))
+            time.sleep(_jitter_random.uniform(pause_s / 2, pause_s))
             pause_s = min(2 * pause_s, _LONGEST_PAUSE_S)
 
     def _warn_of_throttling(self, status: int, deadline: float) -> None:
         now = time.monotonic()
-        if now >= self._next_warning:
-            self._next_warning = now + _WARN_EVERY_S
+        if now >= self._next_warning_time:
+            self._next_warning_time = now + _WARN_EVERY_S
             log.warning(
                 "%s: the server is busy (HTTP %d); trying again for up to %.0f s",
                 self._address.path,
@@ -160,12 +160,12 @@ def _make_boto_client(address: StoreAddress) -> Any:
 
     retries: dict[str, Any] = {"mode": "standard"}
     if "AWS_MAX_ATTEMPTS" not in os.environ:
-        retries["total_max_attempts"] = _ATTEMPTS
+        retries["total_max_attempts"] = _MAX_REQUEST_ATTEMPTS
     config = Config(
         connect_timeout=min(10, address.timeout_s),
         read_timeout=address.timeout_s,
         retries=retries,
-        max_pool_connections=_CONNECTIONS,
+        max_pool_connections=_MAX_POOL_CONNECTIONS,
         # Many servers that are not Amazon's know none of boto3's newer checksums.
         request_checksum_calculation="when_required",
         response_checksum_validation="when_required",
@@ -173,7 +173,7 @@ def _make_boto_client(address: StoreAddress) -> Any:
     # A new session reads the credentials anew. The description of S3 need not be parsed again.
     core = botocore.session.get_session()
     session = boto3.Session(botocore_session=core)
-    core.register_component("data_loader", _make_loader())
+    core.register_component("data_loader", _make_botocore_loader())
     client = session.client(
         "s3",
         region_name=address.region or os.environ.get("AWS_REGION") or None,
@@ -191,7 +191,7 @@ def _wait_for_lease(lease_path: str, request: Any, **_: Any) -> None:
 
 
 @cache
-def _make_loader() -> Any:
+def _make_botocore_loader() -> Any:
     """Return botocore's loader of service descriptions, which caches what it has parsed."""
     import botocore.session
 

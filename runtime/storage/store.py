@@ -20,7 +20,7 @@ ABANDONED_S = 3600.0
 WRITE_BYTES = 8 << 20
 """The size of one write: large enough for a disk, and small enough to start writing at once."""
 
-_SMALL_READS_AT_ONCE = 16
+_MAX_CONCURRENT_SMALL_READS = 16
 
 
 class StoreAddress(NamedTuple):
@@ -117,7 +117,10 @@ class Store(Protocol):
         """Make earlier removals durable."""
 
     def lock(self) -> AbstractContextManager[None]:
-        """Keep other processes out, if the store can. Callers must be correct without the lock."""
+        """Lock the folder against other processes, if this kind of store has locks.
+
+        Callers must be correct without the lock.
+        """
 
     def sweep(self, is_own: Callable[[str], bool]) -> object:
         """Remove the files that dead writers have staged.
@@ -140,9 +143,12 @@ def map_small_reads(store: Store, read: Callable[[Any], T], items: Iterable[Any]
     # Starting a thread takes longer than reading a small file, but not than a request to S3.
     if store.is_file_system:
         return map(read, items)
-    return map_on_threads(read, items, _SMALL_READS_AT_ONCE)
+    return map_on_threads(read, items, _MAX_CONCURRENT_SMALL_READS)
 
 
 def is_old(modified_s: float, now_s: float) -> bool:
-    """Return whether a file is a leftover. Both times must be the store's, since clocks differ."""
+    """Return whether an unfinished file is old enough to count as abandoned.
+
+    Both times must come from the store, since clocks differ.
+    """
     return now_s - modified_s > ABANDONED_S

@@ -122,7 +122,7 @@ def test_states_are_saved_and_expire_in_a_directory_bucket(s3):
 
 @pytest.mark.parametrize("kind", ["list", "bytes"])
 def test_a_large_upload_has_few_parts_of_one_size(s3, monkeypatch, kind):
-    monkeypatch.setattr(module, "_PLANNED_PARTS", 2)
+    monkeypatch.setattr(module, "_MAX_PLANNED_UPLOAD_PARTS", 2)
     sizes = {}
     upload = s3_client.S3Client.upload
 

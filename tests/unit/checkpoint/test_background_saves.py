@@ -11,7 +11,7 @@ from runtime.checkpoint import background_saves
 
 @pytest.fixture(autouse=True)
 def no_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background_saves, "_saves", {})
+    monkeypatch.setattr(background_saves, "_tracked_saves", {})
 
 
 def save(owner: object, step: int) -> Future[None]:

@@ -97,7 +97,7 @@ def test_a_later_format_is_refused_and_not_passed_over(tmp_path):
 @pytest.fixture(params=[0, 1 << 20], ids=["on threads", "without threads"])
 def data(monkeypatch, request):
     """Provide bytes for many more spans than there are buffers."""
-    monkeypatch.setattr(blobs, "_FEW_CORES", request.param)
+    monkeypatch.setattr(blobs, "_MAX_CORES_FOR_SERIAL_READS", request.param)
     monkeypatch.setattr(blobs, "BLOCK_BYTES", 16)
     monkeypatch.setattr(blobs, "SPAN_BYTES", 64)
     return np.random.default_rng(0).bytes(5003)

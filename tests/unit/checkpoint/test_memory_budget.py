@@ -35,8 +35,8 @@ class Limit:
 def limit(monkeypatch):
     limit = Limit()
     monkeypatch.setattr(cgroups, "find_memory_limits", lambda: [limit])
-    monkeypatch.setattr(memory_budget, "_STEP_BYTES", MIB)
-    monkeypatch.setattr(memory_budget, "_WRITER_BYTES", 0)
+    monkeypatch.setattr(memory_budget, "_ALLOCATION_STEP_BYTES", MIB)
+    monkeypatch.setattr(memory_budget, "_WRITER_PROCESS_BYTES", 0)
     yield limit
     for fd in limit.files:
         os.close(fd)

@@ -201,7 +201,7 @@ def test_an_option_without_effect_warns_once(options, words, caplog):
 
 def test_with_async_communication_an_error_that_nobody_reads_is_logged(ranks, monkeypatch, caplog):
     logged = queue.SimpleQueue()
-    monkeypatch.setattr("runtime.cluster.group._UNREAD_S", 0)
+    monkeypatch.setattr("runtime.cluster.group._LOG_UNSEEN_ERROR_AFTER_S", 0)
     monkeypatch.setattr(caplog.handler, "emit", logged.put)
     future = group_of(ranks, gives_futures=True).run_rank_0("divide", 0)
     assert "ZeroDivisionError" in logged.get(timeout=PATIENCE_S).getMessage()

@@ -42,7 +42,7 @@ def test_gpu_ids_are_those_of_all_nodes_or_of_each(gpu_ids, by_node):
 @pytest.mark.parametrize("tied", [[], [(0, [])], [(0, [0, 0])], [(1, [0])], [0, 1], [(0, [[0]])]])
 def test_tied_bundles_must_exist_and_be_named_once(tied):
     with pytest.raises(MisuseError, match="each bundle of"):
-        virtual._check_tied(tied, [2], None)
+        virtual._check_bundle_indices_list(tied, [2], None)
 
 
 @pytest.mark.parametrize("per_node", [0, 3, [1], [1, 3]])

@@ -66,18 +66,20 @@ class AdminServer(aio.Service):
         self._get_voters = get_voters
         self._server: asyncio.Server | None = None
         self._ports = PortReservations()
-        endpoint.export("agent.processes", self._serve_processes)
+        endpoint.export("agent.processes", self._answer_process_query)
         endpoint.export(peer_messages.METHOD, self._serve_peer_request)
 
     async def _on_start(self) -> None:
         path = locate_admin_socket(self._assignment.job_dir)
-        self._server = await asyncio.start_unix_server(self._accept, path)
+        self._server = await asyncio.start_unix_server(self._accept_connection, path)
 
     async def _on_close(self) -> None:
         if self._server is not None:
             self._server.close()
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         if self.running:
             channel = Channel(reader, writer.transport, writer)
             self.spawn(self._serve_connection(channel), "admin connection")
@@ -89,7 +91,7 @@ class AdminServer(aio.Service):
             try:
                 while (frame := await channel.receive()) is not None:
                     request = self._decode_request(frame.unpack())
-                    answer = await self._answer(request, on_disconnect)
+                    answer = await self._answer_request(request, on_disconnect)
                     channel.send_message(FrameKind.EVENT, answer)
             except Exception as error:  # noqa: BLE001 - it ends this connection, not the agent
                 channel.send_message(FrameKind.EVENT, messages.Problem(str(error) or repr(error)))
@@ -103,7 +105,7 @@ class AdminServer(aio.Service):
         request: messages.AgentRequest = decode(data, messages.AgentRequest)
         return request
 
-    async def _answer(
+    async def _answer_request(
         self, request: messages.AgentRequest, on_disconnect: AsyncExitStack
     ) -> Payload:
         """Carry out one request, and return its answer."""
@@ -138,7 +140,7 @@ class AdminServer(aio.Service):
     # -- attached programs ------------------------------------------------------------------------
 
     async def _attach_program(self, request: messages.AttachRequest) -> WorkerSpec:
-        """Make the connected program an actor of the job, and return its spec."""
+        """Add the program on an admin connection to the job as an actor, and return its spec."""
         attachment = await self._control.ask(AttachProgram(request.host, request.owner))
         layout = attachment.layout
         actors = list_all_actors(self._assignment.job, layout)
@@ -159,7 +161,7 @@ class AdminServer(aio.Service):
     async def _collect_status(self) -> messages.StatusAnswer:
         """Ask the master about the job, and the agent of each host about its processes."""
         live_nodes = [node for node in await self._fetch_nodes() if node.state == "up"]
-        answers = await asyncio.gather(*(self._fetch_processes(node) for node in live_nodes))
+        answers = await asyncio.gather(*(self._fetch_host_processes(node) for node in live_nodes))
         hosts = {node.name: answer for node, answer in zip(live_nodes, answers, strict=True)}
 
         # Only the master's list of voters is current.
@@ -179,7 +181,7 @@ class AdminServer(aio.Service):
             voters=voters,
         )
 
-    async def _fetch_processes(self, node: JobNode) -> messages.HostProcesses | str:
+    async def _fetch_host_processes(self, node: JobNode) -> messages.HostProcesses | str:
         """Return the processes of a host, or a text that says why they are not known."""
         agent = PeerAddress(node.agent, node.address, "@agent", host=node.name)
         try:
@@ -204,7 +206,7 @@ class AdminServer(aio.Service):
             case messages.StatusRequest():
                 return encode(await self._collect_status())
 
-    async def _serve_processes(self) -> Any:
+    async def _answer_process_query(self) -> Any:
         workers = self._supervisor.list_workers()
         return encode(messages.HostProcesses(os.getpid(), workers, self._get_voters()))
 
@@ -212,7 +214,9 @@ class AdminServer(aio.Service):
 def make_welcome(
     assignment: Assignment, control: ControlAccess, env: Mapping[str, str]
 ) -> messages.WelcomeAnswer:
-    """Return what a host needs to join: the first host's versions, and an assignment to adapt."""
+    """Return the answer for a host that joins the job: the first host's software versions, and an
+    `Assignment` that the new host adapts to itself.
+    """
     master = control.get_master()
     template = replace(
         assignment,

@@ -55,14 +55,14 @@ from runtime.transport.unix_listener import UnixListener
 
 logger = logging.getLogger(__name__)
 
-_REPORT_TIMEOUT_S = 5.0
+_EXIT_REPORT_TIMEOUT_S = 5.0
 
-_EXIT_CODE_FIELD = 49
+_STAT_EXIT_CODE_INDEX = 49
 """The index of the exit code in /proc/PID/stat, counted from the field after the name."""
 
 # These three come from linux/pidfd.h.
 _PIDFD_GET_INFO = 0xC040FF0B
-_PIDFD_INFO = struct.Struct("=Q52xi")
+_PIDFD_INFO_STRUCT = struct.Struct("=Q52xi")
 _PIDFD_INFO_EXIT = 8
 
 
@@ -124,7 +124,9 @@ class _AdoptedRank(NamedTuple):
 
 
 class AdoptedRanks(aio.Service):
-    """Watches the ranks of this host. It takes the place of the `Supervisor`."""
+    """Watches the ranks on this host that another launcher, such as torchrun, has started. It takes
+    the place of the `Supervisor` in such a job.
+    """
 
     def __init__(
         self,
@@ -148,7 +150,9 @@ class AdoptedRanks(aio.Service):
         """Done when the last rank has exited, and the control plane has been told."""
 
     def apply(self, desired: DesiredState) -> None:
-        """Watch the ranks and write their specs, when the first desired state gives their names."""
+        """Begin to watch the ranks, and write a `WorkerSpec` file for each. This happens when the
+        master's first desired state gives the ranks their names.
+        """
         if self._ranks or self.ended.done():
             return
         assert desired.layout is not None
@@ -163,8 +167,8 @@ class AdoptedRanks(aio.Service):
             )
             if self._arena:
                 spec = replace(spec, arena=self._arena.make_spec(slot))
-            self._watch(_AdoptedRank(spec, pid, _open_pidfd(pid), slot))
-            _write_spec(locate_spec_file(self._assignment.job_dir, info.local_rank), spec)
+            self._watch_for_exit(_AdoptedRank(spec, pid, _open_pidfd(pid), slot))
+            _write_worker_spec(locate_spec_file(self._assignment.job_dir, info.local_rank), spec)
         self._send_event(ReadyEvent())
 
     def read_steps(self) -> dict[str, int]:
@@ -172,10 +176,12 @@ class AdoptedRanks(aio.Service):
         return read_steps(rank.spec for rank in self._ranks.values())
 
     async def leave(self, grace_s: float) -> None:
-        """Wait for the ranks. They go on without the control plane, and still need the arena."""
+        """Wait until all ranks have exited, without stopping them. They go on without the control
+        plane, and still need this agent's shared memory.
+        """
         await asyncio.wait({self.ended})
 
-    def _watch(self, rank: _AdoptedRank) -> None:
+    def _watch_for_exit(self, rank: _AdoptedRank) -> None:
         self._ranks[rank.spec.info.name] = rank
         loop = asyncio.get_running_loop()
         if rank.pidfd >= 0:
@@ -201,7 +207,7 @@ class AdoptedRanks(aio.Service):
             report = ReportExit(rank.spec.peer, status.cause, code=status.shell_code)
         logger.info("%s has ended: %s", name, report.cause)
         try:
-            async with asyncio.timeout(_REPORT_TIMEOUT_S):
+            async with asyncio.timeout(_EXIT_REPORT_TIMEOUT_S):
                 await self._control.ask(report)
         except (RuntimeFault, TimeoutError) as error:
             logger.info("the end of %s was not heard: %s", name, error)
@@ -230,7 +236,7 @@ def _open_pidfd(pid: int) -> int:
         return -1
 
 
-def _write_spec(path: str, spec: WorkerSpec) -> None:
+def _write_worker_spec(path: str, spec: WorkerSpec) -> None:
     with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
         pickle.dump(spec, file)
 
@@ -242,15 +248,15 @@ def read_exit_status(pid: int, pidfd: int) -> ExitStatus | None:
         with open(f"/proc/{pid}/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
         if fields[0] in (b"Z", b"X"):
-            return ExitStatus.from_status(int(fields[_EXIT_CODE_FIELD]))
+            return ExitStatus.from_status(int(fields[_STAT_EXIT_CODE_INDEX]))
 
     # After that the pidfd has it, from Linux 6.15 on.
-    info = bytearray(_PIDFD_INFO.pack(_PIDFD_INFO_EXIT, 0))
+    info = bytearray(_PIDFD_INFO_STRUCT.pack(_PIDFD_INFO_EXIT, 0))
     try:
         fcntl.ioctl(pidfd, _PIDFD_GET_INFO, info)
     except (OSError, ValueError):
         return None
-    filled_fields, status = _PIDFD_INFO.unpack(info)
+    filled_fields, status = _PIDFD_INFO_STRUCT.unpack(info)
     if not filled_fields & _PIDFD_INFO_EXIT:
         return None
     return ExitStatus.from_status(status)

@@ -16,7 +16,7 @@ from runtime.plan.hosts import JOB_KEY_VARIABLE
 
 
 class Applicant(Payload):
-    """A node's description of itself: which user runs which programs there."""
+    """What a node that asks to join a job says about itself: its user and its programs."""
 
     host: str
     uid: int
@@ -29,17 +29,17 @@ class Applicant(Payload):
 
 
 def describe_applicant(host: str, job: JobSpec | None, job_id: str | None = None) -> Applicant:
-    """Describe this process, which is to run `job`."""
+    """Return the `Applicant` that describes this process as a node of `job`."""
     try:
         user = pwd.getpwuid(os.getuid()).pw_name
     except KeyError:
         user = ""
     roles = job.roles if job else {}
-    programs = {name: name_program(role.entry) for name, role in roles.items()}
+    programs = {name: derive_program_name(role.entry) for name, role in roles.items()}
     return Applicant(host, os.getuid(), user, programs, job_id)
 
 
-def name_program(entry: Entry) -> str:
+def derive_program_name(entry: Entry) -> str:
     """Return "train" for `/a/train.py`, `-m pkg.train` and the like: paths may differ by node."""
     if entry.form == "module":
         return entry.target.rpartition(".")[2]
@@ -48,7 +48,7 @@ def name_program(entry: Entry) -> str:
     return PurePath(entry.target).name.removesuffix(".py")
 
 
-def find_refusal(node: Applicant, first: Applicant, *, has_key: bool) -> str:
+def find_reason_to_refuse(node: Applicant, first: Applicant, *, has_key: bool) -> str:
     """Return why `node` may not join the job of the `first` node, and what to do; "" if it may."""
     if has_key:
         return ""

@@ -28,7 +28,9 @@ _SEND_TIMEOUT_S = 2.0
 
 
 class AgentDeath(Payload):
-    """A reaper's message to other agents that its own agent has died."""
+    """The message that tells other agents that an agent has died. The dead agent's parent process,
+    its reaper, sends it.
+    """
 
     agent: str
     cause: str
@@ -37,7 +39,9 @@ class AgentDeath(Payload):
 
 
 class DeathNotice(NamedTuple):
-    """An `AgentDeath` that is drafted in advance, and so has its recipients but no cause yet."""
+    """The recipients and contents of an `AgentDeath`, prepared while the agent is alive. The cause
+    is added when the agent has died.
+    """
 
     agent: str
     recipients: list[PeerAddress]
@@ -45,7 +49,9 @@ class DeathNotice(NamedTuple):
 
 
 class DeathNoticeSender(NamedTuple):
-    """Sends a notice from the IP address `host`. The other fields are those of an `Assignment`."""
+    """Tells other agents that this host's agent has died, from the IP address `host`. `security`
+    and `port_range` are those of the agent's `Assignment`.
+    """
 
     notice: DeathNotice
     host: str
@@ -58,7 +64,7 @@ class DeathNoticeSender(NamedTuple):
             asyncio.run(self._send_async(cause))
 
     async def _send_async(self, cause: str) -> None:
-        """Call all recipients at once, from an endpoint that the reaper makes for this."""
+        """Open a temporary endpoint, and send the notice to all recipients at once."""
         keys = Security(*self.security) if self.security else None
         settings = SocketSettings(security=keys, ports=self.port_range, accept_from=(self.host,))
         address = str(Address("tcp", self.host))

@@ -18,13 +18,13 @@ from runtime.plan.worker_spec import WorkerSpec
 
 logger = logging.getLogger(__name__)
 
-_DETAIL_TYPES = {"stage": str, "timed_out": bool}
+_ERROR_DETAIL_TYPES = {"stage": str, "timed_out": bool}
 """The details that a worker adds to its error if its process group has not formed."""
 
-_SENDABLE_INTEGERS = range(-(1 << 63), 1 << 64)
+_MSGPACK_INTEGER_RANGE = range(-(1 << 63), 1 << 64)
 """The integers that msgpack can encode."""
 
-_FLAGS_FIELD = 6
+_STAT_FLAGS_INDEX = 6
 """The index of the kernel's flags in /proc/PID/stat, counted from the field after the name."""
 
 _PF_EXITING = 0x4
@@ -50,7 +50,7 @@ def is_exiting(pid: int) -> bool:
     except OSError:
         return True
     fields_after_name = stat.rpartition(b")")[2].split()
-    return bool(int(fields_after_name[_FLAGS_FIELD]) & _PF_EXITING)
+    return bool(int(fields_after_name[_STAT_FLAGS_INDEX]) & _PF_EXITING)
 
 
 def add_error_file(death: Death, path: str) -> Death:
@@ -79,14 +79,14 @@ def add_error_file(death: Death, path: str) -> Death:
             error["blames"] = [str(name) for name in blames]
         details = record.get("details")
         if isinstance(details, dict):
-            error["details"] = _select_known_details(details)
-        death = replace(death, error=error, step=_read_step(record.get("step")))
+            error["details"] = _select_known_error_details(details)
+        death = replace(death, error=error, step=_read_training_step(record.get("step")))
 
         if "monotonic" in record:
-            return _backdate_to_error(death, float(record["monotonic"]))
+            return _backdate_death_to_error(death, float(record["monotonic"]))
         if "timestamp" in extra_info:
-            return _backdate_to_error(
-                death, _estimate_write_time(float(extra_info["timestamp"]), modified)
+            return _backdate_death_to_error(
+                death, _estimate_error_file_time(float(extra_info["timestamp"]), modified)
             )
         return death
     except FileNotFoundError:
@@ -96,23 +96,27 @@ def add_error_file(death: Death, path: str) -> Death:
         return death
 
 
-def _select_known_details(details: dict[str, Any]) -> dict[str, Any]:
-    """Return the details that this package writes. Others may hold what no message can carry."""
+def _select_known_error_details(details: dict[str, Any]) -> dict[str, Any]:
+    """Return those entries of an error file's details that this package writes itself. Other
+    entries may hold values that cannot be sent in a message.
+    """
     return {
         name: details[name]
-        for name, expected_type in _DETAIL_TYPES.items()
+        for name, expected_type in _ERROR_DETAIL_TYPES.items()
         if isinstance(details.get(name), expected_type)
     }
 
 
-def _read_step(value: object) -> int | None:
-    """Return the step of an error file, or None if it has none that a message can carry."""
-    if isinstance(value, int) and value in _SENDABLE_INTEGERS:
+def _read_training_step(value: object) -> int | None:
+    """Return the training step in an error file, or None unless it is an integer that msgpack can
+    encode.
+    """
+    if isinstance(value, int) and value in _MSGPACK_INTEGER_RANGE:
         return int(value)
     return None
 
 
-def _estimate_write_time(timestamp: float, modified: float) -> float:
+def _estimate_error_file_time(timestamp: float, modified: float) -> float:
     """Return when torchelastic's `record` wrote an error file, by the monotonic clock.
 
     Its `timestamp` is by this host's clock, but has whole seconds only. The time at which the
@@ -122,8 +126,8 @@ def _estimate_write_time(timestamp: float, modified: float) -> float:
     return time.monotonic() - (read_wall_clock() - written)
 
 
-def _backdate_to_error(death: Death, raised: float) -> Death:
-    """Return `death` with the moment at which its error was `raised`, in place of its exit's."""
+def _backdate_death_to_error(death: Death, raised: float) -> Death:
+    """Return `death` dated to the time `raised` of its error, instead of the process's exit."""
     if death.host_time is None or raised >= death.host_time:
         return death
     return replace(death, host_time=raised, at=death.at - (death.host_time - raised))

@@ -29,14 +29,18 @@ from runtime.wire import frames
 
 
 async def answer_greeting(channel: Channel, greeting: Frame) -> Frame | None:
-    """Answer the greeting, take part in the probe of addresses, and return the frame after that."""
+    """Do the agent's side of the handshake with the launcher: describe this host, and help to test
+    which addresses connect the hosts. Return the first frame after the handshake.
+    """
     hello = describe_host(greeting.decode(GreetCommand))
     channel.send_message(FrameKind.EVENT, hello)
     return await probe.serve(channel)
 
 
 def describe_host(greeting: GreetCommand | None = None) -> Hello:
-    """Describe this host, including what it lacks of the things that `greeting` asks for."""
+    """Return this host's `Hello`, which also lists the files and interpreters that `greeting` asks
+    for and the host lacks.
+    """
     from runtime.plan import hostinfo  # The local agent of a job with one host is never greeted.
 
     return Hello(
@@ -48,7 +52,7 @@ def describe_host(greeting: GreetCommand | None = None) -> Hello:
         cpu_count=len(os.sched_getaffinity(0)),
         gpu_count=hostinfo.count_gpus(),
         addresses=tuple(hostinfo.list_interfaces()),
-        problems=tuple(_find_problems(greeting or GreetCommand())),
+        problems=tuple(_find_unmet_requirements(greeting or GreetCommand())),
         ssh_client=os.environ.get("SSH_CONNECTION", "").partition(" ")[0],
         process=proctable.identify_own_process(),
         clock=read_wall_clock(),
@@ -66,7 +70,7 @@ def _read_torch_version() -> str | None:
         return None
 
 
-def _find_problems(greeting: GreetCommand) -> list[str]:
+def _find_unmet_requirements(greeting: GreetCommand) -> list[str]:
     """Return one text for each thing that the job needs and this host lacks."""
     problems = []
     unsupported = spawn.explain_unsupported_system()
@@ -75,7 +79,7 @@ def _find_problems(greeting: GreetCommand) -> list[str]:
 
     workdir = greeting.workdir
     if workdir:
-        reason = _explain_missing(workdir, must_be_folder=True)
+        reason = _explain_unusable_path(workdir, must_be_folder=True)
         if reason:
             problems.append(f"{reason}: {workdir}")
         elif not os.access(workdir, os.X_OK):
@@ -86,13 +90,13 @@ def _find_problems(greeting: GreetCommand) -> list[str]:
             problems.append(f"no interpreter {python}")
 
     for path in greeting.paths:
-        reason = _explain_missing(os.path.join(workdir, path))
+        reason = _explain_unusable_path(os.path.join(workdir, path))
         if reason:
             problems.append(f"{reason}: {path}")
     return problems
 
 
-def _explain_missing(path: str, *, must_be_folder: bool = False) -> str:
+def _explain_unusable_path(path: str, *, must_be_folder: bool = False) -> str:
     """Return why `path` cannot be used, such as "permission denied", or "" if it can."""
     try:
         mode = os.stat(path).st_mode
@@ -107,7 +111,9 @@ def _explain_missing(path: str, *, must_be_folder: bool = False) -> str:
 
 
 def read_hello(frame: Frame) -> Hello:
-    """Decode the answer to a greeting. Raise `WireError` if the frame is anything else."""
+    """Decode the `Hello` in which an agent describes its host. Raise `WireError` if the frame is
+    anything else.
+    """
     if frame.kind is not FrameKind.EVENT or frame.unpack().get("event") != "hello":
         raise WireError("no greeting", "the agent did not say what it is")
     try:
@@ -145,7 +151,7 @@ def find_mismatches(hellos: Mapping[str, Hello], own: Hello) -> list[HostFailure
     failures = []
     first_names: dict[tuple[object, ...], str] = {}
     for name, hello in hellos.items():
-        problems = [*_compare_versions(hello, own, torch), *hello.problems]
+        problems = [*_list_version_mismatches(hello, own, torch), *hello.problems]
         identity = (hello.hostname, *sorted(hello.addresses))
         first_name = first_names.setdefault(identity, name)
         if hello.addresses and first_name != name:
@@ -160,7 +166,7 @@ def drop_patch_level(version: str) -> str:
     return ".".join(version.split(".")[:2])
 
 
-def _compare_versions(hello: Hello, own: Hello, torch: str | None) -> list[str]:
+def _list_version_mismatches(hello: Hello, own: Hello, torch: str | None) -> list[str]:
     """Return one text for each version in `hello` that is not the expected one."""
     versions = (
         ("python", drop_patch_level(hello.python), drop_patch_level(own.python)),

@@ -12,11 +12,11 @@ from typing import NamedTuple
 from runtime.base import aio, syscalls
 from runtime.processes import descriptors
 
-_POLL_S = 0.005
+_EXIT_POLL_INTERVAL_S = 0.005
 
 
 class WriterProcess(NamedTuple):
-    """A child process that saves to `path` for the process `trainer`, and our socket to it."""
+    """A child process that writes a trainer's checkpoints to `path`, and our socket to it."""
 
     pid: int
     link: socket.socket
@@ -27,64 +27,65 @@ class WriterProcess(NamedTuple):
         """Wait for a writer that is about to exit, and reap it."""
         with suppress(ChildProcessError):
             while not os.waitpid(self.pid, os.WNOHANG)[0]:  # noqa: ASYNC110, ASYNC222
-                await asyncio.sleep(_POLL_S)
+                await asyncio.sleep(_EXIT_POLL_INTERVAL_S)
 
 
 class IdleWriters(aio.Service):
-    """Keeps at most one writer for each trainer, and kills it when the trainer exits.
+    """Keeps checkpoint writer processes between saves, so that they can be used again.
 
-    An idle writer holds no checkpoint's memory.
+    Each trainer has at most one, which is killed when the trainer exits. An idle writer holds no
+    checkpoint's memory.
     """
 
     def __init__(self) -> None:
         super().__init__("idle writers")
-        self._idle: dict[int, tuple[WriterProcess, int]] = {}
+        self._writers_by_trainer: dict[int, tuple[WriterProcess, int]] = {}
         """By the trainer's pid: its writer, and a pidfd of the trainer."""
 
     def keep(self, writer: WriterProcess) -> None:
-        """Take over a writer that waits for another save."""
-        self._kill_writer_of(writer.trainer)
+        """Keep a writer process that has finished a save, for its trainer's next save."""
+        self._kill_writer_of_trainer(writer.trainer)
         try:
             pidfd = syscalls.pidfd_open(writer.trainer)
         except OSError:  # The trainer has exited.
-            self._kill(writer)
+            self._kill_writer(writer)
             return
         # A restore waits for all writers of dead trainers (`has_orphan`), so none may stay.
-        asyncio.get_running_loop().add_reader(pidfd, self._kill_writer_of, writer.trainer)
-        self._idle[writer.trainer] = writer, pidfd
+        asyncio.get_running_loop().add_reader(pidfd, self._kill_writer_of_trainer, writer.trainer)
+        self._writers_by_trainer[writer.trainer] = writer, pidfd
 
     def take(self, memory: int, path: str, trainer: int) -> WriterProcess | None:
         """Send `memory` to the trainer's writer for `path`, and return that writer, if any."""
-        if trainer not in self._idle:
+        if trainer not in self._writers_by_trainer:
             return None
-        writer, _ = self._idle[trainer]
+        writer, _ = self._writers_by_trainer[trainer]
         if writer.path != path:
             return None
-        self._pop(trainer)
+        self._pop_writer(trainer)
         try:
             descriptors.send(writer.link, memory)
         except OSError:  # The writer has died meanwhile, and a new one will do.
-            self._kill(writer)
+            self._kill_writer(writer)
             return None
         return writer
 
     async def _on_close(self) -> None:
-        for trainer in list(self._idle):
-            self._kill_writer_of(trainer)
+        for trainer in list(self._writers_by_trainer):
+            self._kill_writer_of_trainer(trainer)
         if self._tasks:
             await asyncio.wait(self._tasks)
 
-    def _kill_writer_of(self, trainer: int) -> None:
-        if trainer in self._idle:
-            self._kill(self._pop(trainer))
+    def _kill_writer_of_trainer(self, trainer: int) -> None:
+        if trainer in self._writers_by_trainer:
+            self._kill_writer(self._pop_writer(trainer))
 
-    def _pop(self, trainer: int) -> WriterProcess:
-        writer, pidfd = self._idle.pop(trainer)
+    def _pop_writer(self, trainer: int) -> WriterProcess:
+        writer, pidfd = self._writers_by_trainer.pop(trainer)
         asyncio.get_running_loop().remove_reader(pidfd)
         os.close(pidfd)
         return writer
 
-    def _kill(self, writer: WriterProcess) -> None:
+    def _kill_writer(self, writer: WriterProcess) -> None:
         writer.link.close()
         with suppress(ChildProcessError):
             # Only while the process is our living child is its pid surely not another's.

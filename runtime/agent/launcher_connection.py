@@ -38,7 +38,10 @@ from runtime.status.report import describe_restart
 
 logger = logging.getLogger(__name__)
 
-_FRAME_KINDS: dict[StreamName, FrameKind] = {"stdout": FrameKind.STDOUT, "stderr": FrameKind.STDERR}
+_FRAME_KIND_BY_STREAM: dict[StreamName, FrameKind] = {
+    "stdout": FrameKind.STDOUT,
+    "stderr": FrameKind.STDERR,
+}
 
 
 class LauncherConnection:
@@ -94,7 +97,7 @@ class LauncherConnection:
         assignment: Assignment = pickle.loads(frame.body)
         self._silence_timeout_s = assignment.settings.coordinator.heartbeat_timeout_ms / 1000
         if was_greeted:
-            return _add_own_env(assignment)
+            return _add_local_environment(assignment)
         return assignment
 
     async def receive_command(self) -> JobCommand | None:
@@ -130,18 +133,20 @@ class LauncherConnection:
     # -- sending ----------------------------------------------------------------------------------
 
     def send_event(self, event: AgentEvent) -> None:
-        """Send an event to the launcher. Once that has detached, write it to the agent's log."""
+        """Send an event to the launcher, or write it to the agent's log if the launcher has
+        detached.
+        """
         if not self.is_detached:
             self._channel.send_message(FrameKind.EVENT, event)
             return
-        line = _format_for_log(event)
+        line = _format_event_for_log(event)
         if line:
             # This happens on a thread, because the disk may be full or may hang.
             data = f"{line.rstrip()}\n".encode(errors="backslashreplace")
             self._log_writer.submit(os.write, 2, data)
 
     def send_final_report(self, event: AgentEvent) -> None:
-        """Send the last event. A launcher that is detaching just now still gets it."""
+        """Send the agent's last event to the launcher, even if that is detaching just now."""
         self._channel.send_message(FrameKind.EVENT, event)
 
     def send_log_line(self, line: str) -> None:
@@ -155,7 +160,7 @@ class LauncherConnection:
 
     async def send_output(self, stream: StreamName, lines: bytes) -> None:
         """Send lines that workers have printed, and wait until the pipe has room for more."""
-        self._channel.send(_FRAME_KINDS[stream], lines)
+        self._channel.send(_FRAME_KIND_BY_STREAM[stream], lines)
         await self._channel.drain()
 
     async def detach(self, log_path: str) -> None:
@@ -172,13 +177,15 @@ class LauncherConnection:
         self.is_detached = True
 
 
-def _add_own_env(assignment: Assignment) -> Assignment:
-    """Add this host's environment, which a launcher on another host could not know."""
+def _add_local_environment(assignment: Assignment) -> Assignment:
+    """Add this host's environment variables to the assignment, since a launcher on another host
+    cannot know them.
+    """
     own_env = {name: value for name, value in os.environ.items() if not name.startswith("SSH_")}
     return replace(assignment, env={**own_env, **assignment.env})
 
 
-def _format_for_log(event: AgentEvent) -> str:
+def _format_event_for_log(event: AgentEvent) -> str:
     """Return the line that an event gets in the log of a detached agent, or "" for none."""
     match event:
         case LogEvent():

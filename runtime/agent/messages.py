@@ -79,7 +79,9 @@ class Hello(AgentEvent, tag="hello"):
 
 
 class ListenCommand(AgentCommand, tag="listen"):
-    """Ask the first host to listen on each of its `addresses`."""
+    """Ask the job's first host to listen on each of its `addresses`, so that the other hosts can
+    test which of them they reach.
+    """
 
     addresses: list[str]
     ports: tuple[int, int] | None
@@ -141,7 +143,9 @@ class PingCommand(AgentCommand, tag="ping"):
 
 
 class SuspendedCommand(AgentCommand, tag="suspended"):
-    """Announce that the launcher is being suspended, so that its silence is not its end."""
+    """Tell the agent that the launcher is being suspended, so that the agent does not take the
+    missing pings for the launcher's death.
+    """
 
 
 class LeaveCommand(AgentCommand, tag="leave"):
@@ -171,7 +175,9 @@ class KillCommand(AgentCommand, tag="kill"):
 
 
 class HoldCommand(AgentCommand, tag="hold"):
-    """Say whether a job that a program drives stays up after its own drivers have returned."""
+    """Tell the agent whether to keep the job running after its drivers have returned, for a program
+    that controls the job from outside.
+    """
 
     held: bool
 
@@ -212,7 +218,9 @@ class ListeningEvent(AgentEvent, tag="listening"):
 
 
 class ReadyEvent(AgentEvent, tag="ready"):
-    """An adopting agent has written the `WorkerSpec` of every rank on its host."""
+    """The agent of ranks that another launcher has started has written the `WorkerSpec` of every
+    rank on its host.
+    """
 
 
 class PongEvent(AgentEvent, tag="pong"):

@@ -23,7 +23,9 @@ _CHALLENGE_BYTES = 16
 
 
 async def serve(channel: Channel) -> Frame | None:
-    """Answer the probe's commands. Stop listening at the first other frame, and return it."""
+    """Carry out the launcher's commands that test which addresses connect the hosts. At the first
+    other frame, stop listening and return that frame.
+    """
     with ExitStack() as open_sockets:
         while True:
             frame = await channel.receive()
@@ -31,13 +33,13 @@ async def serve(channel: Channel) -> Frame | None:
                 return frame
             command = frame.decode(ListenCommand | ConnectCommand)
             if isinstance(command, ListenCommand):
-                result = await _listen(command, open_sockets)
+                result = await _listen_on_addresses(command, open_sockets)
             else:
-                result = await _connect_to_all(command)
+                result = await _connect_to_all_targets(command)
             channel.send_message(FrameKind.EVENT, result)
 
 
-async def _listen(command: ListenCommand, open_sockets: ExitStack) -> ProbedEvent:
+async def _listen_on_addresses(command: ListenCommand, open_sockets: ExitStack) -> ProbedEvent:
     """Listen on each of the command's addresses until `open_sockets` is closed."""
     result = ProbedEvent()
     ports = PortChooser(command.ports)
@@ -58,7 +60,9 @@ async def _listen(command: ListenCommand, open_sockets: ExitStack) -> ProbedEven
 
 
 class _ChallengeResponder(asyncio.Protocol):
-    """One incoming connection. It gets the response for the right challenge, and else nothing."""
+    """Serves one incoming test connection. It sends the second half of the shared secret if the
+    client has sent the first half, and else nothing.
+    """
 
     def __init__(self, secret: bytes, open_sockets: ExitStack) -> None:
         self._secret = secret
@@ -79,27 +83,31 @@ class _ChallengeResponder(asyncio.Protocol):
         self._transport.close()
 
 
-async def _connect_to_all(command: ConnectCommand) -> ProbedEvent:
-    """Try all targets at the same time."""
-    searches = [_find_source(target, command) for target in command.targets]
+async def _connect_to_all_targets(command: ConnectCommand) -> ProbedEvent:
+    """Try to connect to all addresses of the first host at the same time."""
+    searches = [_find_working_source_address(target, command) for target in command.targets]
     attempts = await asyncio.gather(*searches)
     return ProbedEvent(attempts=dict(zip(command.targets, attempts, strict=True)))
 
 
-async def _find_source(target: str, command: ConnectCommand) -> tuple[str, str]:
-    """Return the attempt of the first source that reaches `target`, or else the first failure."""
+async def _find_working_source_address(target: str, command: ConnectCommand) -> tuple[str, str]:
+    """Try to reach `target` from each of this host's addresses. Return the first address that works
+    and "", or else "" and the reason of the first failure.
+    """
     is_ipv6 = ":" in target
     sources = [source for source in command.sources if not source or (":" in source) == is_ipv6]
     if not sources:
         return "", "no address of that kind"
-    attempts = await asyncio.gather(*(_connect(source, target, command) for source in sources))
+    attempts = await asyncio.gather(
+        *(_try_connection(source, target, command) for source in sources)
+    )
     for own_address, error in attempts:
         if not error:
             return own_address, ""
     return attempts[0]
 
 
-async def _connect(source: str, target: str, command: ConnectCommand) -> tuple[str, str]:
+async def _try_connection(source: str, target: str, command: ConnectCommand) -> tuple[str, str]:
     """Connect to the first host. Return our own address and "", or else "" and the reason."""
     loop = asyncio.get_running_loop()
     challenge = command.secret[:_CHALLENGE_BYTES]

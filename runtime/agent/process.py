@@ -40,7 +40,7 @@ from runtime.processes import child, lease, proctable, reaper, spawn, zygote
 from runtime.processes.disks import make_log_folder, run_in_home, run_on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
 from runtime.processes.output import Outputs
-from runtime.processes.ports import refuse_taken
+from runtime.processes.ports import refuse_taken_port
 from runtime.processes.starter import Starter
 from runtime.status import jobs
 from runtime.status.outcome import build_outcome, store_outcome
@@ -55,10 +55,10 @@ _DRAIN_PIPES_TIMEOUT_S = 1.0
 _FLUSH_LOGS_TIMEOUT_S = 2.5
 _STORE_OUTCOME_TIMEOUT_S = 1.0
 
-_SIGTERM_HEAD_START_S = 0.2
+_SIGTERM_REACTION_DELAY_S = 0.2
 """The time that a launcher, which got the same SIGTERM, has to stop the job before we react."""
 
-_LINK_HEAD_START_S = 3.0
+_LINK_LOSS_REPORT_WAIT_S = 3.0
 """The longest that a launcher needs to tell the master why its link to a host has ended."""
 
 
@@ -105,7 +105,7 @@ async def _run_agent(timeout_s: int, first_zygote: zygote.StartedZygote | None) 
 
 
 class _Agent:
-    """This host's part in one job."""
+    """The agent of one job on this host. It runs or adopts the host's workers."""
 
     def __init__(
         self,
@@ -118,7 +118,7 @@ class _Agent:
         self._launcher = launcher
         self._starter = starter
         self._cleanup_plan_fd = cleanup_plan_fd
-        self._record = RecordKeeper()
+        self._record_keeper = RecordKeeper()
         self._session: AgentSession | None = None
 
     async def adopt_ranks(self) -> EndEvent | RefusedEvent:
@@ -142,7 +142,7 @@ class _Agent:
         assignment = self._assignment
         configure_logging(assignment.settings.log, self._launcher.send_log_line)
         try:
-            refuse_taken(assignment.ports)
+            refuse_taken_port(assignment.ports)
             make_job_dir(assignment.job_dir)
             self._update_cleanup_plan()
         except RuntimeFault as error:
@@ -157,7 +157,7 @@ class _Agent:
                 _make_endpoint(assignment) as endpoint,
                 Outputs(output_settings, self._launcher.send_output) as outputs,
             ):
-                end, local_failures = await self._take_part(endpoint, outputs)
+                end, local_failures = await self._take_part_in_job(endpoint, outputs)
                 _kill_all_processes(self._starter)
                 if not await outputs.drain(_DRAIN_PIPES_TIMEOUT_S):
                     logger.warning("output of the workers is still held open by somebody else")
@@ -170,7 +170,7 @@ class _Agent:
         finally:
             remove_job_dir(assignment.job_dir)
 
-    async def _take_part(
+    async def _take_part_in_job(
         self, endpoint: Endpoint, outputs: Outputs
     ) -> tuple[JobEnd | None, list[Death]]:
         """Take part in the job until it has ended, or has lost this host.
@@ -187,11 +187,11 @@ class _Agent:
                 return None, []
 
         session = AgentSession(
-            assignment, endpoint, master, self._handle_control_event, self._handle_join
+            assignment, endpoint, master, self._handle_control_event, self._handle_host_joined
         )
         self._session = session
         self._update_cleanup_plan()
-        self._record.first_peer = (master or endpoint).peer
+        self._record_keeper.first_peer = (master or endpoint).peer
         supervisor = Supervisor(
             assignment,
             session.control,
@@ -209,7 +209,7 @@ class _Agent:
             session,
             supervisor,
             admin_server,
-            self._record,
+            self._record_keeper,
             _make_rendezvous_server(assignment, endpoint, session.control),
         ):
             if is_first:
@@ -220,8 +220,8 @@ class _Agent:
                     process=proctable.identify_own_process(),
                 )
                 self._launcher.send_event(listening)
-            local_end = await self._supervise(session, supervisor)
-            return await session.share_end(local_end), list_local_failures(local_end)
+            local_end = await self._supervise_workers(session, supervisor)
+            return await session.exchange_final_reports(local_end), list_local_failures(local_end)
 
     async def _wait_for_master_address(self) -> PeerAddress | None:
         """Return the address of the job's master, or None if the launcher ends the job first."""
@@ -236,7 +236,7 @@ class _Agent:
                 case messages.LeaveCommand() | messages.KillCommand() | None:
                     return None
 
-    async def _supervise(self, session: AgentSession, supervisor: Supervisor) -> JobEnd:
+    async def _supervise_workers(self, session: AgentSession, supervisor: Supervisor) -> JobEnd:
         """Run the workers until the job has ended, and wait for their last checkpoints."""
         assignment = self._assignment
         loop = asyncio.get_running_loop()
@@ -252,17 +252,19 @@ class _Agent:
         saves = Saves(assignment.job_dir, session.client.ask, self._launcher.send_event)
         async with saves:
             supervisor.spawn(session.run(supervisor), "desired state")
-            supervisor.serve(self._handle_commands(session, saves), "launcher")
+            supervisor.serve(self._handle_launcher_commands(session, saves), "launcher")
             supervisor.serve(_handle_sigterm(session, assignment.host, terminated), "SIGTERM")
             if assignment.address:
-                supervisor.serve(_keep_lease(session, assignment.job_dir), "lease")
+                supervisor.serve(_keep_renewing_lease(session, assignment.job_dir), "lease")
             end = await supervisor.ended
             if not isinstance(end, UndecidedEnd):
                 await saves.drain(assignment.drain_timeout_s, of_all=session.is_master)
         return end
 
-    async def _handle_commands(self, session: AgentSession, saves: Saves) -> None:
-        """Carry out the launcher's commands. Its end ends this host's part, unless it detached."""
+    async def _handle_launcher_commands(self, session: AgentSession, saves: Saves) -> None:
+        """Carry out the launcher's commands. If the launcher goes away without having detached, end
+        the job on this host.
+        """
         assignment = self._assignment
         while (command := await self._launcher.receive_command()) is not None:
             match command:
@@ -271,9 +273,9 @@ class _Agent:
                     await self._launcher.detach(os.path.join(assignment.log_folder, name))
                 case messages.RegisterCommand():
                     record = jobs.decode_record(command.record)
-                    self._record.set_record(record, written=command.written)
+                    self._record_keeper.set_record(record, written=command.written)
                     if assignment.address:
-                        self._record.share(session.ask)
+                        self._record_keeper.share(session.ask)
                 case messages.KillCommand():
                     saves.abandon()
                     await session.handle_command(command)
@@ -283,7 +285,7 @@ class _Agent:
         if not self._launcher.is_detached:
             # The launcher may be alive and know the cause, as when sshd's session was killed.
             reason = f"the link of {assignment.host} to the launcher has ended"
-            await session.handle_launcher_gone(reason, _LINK_HEAD_START_S)
+            await session.handle_launcher_gone(reason, _LINK_LOSS_REPORT_WAIT_S)
         await asyncio.Event().wait()  # The supervisor cancels this task.
 
     def _handle_control_event(self, event: Event) -> None:
@@ -297,13 +299,13 @@ class _Agent:
         match event:
             case MasterElected():
                 if session.is_master:
-                    self._record.inherit(session.ask)
+                    self._record_keeper.inherit(session.ask)
                 send_event(messages.MasterEvent(event.view, node=session.client.address.rank))
             case VotersChanged():
                 nodes = [session.get_node_number(peer) for peer in event.voters]
                 send_event(messages.VotersEvent(event.view, nodes))
             case HostsChanged():
-                self._record.set_nodes(event.nodes)
+                self._record_keeper.set_nodes(event.nodes)
                 send_event(messages.HostsEvent(event.nodes, event.placed))
             case JobBegun():
                 send_event(messages.BegunEvent())
@@ -312,10 +314,12 @@ class _Agent:
             case UserNotice():
                 send_event(messages.MessageEvent(event.text))
 
-    def _handle_join(self) -> None:
-        """Make the job findable on this host, which has just joined it."""
+    def _handle_host_joined(self) -> None:
+        """Write the job's record on this host, which has just joined, so that commands find the
+        job.
+        """
         assert self._session is not None
-        self._record.write_on_joined_host(self._session.client.ask)
+        self._record_keeper.write_on_joined_host(self._session.client.ask)
 
     def _update_cleanup_plan(self) -> None:
         """Tell the reaper what to do if this agent dies now."""
@@ -347,7 +351,7 @@ class _Agent:
         assert session is not None
         is_undecided = isinstance(end, UndecidedEnd)
         why_lost = end.lost if isinstance(end, UndecidedEnd) else ""
-        may_go_on_elsewhere = is_undecided and session.may_be_succeeded
+        may_go_on_elsewhere = is_undecided and session.may_have_successor
         decides = session.is_master and not why_lost and not may_go_on_elsewhere
 
         # The launcher of a host that has joined has no link to the master. Nor may any other
@@ -366,9 +370,9 @@ class _Agent:
         )
         outcome = build_outcome(end, base, local_failures)
         if decides:
-            await _store_outcome(outcome, self._record.first_peer)
+            await _store_outcome(outcome, self._record_keeper.first_peer)
         elif not is_undecided:
-            await self._record.store_outcome_if_sole_writer(outcome)
+            await self._record_keeper.store_outcome_if_sole_writer(outcome)
         return EndEvent(outcome, decides=decides, undecided=is_undecided, lost_hosts=end.lost_hosts)
 
 
@@ -386,12 +390,14 @@ def _kill_all_processes(starter: Starter) -> None:
 
 async def _handle_sigterm(session: AgentSession, host: str, terminated: asyncio.Event) -> None:
     await terminated.wait()
-    await session.handle_termination(f"the agent of {host} got SIGTERM", _SIGTERM_HEAD_START_S)
+    await session.handle_termination(f"the agent of {host} got SIGTERM", _SIGTERM_REACTION_DELAY_S)
     await asyncio.Event().wait()  # The supervisor cancels this task.
 
 
-async def _keep_lease(session: AgentSession, job_dir: str) -> None:
-    """Let this host's processes change checkpoints for as long as its heartbeats are answered."""
+async def _keep_renewing_lease(session: AgentSession, job_dir: str) -> None:
+    """Renew this host's lease after each answered heartbeat. The host's processes may change
+    checkpoints only while the lease lasts.
+    """
     path = lease.locate(job_dir)
     while True:
         end = await session.wait_for_lease()

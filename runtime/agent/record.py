@@ -22,14 +22,16 @@ from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
 
-_DIRECTORY_NAME = "@record"
+_RECORD_NAME_IN_DIRECTORY = "@record"
 """The name under which the control plane's directory keeps the record."""
 
 _WRITE_TIMEOUT_S = 1.0
 
 
 class RecordKeeper(aio.Service):
-    """Writes one version of the record at a time, and skips versions that are already outdated."""
+    """Keeps the job's record, the file by which commands find the job, up to date on disk. It
+    writes one version at a time, and skips versions that are already outdated.
+    """
 
     def __init__(self) -> None:
         super().__init__("record")
@@ -43,29 +45,33 @@ class RecordKeeper(aio.Service):
         self._write_lock = asyncio.Lock()
 
     def set_record(self, record: JobRecord, *, written: bool) -> None:
-        """Start from this record. `written` says that it is already on this host's disk."""
+        """Set the job's initial record. `written` says that it is already on this host's disk."""
         self._record = record
         self._written = record if written else None
-        self._write_soon()
+        self._schedule_write()
 
     def set_nodes(self, nodes: Sequence[JobNode]) -> None:
         """Bring the record up to date with the control plane's list of hosts."""
         self._nodes = nodes
-        self._write_soon()
+        self._schedule_write()
 
     def share(self, ask: Ask) -> None:
         """Store the record in the control plane, for later masters and for hosts that join."""
         assert self._record is not None
-        request = RegisterName(_DIRECTORY_NAME, jobs.encode_record(self._record), last=True)
+        request = RegisterName(
+            _RECORD_NAME_IN_DIRECTORY, jobs.encode_record(self._record), last=True
+        )
         self.spawn(ask(request), "share")
 
     def inherit(self, ask: Ask) -> None:
-        """Take the record over from the previous master."""
+        """Fetch the job's record from the control plane and keep it from now on, because this agent
+        has become the master.
+        """
 
         async def fetch() -> None:
             # The shared record names only the first hosts. It counts as written, so that it does
             # not reach the disk before the current hosts are known.
-            self.set_record(await self._fetch_shared(ask), written=True)
+            self.set_record(await self._fetch_record_from_control_plane(ask), written=True)
 
         if self.running:
             self.spawn(fetch(), "inherit")
@@ -75,7 +81,7 @@ class RecordKeeper(aio.Service):
 
         async def write() -> None:
             with suppress(RuntimeFault, OSError):
-                record = await self._fetch_shared(ask)
+                record = await self._fetch_record_from_control_plane(ask)
                 status = await ask(GetMembershipStatus())
                 record = jobs.apply_nodes(record, status.nodes)
                 self._is_sole_writer = await run_in_home(partial(jobs.register_or_extend, record))
@@ -84,23 +90,25 @@ class RecordKeeper(aio.Service):
             self.spawn(write(), "first record")
 
     async def store_outcome_if_sole_writer(self, outcome: Outcome) -> None:
-        """Write down how the job has ended, if no master will do that in this host's home."""
+        """Store the job's outcome if this host has joined the job and shares its home folder with
+        no earlier host, since no master will then write it there.
+        """
         if self._is_sole_writer:
             store = partial(jobs.store_outcome_in_home, outcome, self.first_peer)
             with suppress(ConfigError, OSError):
                 await run_in_home(store, _WRITE_TIMEOUT_S)
 
-    async def _fetch_shared(self, ask: Ask) -> JobRecord:
-        entry = await ask(LookUpName(_DIRECTORY_NAME), quiet=True)
+    async def _fetch_record_from_control_plane(self, ask: Ask) -> JobRecord:
+        entry = await ask(LookUpName(_RECORD_NAME_IN_DIRECTORY), quiet=True)
         record = jobs.decode_record(entry.value)
         self.first_peer = record.peer
         return record
 
-    def _write_soon(self) -> None:
+    def _schedule_write(self) -> None:
         if self.running:
-            self.spawn(self._write(), "write")
+            self.spawn(self._write_record(), "write")
 
-    async def _write(self) -> None:
+    async def _write_record(self) -> None:
         """Write the record with the current hosts, unless that is on the disk already."""
         async with self._write_lock:
             if self._record is None:
@@ -113,4 +121,4 @@ class RecordKeeper(aio.Service):
                 await run_in_home(partial(jobs.register, current), _WRITE_TIMEOUT_S)
 
     async def _on_close(self) -> None:
-        await self._write()
+        await self._write_record()

@@ -39,14 +39,16 @@ from runtime.transport.zmq_transport import ZmqTransport, generate_keys
 
 logger = logging.getLogger(__name__)
 
-_LINE_TIMEOUT_S = 10.0
+_READ_LINE_TIMEOUT_S = 10.0
 _WELCOME_TIMEOUT_S = 30.0
 _MAX_CONNECTIONS = 128
 _LINE_PREFIX = b"peer-runtime"
 
 
 class JobOffer(Payload):
-    """Step 1: the first agent's description of its job."""
+    """The first message of the rendezvous, in which the job's first agent describes the job to a
+    node that wants to join.
+    """
 
     job: str
     """The job's id."""
@@ -67,7 +69,7 @@ class _JoinRequestHead(Payload, kw_only=True):
 
 
 class JoinRequest(_JoinRequestHead):
-    """Step 2: a node's request to be let into the job."""
+    """The second message of the rendezvous, in which a node asks to be let into the job."""
 
     token: str
     """The random part of the peer name under which the node listens."""
@@ -75,7 +77,7 @@ class JoinRequest(_JoinRequestHead):
 
 
 class JoinResult(Payload):
-    """Step 3: the first agent's report of whether it has handed the job over."""
+    """The last message of the rendezvous, which tells a node whether it has been let in."""
 
     problem: str
     """Why it has not, or "" if it has."""
@@ -87,7 +89,7 @@ class JoinResult(Payload):
 
 
 def seal_line(step: int, message: Payload | Mapping[str, Any], key: str) -> bytes:
-    """Return the line for one step of the exchange, authenticated with `key`."""
+    """Encode one message of the rendezvous as a line, authenticated with `key`."""
     body = json.dumps(encode(message)).encode()
     return b"%s %s %s\n" % (_LINE_PREFIX, _compute_hmac(step, body, key), body)
 
@@ -120,8 +122,8 @@ def _compute_hmac(step: int, body: bytes, key: str) -> bytes:
     return digest.hexdigest().encode()
 
 
-async def _receive_step(
-    reader: asyncio.StreamReader, step: int, key: str, timeout_s: float = _LINE_TIMEOUT_S
+async def _receive_step_message(
+    reader: asyncio.StreamReader, step: int, key: str, timeout_s: float = _READ_LINE_TIMEOUT_S
 ) -> dict[str, Any]:
     """Read and verify the line for one step of the exchange, and return its message."""
     async with asyncio.timeout(timeout_s):
@@ -160,7 +162,7 @@ class RendezvousServer(aio.Service):
         # listens on all addresses, unless the endpoint is a loopback address.
         listen_host = host if is_local(host, ()) else None
         try:
-            self._server = await asyncio.start_server(self._accept, listen_host, port)
+            self._server = await asyncio.start_server(self._accept_connection, listen_host, port)
         except OSError as error:
             raise ConfigError(f"cannot listen at {host}:{port}: {error.strerror}") from None
 
@@ -168,14 +170,20 @@ class RendezvousServer(aio.Service):
         if self._server is not None:
             self._server.close()
 
-    def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept_connection(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
         if self.running and len(self._tasks) < _MAX_CONNECTIONS:
-            self.spawn(self._serve_node(reader, writer), "node")
+            self.spawn(self._serve_joining_node(reader, writer), "node")
         else:
             writer.close()  # A node tries again.
 
-    async def _serve_node(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Go through the three steps with one node."""
+    async def _serve_joining_node(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        """Offer the job to a node that has connected, read its request to join, and send the
+        result.
+        """
         assert self._assignment.security is not None
         public_key = self._assignment.security[0]
         offer = JobOffer(
@@ -188,7 +196,9 @@ class RendezvousServer(aio.Service):
         with closing(writer):
             writer.write(seal_line(1, offer, self._key))
             try:
-                result = await self._admit(await _receive_step(reader, 2, self._key))
+                result = await self._admit_or_refuse_node(
+                    await _receive_step_message(reader, 2, self._key)
+                )
             except Exception as error:  # noqa: BLE001 - anybody may have sent anything
                 logger.info("%s has not joined: %r", writer.get_extra_info("peername"), error)
                 is_explained = isinstance(error, RuntimeFault) and not isinstance(error, WireError)
@@ -196,19 +206,23 @@ class RendezvousServer(aio.Service):
             if result is not None:
                 writer.write(seal_line(3, result, self._key))
 
-    async def _admit(self, data: dict[str, Any]) -> JoinResult | None:
-        """Hand the job to the node that sent this request, or refuse it. None means no answer."""
+    async def _admit_or_refuse_node(self, data: dict[str, Any]) -> JoinResult | None:
+        """Send the job's assignment to the node that asks to join, or refuse the node. Return the
+        result to send to it, or None if it gets no answer.
+        """
         head = decode(data, _JoinRequestHead)
         if head.version != VERSION:
             node = f"the node at {parse(head.address).target}"
             job = f"the job on {self._first_node.host}"
-            return _refuse(describe_mismatch(node, head.version, job))
+            return _make_refusal(describe_mismatch(node, head.version, job))
 
         request = decode(data, JoinRequest)
         has_key = bool(self._key.strip())
-        refusal = applicants.find_refusal(request.applicant, self._first_node, has_key=has_key)
+        refusal = applicants.find_reason_to_refuse(
+            request.applicant, self._first_node, has_key=has_key
+        )
         if refusal:
-            return _refuse(refusal)
+            return _make_refusal(refusal)
         difference = applicants.compare_programs(request.applicant, self._first_node)
         if difference:
             logger.warning("%s; it joins, since it has the job's id or key", difference)
@@ -221,7 +235,7 @@ class RendezvousServer(aio.Service):
         return JoinResult("")
 
 
-def _refuse(reason: str) -> JoinResult:
+def _make_refusal(reason: str) -> JoinResult:
     logger.warning("a node was refused: %s", reason)
     return JoinResult(reason, refused=True)
 
@@ -237,7 +251,7 @@ async def request_welcome(
     Raise `OSError` where trying again may help, and `RuntimeFault` where it cannot.
     """
     host, port = rendezvous
-    async with asyncio.timeout(_LINE_TIMEOUT_S):
+    async with asyncio.timeout(_READ_LINE_TIMEOUT_S):
         reader, writer = await asyncio.open_connection(host, port)
     welcome: dict[str, Any] = {}
 
@@ -245,8 +259,8 @@ async def request_welcome(
         welcome.update(data)
 
     with closing(writer):
-        offer = decode(await _receive_step(reader, 1, key), JobOffer)
-        _check_offer(offer, me, f"the job at {host}:{port}")
+        offer = decode(await _receive_step_message(reader, 1, key), JobOffer)
+        _check_job_offer(offer, me, f"the job at {host}:{port}")
 
         token = os.urandom(8).hex()
         keys = generate_keys()._replace(allowed=frozenset([bytes.fromhex(offer.key)]))
@@ -256,7 +270,9 @@ async def request_welcome(
             endpoint.export("welcome", receive_welcome)
             request = JoinRequest(token, me, address=endpoint.address.address, version=VERSION)
             writer.write(seal_line(2, request, key))
-            data = await _receive_step(reader, 3, key, _WELCOME_TIMEOUT_S + _LINE_TIMEOUT_S)
+            data = await _receive_step_message(
+                reader, 3, key, _WELCOME_TIMEOUT_S + _READ_LINE_TIMEOUT_S
+            )
 
     result = decode(data, JoinResult)
     if result.refused:
@@ -269,7 +285,7 @@ async def request_welcome(
     return welcome
 
 
-def _check_offer(offer: JobOffer, me: Applicant, job: str) -> None:
+def _check_job_offer(offer: JobOffer, me: Applicant, job: str) -> None:
     """Raise `ConfigError` if the offer is for another job, or comes from another version."""
     if me.job_id not in (None, offer.job, offer.name):
         raise ConfigError(

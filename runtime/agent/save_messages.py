@@ -23,7 +23,9 @@ from runtime.storage.store import StoreAddress
 
 
 class SaveOrder(Message, tag="save"):
-    """Write one rank's part of a save. The state lies in the memory that was sent before."""
+    """The request to write one rank's part of a checkpoint. The data lies in the shared memory
+    whose descriptor was sent before this message.
+    """
 
     begin: BeginSave
     """The request that tells the control plane of this save. It names the step and the rank."""
@@ -46,7 +48,9 @@ class SaveOrder(Message, tag="save"):
 
 
 class SaveAccepted(Message, tag="accepted"):
-    """The agent has the state. From here on the save goes on even if the trainer dies."""
+    """The agent has received the data of a checkpoint. From here on the save goes on even if the
+    trainer dies.
+    """
 
 
 class WriterWarning(Message, tag="warning"):
@@ -56,13 +60,13 @@ class WriterWarning(Message, tag="warning"):
 
 
 class PartDurable(Message, tag="durable"):
-    """This rank's part, of `size` bytes, is durable."""
+    """This rank's part of a checkpoint, of `size` bytes, is safely in storage."""
 
     size: int
 
 
 class SaveEnded(Message, tag="ended"):
-    """The save is over. This is its last message."""
+    """The last message about the save of a checkpoint, which says whether it has succeeded."""
 
     error: str
     """Why the save has failed. It is empty if the step is committed."""

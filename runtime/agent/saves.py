@@ -43,32 +43,34 @@ _ANNOUNCE_DRAIN_AFTER_S = 1.0
 
 
 class Saves(aio.Service):
-    """The service that takes the saves of this host's trainers.
+    """The service that has the checkpoints of this host's trainers written by writer processes.
 
     `ask` must raise if the control plane is out of reach. `send_event` reaches the launcher.
     """
 
     def __init__(self, job_dir: str, ask: Ask, send_event: Callable[[AgentEvent], None]) -> None:
         super().__init__("saves")
-        self._ask = ask
+        self._ask_control_plane = ask
         self._send_event = send_event
         self._listener = UnixListener(locate_saves_socket(job_dir), self._on_connection)
         self._idle_writers = IdleWriters()
-        self._abandoned = asyncio.Event()
+        self._drain_abandoned = asyncio.Event()
 
     async def drain(self, limit_s: float, *, of_all: bool) -> None:
-        """Wait up to `limit_s` for the saves of this host, or with `of_all` for those of all."""
+        """Wait up to `limit_s` seconds until this host's checkpoints are written. With `of_all`,
+        wait for those of all hosts.
+        """
         own_saves = set(self._tasks)
 
         async def wait_for_saves() -> None:
             if own_saves:
                 await asyncio.wait(own_saves)
             if of_all:
-                await self._ask(WaitForSaves(), quiet=True)
+                await self._ask_control_plane(WaitForSaves(), quiet=True)
 
         ends = {
             self.spawn(wait_for_saves(), "drain"),
-            self.spawn(self._abandoned.wait(), "abandoned"),
+            self.spawn(self._drain_abandoned.wait(), "abandoned"),
         }
 
         async def ends_within(seconds: float) -> bool:
@@ -91,7 +93,7 @@ class Saves(aio.Service):
 
     def abandon(self) -> None:
         """Make `drain` return at once, now and from now on."""
-        self._abandoned.set()
+        self._drain_abandoned.set()
 
     async def _on_start(self) -> None:
         await self._idle_writers.start()
@@ -105,10 +107,10 @@ class Saves(aio.Service):
         if not self.running:
             connection.close()
             return
-        task = self.spawn(self._serve(connection), "save")
+        task = self.spawn(self._serve_connection(connection), "save")
         task.add_done_callback(lambda _: connection.close())
 
-    async def _serve(self, connection: socket.socket) -> None:
+    async def _serve_connection(self, connection: socket.socket) -> None:
         """Serve the one request of a trainer's connection, and send it any error."""
         # An error of the connection means that the trainer has died before its save began.
         with suppress(OSError), ExitStack() as resources:
@@ -127,9 +129,9 @@ class Saves(aio.Service):
             try:
                 await self._handle_request(from_trainer, to_trainer, memory_fd)
             except OSError as error:
-                _send(to_trainer, SaveEnded(f"in its agent: {limits.explain(error)}"))
+                _send_line(to_trainer, SaveEnded(f"in its agent: {limits.explain(error)}"))
             except (ValueError, RuntimeFault) as error:
-                _send(to_trainer, SaveEnded(str(error)))
+                _send_line(to_trainer, SaveEnded(str(error)))
 
     async def _handle_request(
         self,
@@ -140,20 +142,20 @@ class Saves(aio.Service):
         """Read a trainer's request, and return when it is done."""
         request: TrainerRequest = unpack_line(await from_trainer.readline(), TrainerRequest)
         if isinstance(request, WaitForSaves):
-            await self._ask(request, quiet=True)
+            await self._ask_control_plane(request, quiet=True)
             return
 
-        writer = self._hand_to_writer(request, memory_fd)
+        writer = self._hand_memory_to_writer(request, memory_fd)
         ended = await self._run_save(request, writer, to_trainer)
-        _send(to_trainer, ended)
+        _send_line(to_trainer, ended)
         # A trainer that has died cannot report the failure.
         if ended.error and from_trainer.at_eof():
             step = request.begin.step
             text = f"step {step} of {request.trainer_name} is not saved: {ended.error}"
             self._send_event(MessageEvent(text))
 
-    def _hand_to_writer(self, order: SaveOrder, memory_fd: int | None) -> WriterProcess:
-        """Hand the memory to the writer of the trainer's last save, or to a new one."""
+    def _hand_memory_to_writer(self, order: SaveOrder, memory_fd: int | None) -> WriterProcess:
+        """Hand a checkpoint's shared memory to the trainer's idle writer, or to a new one."""
         if memory_fd is None:
             # The kernel drops a descriptor that the receiver has no room for.
             raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
@@ -167,19 +169,21 @@ class Saves(aio.Service):
     async def _run_save(
         self, order: SaveOrder, writer: WriterProcess, to_trainer: asyncio.StreamWriter
     ) -> SaveEnded:
-        """Begin a save at the master, see it through, and then keep or reap its writer."""
+        """Announce a save to the master, wait until the writer process has ended it, and then keep
+        or reap that process.
+        """
         begin = order.begin
         with ExitStack() as resources:
             resources.enter_context(writer.link)
             # The trainer goes on only after `begin` is sent. So the master learns of the save
             # before it can learn of the trainer's death, which travels the same way.
-            asyncio.get_running_loop().call_soon(_send, to_trainer, SaveAccepted())
+            asyncio.get_running_loop().call_soon(_send_line, to_trainer, SaveAccepted())
             # All ranks use the token of the rank that began first.
-            begin.token = await self._ask(begin, quiet=True)
+            begin.token = await self._ask_control_plane(begin, quiet=True)
 
             error = f"the writer of {order.trainer_name} (process {writer.pid}) has died"
             try:
-                ended = await self._relay(order, writer.link, to_trainer)
+                ended = await self._relay_writer_messages(order, writer.link, to_trainer)
             except OSError as cause:
                 ended = None
                 error = f"in the agent of {order.trainer_name}: {limits.explain(cause)}"
@@ -190,34 +194,40 @@ class Saves(aio.Service):
 
         if ended is None:
             # The other ranks would wait for this one.
-            await self._ask(ReportSaveFailed(begin.token, begin.rank, error), quiet=True)
-            outcome = await self._ask(GetSaveOutcome(begin.token, begin.rank), quiet=True)
+            await self._ask_control_plane(
+                ReportSaveFailed(begin.token, begin.rank, error), quiet=True
+            )
+            outcome = await self._ask_control_plane(
+                GetSaveOutcome(begin.token, begin.rank), quiet=True
+            )
             ended = SaveEnded(outcome.error)
         await writer.wait()
         return ended
 
-    async def _relay(
+    async def _relay_writer_messages(
         self, order: SaveOrder, link: socket.socket, to_trainer: asyncio.StreamWriter
     ) -> SaveEnded | None:
-        """Give a writer its order and pass on its messages. Return its last, or None if it dies."""
+        """Send `order` to a writer process, and forward its messages to the trainer or the control
+        plane. Return its `SaveEnded`, or None if it dies.
+        """
         from_writer, to_writer = await asyncio.open_unix_connection(
             sock=link.dup(), limit=_MAX_LINE_BYTES
         )
         with closing(to_writer):
-            _send(to_writer, order)
+            _send_line(to_writer, order)
             while True:
-                message = await _receive(from_writer)
+                message = await _receive_from_writer(from_writer)
                 match message:
                     case None | SaveEnded():
                         return message
                     case WriterWarning() | PartDurable():
-                        _send(to_trainer, message)
+                        _send_line(to_trainer, message)
                     case _:
                         request: ControlRequest[Any] = message
-                        _send(to_writer, await self._ask(request, quiet=True))
+                        _send_line(to_writer, await self._ask_control_plane(request, quiet=True))
 
 
-async def _receive(from_writer: asyncio.StreamReader) -> WriterMessage | None:
+async def _receive_from_writer(from_writer: asyncio.StreamReader) -> WriterMessage | None:
     """Return a writer's next message, or None if no whole one will come."""
     with suppress(OSError, ValueError, WireError):
         message: WriterMessage = unpack_line(await from_writer.readline(), WriterMessage)
@@ -225,6 +235,6 @@ async def _receive(from_writer: asyncio.StreamReader) -> WriterMessage | None:
     return None
 
 
-def _send(stream: asyncio.StreamWriter, message: object) -> None:
+def _send_line(stream: asyncio.StreamWriter, message: object) -> None:
     if not stream.is_closing():
         stream.write(pack_line(message))

@@ -63,27 +63,27 @@ logger = logging.getLogger(__name__)
 _LEAVE_GRACE_S = 2.0
 """The workers' time to stop when their host leaves. The job may be restarting them elsewhere."""
 
-_KILL_WAIT_S = 1.0
+_WAIT_AFTER_KILL_S = 1.0
 """How long a master waits for the job's end after it has had all workers killed."""
 
-_FINAL_REPORT_S = 0.7
+_FINAL_REPORT_TIMEOUT_S = 0.7
 """The time that an agent which leaves spends on telling the master so."""
 
-_OTHER_REPORTS_S = 2.5
+_OTHER_AGENTS_REPORT_TIMEOUT_S = 2.5
 """How long the master waits for the final reports of the other agents."""
 
 _COMMAND_WAIT_S = 0.1
-"""How long a command of the launcher may hold up the next one. There may be an election."""
+"""How long a launcher's command may delay the next one while the master does not answer."""
 
 _MIN_HEARTBEAT_WAIT_S = 1.5
-"""The time that a host gets, after it has stood still, to find out what it has missed."""
+"""The least time to wait for a heartbeat's answer, so that a host that was frozen can catch up."""
 
-_MASTER_HEAD_START_S = 1.0
+_WAIT_FOR_JOB_STOP_S = 1.0
 """The time that the master gets to stop the whole job, before a joined host leaves by itself."""
 
 
 class UndecidedEnd(JobEnd):
-    """The end of this host's part in a job, where the master has not said how the job has ended."""
+    """The result of a host that leaves the job without learning its outcome from the master."""
 
     lost: str = ""
     """Why this host is out of the job. It is empty if the launcher or the user wanted that."""
@@ -159,7 +159,7 @@ class AgentSession(Service):
         self._service = ControlService(
             endpoint,
             self._replica,
-            on_event=self._handle_event,
+            on_event=self._handle_replica_event,
             heartbeat_interval=self._heartbeat_interval_s,
         )
         self.client = ControlClient(
@@ -188,7 +188,7 @@ class AgentSession(Service):
         self._dead_agents: dict[str, str] = {}
         """The cause of each death that a reaper has reported, kept until this agent is master."""
         self._is_cut_off = asyncio.Event()
-        self._why_out = ""
+        self._reason_for_leaving = ""
         """Why this host is out of the job. The first reason stands."""
         endpoint.export("control.master", self._wait_for_next_master)
         endpoint.export(death_notice.METHOD, self._receive_death_notice)
@@ -208,7 +208,7 @@ class AgentSession(Service):
         return self._replica.leader is not None
 
     @property
-    def may_be_succeeded(self) -> bool:
+    def may_have_successor(self) -> bool:
         """Return whether the job may go on under another master when this one ends.
 
         That is so if there are other voters, and they have not confirmed that the job stops.
@@ -220,7 +220,7 @@ class AgentSession(Service):
         return self.is_master and len(self._replica.voters) == 1
 
     @property
-    def _has_joined(self) -> bool:
+    def _has_joined_after_launch(self) -> bool:
         """Return whether this host has joined by itself, and was not named at the launch."""
         return self._assignment.node_rank < 0
 
@@ -232,14 +232,14 @@ class AgentSession(Service):
         """Return the number of the host on which an agent runs."""
         return self._service.get_agent_address(agent).rank
 
-    def _handle_event(self, event: Event) -> None:
+    def _handle_replica_event(self, event: Event) -> None:
         """Act on an event of this agent's replica, and pass it on."""
         match event:
             case MasterElected():
                 self._follow_new_master(event)
             case ProcessLost() if event.peer == self._replica.me and self._is_sole_voter:
                 # A sole voter sends no heartbeats, so no refusal would tell it of this.
-                self._lose_control_plane(f"it was declared lost ({event.cause})")
+                self._handle_control_plane_loss(f"it was declared lost ({event.cause})")
             case _:
                 self._on_event(event)
 
@@ -286,7 +286,7 @@ class AgentSession(Service):
     async def _receive_death_notice(self, data: object) -> None:
         death = decode(data, death_notice.AgentDeath)
         if death.ends_job:
-            self._lose_control_plane(death.cause)
+            self._handle_control_plane_loss(death.cause)
         else:
             self._dead_agents[death.agent] = death.cause
             self._report_dead_agents()
@@ -315,7 +315,7 @@ class AgentSession(Service):
         try:
             return await self.client.ask(request, timeout, quiet=quiet)
         except (PeerLostError, MisuseError, Closed) as error:
-            self._lose_control_plane(f"{get_tag(request)}: {error.reason}")
+            self._handle_control_plane_loss(f"{get_tag(request)}: {error.reason}")
             never: asyncio.Future[AnswerT] = asyncio.get_running_loop().create_future()
             return await never
 
@@ -328,14 +328,14 @@ class AgentSession(Service):
             setup = decode(self._assignment.entry, JobSetup)
             await self.ask(BeginJob.from_setup(setup, self._address, self._assignment.address))
         else:
-            await self._register()
+            await self._register_with_master()
         self.serve(self._send_heartbeats(), "heartbeat")
         try:
             await self._follow_desired_state()
         except RuntimeFault as error:
-            self._lose_control_plane(error.reason)
+            self._handle_control_plane_loss(error.reason)
 
-    async def _register(self) -> None:
+    async def _register_with_master(self) -> None:
         """Register this agent with the master, and learn this host's number."""
         entry = self._assignment.entry
         request = RegisterAgent(
@@ -349,7 +349,7 @@ class AgentSession(Service):
         following = self.spawn(self.client.follow_master(self.client.address), "master")
         self._node = await self.ask(request)
         following.cancel()
-        if self._has_joined:
+        if self._has_joined_after_launch:
             self._on_join()
 
     async def _follow_desired_state(self) -> None:
@@ -369,20 +369,25 @@ class AgentSession(Service):
             if desired.end is not None:
                 return
 
-    async def share_end(self, end: JobEnd) -> JobEnd:
-        """Pool what the hosts know about the job's failures, and return the job's end.
+    async def exchange_final_reports(self, end: JobEnd) -> JobEnd:
+        """Exchange the details of the job's failures with the other hosts, and return how the job
+        has ended.
 
         Other agents send their last lines and log folders to the master, which waits for them.
         """
         if isinstance(end, UndecidedEnd):
             return end
         if not self.is_master:
-            await self._try_to_report(ReportHostGone(self._node, failures=list_local_failures(end)))
+            await self._try_to_report_to_master(
+                ReportHostGone(self._node, failures=list_local_failures(end))
+            )
             return end
         # If some agent does not report in time, the second request does without it.
         for waits_for_others in (True, False):
             with suppress(RuntimeFault):
-                return await self.client.ask(WaitForEnd(alone=waits_for_others), _OTHER_REPORTS_S)
+                return await self.client.ask(
+                    WaitForEnd(alone=waits_for_others), _OTHER_AGENTS_REPORT_TIMEOUT_S
+                )
         return end
 
     # -- commands and signals ---------------------------------------------------------------------
@@ -392,37 +397,42 @@ class AgentSession(Service):
         match command:
             case LeaveCommand():
                 await asyncio.wait({self._supervisor.ended}, timeout=command.after_s)
-                await self._end_own_part(command.reason)
-            case StopCommand() | KillCommand() if self._has_joined and not self._is_sole_voter:
-                self.spawn(self._withdraw(command), "withdraw")
+                await self._end_job_on_this_host(command.reason)
+            case StopCommand() | KillCommand() if (
+                self._has_joined_after_launch and not self._is_sole_voter
+            ):
+                self.spawn(self._withdraw_joined_host(command), "withdraw")
             case StopCommand():
-                await self._pass_on(StopJob(command.reason, command.code, command.grace_s))
+                await self._forward_to_master(
+                    StopJob(command.reason, command.code, command.grace_s)
+                )
             case KillCommand():
-                await self._pass_on(KillJob(command.reason, command.code))
+                await self._forward_to_master(KillJob(command.reason, command.code))
             case HoldCommand():
-                await self._pass_on(HoldJob(command.held))
+                await self._forward_to_master(HoldJob(command.held))
             case HostGoneCommand():
-                await self._pass_on(ReportHostGone(command.node, command.cause))
+                await self._forward_to_master(ReportHostGone(command.node, command.cause))
 
-    async def _pass_on(self, request: ControlRequest[None]) -> None:
+    async def _forward_to_master(self, request: ControlRequest[None]) -> None:
         asking = self.spawn(self.ask(request), "command")
         await asyncio.wait({asking}, timeout=_COMMAND_WAIT_S)
 
     async def handle_launcher_gone(self, reason: str, head_start_s: float) -> None:
-        """End the job if this is the master of the launch, and else only this host's part.
+        """React to the loss of the launcher: end the whole job if this agent is the master of the
+        launch, and else only the workers of this host.
 
         A launcher that is still alive has `head_start_s` to give the master a better reason.
         """
-        if not self.is_master or self._has_joined:
-            await self._resign(reason, head_start_s)
+        if not self.is_master or self._has_joined_after_launch:
+            await self._stop_and_report_host_lost(reason, head_start_s)
             return
         if len(self._replica.voters) > 1:
             # A launcher that is alive has another agent declare this host lost meanwhile.
-            await asyncio.sleep(_FINAL_REPORT_S)
+            await asyncio.sleep(_FINAL_REPORT_TIMEOUT_S)
         await self._end_job(reason)
 
     async def handle_termination(self, reason: str, head_start_s: float) -> None:
-        """End this agent's part because it got SIGTERM. The job goes on if it can."""
+        """Take this host out of the job after the agent got SIGTERM. The job goes on if it can."""
         # A host that shuts down signals its workers, too. They are lost with the host, and have
         # neither failed nor finished.
         if not (self._is_sole_voter or self._job_is_stopping):
@@ -434,32 +444,41 @@ class AgentSession(Service):
         if self._is_sole_voter:
             await self._end_job(reason)
         else:
-            await self._resign(reason, head_start_s)
+            await self._stop_and_report_host_lost(reason, head_start_s)
 
     # -- leaving ----------------------------------------------------------------------------------
 
-    async def _withdraw(self, command: StopCommand | KillCommand) -> None:
-        """Take this host, which has joined the job, out of it again. The job goes on."""
+    async def _withdraw_joined_host(self, command: StopCommand | KillCommand) -> None:
+        """Stop the workers of a host that joined after the launch, and take it out of the job. The
+        job goes on.
+        """
         announced_grace_s = self._assignment.shutdown_timeout_s
         grace_s = 0.0
         if isinstance(command, StopCommand):
             if command.code == STOPPED:
                 # Kubernetes signals all pods of a job at once. Then the master's order of stops
                 # applies.
-                await asyncio.sleep(_MASTER_HEAD_START_S)
+                await asyncio.sleep(_WAIT_FOR_JOB_STOP_S)
                 if self._job_is_stopping:
                     return
             announced_grace_s = command.grace_s or announced_grace_s
             grace_s = announced_grace_s
 
-        self.spawn(self._try_to_report(ReportHostLeaving(self._node, announced_grace_s)), "leaving")
+        self.spawn(
+            self._try_to_report_to_master(ReportHostLeaving(self._node, announced_grace_s)),
+            "leaving",
+        )
         await self._supervisor.leave(grace_s)
-        self._why_out = command.reason  # From now on a refusal by the master is expected.
-        await self._try_to_report(ReportHostGone(self._node, command.reason))
+        self._reason_for_leaving = (
+            command.reason
+        )  # From now on a refusal by the master is expected.
+        await self._try_to_report_to_master(ReportHostGone(self._node, command.reason))
         if len(self._replica.voters) > 1:
             # Vote until this voter is replaced, since another one may be leaving, too.
-            await asyncio.sleep(_FINAL_REPORT_S)
-        await self._end_own_part(f"is left by this host, {command.reason}", code=command.code)
+            await asyncio.sleep(_FINAL_REPORT_TIMEOUT_S)
+        await self._end_job_on_this_host(
+            f"is left by this host, {command.reason}", code=command.code
+        )
 
     async def _end_job(self, reason: str) -> None:
         """Ask the job to stop, kill it after a grace period, and then end this host's own part.
@@ -469,40 +488,42 @@ class AgentSession(Service):
         self.spawn(self.ask(StopJob(reason, HOST_LOST)), "stop")
         await asyncio.sleep(_LEAVE_GRACE_S)
         self.spawn(self.ask(KillJob(reason, HOST_LOST)), "kill")
-        await asyncio.sleep(_KILL_WAIT_S)
-        await self._end_own_part(reason)  # A host that cannot be reached is not waited for.
+        await asyncio.sleep(_WAIT_AFTER_KILL_S)
+        await self._end_job_on_this_host(reason)  # A host that cannot be reached is not waited for.
 
-    async def _resign(self, reason: str, head_start_s: float) -> None:
+    async def _stop_and_report_host_lost(self, reason: str, head_start_s: float) -> None:
         """Stop this host's workers and report the host as lost. The job may go on without it."""
         cause = f"its agent: {reason}"
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + head_start_s + _FINAL_REPORT_S
+        deadline = loop.time() + head_start_s + _FINAL_REPORT_TIMEOUT_S
         self._got_desired_state.clear()
-        reporting = self.spawn(self._report_own_loss(cause, head_start_s), "final report")
+        reporting = self.spawn(self._report_this_host_lost(cause, head_start_s), "final report")
         await self._supervisor.leave(_LEAVE_GRACE_S)
         either: list[asyncio.Future[Any]] = [reporting, self._supervisor.ended]
         await asyncio.wait(
             either, timeout=deadline - loop.time(), return_when=asyncio.FIRST_COMPLETED
         )
-        await self._end_own_part(reason, lost=cause)
+        await self._end_job_on_this_host(reason, lost=cause)
 
-    async def _report_own_loss(self, cause: str, head_start_s: float) -> None:
+    async def _report_this_host_lost(self, cause: str, head_start_s: float) -> None:
         # The launcher may know the cause better. A new desired state shows that the master has
         # heard from it, or has lost it as well.
         with suppress(TimeoutError):
             async with asyncio.timeout(head_start_s):
                 await self._got_desired_state.wait()
-        await self._try_to_report(ReportHostGone(self._node, cause))
+        await self._try_to_report_to_master(ReportHostGone(self._node, cause))
 
-    async def _try_to_report(self, report: ReportHostLeaving | ReportHostGone) -> None:
+    async def _try_to_report_to_master(self, report: ReportHostLeaving | ReportHostGone) -> None:
         """Send the master a report about this host, and give up soon if it does not answer."""
         if report.node < 0:
             return  # This host has not joined yet.
         with suppress(RuntimeFault, TimeoutError):
-            async with asyncio.timeout(_FINAL_REPORT_S):
+            async with asyncio.timeout(_FINAL_REPORT_TIMEOUT_S):
                 await self.client.ask(report)
 
-    async def _end_own_part(self, reason: str, *, code: int = HOST_LOST, lost: str = "") -> None:
+    async def _end_job_on_this_host(
+        self, reason: str, *, code: int = HOST_LOST, lost: str = ""
+    ) -> None:
         """End this host's workers at once, and let the agent exit, unless the job has ended."""
         ended = self._supervisor.ended
         if not ended.done():
@@ -513,7 +534,7 @@ class AgentSession(Service):
             )
             ended.set_result(end)
 
-    def _lose_control_plane(self, cause: str) -> None:
+    def _handle_control_plane_loss(self, cause: str) -> None:
         if self.is_master:
             what = "its place as master"
         else:
@@ -523,23 +544,25 @@ class AgentSession(Service):
 
     def _mark_cut_off(self, reason: str) -> None:
         """Have this host leave the job, unless it is already leaving for another reason."""
-        if not self._why_out:
-            self._why_out = reason
+        if not self._reason_for_leaving:
+            self._reason_for_leaving = reason
             self._is_cut_off.set()
 
     async def _leave_when_cut_off(self) -> None:
         await self._is_cut_off.wait()
         # After the job's end it is no error that the control plane is gone.
         if not self._supervisor.ended.done():
-            logger.error("%s", self._why_out)
-        await self._end_own_part(self._why_out, lost=self._why_out)
+            logger.error("%s", self._reason_for_leaving)
+        await self._end_job_on_this_host(self._reason_for_leaving, lost=self._reason_for_leaving)
 
     # -- heartbeats -------------------------------------------------------------------------------
 
     async def wait_for_lease(self) -> float:
-        """Wait for the next answer to a heartbeat. Return the end of this host's `lease`.
+        """Wait for the next answer to a heartbeat, and return the time until which this host may
+        change checkpoints (see `lease`).
 
-        It lasts for only half the timeout, since a launcher counts a host's silence on its own.
+        The lease lasts for only half the heartbeat timeout, since a launcher counts a host's
+        silence on its own.
         """
         await self._heartbeat_answered.wait()
         self._heartbeat_answered.clear()
@@ -571,14 +594,14 @@ class AgentSession(Service):
             except TimeoutError:
                 # An election may have extended the lease meanwhile.
                 if loop.time() >= self._lease_start + self._heartbeat_timeout_s:
-                    self._lose_control_plane(self._describe_silence(agent_count))
+                    self._handle_control_plane_loss(self._describe_heartbeat_timeout(agent_count))
             except MisuseError as refusal:
                 self._mark_cut_off(f"{self._assignment.host} is out of the job: {refusal.reason}")
             except RuntimeFault as error:
-                self._lose_control_plane(f"its heartbeat was not taken: {error.reason}")
+                self._handle_control_plane_loss(f"its heartbeat was not taken: {error.reason}")
             await asyncio.sleep(sent + self._heartbeat_interval_s - loop.time())
 
-    def _describe_silence(self, agent_count: int) -> str:
+    def _describe_heartbeat_timeout(self, agent_count: int) -> str:
         text = f"its heartbeat was not answered for {self._heartbeat_timeout_s:g} s"
         is_replicated = max(agent_count, len(self._replica.voters)) >= VOTER_COUNT
         if self._master_can_move and is_replicated:

@@ -39,11 +39,11 @@ from runtime.processes.output import Capture, Outputs, OutputSource
 from runtime.processes.starter import NewWorker, Starter, close_streams
 from runtime.transport.arena import ArenaTable
 
-_WORKER_MAIN = "runtime.worker.main:main"
-_PROGRAM_MAIN = "runtime.processes.child:exec_program"
+_PYTHON_WORKER_ENTRY_POINT = "runtime.worker.main:main"
+_EXEC_PROGRAM_ENTRY_POINT = "runtime.processes.child:exec_program"
 _LOOPBACK = "127.0.0.1"
 
-_ARENA_SLOTS = 256
+_ARENA_SLOT_COUNT = 256
 """How many processes of a host get shared memory. Any others use sockets."""
 
 
@@ -72,7 +72,7 @@ class WorkerFactory:
         self._starter = starter
         self._outputs = outputs
         self._service = service
-        self.arena = create_arena(assignment, _ARENA_SLOTS)
+        self.arena = create_arena(assignment, _ARENA_SLOT_COUNT)
         """The shared memory through which workers of this host pass large buffers."""
 
     async def fetch_assignment(self, added: int) -> Assignment:
@@ -104,7 +104,7 @@ class WorkerFactory:
     ) -> list[PreparedWorker]:
         """Make the specs and pipes of some workers of a role, and begin to read the pipes."""
         actors = _list_actors_with_local_ranks(assignment.job, layout, workers)
-        envs = _plan_envs(assignment, role, desired, workers, actors)
+        envs = _plan_worker_environments(assignment, role, desired, workers, actors)
         colour = list(layout.roles).index(role.name)
         master_address = None
         master_port = None
@@ -251,7 +251,7 @@ def _list_actors_with_local_ranks(
     return actors
 
 
-def _plan_envs(
+def _plan_worker_environments(
     assignment: Assignment,
     role: RoleSpec,
     desired: DesiredRole,
@@ -275,10 +275,10 @@ def _make_child_spec(spec: WorkerSpec) -> child.ChildSpec:
     """Return the instructions with which a new process becomes this worker."""
     argument: object
     if spec.entry.form == "program":
-        function = _PROGRAM_MAIN
+        function = _EXEC_PROGRAM_ENTRY_POINT
         argument = (spec.entry.target, *spec.entry.args)
     else:
-        function = _WORKER_MAIN
+        function = _PYTHON_WORKER_ENTRY_POINT
         argument = spec
     return child.ChildSpec(
         function=function,
@@ -299,7 +299,9 @@ def _remove_old_error_files(prepared: Sequence[PreparedWorker]) -> None:
 
 
 async def _return_pids_or_error(start: Awaitable[list[int]]) -> list[int] | OSError:
-    """Return an `OSError` instead of raising it, so that it fails the role and not the service."""
+    """Return the pids of workers that are being started, or else the `OSError`. Raising the error
+    would fail the agent's service instead of only the role.
+    """
     try:
         return await start
     except OSError as error:

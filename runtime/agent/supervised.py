@@ -41,7 +41,7 @@ class SupervisedProcess:
     stopped_at: float | None = None
     """The monotonic time at which the master's stop reached it, unless it was exiting by then."""
 
-    def ask_to_stay(self) -> None:
+    def ask_to_ignore_job_sigterm(self) -> None:
         """Make a worker that serves others ignore a SIGTERM that was sent to the whole job."""
         if not self.dismissed:
             self._write_stop_note(deadline=0.0, code=0)
@@ -55,7 +55,7 @@ class SupervisedProcess:
         self.dismissed = True
         if self.watcher.exit is not None:
             return
-        self._record_stop()
+        self._record_stop_time()
         self._write_stop_note(time.monotonic() + grace_s, code)
         number = code - 128
         if number not in spawn.WARNING_SIGNALS:
@@ -66,12 +66,14 @@ class SupervisedProcess:
         """Kill the process and everything that it has started."""
         self.dismissed = True
         if self.watcher.exit is None and not self.kill_reason:
-            self._record_stop()
+            self._record_stop_time()
         self.family.kill()
         self.signalled = ()
 
     def clean_up(self) -> None:
-        """Cancel the kill timer and remove the stop note of a process that has exited."""
+        """Cancel the kill timer of a process that has exited, and remove the file that told it of
+        its stop.
+        """
         if self.kill_timer is not None:
             self.kill_timer.cancel()
         with suppress(OSError):
@@ -104,13 +106,17 @@ class SupervisedProcess:
         assert death.host_time is not None
         return self.stopped_at is not None and self.stopped_at <= death.host_time
 
-    def _record_stop(self) -> None:
-        """Remember that whatever the process does from now on is caused by the stop."""
+    def _record_stop_time(self) -> None:
+        """Record when the stop reached the process, so that a later failure is put down to the
+        stop.
+        """
         if self.stopped_at is None and not is_exiting(self.watcher.pid):
             self.stopped_at = time.monotonic()
 
     def _write_stop_note(self, deadline: float, code: int) -> None:
-        """Write the note that `worker/signals.py` reads. A `deadline` of 0 means "stay"."""
+        """Write the file that tells the worker when it will be killed, and the job's exit code. A
+        `deadline` of 0 tells it to keep running. `worker/signals.py` reads the file.
+        """
         path = locate_stop_note(self.spec.address)
         with suppress(OSError):
             earlier_deadline = float(os.readlink(path).split()[0])

@@ -6,8 +6,8 @@ SIGTERM, and SIGKILL after a while. An exit becomes a report to the master.
 A worker's death takes this path:
 
 1. `_handle_exit` sees it through a pidfd, and makes a `Death`.
-2. `_send_reports` adds the worker's error file. It orders the exits that were seen together, with
-   causes before their consequences.
+2. `_report_queued_exits` adds the worker's error file. It orders the exits that were seen
+   together, with causes before their consequences.
 3. `_report_exit` sends a `ReportExit` to the master, through `AgentSession.ask`. The report says
    whether the worker had been asked to stop before it failed, which only its own host can know.
 4. The master passes it from `control/membership/state_machine.py` to `restart.py` beside that,
@@ -67,20 +67,21 @@ from runtime.status.progress import read_progress, read_steps
 
 logger = logging.getLogger(__name__)
 
-_LAST_OUTPUT_S = 1.0
+_PIPE_CLOSE_TIMEOUT_S = 1.0
 """How long the pipes of a worker that has exited may take to close."""
 
-_LAST_LINES_S = 0.1
-"""The same, where a caller waits for the worker's last lines."""
+_LAST_LINES_TIMEOUT_S = 0.1
+"""How long to wait for a worker's pipes to close when a caller has asked for its last lines."""
 
-_SHELL_POLL_S = 0.02
-_PATROL_INTERVAL_S = 1.0
+_SHELL_CHILDREN_POLL_INTERVAL_S = 0.02
+_REAP_AND_MEMORY_CHECK_INTERVAL_S = 1.0
 
-_DRIVERS_SHARE = 0.8
-"""The share of a leaving host's time that its drivers may take before the others are asked."""
+_DRIVERS_SHARE_OF_GRACE_PERIOD = 0.8
+"""The share of a leaving host's grace period that drivers get before the other workers must stop.
+"""
 
 
-class _SeenExit(NamedTuple):
+class _ExitedProcess(NamedTuple):
     """A process that has exited, and the record of its death."""
 
     process: SupervisedProcess
@@ -101,38 +102,38 @@ class Supervisor(aio.Service):
     ) -> None:
         super().__init__("supervisor")
         self._assignment = assignment
-        self._ask = control.ask
+        self._ask_control_plane = control.ask
         self._starter = starter
         self._outputs = outputs
         self._send_event = send_event
-        self._factory = WorkerFactory(
+        self._worker_factory = WorkerFactory(
             assignment, control, starter=starter, outputs=outputs, service=self
         )
-        self.arena = self._factory.arena
-        self._ports = PortChooser(assignment.port_range)
-        self._leftovers = Leftovers(self, self._warn)
+        self.arena = self._worker_factory.arena
+        self._port_chooser = PortChooser(assignment.port_range)
+        self._leftovers = Leftovers(self, self._warn_user)
 
         self._last_actions: dict[str, str] = {}
         """By peer name, the last action for that process: "", "port", "run", "stop" or "kill"."""
-        self._drivers: set[str] = set()
+        self._driver_names: set[str] = set()
         """The names of the workers here that may need the others until they have returned."""
-        self._starts: dict[str, asyncio.Task[None]] = {}
+        self._start_tasks: dict[str, asyncio.Task[None]] = {}
         """By worker name, the task that is starting it."""
         self._processes: dict[str, SupervisedProcess] = {}
         """By worker name, its running process."""
         self._captures: dict[tuple[str, int], Capture] = {}
         """By worker name and incarnation, the output of each process that runs or has failed."""
         self._process_exited = asyncio.Event()
-        self._new_exits: list[_SeenExit] = []
+        self._new_exits: list[_ExitedProcess] = []
         """The exits that were seen in this pass of the event loop."""
-        self._reports: asyncio.Queue[list[_SeenExit] | JobEnd] = asyncio.Queue()
+        self._exit_report_queue: asyncio.Queue[list[_ExitedProcess] | JobEnd] = asyncio.Queue()
         """Batches of exits to report, and finally the job's end."""
-        self._has_left = False
+        self._has_left_job = False
         self.ended: asyncio.Future[JobEnd] = asyncio.get_running_loop().create_future()
         """The job's end, with what only this host knows about its failures."""
 
     async def _on_start(self) -> None:
-        self.serve(self._send_reports(), "reports")
+        self.serve(self._report_queued_exits(), "reports")
         self.serve(self._reap_and_enforce_memory_limits(), "orphans")
 
     # -- the desired state ------------------------------------------------------------------------
@@ -141,22 +142,22 @@ class Supervisor(aio.Service):
         """Make the workers match the newest desired state. Earlier states may have been skipped."""
         earlier_actions = self._last_actions
         self._last_actions = {}
-        self._drivers = set()
+        self._driver_names = set()
         for role in desired.roles.values():
             for worker in role.workers:
                 self._last_actions[worker.peer] = earlier_actions.get(worker.peer, "")
                 if role.drives:
-                    self._drivers.add(worker.name)
+                    self._driver_names.add(worker.name)
 
-        if not self._has_left:
+        if not self._has_left_job:
             for role_name, role in desired.roles.items():
-                self._apply_role(role_name, role, desired)
+                self._apply_desired_role(role_name, role, desired)
         if desired.draining:
-            self._ask_all_to_stay()
+            self._ask_workers_to_ignore_job_sigterm()
         if desired.end is not None:
-            self._reports.put_nowait(desired.end)
+            self._exit_report_queue.put_nowait(desired.end)
 
-    def _apply_role(self, role_name: str, role: DesiredRole, desired: DesiredState) -> None:
+    def _apply_desired_role(self, role_name: str, role: DesiredRole, desired: DesiredState) -> None:
         """Start, stop or kill those workers of a role whose desired state has changed."""
         changed = [
             worker for worker in role.workers if worker.desired != self._last_actions[worker.peer]
@@ -165,15 +166,15 @@ class Supervisor(aio.Service):
         to_end = [worker for worker in changed if worker.desired != "run"]
         if to_start:
             assert desired.layout is not None
-            self._begin_start(role_name, role, to_start, desired.layout)
+            self._schedule_worker_start(role_name, role, to_start, desired.layout)
         for worker in to_end:
             if self._last_actions[worker.peer] in ("", "port"):
-                self._report_unstarted([worker])
+                self._report_unstarted_workers([worker])
             elif worker.desired == "stop":
                 logger.info("asking %s to stop: %s", worker.name, role.why)
                 self._ask_to_stop(worker.name, role.grace_s, desired.code or 0, role.limit_s)
             else:
-                self._kill(worker.name)
+                self._kill_worker(worker.name)
             self._last_actions[worker.peer] = worker.desired
 
     # -- queries ----------------------------------------------------------------------------------
@@ -200,13 +201,13 @@ class Supervisor(aio.Service):
         running = [process.capture for process in self._processes.values()]
         for (worker_name, _), capture in reversed(list(self._captures.items())):
             if worker_name == name and capture not in running:
-                await capture.wait(_LAST_LINES_S)
+                await capture.wait(_LAST_LINES_TIMEOUT_S)
                 return capture.list_last_lines()
         return []
 
     # -- starting ---------------------------------------------------------------------------------
 
-    def _begin_start(
+    def _schedule_worker_start(
         self, role_name: str, role: DesiredRole, workers: list[DesiredWorker], layout: JobLayout
     ) -> None:
         """Start `workers` in a task, unless their role still lacks the port of its rank 0."""
@@ -217,31 +218,33 @@ class Supervisor(aio.Service):
                 first = workers[0]
                 is_rank_0 = first.name == format_actor_name(role_name, 0)
                 if is_rank_0 and not self._last_actions[first.peer]:
-                    self._offer_port(first)
+                    self._offer_rank_0_port(first)
                 return
 
         def forget_start(task: asyncio.Task[None]) -> None:
-            self._starts = {
-                name: other for name, other in self._starts.items() if other is not task
+            self._start_tasks = {
+                name: other for name, other in self._start_tasks.items() if other is not task
             }
             if task.cancelled():
-                self._report_unstarted(workers)
+                self._report_unstarted_workers(workers)
 
-        task = self.spawn(self._start(role_name, role, workers, layout), f"start of {role_name}")
+        task = self.spawn(
+            self._start_workers(role_name, role, workers, layout), f"start of {role_name}"
+        )
         task.add_done_callback(forget_start)
         for worker in workers:
-            self._starts[worker.name] = task
+            self._start_tasks[worker.name] = task
             self._last_actions[worker.peer] = "run"
 
-    def _offer_port(self, worker: DesiredWorker) -> None:
+    def _offer_rank_0_port(self, worker: DesiredWorker) -> None:
         self._last_actions[worker.peer] = "port"
         try:
-            offer = OfferPort(worker.peer, self._ports.choose())
-            self.spawn(self._ask(offer), "port")
+            offer = OfferPort(worker.peer, self._port_chooser.choose())
+            self.spawn(self._ask_control_plane(offer), "port")
         except RuntimeFault as error:
-            self._report_unstarted([worker], error)
+            self._report_unstarted_workers([worker], error)
 
-    async def _start(
+    async def _start_workers(
         self, role_name: str, role: DesiredRole, workers: list[DesiredWorker], layout: JobLayout
     ) -> None:
         """Start some workers of one role. If that is impossible, report them as failed."""
@@ -250,17 +253,17 @@ class Supervisor(aio.Service):
         oom_kills = count_oom_kills()
         try:
             await self._leftovers.make_room([worker.name for worker in workers], layout.roles)
-            assignment = await self._factory.fetch_assignment(role.added)
+            assignment = await self._worker_factory.fetch_assignment(role.added)
             role_spec = assignment.job.roles[role_name]
-            prepared = self._factory.prepare(assignment, role_spec, role, workers, layout)
-            pids = await self._factory.start(role_spec, prepared)
+            prepared = self._worker_factory.prepare(assignment, role_spec, role, workers, layout)
+            pids = await self._worker_factory.start(role_spec, prepared)
         except (OSError, RuntimeFault) as error:
-            self._warn(f"cannot start {role_name}: {error}")
-            self._report_unstarted(workers, error)
+            self._warn_user(f"cannot start {role_name}: {error}")
+            self._report_unstarted_workers(workers, error)
             return
         finally:
             for unstarted in prepared[len(pids) :]:
-                self._factory.release(unstarted.spec)
+                self._worker_factory.release(unstarted.spec)
 
         for pid, (spec, capture, _) in zip(pids, prepared, strict=True):
             name = spec.info.name
@@ -284,26 +287,26 @@ class Supervisor(aio.Service):
             grace_s=self._assignment.notice_s,
             by_scheduler=True,
         )
-        self._ask_all_to_stay()
-        self.spawn(self._ask(stop), number.name)
+        self._ask_workers_to_ignore_job_sigterm()
+        self.spawn(self._ask_control_plane(stop), number.name)
 
     async def leave(self, grace_s: float) -> None:
         """End all workers within `grace_s`, and report none of their exits.
 
         The job is over for this host. The caller must kill whatever is left afterwards.
         """
-        self._has_left = True
+        self._has_left_job = True
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_s
-        everybody = {*self._starts, *self._processes}
+        everybody = {*self._start_tasks, *self._processes}
         others = everybody
         # Drivers go first, since they may need the others. One that has no process yet does not.
-        drivers = self._drivers & self._processes.keys()
+        drivers = self._driver_names & self._processes.keys()
         if drivers and grace_s:
             for name in drivers:
                 self._ask_to_stop(name, grace_s)
-            self._ask_all_to_stay()
-            await self._wait_for_exits(drivers, grace_s * _DRIVERS_SHARE)
+            self._ask_workers_to_ignore_job_sigterm()
+            await self._wait_for_exits(drivers, grace_s * _DRIVERS_SHARE_OF_GRACE_PERIOD)
             others = everybody - drivers
         for name in others:
             self._ask_to_stop(name, deadline - loop.time(), limit_s=grace_s)
@@ -316,9 +319,9 @@ class Supervisor(aio.Service):
                     self._process_exited.clear()
                     await self._process_exited.wait()
 
-    def _ask_all_to_stay(self) -> None:
+    def _ask_workers_to_ignore_job_sigterm(self) -> None:
         for process in self._processes.values():
-            process.ask_to_stay()
+            process.ask_to_ignore_job_sigterm()
 
     def _ask_to_stop(
         self, name: str, grace_s: float, code: int = 0, limit_s: float | None = None
@@ -332,12 +335,12 @@ class Supervisor(aio.Service):
             process = self._processes[name]
             process.ask_to_stop(grace_s, code)
             process.kill_timer = asyncio.get_running_loop().call_later(
-                grace_s, self._kill_overdue, name, limit_s or grace_s
+                grace_s, self._kill_overdue_worker, name, limit_s or grace_s
             )
-        elif name in self._starts:
-            self._starts[name].cancel()
+        elif name in self._start_tasks:
+            self._start_tasks[name].cancel()
 
-    def _kill_overdue(self, name: str, limit_s: float) -> None:
+    def _kill_overdue_worker(self, name: str, limit_s: float) -> None:
         """Kill a worker that has not stopped in time. Warn if an option could give it more time."""
         options = {
             self._assignment.drain_timeout_s: "--drain-timeout",
@@ -345,22 +348,22 @@ class Supervisor(aio.Service):
         }
         if limit_s in options and name in self._processes:
             option = options[limit_s]
-            self._warn(f"{name} has not stopped within {limit_s:g} s ({option}) and is killed")
-        self._kill(name)
+            self._warn_user(f"{name} has not stopped within {limit_s:g} s ({option}) and is killed")
+        self._kill_worker(name)
 
-    def _kill(self, name: str) -> None:
+    def _kill_worker(self, name: str) -> None:
         if name in self._processes:
             self._processes[name].kill()
-        elif name in self._starts:
-            self._starts[name].cancel()
+        elif name in self._start_tasks:
+            self._start_tasks[name].cancel()
 
-    def _warn(self, text: str) -> None:
+    def _warn_user(self, text: str) -> None:
         self._send_event(MessageEvent(text))
 
     async def _reap_and_enforce_memory_limits(self) -> None:
         """Reap orphans regularly, and kill the workers that exceed their memory limit."""
         while True:
-            await asyncio.sleep(_PATROL_INTERVAL_S)
+            await asyncio.sleep(_REAP_AND_MEMORY_CHECK_INTERVAL_S)
             worker_pids = [process.watcher.pid for process in self._processes.values()]
             spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
             for process in self._processes.values():
@@ -377,31 +380,33 @@ class Supervisor(aio.Service):
         process = next(other for other in self._processes.values() if other.watcher is watcher)
         if any(proctable.is_alive(info) for info in process.signalled):
             # A shell has exited, and its program is still saving.
-            loop.call_later(_SHELL_POLL_S, self._handle_exit, watcher, status)
+            loop.call_later(_SHELL_CHILDREN_POLL_INTERVAL_S, self._handle_exit, watcher, status)
             return
 
         del self._processes[process.spec.info.name]
         self._process_exited.set()
         process.clean_up()
-        self._factory.release(process.spec)
+        self._worker_factory.release(process.spec)
         if not self._new_exits:
             loop.call_soon(self._queue_new_exits)
         death = process.describe_death(status, self._read_job_clock())
-        self._new_exits.append(_SeenExit(process, death))
+        self._new_exits.append(_ExitedProcess(process, death))
 
     def _queue_new_exits(self) -> None:
         # Workers that have died in the same moment belong in the same batch.
         for process in list(self._processes.values()):
             process.watcher.poll()
-        self._reports.put_nowait(self._new_exits)
+        self._exit_report_queue.put_nowait(self._new_exits)
         self._new_exits = []
 
-    async def _send_reports(self) -> None:
-        """Report each batch of exits, causes first. Handle the job's end after all of them."""
+    async def _report_queued_exits(self) -> None:
+        """Report each queued batch of worker exits, with those first that may have caused the
+        others. Handle the job's end after all of them.
+        """
         while True:
-            item = await self._reports.get()
+            item = await self._exit_report_queue.get()
             if isinstance(item, JobEnd):
-                await self._finish(item)
+                await self._finish_job(item)
                 continue
             processes = {death.name: process for process, death in item}
             deaths = await asyncio.gather(*(_add_error_details(seen) for seen in item))
@@ -409,8 +414,10 @@ class Supervisor(aio.Service):
                 await self._report_exit(processes[death.name], death)
 
     async def _report_exit(self, process: SupervisedProcess, death: Death) -> None:
-        """Deal with what a worker has left behind, and tell the launcher and the master."""
-        if self._has_left:
+        """Deal with the processes and output that an exited worker has left, and report its exit to
+        the launcher and the master.
+        """
+        if self._has_left_job:
             return
         leftovers_ending = None
         if death.exit_code or process.dismissed:
@@ -426,18 +433,18 @@ class Supervisor(aio.Service):
 
         if leftovers_ending is not None and process.dismissed:
             # Whoever has removed a role takes the report to mean that its GPUs are free.
-            reporting = self._send_exit_report_after(leftovers_ending, process, death)
+            reporting = self._send_exit_report_after_cleanup(leftovers_ending, process, death)
             self.spawn(reporting, f"report of {death.name}")
         else:
             # A failure is reported at once, since others wait for it. The next start waits for the
             # leftovers instead.
             await self._send_exit_report(process, death)
 
-    async def _send_exit_report_after(
+    async def _send_exit_report_after_cleanup(
         self, leftovers_ending: asyncio.Task[None], process: SupervisedProcess, death: Death
     ) -> None:
         await asyncio.wait([leftovers_ending])
-        if not self._has_left:
+        if not self._has_left_job:
             await self._send_exit_report(process, death)
 
     async def _send_exit_report(self, process: SupervisedProcess, death: Death) -> None:
@@ -447,17 +454,19 @@ class Supervisor(aio.Service):
             stopped=process.has_ended_after_stop(death),
             sent=time.monotonic(),
         )
-        await self._ask(report)
+        await self._ask_control_plane(report)
 
     async def _read_last_output(self, capture: Capture) -> None:
-        await capture.wait(_LAST_OUTPUT_S)
+        await capture.wait(_PIPE_CLOSE_TIMEOUT_S)
         self._outputs.forget(capture)
 
-    def _report_unstarted(
+    def _report_unstarted_workers(
         self, workers: Sequence[DesiredWorker], error: Exception | None = None
     ) -> None:
-        """Report the end of workers that never ran, because of `error` or else of a stop."""
-        if not self.running or self._has_left:
+        """Report the end of workers that never ran, either because of `error` or because they were
+        stopped first.
+        """
+        if not self.running or self._has_left_job:
             return
         now = self._read_job_clock()
         for worker in workers:
@@ -470,7 +479,7 @@ class Supervisor(aio.Service):
                 report.cause = str(error)
                 # A shell gives these codes for "not found" and "cannot execute".
                 report.code = 127 if isinstance(error, FileNotFoundError) else 126
-            self.spawn(self._ask(report), "report")
+            self.spawn(self._ask_control_plane(report), "report")
 
     def _read_job_clock(self) -> float:
         """Return the time of day, corrected to the clock of the launcher's host."""
@@ -478,25 +487,25 @@ class Supervisor(aio.Service):
 
     # -- the job's end ----------------------------------------------------------------------------
 
-    async def _finish(self, end: JobEnd) -> None:
+    async def _finish_job(self, end: JobEnd) -> None:
         """Add what only this host knows about the job's failures, and set `ended`."""
         first = None
         if end.first is not None:
-            first = await self._add_output(end.first)
-        others = [await self._add_output(failure) for failure in end.others]
+            first = await self._add_output_to_failure(end.first)
+        others = [await self._add_output_to_failure(failure) for failure in end.others]
         if not self.ended.done():
             self.ended.set_result(msgspec.structs.replace(end, first=first, others=others))
 
-    async def _add_output(self, failure: Death) -> Death:
+    async def _add_output_to_failure(self, failure: Death) -> Death:
         """Return `failure` with its last lines and its log folder, if it happened on this host."""
         capture = self._captures.get((failure.name, failure.incarnation))
         if capture is None:
             return failure
-        await capture.wait(_LAST_OUTPUT_S)
+        await capture.wait(_PIPE_CLOSE_TIMEOUT_S)
         return replace(failure, log_dir=capture.folder or "", last_lines=capture.list_last_lines())
 
 
-async def _add_error_details(seen: _SeenExit) -> Death:
+async def _add_error_details(seen: _ExitedProcess) -> Death:
     """Return the death with the contents of the worker's error file, if the worker has failed."""
     if seen.death.exit_code:
         with suppress(OSError):

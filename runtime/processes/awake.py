@@ -20,7 +20,9 @@ stand still before each of them.
 
 @asynccontextmanager
 async def timeout_awake(seconds: float) -> AsyncIterator[None]:
-    """Raise `TimeoutError` once the block has taken `seconds` while this loop could run."""
+    """Raise `TimeoutError` once the block has taken `seconds`, not counting time in which the event
+    loop was blocked or the process was suspended.
+    """
     loop = asyncio.get_running_loop()
     step_s = seconds / _TIMERS_PER_TIMEOUT
     timer: asyncio.TimerHandle

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from pathlib import Path, PurePosixPath
 from typing import NamedTuple
 
-_OWN_PROCESS = Path("/proc/self")
-_NO_LIMIT = 1 << 62
+_OWN_PROC_FOLDER = Path("/proc/self")
+_UNLIMITED_BYTES = 1 << 62
 """Version 1 shows a number above this where there is no limit."""
 
 
@@ -22,30 +22,32 @@ class MemoryLimit(NamedTuple):
     size: int
 
     def measure_room(self, free_swap: int = 0) -> int:
-        """Return how many more bytes fit, once the kernel has dropped caches and has swapped."""
+        """Return how many more bytes the cgroup can take, after dropping caches and swapping."""
         if self.version == 1:
-            return self._measure_room_v1(free_swap)
-        return self._measure_room_v2(free_swap)
+            return self._measure_free_bytes_v1(free_swap)
+        return self._measure_free_bytes_v2(free_swap)
 
-    def _measure_room_v1(self, free_swap: int) -> int:
-        """Measure the room in version 1, which has a second limit for memory and swap together."""
+    def _measure_free_bytes_v1(self, free_swap: int) -> int:
+        """Return how many more bytes a cgroup of version 1 can allocate. That version has a second
+        limit for memory and swap together.
+        """
         # The counter "cache" would include shared memory, which cannot be dropped.
-        counters = _read_counters(self.folder)
+        counters = _read_memory_stat(self.folder)
         caches = counters.get("total_active_file", 0) + counters.get("total_inactive_file", 0)
         room = self.size - self._read_setting("memory.usage_in_bytes", 0)
         if self._read_setting("memory.swappiness", 0) > 0:
             room += free_swap
-        limit_with_swap = self._read_setting("memory.memsw.limit_in_bytes", _NO_LIMIT)
+        limit_with_swap = self._read_setting("memory.memsw.limit_in_bytes", _UNLIMITED_BYTES)
         room_with_swap = limit_with_swap - self._read_setting("memory.memsw.usage_in_bytes", 0)
         return max(0, min(room, room_with_swap) + caches)
 
-    def _measure_room_v2(self, free_swap: int) -> int:
+    def _measure_free_bytes_v2(self, free_swap: int) -> int:
         # The counter "file" would include shared memory, which cannot be dropped.
-        counters = _read_counters(self.folder)
+        counters = _read_memory_stat(self.folder)
         names = ("active_file", "inactive_file", "slab_reclaimable")
         caches = sum(counters.get(name, 0) for name in names)
         room = self.size - self._read_setting("memory.current", 0)
-        swap_limit = self._read_setting("memory.swap.max", _NO_LIMIT)
+        swap_limit = self._read_setting("memory.swap.max", _UNLIMITED_BYTES)
         swap_room = swap_limit - self._read_setting("memory.swap.current", 0)
         return max(0, room + caches + min(swap_room, free_swap))
 
@@ -53,28 +55,28 @@ class MemoryLimit(NamedTuple):
         return _read_number(self.folder / name, default)
 
 
-def find_memory_limits(process: Path = _OWN_PROCESS) -> list[MemoryLimit]:
+def find_memory_limits(process: Path = _OWN_PROC_FOLDER) -> list[MemoryLimit]:
     """Return the limits of a process's cgroup and of those above it. All of them apply."""
     limits = []
-    for version, mount_point, inside in _find_cgroups(process):
+    for version, mount_point, inside in _find_memory_cgroups(process):
         for level in (inside, *inside.parents):
             folder = mount_point / level
-            size = _read_limit(folder, version)
-            if size < _NO_LIMIT:
+            size = _read_memory_limit(folder, version)
+            if size < _UNLIMITED_BYTES:
                 limits.append(MemoryLimit(folder, version, size))
     return limits
 
 
-def _read_limit(folder: Path, version: int) -> int:
+def _read_memory_limit(folder: Path, version: int) -> int:
     if version == 2:
-        return _read_number(folder / "memory.max", _NO_LIMIT)
-    own_limit = _read_number(folder / "memory.limit_in_bytes", _NO_LIMIT)
+        return _read_number(folder / "memory.max", _UNLIMITED_BYTES)
+    own_limit = _read_number(folder / "memory.limit_in_bytes", _UNLIMITED_BYTES)
     # This counter includes the cgroups above, which a container does not see.
-    inherited = _read_counters(folder).get("hierarchical_memory_limit", _NO_LIMIT)
+    inherited = _read_memory_stat(folder).get("hierarchical_memory_limit", _UNLIMITED_BYTES)
     return min(own_limit, inherited)
 
 
-def _find_cgroups(process: Path) -> Iterator[tuple[int, Path, PurePosixPath]]:
+def _find_memory_cgroups(process: Path) -> Iterator[tuple[int, Path, PurePosixPath]]:
     """Yield version, mount point and the path below it, for the cgroups that may limit memory."""
     paths = {}
     for line in _read_lines(process / "cgroup"):
@@ -84,13 +86,13 @@ def _find_cgroups(process: Path) -> Iterator[tuple[int, Path, PurePosixPath]]:
         elif "memory" in controllers.split(","):
             paths[1] = PurePosixPath(path)
 
-    for version, root, mount_point in _find_mounts(process):
+    for version, root, mount_point in _find_cgroup_mounts(process):
         # A container often has only its own part of the tree mounted.
         if version in paths and paths[version].is_relative_to(root):
             yield version, mount_point, paths[version].relative_to(root)
 
 
-def _find_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
+def _find_cgroup_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
     """Yield the version, the cgroup that is mounted, and the mount point. See proc(5)."""
     for line in _read_lines(process / "mountinfo"):
         about_mount, _, about_file_system = line.partition(" - ")
@@ -104,7 +106,7 @@ def _find_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
             yield 1, root, Path(mount_point)
 
 
-def _read_counters(folder: Path) -> dict[str, int]:
+def _read_memory_stat(folder: Path) -> dict[str, int]:
     rows = (line.split() for line in _read_lines(folder / "memory.stat"))
     return {row[0]: int(row[1]) for row in rows if len(row) == 2}
 

@@ -29,10 +29,10 @@ T = TypeVar("T")
 LIMIT = 256 * 1024 * 1024
 """The longest body, in bytes. A worker's line has at most 16 MiB, and a plan is far smaller."""
 
-_HEADER = struct.Struct("!BI")
+_FRAME_HEADER = struct.Struct("!BI")
 _READ_BUFFER_BYTES = 1024 * 1024
 _WRITE_BUFFER_BYTES = 4 * 1024 * 1024
-_UNICODE_ERRORS = "surrogatepass"
+_UNICODE_ERROR_HANDLER = "surrogatepass"
 """Messages carry users' file names and error texts, which need not be valid UTF-8."""
 
 
@@ -47,7 +47,7 @@ class FrameKind(IntEnum):
 
 
 class Frame(NamedTuple):
-    """One frame that has arrived."""
+    """One message that has arrived on a `Channel`: its kind and its undecoded body."""
 
     kind: FrameKind
     body: bytes
@@ -55,7 +55,9 @@ class Frame(NamedTuple):
     def unpack(self) -> dict[str, Any]:
         """Return the body of a command or event as a dict. Raise `WireError` if it is none."""
         try:
-            value = msgpack.unpackb(self.body, strict_map_key=False, unicode_errors=_UNICODE_ERRORS)
+            value = msgpack.unpackb(
+                self.body, strict_map_key=False, unicode_errors=_UNICODE_ERROR_HANDLER
+            )
         except (ValueError, msgpack.exceptions.UnpackException) as error:
             raise WireError(f"a {self.kind.name} frame is not msgpack: {error}") from error
         if not isinstance(value, dict):
@@ -73,18 +75,18 @@ class Frame(NamedTuple):
 
 def pack_message(message: messages.Payload | dict[str, Any]) -> bytes:
     """Return the body of a command or event frame."""
-    body: bytes = msgpack.packb(messages.encode(message), unicode_errors=_UNICODE_ERRORS)
+    body: bytes = msgpack.packb(messages.encode(message), unicode_errors=_UNICODE_ERROR_HANDLER)
     return body
 
 
 def pack(kind: FrameKind, body: bytes) -> bytes:
     """Return the bytes of one frame."""
-    return _HEADER.pack(kind, len(body)) + body + b"\n"
+    return _FRAME_HEADER.pack(kind, len(body)) + body + b"\n"
 
 
 def unpack_head(header: bytes) -> tuple[FrameKind, int]:
     """Return a frame's kind and the length of its body. Raise `WireError` for a foreign header."""
-    number, length = _HEADER.unpack(header)
+    number, length = _FRAME_HEADER.unpack(header)
     try:
         kind = FrameKind(number)
     except ValueError:
@@ -106,7 +108,7 @@ class Channel:
         self._reader = reader
         self._read_transport = read_transport
         self._writer = writer
-        _channels.add(self)
+        _open_channels.add(self)
 
     @classmethod
     async def open(cls, read_fd: int, write_fd: int) -> Channel:
@@ -142,7 +144,7 @@ class Channel:
     async def receive(self) -> Frame | None:
         """Return the next frame, or None once the other side has ended in any way."""
         try:
-            header = await self._reader.readexactly(_HEADER.size)
+            header = await self._reader.readexactly(_FRAME_HEADER.size)
             kind, length = unpack_head(header)
             body_with_line_feed = await self._reader.readexactly(length + 1)
         except (asyncio.IncompleteReadError, ConnectionError):
@@ -173,7 +175,7 @@ class Channel:
         await asyncio.sleep(0)  # This lets the transports close their descriptors.
 
 
-_channels = weakref.WeakSet[Channel]()
+_open_channels = weakref.WeakSet[Channel]()
 
 
 def _disconnect_after_fork() -> None:
@@ -182,14 +184,14 @@ def _disconnect_after_fork() -> None:
     The end of a channel tells the other side that this process has died. A forked child, such as a
     DataLoader's worker, must not hide that by keeping the channel open.
     """
-    for channel in _channels:
+    for channel in _open_channels:
         for transport in (channel._read_transport, channel._writer.transport):
             if transport.is_closing():
                 continue
             file = transport.get_extra_info("pipe") or transport.get_extra_info("socket")
             with open(os.devnull, "r+b") as null:
                 os.dup2(null.fileno(), file.fileno(), inheritable=False)
-    _channels.clear()
+    _open_channels.clear()
 
 
 os.register_at_fork(after_in_child=_disconnect_after_fork)

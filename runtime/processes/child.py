@@ -29,9 +29,9 @@ from typing import Any, NamedTuple, NoReturn
 from runtime.base import syscalls
 from runtime.processes import family, proctable, spawn
 
-_ADOPTION_TIMEOUT_S = 10.0
-_ADOPTION_POLL_S = 0.0005
-_MAX_PROCESS_NAME = 15
+_REPARENTING_TIMEOUT_S = 10.0
+_REPARENTING_POLL_INTERVAL_S = 0.0005
+_MAX_PROCESS_NAME_LENGTH = 15
 
 
 class ChildSpec(NamedTuple):
@@ -107,9 +107,11 @@ def exit_quickly(code: int) -> NoReturn:
 
 
 def detach_from_zygote(agent_pid: int, streams: Sequence[int]) -> None:
-    """Give a forked worker its own session, the agent as its parent, and three standard streams."""
+    """Make a forked worker independent of the zygote that has forked it: give it its own session
+    and standard streams, and the agent as its parent.
+    """
     os.setsid()
-    _wait_for_adoption(agent_pid)
+    _wait_until_agent_is_parent(agent_pid)
     for target, fd in enumerate(streams):
         os.dup2(fd, target, inheritable=True)
     for fd in streams:
@@ -117,25 +119,27 @@ def detach_from_zygote(agent_pid: int, streams: Sequence[int]) -> None:
             os.close(fd)
 
 
-def _wait_for_adoption(agent_pid: int) -> None:
-    """Wait until the agent is our parent, and tie our life to it. Exit if it has died."""
+def _wait_until_agent_is_parent(agent_pid: int) -> None:
+    """Wait until the agent has become this process's parent, and ask to be killed when it dies.
+    Exit if it has died already.
+    """
     # The intermediate process exits at once, and then the agent, as subreaper, becomes our parent.
     # Only from then on does the parent-death signal mean the agent's death.
-    deadline = time.monotonic() + _ADOPTION_TIMEOUT_S
+    deadline = time.monotonic() + _REPARENTING_TIMEOUT_S
     while os.getppid() != agent_pid:
         if proctable.is_gone(agent_pid) or time.monotonic() > deadline:
             os._exit(1)
-        time.sleep(_ADOPTION_POLL_S)
+        time.sleep(_REPARENTING_POLL_INTERVAL_S)
     if not spawn.die_with_parent(agent_pid):
         os._exit(1)
 
 
 def run_worker(spec: ChildSpec) -> int:
     """Set this process up as `spec` says, run its function, and return the exit code."""
-    family.take_mark()
+    family.mark_as_family_head()
     _reset_signals()
-    spawn.offer_to_oom_killer()
-    _name_process(spec.title)
+    spawn.raise_oom_score()
+    _set_process_name(spec.title)
     replace_environment(spec.env)
     try:
         os.chdir(spec.workdir)
@@ -143,7 +147,7 @@ def run_worker(spec: ChildSpec) -> int:
         message = f"cannot change to the working directory: {error}\n"
         os.write(2, message.encode(errors="backslashreplace"))
         return 126
-    _reopen_streams()
+    _reopen_standard_streams()
     problem = _start_logging()
     if problem:
         sys.stderr.write(f"runtime: {problem}\n")
@@ -154,7 +158,7 @@ def run_worker(spec: ChildSpec) -> int:
     faulthandler.enable()
     for name in spec.preload:
         try_to_import(name)
-    _reseed_generators()
+    _reseed_random_generators()
     _set_torch_threads()
 
     module, _, name = spec.function.partition(":")
@@ -222,15 +226,15 @@ def _reset_signals() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
 
-def _name_process(title: str) -> None:
+def _set_process_name(title: str) -> None:
     try:
         with open("/proc/self/comm", "w") as file:
-            file.write(title[:_MAX_PROCESS_NAME])
+            file.write(title[:_MAX_PROCESS_NAME_LENGTH])
     except OSError:  # The name is only cosmetic.
         pass
 
 
-def _reopen_streams() -> None:
+def _reopen_standard_streams() -> None:
     sys.stdin = open(0, encoding="utf-8", errors="surrogateescape", closefd=False)  # noqa: SIM115
     sys.stdout = sys.__stdout__ = _open_output_stream(1)  # type: ignore[misc]
     sys.stderr = sys.__stderr__ = _open_output_stream(2)  # type: ignore[misc]
@@ -259,7 +263,7 @@ def _start_logging() -> str:
     return ""
 
 
-def _reseed_generators() -> None:
+def _reseed_random_generators() -> None:
     """Give numpy and torch fresh seeds, so that forked workers do not share the zygote's."""
     # `random` reseeds itself after a fork. Any other generator belongs to the program.
     numpy_random = sys.modules.get("numpy.random")

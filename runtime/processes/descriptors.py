@@ -14,7 +14,7 @@ import time
 NO_DESCRIPTOR = b"."
 """The byte to send where the receiver expects a descriptor and there is none."""
 
-_RETRY_S = 0.05
+_SEND_RETRY_INTERVAL_S = 0.05
 
 
 def send(link: socket.socket, fd: int, timeout_s: float = 0.0) -> None:
@@ -32,7 +32,7 @@ def send(link: socket.socket, fd: int, timeout_s: float = 0.0) -> None:
         except OSError as error:
             if error.errno != errno.ETOOMANYREFS or time.monotonic() >= deadline:
                 raise
-        time.sleep(_RETRY_S)
+        time.sleep(_SEND_RETRY_INTERVAL_S)
 
 
 def receive(link: socket.socket) -> int | None:

@@ -25,8 +25,8 @@ T = TypeVar("T")
 STUCK_S = 5.0
 """A disk that has not answered for this long counts as stuck."""
 
-_HOME = "~/.runtime"
-DEFAULT_LOGS = f"{_HOME}/logs"
+_RUNTIME_HOME_FOLDER = "~/.runtime"
+DEFAULT_LOGS = f"{_RUNTIME_HOME_FOLDER}/logs"
 
 
 class _DiskExecutor(Executor):
@@ -67,7 +67,7 @@ def list_homes() -> list[str]:
 
 
 def _expand_home() -> str:
-    return os.path.expanduser(_HOME)
+    return os.path.expanduser(_RUNTIME_HOME_FOLDER)
 
 
 async def run_in_home(work: Callable[[str], T], timeout_s: float = STUCK_S) -> T:
@@ -89,8 +89,12 @@ async def make_log_folder(log_dir: str, job_id: str) -> str:
     """Make and return the folder for a job's logs. Raise `ConfigError` if that fails."""
     try:
         if log_dir == DEFAULT_LOGS:
-            return await run_in_home(lambda home: _make_folder_and_link(f"{home}/logs", job_id))
-        return await run_on_disk(_make_folder_and_link, log_dir, job_id, timeout_s=3 * STUCK_S)
+            return await run_in_home(
+                lambda home: _make_folder_and_latest_link(f"{home}/logs", job_id)
+            )
+        return await run_on_disk(
+            _make_folder_and_latest_link, log_dir, job_id, timeout_s=3 * STUCK_S
+        )
     except OSError as error:
         raise ConfigError(
             f"cannot make the log directory {log_dir}/{job_id}: {error.strerror}; "
@@ -102,13 +106,13 @@ def find_log_folder(folder: str) -> str:
     """Return the path at which `make_log_folder` has made `folder` on this host."""
     if folder.startswith(DEFAULT_LOGS):
         for home in list_homes():
-            candidate = home + folder.removeprefix(_HOME)
+            candidate = home + folder.removeprefix(_RUNTIME_HOME_FOLDER)
             if os.path.isdir(candidate):
                 return candidate
     return os.path.expanduser(folder)
 
 
-def _make_folder_and_link(log_dir: str, job_id: str) -> str:
+def _make_folder_and_latest_link(log_dir: str, job_id: str) -> str:
     """Make a job's log folder, and point the link `latest` beside it there."""
     folder = os.path.join(log_dir, job_id)
     os.makedirs(folder, exist_ok=True)

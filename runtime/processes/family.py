@@ -22,21 +22,23 @@ _RLIMIT_LOCKS = 10  # Python's `resource` has no name for it.
 _PID_BITS = 22  # Linux has at most 2**22 pids.
 
 
-def take_mark() -> None:
-    """Mark this process as the head of a family. If that is refused, its session stands in."""
+def mark_as_family_head() -> None:
+    """Give this process a mark that its descendants inherit, so that the agent can find them all.
+    If the system refuses that, they are recognised by their session.
+    """
     with suppress(OSError, ValueError):
         _, hard = resource.getrlimit(_RLIMIT_LOCKS)
-        resource.setrlimit(_RLIMIT_LOCKS, (_make_mark(os.getpid()), hard))
+        resource.setrlimit(_RLIMIT_LOCKS, (_compute_family_mark(os.getpid()), hard))
 
 
-def _make_mark(pid: int) -> int:
+def _compute_family_mark(pid: int) -> int:
     # With the time of its start, the mark differs from that of a later process with the same pid.
     info = proctable.read_process(pid)
     started = 0 if info is None else info.started
     return (started << _PID_BITS) | pid
 
 
-def _read_mark(pid: int) -> int | None:
+def _read_family_mark(pid: int) -> int | None:
     try:
         soft, _ = resource.prlimit(pid, _RLIMIT_LOCKS)
     except OSError:  # The process is gone, or runs as another user.
@@ -45,14 +47,15 @@ def _read_mark(pid: int) -> int | None:
 
 
 class Family:
-    """The process `head` and all that it has started. `head` is our child, and is not yet reaped.
+    """A process `head` and all processes that it has started, directly or not.
 
-    A head that has taken no mark, such as an ssh client, is recognised by its session.
+    `head` is our child, and is not yet reaped. The descendants of a head that has not called
+    `mark_as_family_head`, such as an ssh client, are recognised by their session.
     """
 
     def __init__(self, head: int) -> None:
-        self._head = head
-        self._mark = _make_mark(head)
+        self._head_pid = head
+        self._family_mark = _compute_family_mark(head)
         self._known_members: set[tuple[int, int]] = set()
 
     def find_members(self) -> list[proctable.ProcessInfo]:
@@ -62,7 +65,7 @@ class Family:
         threads may still hold its memory and devices. It is gone when it can be reaped.
         """
         members: list[proctable.ProcessInfo] = []
-        own_mark = _read_mark(os.getpid())
+        own_mark = _read_family_mark(os.getpid())
         # We adopt all orphans, so each member is our child or the child of another member.
         pending = [(pid, False) for pid in proctable.list_children(os.getpid())]
         while pending:
@@ -80,14 +83,14 @@ class Family:
     def _is_member(self, info: proctable.ProcessInfo, own_mark: int | None) -> bool:
         if (info.pid, info.started) in self._known_members:
             return True
-        mark = _read_mark(info.pid)
-        if mark == self._mark:
+        mark = _read_family_mark(info.pid)
+        if mark == self._family_mark:
             return True
         is_unmarked = mark is None or mark == own_mark
-        return is_unmarked and info.session == self._head
+        return is_unmarked and info.session == self._head_pid
 
     def kill(self, *, spare_trackers: bool = True) -> list[proctable.ProcessInfo]:
-        """Send SIGKILL to all members, and return those that were found."""
+        """Send SIGKILL to all processes of the family, and return those that were found."""
         members = self.find_members()
         for info in members:
             if not (spare_trackers and proctable.is_resource_tracker(info.pid)):

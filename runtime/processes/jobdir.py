@@ -14,7 +14,7 @@ from runtime.errors import ConfigError
 ADDRESS_LIMIT = 107
 """The longest path of a unix socket, in bytes."""
 
-_LONGEST_FILE_NAME = 24
+_MAX_FILE_NAME_LENGTH = 24
 _ABANDONED_AFTER_S = 600.0
 
 
@@ -25,14 +25,14 @@ def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
     runtime-<uid> of /tmp or, where /tmp is read-only, of `$TMPDIR`.
     """
     runtime_dir = env.get("XDG_RUNTIME_DIR", "")
-    longest_path = len(runtime_dir) + len(f"/runtime-{token}/") + _LONGEST_FILE_NAME
+    longest_path = len(runtime_dir) + len(f"/runtime-{token}/") + _MAX_FILE_NAME_LENGTH
     if longest_path <= ADDRESS_LIMIT and _is_writable(runtime_dir):
         return os.path.join(runtime_dir, f"runtime-{token}")
 
     suffix = f"/runtime-{os.getuid()}/{token}"
     candidates = ["/tmp"]
     tmpdir = env.get("TMPDIR", "")
-    if len(tmpdir + suffix) + _LONGEST_FILE_NAME < ADDRESS_LIMIT:
+    if len(tmpdir + suffix) + _MAX_FILE_NAME_LENGTH < ADDRESS_LIMIT:
         candidates.append(tmpdir)
     return choose_temp_folder(*candidates) + suffix
 
@@ -101,7 +101,7 @@ def make_job_dir(path: str) -> None:
             make_private(parent)
         os.mkdir(path, 0o700)
         if has_own_parent:
-            _remove_abandoned(parent, now=os.stat(path).st_mtime)
+            _remove_abandoned_job_dirs(parent, now=os.stat(path).st_mtime)
     except OSError as error:
         raise ConfigError(f"cannot make the job's folder {path}: {error.strerror}") from error
 
@@ -119,7 +119,7 @@ def _is_users_temp_folder(path: str) -> bool:
     return os.path.basename(path) == f"runtime-{os.getuid()}"
 
 
-def _remove_abandoned(parent: str, now: float) -> None:
+def _remove_abandoned_job_dirs(parent: str, now: float) -> None:
     """Remove old job folders in which nobody listens. A power failure leaves such folders."""
     for folder in os.scandir(parent):
         with suppress(OSError):  # The folder's job is ending just now.

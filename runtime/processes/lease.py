@@ -16,13 +16,13 @@ from contextlib import suppress
 
 logger = logging.getLogger(__name__)
 
-_END_FORMAT = struct.Struct("d")
-_POLL_S = 0.02
+_EXPIRY_TIME_STRUCT = struct.Struct("d")
+_RENEWAL_POLL_INTERVAL_S = 0.02
 _WARN_AFTER_S = 5.0
 
 
 def locate(job_dir: str) -> str:
-    """Return the path of a host's lease."""
+    """Return the path of the file that says until when this host may change checkpoints."""
     return f"{job_dir}/lease"
 
 
@@ -32,12 +32,14 @@ def read_clock() -> float:
 
 
 def renew(path: str, end: float) -> None:
-    """Let the lease last until `end`, a time of `read_clock`."""
+    """Write the lease file, so that this host may change checkpoints until `end`, a time of
+    `read_clock`.
+    """
     try:
         # The bytes are replaced in place, which needs no room on a full disk.
         fd = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
         try:
-            os.write(fd, _END_FORMAT.pack(end))
+            os.write(fd, _EXPIRY_TIME_STRUCT.pack(end))
         finally:
             os.close(fd)
     except OSError as error:
@@ -62,17 +64,17 @@ def wait_until_held(path: str) -> None:
                 "and the job may have gone on without it"
             )
             warn_at = None
-        time.sleep(_POLL_S)
+        time.sleep(_RENEWAL_POLL_INTERVAL_S)
 
 
 def _has_expired(path: str) -> bool:
     """Return whether the lease at `path` is over. One that does not exist yet is not."""
     try:
         with open(path, "rb", buffering=0) as file:
-            stored = file.read(_END_FORMAT.size)
+            stored = file.read(_EXPIRY_TIME_STRUCT.size)
     except FileNotFoundError:
         return False
-    if len(stored) < _END_FORMAT.size:
+    if len(stored) < _EXPIRY_TIME_STRUCT.size:
         return False  # The agent has only just created the file.
-    (end,) = _END_FORMAT.unpack(stored)
+    (end,) = _EXPIRY_TIME_STRUCT.unpack(stored)
     return bool(end <= read_clock())

@@ -14,7 +14,7 @@ LONGEST_LINE = 16 * 1024 * 1024
 
 _LINE_CONTINUES_MARK = b" [line continues]\n"
 
-_LONGEST_PROMPT = 4096
+_MAX_PROMPT_BYTES = 4096
 """Longer text without a line feed is not shown before its line has ended."""
 
 _TAIL_BYTES = 64 * 1024
@@ -28,29 +28,29 @@ class LineFormatter:
 
     def __init__(self, make_prefix: Callable[[], bytes]) -> None:
         self._make_prefix = make_prefix
-        self._partial = bytearray()
+        self._unfinished_line = bytearray()
         """The bytes after the last line feed."""
-        self._bar_state: bytes | None = None
+        self._progress_bar_state: bytes | None = None
         """The latest state of a progress bar, if it has not been shown yet."""
-        self._partial_at_last_look = b""
-        self._partial_shown = b""
+        self._unfinished_line_at_last_check = b""
+        self._unfinished_line_shown = b""
 
     def feed(self, data: bytes) -> bytes:
         """Take more bytes, and return the lines that they complete."""
         end = data.rfind(b"\n") + 1
         lines = b""
         if end:
-            lines = self._add_prefixes(bytes(self._partial) + data[:end])
-            self._partial.clear()
-            self._bar_state = None
-            self._partial_at_last_look = b""
-            self._partial_shown = b""
-        self._partial += data[end:]
-        if b"\r" in self._partial:
-            self._reduce_progress_bar()
-        elif len(self._partial) >= LONGEST_LINE:
-            lines += self._make_prefix() + bytes(self._partial) + _LINE_CONTINUES_MARK
-            self._partial.clear()
+            lines = self._add_prefixes(bytes(self._unfinished_line) + data[:end])
+            self._unfinished_line.clear()
+            self._progress_bar_state = None
+            self._unfinished_line_at_last_check = b""
+            self._unfinished_line_shown = b""
+        self._unfinished_line += data[end:]
+        if b"\r" in self._unfinished_line:
+            self._drop_old_progress_bar_states()
+        elif len(self._unfinished_line) >= LONGEST_LINE:
+            lines += self._make_prefix() + bytes(self._unfinished_line) + _LINE_CONTINUES_MARK
+            self._unfinished_line.clear()
         return lines
 
     def take_unfinished(self) -> bytes:
@@ -59,50 +59,56 @@ class LineFormatter:
         For a progress bar that is its latest state. Other text, such as a prompt, is returned once
         it has stayed the same between two calls.
         """
-        if self._bar_state is not None:
-            state = self._bar_state
-            self._bar_state = None
+        if self._progress_bar_state is not None:
+            state = self._progress_bar_state
+            self._progress_bar_state = None
             return self._make_prefix() + state + b"\n"
-        if not self._partial or b"\r" in self._partial or len(self._partial) > _LONGEST_PROMPT:
+        if (
+            not self._unfinished_line
+            or b"\r" in self._unfinished_line
+            or len(self._unfinished_line) > _MAX_PROMPT_BYTES
+        ):
             return b""
 
-        text = bytes(self._partial)
-        has_grown = text != self._partial_at_last_look
-        self._partial_at_last_look = text
-        if has_grown or text == self._partial_shown:
+        text = bytes(self._unfinished_line)
+        has_grown = text != self._unfinished_line_at_last_check
+        self._unfinished_line_at_last_check = text
+        if has_grown or text == self._unfinished_line_shown:
             return b""
-        self._partial_shown = text
+        self._unfinished_line_shown = text
         return self._make_prefix() + text + b"\n"
 
     def end(self) -> bytes:
         """Return the text after the stream's last line feed, as a line of its own."""
-        rest = bytes(self._partial)
-        self._partial.clear()
+        rest = bytes(self._unfinished_line)
+        self._unfinished_line.clear()
         if b"\r" in rest:
             return self.take_unfinished()
-        if not rest or rest == self._partial_shown:
+        if not rest or rest == self._unfinished_line_shown:
             return b""
         return self._add_prefixes(rest + b"\n")
 
-    def _reduce_progress_bar(self) -> None:
+    def _drop_old_progress_bar_states(self) -> None:
         """Drop all states of a progress bar but the latest, so that the buffer does not grow."""
-        *earlier_states, current = bytes(self._partial).split(b"\r")
+        *earlier_states, current = bytes(self._unfinished_line).split(b"\r")
         earlier_states = [state for state in earlier_states if state.strip()]
         if current.strip():
             # The state may be cut off here. The next interval shows the rest.
-            self._bar_state = current
+            self._progress_bar_state = current
         elif earlier_states:
-            self._bar_state = earlier_states[-1]
+            self._progress_bar_state = earlier_states[-1]
             current = earlier_states[-1] + b"\r"
         # A carriage return stays in the buffer, to mark the line as a progress bar.
         if not current.endswith(b"\r"):
             current = b"\r" + current
-        self._partial = bytearray(current)
+        self._unfinished_line = bytearray(current)
 
     def _add_prefixes(self, block: bytes) -> bytes:
         """Put the prefix before each line of `block`, which ends with a line feed."""
         if b"\r" in block:
-            block = b"".join(_keep_last_state(line) + b"\n" for line in block[:-1].split(b"\n"))
+            block = b"".join(
+                _apply_carriage_returns(line) + b"\n" for line in block[:-1].split(b"\n")
+            )
         prefix = self._make_prefix()
         return prefix + block[:-1].replace(b"\n", b"\n" + prefix) + b"\n"
 
@@ -124,12 +130,12 @@ class OutputTail:
     def list_lines(self, count: int = 50) -> list[str]:
         """Return the last `count` lines, oldest first. Undecodable bytes become escapes."""
         raw_lines = b"".join(self._chunks).rstrip().split(b"\n")
-        lines = [_keep_last_state(line) for line in raw_lines]
+        lines = [_apply_carriage_returns(line) for line in raw_lines]
         lines = [line for line in lines if line and not line.startswith(_C_STACK_PREFIXES)]
         return [line.decode(errors="backslashreplace") for line in lines[-count:]]
 
 
-def _keep_last_state(line: bytes) -> bytes:
+def _apply_carriage_returns(line: bytes) -> bytes:
     """Return what a terminal would finally show of a line that has carriage returns."""
     states = [state for state in line.split(b"\r") if state.strip()]
     return states[-1] if states else b""

@@ -15,7 +15,7 @@ from contextlib import suppress
 from runtime.processes.disks import STUCK_S
 
 _MAX_BUFFERED_BYTES = 1024 * 1024
-_GAP_MARKER = "\n[runtime: output is missing here: {}]\n"
+_MISSING_OUTPUT_MARKER = "\n[runtime: output is missing here: {}]\n"
 
 
 class BufferedLogFile:
@@ -32,13 +32,13 @@ class BufferedLogFile:
         self._has_work = asyncio.Event()
         self._buffer_taken = asyncio.Event()
         self._has_ended = False
-        self._is_stuck = False
-        self._has_reported_loss = False
+        self._is_disk_stuck = False
+        self._has_reported_lost_output = False
         self._fd = -1
 
     async def write(self, data: bytes) -> None:
         """Buffer `data`, and wait if the buffer is full. Drop it while the disk is stuck."""
-        if self._is_stuck:
+        if self._is_disk_stuck:
             return
         self._buffer += data
         self._has_work.set()
@@ -48,9 +48,9 @@ class BufferedLogFile:
                 async with asyncio.timeout(STUCK_S):
                     await self._buffer_taken.wait()
             except TimeoutError:
-                self._is_stuck = True
-                self._buffer += _GAP_MARKER.format("the disk did not answer").encode()
-                self._report_loss("the disk does not answer")
+                self._is_disk_stuck = True
+                self._buffer += _MISSING_OUTPUT_MARKER.format("the disk did not answer").encode()
+                self._report_lost_output("the disk does not answer")
 
     def end(self) -> None:
         """Make `run` return once it has written everything."""
@@ -64,23 +64,25 @@ class BufferedLogFile:
             data = self._buffer
             is_last = self._has_ended
             self._buffer = bytearray()
-            self._is_stuck = False
+            self._is_disk_stuck = False
             self._has_work.clear()
             self._buffer_taken.set()
             try:
-                await loop.run_in_executor(self._executor, self._append, memoryview(data), is_last)
+                await loop.run_in_executor(
+                    self._executor, self._append_to_file, memoryview(data), is_last
+                )
             except OSError as error:
-                self._report_loss(str(error.strerror))
+                self._report_lost_output(str(error.strerror))
             if is_last:
                 return
             await self._has_work.wait()
 
-    def _report_loss(self, reason: str) -> None:
-        if not self._has_reported_loss:
-            self._has_reported_loss = True
+    def _report_lost_output(self, reason: str) -> None:
+        if not self._has_reported_lost_output:
+            self._has_reported_lost_output = True
             self._on_loss(f"output is missing in {self._path}: {reason}")
 
-    def _append(self, data: memoryview, is_last: bool) -> None:
+    def _append_to_file(self, data: memoryview, is_last: bool) -> None:
         """Append to the file, and mark the gap if that fails. This runs on a thread."""
         if self._fd < 0:
             os.makedirs(os.path.dirname(self._path), exist_ok=True)
@@ -91,7 +93,7 @@ class BufferedLogFile:
                 data = data[written:]
         except OSError as error:
             # The marker overwrites the last bytes of the file, which needs no free space.
-            marker = _GAP_MARKER.format(error.strerror).encode()
+            marker = _MISSING_OUTPUT_MARKER.format(error.strerror).encode()
             with suppress(OSError), open(self._path, "r+b") as file:
                 file.seek(-len(marker), os.SEEK_END)
                 file.write(marker)

@@ -30,10 +30,10 @@ StreamName = Literal["stdout", "stderr"]
 ConsoleSink = Callable[[StreamName, bytes], Awaitable[None]]
 """A function that takes whole, prefixed lines for the console, and returns when it has room."""
 
-_CHUNK_BYTES = 256 * 1024
-_UNFINISHED_INTERVAL_S = 1.0
+_READ_CHUNK_BYTES = 256 * 1024
+_SHOW_UNFINISHED_LINES_INTERVAL_S = 1.0
 _ANSI_COLOURS = (36, 33, 35, 32, 34, 31)
-_OTHER_RANKS = -1
+_OTHER_RANKS_KEY = -1
 
 
 @dataclass(frozen=True)
@@ -54,7 +54,7 @@ class OutputSettings:
         """Return whether a worker's stream appears on the console."""
         if not self.console:
             return True
-        default_streams = self.console.get(_OTHER_RANKS, ())
+        default_streams = self.console.get(_OTHER_RANKS_KEY, ())
         return stream in self.console.get(local_rank, default_streams)
 
 
@@ -82,7 +82,7 @@ class Capture:
     ) -> None:
         self._source = source
         self._settings = settings
-        self._sink = sink
+        self._console_sink = sink
         self._open_log_file = open_log_file
         self.pid = 0
         self.tails: dict[StreamName, OutputTail] = {"stdout": OutputTail(), "stderr": OutputTail()}
@@ -126,16 +126,16 @@ class Capture:
         return not pending
 
     async def show_unfinished(self) -> None:
-        """Show the current state of progress bars and prompts."""
+        """Show output that has no line feed yet, such as a progress bar, on the console."""
         for name in tuple(self._idle_streams):
             text = self._formatters[name].take_unfinished()
             if text and self._settings.shows(self._source.local_rank, name):
-                await self._sink(name, text)
+                await self._console_sink(name, text)
 
     async def _copy_stream(self, name: StreamName, fd: int) -> None:
         """Copy one pipe to its tail, its log file and the console, until the pipe is closed."""
         loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=_CHUNK_BYTES)
+        reader = asyncio.StreamReader(limit=_READ_CHUNK_BYTES)
         transport, _ = await loop.connect_read_pipe(
             lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(fd, "rb", 0)
         )
@@ -146,25 +146,25 @@ class Capture:
         formatter = self._formatters[name]
         tail = self.tails[name]
         try:
-            while data := await self._read(name, reader):
+            while data := await self._read_chunk(name, reader):
                 tail.feed(data)
                 if file is not None:
                     await file.write(data)
                 lines = formatter.feed(data)
                 if lines and is_shown:
-                    await self._sink(name, lines)
+                    await self._console_sink(name, lines)
         finally:
             transport.close()
             if file is not None:
                 file.end()
             last_line = formatter.end()
             if last_line and is_shown:
-                await self._sink(name, last_line)
+                await self._console_sink(name, last_line)
 
-    async def _read(self, name: StreamName, reader: asyncio.StreamReader) -> bytes:
+    async def _read_chunk(self, name: StreamName, reader: asyncio.StreamReader) -> bytes:
         self._idle_streams.add(name)
         try:
-            return await reader.read(_CHUNK_BYTES)
+            return await reader.read(_READ_CHUNK_BYTES)
         finally:
             self._idle_streams.discard(name)
 
@@ -202,16 +202,18 @@ class Outputs(aio.Service):
     def __init__(self, settings: OutputSettings, sink: ConsoleSink) -> None:
         super().__init__("output", close_timeout=1.0)
         self._settings = settings
-        self._sink = sink
+        self._console_sink = sink
         self._executor = ThreadPoolExecutor(4, thread_name_prefix="log-writer")
         self._captures: set[Capture] = set()
-        self._file_tasks: set[asyncio.Task[None]] = set()
+        self._log_file_tasks: set[asyncio.Task[None]] = set()
         self.first_loss = ""
         """A text for the user about the first output that went missing, or "" if none did."""
 
     def capture(self, source: OutputSource) -> Capture:
-        """Make a capture for a process that is to be started. Call its `open` and `run` next."""
-        capture = Capture(source, self._settings, self._sink, self._open_log_file)
+        """Return a new `Capture` for the output of a worker that is to be started. Call its `open`
+        and `run` next.
+        """
+        capture = Capture(source, self._settings, self._console_sink, self._open_log_file)
         self._captures.add(capture)
         return capture
 
@@ -226,22 +228,22 @@ class Outputs(aio.Service):
 
     async def flush(self, timeout: float) -> None:
         """Wait until the log files have all the output. Call `drain` first."""
-        if not self._file_tasks:
+        if not self._log_file_tasks:
             return
-        _, pending = await asyncio.wait(self._file_tasks, timeout=timeout)
+        _, pending = await asyncio.wait(self._log_file_tasks, timeout=timeout)
         if pending:
-            self._report_loss(
+            self._report_lost_output(
                 f"output may be missing in {self._settings.log_dir}: the disk does not answer"
             )
 
     def _open_log_file(self, path: str) -> BufferedLogFile:
-        file = BufferedLogFile(path, self._executor, self._report_loss)
+        file = BufferedLogFile(path, self._executor, self._report_lost_output)
         task = self.spawn(file.run(), path)
-        self._file_tasks.add(task)
-        task.add_done_callback(self._file_tasks.discard)
+        self._log_file_tasks.add(task)
+        task.add_done_callback(self._log_file_tasks.discard)
         return file
 
-    def _report_loss(self, text: str) -> None:
+    def _report_lost_output(self, text: str) -> None:
         logger.warning("%s; --log-dir chooses another place", text)
         self.first_loss = self.first_loss or text
 
@@ -250,7 +252,7 @@ class Outputs(aio.Service):
 
     async def _show_unfinished_lines(self) -> None:
         while True:
-            await asyncio.sleep(_UNFINISHED_INTERVAL_S)
+            await asyncio.sleep(_SHOW_UNFINISHED_LINES_INTERVAL_S)
             for capture in tuple(self._captures):
                 await capture.show_unfinished()
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 
 from runtime.errors import ConfigError, ResourceInsufficientError
 
-_LOWEST_PORT = 15_000
+_LOWEST_DEFAULT_PORT = 15_000
 _USUAL_FIRST_EPHEMERAL_PORT = 32_768
-_FEWEST_PORTS = 1000
+_MIN_DEFAULT_RANGE_SIZE = 1000
 _MAX_RESERVATIONS = 256
 _NO_IPV6_ERRORS = (errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL)
 
@@ -25,12 +25,12 @@ class PortChooser:
     """
 
     def __init__(self, port_range: tuple[int, int] | None = None) -> None:
-        self._range = port_range or (_LOWEST_PORT, _find_end_of_default_range() - 1)
-        self._chosen: set[int] = set()
+        self._port_range = port_range or (_LOWEST_DEFAULT_PORT, _find_end_of_default_range() - 1)
+        self._chosen_ports: set[int] = set()
 
     def choose(self) -> int:
         """Return a free port. Raise `ResourceInsufficientError` if the range has none."""
-        low, high = self._range
+        low, high = self._port_range
         ports = list(range(low, high + 1))
         # Agents that choose at the same time should not begin at the same port.
         start = random.randrange(len(ports))
@@ -40,11 +40,11 @@ class PortChooser:
         # second pass finds the ports that were closed a moment ago.
         for reuse in (False, True):
             for port in ports:
-                if port not in self._chosen and is_free(port, reuse=reuse):
-                    self._chosen.add(port)
+                if port not in self._chosen_ports and is_free(port, reuse=reuse):
+                    self._chosen_ports.add(port)
                     return port
-        if self._chosen:
-            self._chosen.clear()  # The ports of earlier attempts may be free again.
+        if self._chosen_ports:
+            self._chosen_ports.clear()  # The ports of earlier attempts may be free again.
             return self.choose()
         raise ResourceInsufficientError(f"no free TCP port in {low}:{high} on this host")
 
@@ -84,7 +84,7 @@ class PortReservations:
             self._sockets.pop(port).close()
 
 
-def refuse_taken(ports: Iterable[str]) -> None:
+def refuse_taken_port(ports: Iterable[str]) -> None:
     """Raise `ConfigError` if a port that the user chose for a rank 0 on this host is in use."""
     for port in ports:
         if port.isdecimal() and int(port) < 65536 and not is_free(int(port)):
@@ -115,6 +115,6 @@ def _find_end_of_default_range() -> int:
             first_ephemeral = int(file.read().split()[0])
     except (OSError, ValueError, IndexError):
         return _USUAL_FIRST_EPHEMERAL_PORT
-    if first_ephemeral > _LOWEST_PORT + _FEWEST_PORTS:
+    if first_ephemeral > _LOWEST_DEFAULT_PORT + _MIN_DEFAULT_RANGE_SIZE:
         return first_ephemeral
     return _USUAL_FIRST_EPHEMERAL_PORT

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from typing import NamedTuple
 
-_RESOURCE_TRACKER_CODE = b"from multiprocessing.resource_tracker import main"
+_RESOURCE_TRACKER_COMMAND_TEXT = b"from multiprocessing.resource_tracker import main"
 
 
 class ProcessInfo(NamedTuple):
@@ -128,4 +128,4 @@ def is_resource_tracker(pid: int) -> bool:
     A tracker removes a program's shared memory and semaphores once all their users have exited,
     and then exits by itself. If it is killed first, it removes nothing.
     """
-    return _RESOURCE_TRACKER_CODE in read_command_line(pid)
+    return _RESOURCE_TRACKER_COMMAND_TEXT in read_command_line(pid)

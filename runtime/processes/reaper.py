@@ -21,7 +21,7 @@ from runtime.processes import spawn, zygote
 
 
 class CleanupPlan(NamedTuple):
-    """The agent's message to its reaper, which says what to do if the agent dies."""
+    """What the agent's parent process, its reaper, must do if the agent dies."""
 
     job_dir: str
     """The folder to remove."""
@@ -30,7 +30,9 @@ class CleanupPlan(NamedTuple):
 
 
 def store_cleanup_plan(fd: int, plan: CleanupPlan) -> None:
-    """Replace the plan that the reaper has. `fd` is a file in memory, since a plan holds keys."""
+    """Store what the reaper must do if the agent dies, in place of the previous plan. `fd` is a
+    file in memory, since a plan holds keys.
+    """
     os.pwrite(fd, pickle.dumps(plan), 0)
 
 
@@ -49,16 +51,16 @@ def fork_agent() -> zygote.StartedZygote:
     if agent_pid:
         exit_code = 1
         try:
-            status = _wait_for_agent(agent_pid)
+            status = _wait_for_agent_exit(agent_pid)
             exit_code = status.shell_code
-            _clean_up(status, plan_fd)
+            _clean_up_after_agent(status, plan_fd)
         finally:
             os._exit(exit_code)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
     return zygote.start_first()._replace(cleanup_plan_fd=plan_fd)
 
 
-def _wait_for_agent(agent_pid: int) -> spawn.ExitStatus:
+def _wait_for_agent_exit(agent_pid: int) -> spawn.ExitStatus:
     """Forward signals to the agent until it exits, and return its status."""
     # Slurm takes the reaper for its task, and so signals it rather than the agent.
     forwarded = (signal.SIGTERM, *spawn.WARNING_SIGNALS)
@@ -84,8 +86,10 @@ def _wait_for_agent(agent_pid: int) -> spawn.ExitStatus:
     return spawn.ExitStatus.from_status(status)
 
 
-def _clean_up(status: spawn.ExitStatus, plan_fd: int) -> None:
-    """Kill what the agent has left behind. If the agent has failed, carry out its plan."""
+def _clean_up_after_agent(status: spawn.ExitStatus, plan_fd: int) -> None:
+    """Kill the processes that the agent has left. If the agent has failed, carry out its
+    `CleanupPlan`.
+    """
     survivors = spawn.kill_descendants()
     size = os.fstat(plan_fd).st_size
     if not status.shell_code or not size:

@@ -33,15 +33,15 @@ KILL_AGENT_SIGNAL = signal.SIGALRM
 It is an unusual one, because schedulers send the usual ones to all processes of a job.
 """
 
-TRACKER_S = 1.0
+RESOURCE_TRACKER_GRACE_S = 1.0
 """The time that a resource tracker of `multiprocessing` gets to clean up before it is killed."""
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_CHILD_SUBREAPER = 36
-_SHELLS = ("sh", "bash", "dash", "zsh", "ksh", "busybox")
+_SHELL_NAMES = ("sh", "bash", "dash", "zsh", "ksh", "busybox")
 _WORKER_OOM_SCORE = 500
 
-_EXEC_TIED_CODE = f"""import _signal, ctypes, os, sys
+_DIE_WITH_PARENT_SCRIPT = f"""import _signal, ctypes, os, sys
 ctypes.CDLL(None).prctl({_PR_SET_PDEATHSIG}, _signal.SIGKILL, 0, 0, 0)
 _signal.signal(_signal.SIGPIPE, _signal.SIG_DFL)
 try:
@@ -135,7 +135,7 @@ def die_with_parent(parent: int) -> bool:
     return os.getppid() == parent
 
 
-def offer_to_oom_killer() -> None:
+def raise_oom_score() -> None:
     """Raise this process's `oom_score_adj`, so that the kernel kills a worker before its agent."""
     try:
         with open("/proc/self/oom_score_adj", "r+") as file:
@@ -177,7 +177,7 @@ def start(
     name, if it cannot be started.
     """
     if tied:
-        argv = [sys.executable, "-ISc", _EXEC_TIED_CODE, str(os.getpid()), *argv]
+        argv = [sys.executable, "-ISc", _DIE_WITH_PARENT_SCRIPT, str(os.getpid()), *argv]
     process = subprocess.Popen(
         argv,
         env=None if env is None else dict(env),
@@ -222,7 +222,7 @@ def make_bootstrap_code(module: str, *arguments: int, first: str | None = None) 
 
 
 ADOPTING_AGENT_CODE = make_bootstrap_code("runtime.agent.process")
-"""The code of an agent for workers that another launcher has started. It needs no zygote."""
+"""The `python -c` code that runs an agent, without a zygote, for another launcher's workers."""
 
 
 def make_agent_code(timeout_s: int = 0) -> str:
@@ -243,7 +243,7 @@ class LocalAgent(NamedTuple):
     write_fd: int
 
     def discard(self) -> None:
-        """Kill an agent that is not needed after all, and wait the moment that this takes."""
+        """Kill an agent that is not needed after all, and wait until it has exited."""
         send_signal(self.pid, KILL_AGENT_SIGNAL)
         os.waitpid(self.pid, 0)
         os.close(self.read_fd)
@@ -296,8 +296,8 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[proctable.Proces
     info = proctable.read_process(pid)
     shell_children = []
     try:
-        has_handler = _has_handler(pid, number)
-        if os.path.basename(os.readlink(f"/proc/{pid}/exe")) in _SHELLS:
+        has_handler = _has_signal_handler(pid, number)
+        if os.path.basename(os.readlink(f"/proc/{pid}/exe")) in _SHELL_NAMES:
             shell_children = proctable.list_children(pid)
         os.kill(pid, number if has_handler else signal.SIGTERM)
         os.kill(pid, signal.SIGCONT)  # A suspended process could not act on the signal.
@@ -310,7 +310,7 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[proctable.Proces
     return signalled
 
 
-def _has_handler(pid: int, number: int) -> bool:
+def _has_signal_handler(pid: int, number: int) -> bool:
     """Return whether a process catches a signal. Raise `OSError` if that cannot be read."""
     with open(f"/proc/{pid}/status", "rb") as file:
         status = file.read()
@@ -346,7 +346,7 @@ def kill_descendants(timeout: float = 3.0) -> list[proctable.ProcessInfo]:
     while survivors := proctable.list_descendants():
         waited_s = time.monotonic() - started
         for info in survivors:
-            if waited_s > TRACKER_S or not proctable.is_resource_tracker(info.pid):
+            if waited_s > RESOURCE_TRACKER_GRACE_S or not proctable.is_resource_tracker(info.pid):
                 send_signal(info.pid, signal.SIGKILL)
         reap_orphans()
         if waited_s > timeout:

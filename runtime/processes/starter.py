@@ -31,10 +31,11 @@ AnswerT = TypeVar("AnswerT", zygote.PreloadAnswer, zygote.ForkAnswer)
 
 _FORK_TIMEOUT_S = 30.0
 
-_APPLIED_BY_WORKER = frozenset(("PYTHONUNBUFFERED", "PYTHONFAULTHANDLER"))
-"""Variables that need no zygote of their own, because every worker does what they ask for."""
+_ENV_VARS_APPLIED_BY_WORKER = frozenset(("PYTHONUNBUFFERED", "PYTHONFAULTHANDLER"))
+"""Environment variables that each forked worker applies itself, so its zygote need not have them.
+"""
 
-_READ_AT_IMPORT = (
+_ENV_PREFIXES_READ_AT_IMPORT = (
     *READ_AT_START,
     *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "NUMEXPR_", "ATEN_"),
     *("TORCH_", "TORCHINDUCTOR_", "TORCHDYNAMO_", "PYTORCH_", "TRITON_", "HF_", "TRANSFORMERS_"),
@@ -53,7 +54,9 @@ class NewWorker(NamedTuple):
 
 
 class _ZygoteLost(RuntimeFault):
-    """A zygote cannot be used. The reason is empty if it has been logged before."""
+    """Raised when a zygote cannot be used to fork workers. The reason is empty if it has been
+    logged before.
+    """
 
 
 class _ZygoteKey(NamedTuple):
@@ -67,7 +70,7 @@ class _ZygoteClient:
     """The agent's connection to one zygote. It sends one request at a time."""
 
     def __init__(self, started: zygote.StartedZygote, env: Mapping[str, str]) -> None:
-        self._start_env = _select_variables(env, READ_AT_START)
+        self._start_env = _select_env_vars(env, READ_AT_START)
         self._socket = socket.socket(fileno=started.control_fd)
         self._socket.setblocking(False)
         self._lock = asyncio.Lock()
@@ -76,15 +79,17 @@ class _ZygoteClient:
     def is_alive(self) -> bool:
         return self.watcher.poll() is None
 
-    def was_started_for(self, env: Mapping[str, str]) -> bool:
-        """Return whether `env` agrees with ours in all that a running process cannot change."""
-        return _select_variables(env, READ_AT_START) == self._start_env
+    def has_compatible_env(self, env: Mapping[str, str]) -> bool:
+        """Return whether the zygote was started with the values that `env` has for the variables
+        which only take effect at a process's start.
+        """
+        return _select_env_vars(env, READ_AT_START) == self._start_env
 
     async def preload(self, spec: child.ChildSpec, timeout: float) -> None:
         """Have the zygote import the spec's modules. Raise `_ZygoteLost` if it is then unusable."""
         spec_fd = child.pack_spec(spec)
         try:
-            answer = await self._ask(
+            answer = await self._ask_zygote(
                 zygote.PreloadRequest(), [spec_fd], zygote.PreloadAnswer, timeout, "importing"
             )
         finally:
@@ -109,7 +114,9 @@ class _ZygoteClient:
                 fds += [spec_fd, worker.stdin or null, worker.stdout, worker.stderr]
             fds.append(begin_read)
             request = zygote.ForkRequest(len(workers))
-            answer = await self._ask(request, fds, zygote.ForkAnswer, _FORK_TIMEOUT_S, "forking")
+            answer = await self._ask_zygote(
+                request, fds, zygote.ForkAnswer, _FORK_TIMEOUT_S, "forking"
+            )
             # Each worker waits for one byte before it begins.
             os.write(begin_write, bytes(len(answer.pids)))
         finally:
@@ -117,7 +124,7 @@ class _ZygoteClient:
                 os.close(fd)
         return answer.pids
 
-    async def _ask(
+    async def _ask_zygote(
         self,
         request: zygote.PreloadRequest | zygote.ForkRequest,
         fds: Sequence[int],
@@ -161,20 +168,22 @@ class Starter:
 
     def __init__(self, *, preload_timeout_s: float = 120.0) -> None:
         self._preload_timeout_s = preload_timeout_s
-        self._spare: _ZygoteClient | None = None
+        self._spare_zygote: _ZygoteClient | None = None
         """The zygote that was started before the job was known, until a role uses it."""
         self._zygotes: dict[_ZygoteKey, _ZygoteClient] = {}
         self._locks: dict[_ZygoteKey, asyncio.Lock] = {}
-        self._unusable: set[_ZygoteKey] = set()
+        self._unusable_zygote_keys: set[_ZygoteKey] = set()
 
     def adopt(self, started: zygote.StartedZygote) -> None:
-        """Take over the zygote of `zygote.start_first`, for the first role that it fits."""
-        self._spare = _ZygoteClient(started, zygote.guess_worker_env())
+        """Take over the zygote that `zygote.start_first` has started early, to use it for the first
+        role whose environment it fits.
+        """
+        self._spare_zygote = _ZygoteClient(started, zygote.guess_worker_env())
 
     @property
     def zygote_pids(self) -> list[int]:
         """Return the pids of the zygotes that are running."""
-        return [client.watcher.pid for client in self._list_clients() if client.is_alive()]
+        return [client.watcher.pid for client in self._list_zygote_clients() if client.is_alive()]
 
     async def prepare(self, specs: Sequence[child.ChildSpec]) -> None:
         """Get the zygote for these workers ready, so that `fork` takes no time.
@@ -184,7 +193,7 @@ class Starter:
         try:
             await self._ensure_zygote(specs)
         except _ZygoteLost as error:
-            _warn_of_exec(specs[0], error)
+            _warn_of_exec_fallback(specs[0], error)
 
     async def fork(self, workers: Sequence[NewWorker]) -> list[int]:
         """Fork the workers of one role, or exec them if that fails. Return their pids in order.
@@ -198,7 +207,7 @@ class Starter:
                     batch = workers[first : first + zygote.WORKERS_PER_REQUEST]
                     pids += await self._fork_batch(batch)
             except _ZygoteLost as error:
-                _warn_of_exec(workers[0].spec, error)
+                _warn_of_exec_fallback(workers[0].spec, error)
             return pids + _exec_workers(sys.executable, workers[len(pids) :])
         finally:
             close_streams(workers)
@@ -212,19 +221,19 @@ class Starter:
 
     def close(self) -> None:
         """Kill all zygotes. This is idempotent."""
-        for client in self._list_clients():
+        for client in self._list_zygote_clients():
             client.close()
-        self._spare = None
+        self._spare_zygote = None
         self._zygotes = {}
 
-    def _list_clients(self) -> list[_ZygoteClient]:
+    def _list_zygote_clients(self) -> list[_ZygoteClient]:
         clients = list(self._zygotes.values())
-        if self._spare is not None:
-            clients.append(self._spare)
+        if self._spare_zygote is not None:
+            clients.append(self._spare_zygote)
         return clients
 
     async def _fork_batch(self, workers: Sequence[NewWorker]) -> list[int]:
-        """Start as many workers as fit into one request."""
+        """Start one batch of workers, which is small enough for a single request to a zygote."""
         specs = [worker.spec for worker in workers]
         client = await self._ensure_zygote(specs)
         try:
@@ -236,8 +245,10 @@ class Starter:
 
     async def _ensure_zygote(self, specs: Sequence[child.ChildSpec]) -> _ZygoteClient:
         """Return a zygote that is ready for these workers. Raise `_ZygoteLost` if none can be."""
-        key = _ZygoteKey(_select_variables(specs[0].env, _READ_AT_IMPORT), specs[0].preload)
-        if key in self._unusable:
+        key = _ZygoteKey(
+            _select_env_vars(specs[0].env, _ENV_PREFIXES_READ_AT_IMPORT), specs[0].preload
+        )
+        if key in self._unusable_zygote_keys:
             raise _ZygoteLost("")
         async with self._locks.setdefault(key, asyncio.Lock()):
             existing = self._zygotes.get(key)
@@ -247,20 +258,20 @@ class Starter:
                 existing.close()
 
             env = _find_common_env(specs)
-            client = self._take_spare(env) or _ZygoteClient(zygote.start(env), env)
+            client = self._take_spare_zygote(env) or _ZygoteClient(zygote.start(env), env)
             self._zygotes[key] = client
             try:
                 await client.preload(specs[0]._replace(env=env), self._preload_timeout_s)
             except _ZygoteLost:
-                self._unusable.add(key)
+                self._unusable_zygote_keys.add(key)
                 raise
             return client
 
-    def _take_spare(self, env: Mapping[str, str]) -> _ZygoteClient | None:
-        spare = self._spare
-        if spare is None or not spare.is_alive() or not spare.was_started_for(env):
+    def _take_spare_zygote(self, env: Mapping[str, str]) -> _ZygoteClient | None:
+        spare = self._spare_zygote
+        if spare is None or not spare.is_alive() or not spare.has_compatible_env(env):
             return None
-        self._spare = None
+        self._spare_zygote = None
         return spare
 
 
@@ -271,14 +282,14 @@ def close_streams(workers: Sequence[NewWorker]) -> None:
         os.close(worker.stderr)
 
 
-def _select_variables(
+def _select_env_vars(
     env: Mapping[str, str], prefixes: tuple[str, ...]
 ) -> tuple[tuple[str, str], ...]:
-    """Return the variables that begin with one of `prefixes`, in a form that can be a key."""
+    """Return the environment variables that begin with one of `prefixes`, in a hashable form."""
     return tuple(
         (name, value)
         for name, value in sorted(env.items())
-        if name.startswith(prefixes) and name not in _APPLIED_BY_WORKER
+        if name.startswith(prefixes) and name not in _ENV_VARS_APPLIED_BY_WORKER
     )
 
 
@@ -306,7 +317,7 @@ def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
     return pids
 
 
-def _warn_of_exec(spec: child.ChildSpec, error: _ZygoteLost) -> None:
+def _warn_of_exec_fallback(spec: child.ChildSpec, error: _ZygoteLost) -> None:
     if error.reason:
         logger.warning(
             "workers are started by exec, not forked from one that has imported %s: %s",

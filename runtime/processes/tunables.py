@@ -13,12 +13,14 @@ NAME = "GLIBC_TUNABLES"
 READ_AT_START = ("PYTHON", "LD_", "MALLOC_", NAME)
 """The prefixes of variables that only take effect when the loader and the interpreter start."""
 
-_HUGE_PAGES = "glibc.malloc.hugetlb"
+_HUGE_PAGES_TUNABLE = "glibc.malloc.hugetlb"
 
 
 def make_tunables(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the variable to add to `env`: its own tunables, and ours unless it sets that one."""
+    """Return a GLIBC_TUNABLES variable that has the settings in `env`, and turns huge pages on
+    unless `env` has a setting for them.
+    """
     settings = [setting for setting in env.get(NAME, "").split(":") if setting]
-    if any(setting.partition("=")[0] == _HUGE_PAGES for setting in settings):
+    if any(setting.partition("=")[0] == _HUGE_PAGES_TUNABLE for setting in settings):
         return {NAME: env[NAME]}
-    return {NAME: ":".join([*settings, f"{_HUGE_PAGES}=1"])}
+    return {NAME: ":".join([*settings, f"{_HUGE_PAGES_TUNABLE}=1"])}

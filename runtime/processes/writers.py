@@ -9,7 +9,7 @@ import sys
 
 from runtime.processes import proctable, spawn
 
-_WRITER_CODE = spawn.make_bootstrap_code("runtime.checkpoint.writer")
+_WRITER_BOOTSTRAP_SCRIPT = spawn.make_bootstrap_code("runtime.checkpoint.writer")
 
 _BLOCKED_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS)
 """A scheduler sends these to all processes of a job, just when a checkpoint matters most."""
@@ -26,7 +26,7 @@ def start_writer(memory: int, path: str, trainer: int) -> tuple[int, socket.sock
     previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_SIGNALS)
     try:
         pid = spawn.start(
-            [sys.executable, "-c", _WRITER_CODE, str(memory), path, str(trainer)],
+            [sys.executable, "-c", _WRITER_BOOTSTRAP_SCRIPT, str(memory), path, str(trainer)],
             streams=spawn.StandardStreams(stdin=writer_end.fileno()),
             pass_fds=[memory],
         )
@@ -50,6 +50,10 @@ def has_orphaned_writer(path: str) -> bool:
         if len(argv) < 6:
             continue
         _, _, code, _, writer_path, trainer = argv[:6]
-        if code == _WRITER_CODE and writer_path == path and proctable.is_gone(int(trainer)):
+        if (
+            code == _WRITER_BOOTSTRAP_SCRIPT
+            and writer_path == path
+            and proctable.is_gone(int(trainer))
+        ):
             return True
     return False

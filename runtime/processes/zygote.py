@@ -139,37 +139,39 @@ class _ZygoteServer:
     """
 
     def __init__(self, control: socket.socket, agent_pid: int) -> None:
-        self._control = control
+        self._control_socket = control
         self._agent_pid = agent_pid
 
     def serve(self) -> child.ChildSpec | None:
         """Answer requests until the socket closes."""
         max_fds = FDS_PER_WORKER * WORKERS_PER_REQUEST + 1
         while True:
-            data, fds, _, _ = socket.recv_fds(self._control, MAX_MESSAGE_BYTES, max_fds)
+            data, fds, _, _ = socket.recv_fds(self._control_socket, MAX_MESSAGE_BYTES, max_fds)
             if not data:
                 return None
             match pickle.loads(data):
                 case PreloadRequest():
-                    self._preload(child.read_spec(fds[0]))
+                    self._preload_modules(child.read_spec(fds[0]))
                 case ForkRequest(worker_count):
-                    spec = self._fork_intermediate(worker_count, fds)
+                    spec = self._fork_via_intermediate_process(worker_count, fds)
                     if spec is not None:
                         return spec
                 case unknown:
                     raise TypeError(f"the zygote knows no request {unknown!r}")
 
-    def _preload(self, spec: child.ChildSpec) -> None:
+    def _preload_modules(self, spec: child.ChildSpec) -> None:
         child.replace_environment(spec.env)
         for name in spec.preload:
             child.try_to_import(name)
-        fork_hazard = find_fork_hazard({self._control.fileno()})
+        fork_hazard = find_fork_hazard({self._control_socket.fileno()})
         # The collector does not touch frozen objects, so workers go on sharing their pages.
         gc.collect()
         gc.freeze()
-        self._answer(PreloadAnswer(fork_hazard))
+        self._send_answer(PreloadAnswer(fork_hazard))
 
-    def _fork_intermediate(self, count: int, fds: Sequence[int]) -> child.ChildSpec | None:
+    def _fork_via_intermediate_process(
+        self, count: int, fds: Sequence[int]
+    ) -> child.ChildSpec | None:
         """Have an intermediate process fork the workers, and answer with their pids."""
         pids_read, pids_write = os.pipe()
         intermediate_pid = os.fork()
@@ -181,7 +183,7 @@ class _ZygoteServer:
         with open(pids_read) as pipe:
             pids = [int(word) for word in pipe.read().split()]
         os.waitpid(intermediate_pid, 0)
-        self._answer(ForkAnswer(pids))
+        self._send_answer(ForkAnswer(pids))
         return None
 
     def _fork_workers(self, count: int, fds: Sequence[int], pids_fd: int) -> child.ChildSpec:
@@ -201,21 +203,23 @@ class _ZygoteServer:
         os._exit(0)
 
     def _set_up_worker(self, fds: Sequence[int], index: int) -> child.ChildSpec:
-        """Keep only this worker's descriptors, wait for the agent's signal, and return the spec."""
+        """Prepare a newly forked worker: close the descriptors of the others, wait until the agent
+        lets it begin, and return its spec.
+        """
         offset = index * FDS_PER_WORKER
         spec_fd, *streams = fds[offset : offset + FDS_PER_WORKER]
         begin_fd = fds[-1]
         for fd in set(fds) - {spec_fd, *streams, begin_fd}:
             os.close(fd)
-        self._control.close()
+        self._control_socket.close()
         child.detach_from_zygote(self._agent_pid, streams)
         if not os.read(begin_fd, 1):
             os._exit(1)  # The agent has not learnt our pid, and repeats its request.
         os.close(begin_fd)
         return child.read_spec(spec_fd)._replace(preload=())
 
-    def _answer(self, answer: PreloadAnswer | ForkAnswer) -> None:
-        self._control.sendall(pickle.dumps(answer))
+    def _send_answer(self, answer: PreloadAnswer | ForkAnswer) -> None:
+        self._control_socket.sendall(pickle.dumps(answer))
 
 
 def find_fork_hazard(own_fds: set[int]) -> str | None:
@@ -237,7 +241,7 @@ def find_fork_hazard(own_fds: set[int]) -> str | None:
 
     # Some libraries stop their threads before a fork, as numpy's OpenBLAS does. Only the threads
     # that remain after a trial fork are a hazard.
-    _fork_once()
+    _fork_throwaway_child()
     native_threads = len(os.listdir("/proc/self/task")) - 1
     if native_threads > 0:
         return (
@@ -247,7 +251,7 @@ def find_fork_hazard(own_fds: set[int]) -> str | None:
     return _find_unsafe_descriptor(own_fds)
 
 
-def _fork_once() -> None:
+def _fork_throwaway_child() -> None:
     with warnings.catch_warnings():
         # Python warns of a fork beside native threads, which is just what is being tested.
         warnings.simplefilter("ignore", DeprecationWarning)

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from runtime.worker.node_thread import NodeThread
 
 _CLOSE_TIMEOUT_S = 3.0
-_JOIN_ANYWAY_S = 5.0
+_MAX_JOIN_DELAY_S = 5.0
 """How long after its node's start a script joins, even if it has not defined all its functions."""
 
 
@@ -39,7 +39,7 @@ class JobConnection:
         self._pid = os.getpid()
         self._node_thread: NodeThread | None = None
         self._start_lock = threading.RLock()
-        self._awaited_functions: set[str] = set()
+        self._undefined_rpc_names: set[str] = set()
         """The `@rpc` functions that the script has still to define before it joins the job."""
 
     def start_in_background(self) -> NodeThread:
@@ -58,10 +58,12 @@ class JobConnection:
 
     def expect_functions(self, names: Iterable[str]) -> None:
         """Keep a script from joining the job until it has defined these `@rpc` functions."""
-        self._awaited_functions = set(names)
+        self._undefined_rpc_names = set(names)
 
     def start_for_script(self) -> None:
-        """Start a script's node unless it has one, and join the job as soon as it can be called."""
+        """Start the node of a script unless it has one, and join the job as soon as the script's
+        `@rpc` functions can be called.
+        """
         with self._start_lock:
             if context.get_installed() is not None:
                 return
@@ -69,23 +71,25 @@ class JobConnection:
             node_thread = self.start_in_background()
             node_thread.start(self._spec.start_timeout_s)
             method.set_export_listener(self.export_function)
-            self._join_if_complete()
+            self._join_if_all_functions_defined()
             if not node_thread.node.joined:
                 # A decorator around @rpc may hide a function, and callers must not wait for ever.
-                node_thread.call_soon(node_thread.node.join_later, _JOIN_ANYWAY_S)
+                node_thread.call_soon(node_thread.node.join_later, _MAX_JOIN_DELAY_S)
 
     def export_function(self, function: Callable[..., Any]) -> None:
-        """Export an `@rpc` function that the script has just defined. After the last, join."""
+        """Export an `@rpc` function that the script has just defined. Join the job once the script
+        has defined all of them.
+        """
         if self._node_thread is None or not self._node_thread.is_running:
             self.start_for_script()  # It comes back here for each function defined so far.
             return
         gpu.adopt_main_threads_choice()
         self._node_thread.node.endpoint.export_function(function)
-        self._awaited_functions.discard(function.__name__)
-        self._join_if_complete()
+        self._undefined_rpc_names.discard(function.__name__)
+        self._join_if_all_functions_defined()
 
-    def _join_if_complete(self) -> None:
-        if not self._awaited_functions and self._node_thread is not None:
+    def _join_if_all_functions_defined(self) -> None:
+        if not self._undefined_rpc_names and self._node_thread is not None:
             self._node_thread.run(self._node_thread.node.join())
 
     # -- the end ------------------------------------------------------------------------------

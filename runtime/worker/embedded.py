@@ -36,7 +36,7 @@ from runtime.worker.torchrun_env import ExternalRank, find_external_rank
 _DEFAULT_TIMEOUT_S = 300.0
 _DRAIN_TIMEOUT_S = 60.0
 """How long a rank stays for the items of its queues. No agent can tell it when to go."""
-_OUTSIDE_MESSAGE = (
+_OUTSIDE_OF_JOB_MESSAGE = (
     "runtime.init() joins a job that torchrun, srun or mpirun has started, and this process is in "
     "none: start it with `torchrun --nproc-per-node 2 script.py`, or with "
     "`python -m runtime.launch script.py`"
@@ -44,7 +44,7 @@ _OUTSIDE_MESSAGE = (
 
 
 class _JoinedJob(NamedTuple):
-    """What `init` has set up."""
+    """The objects that `runtime.init` has created when it joined the job."""
 
     settings: InitSettings
     worker: Worker
@@ -64,7 +64,7 @@ class _InitState:
         self.has_left = False
 
 
-_state = _InitState()
+_init_state = _InitState()
 
 
 def init(
@@ -94,13 +94,13 @@ def init(
     """
     settings = InitSettings(timeout, transport, arena, port_range)
     _check_settings(settings)
-    with _state.lock:
-        joined = _state.joined
+    with _init_state.lock:
+        joined = _init_state.joined
         if joined is not None:
             if settings != joined.settings:
                 raise MisuseError(f"runtime.init() was called before, with {joined.settings}")
             return joined.worker
-        if _state.has_left:
+        if _init_state.has_left:
             raise MisuseError("this process has left its job: a rank can join once")
         with suppress(MisuseError):
             return current_worker()
@@ -112,9 +112,9 @@ def init(
         rendezvous = StoreRendezvous(me, timeout)
         set_identity(_form_job(me, settings, rendezvous))
         worker = current_worker()
-        connection = _connect(worker)
-        _state.joined = _JoinedJob(settings, worker, connection, rendezvous, os.getpid())
-        atexit.register(_disconnect, at_exit=True)
+        connection = _connect_to_job(worker)
+        _init_state.joined = _JoinedJob(settings, worker, connection, rendezvous, os.getpid())
+        atexit.register(_disconnect_from_job, at_exit=True)
         return worker
 
 
@@ -123,7 +123,7 @@ def shutdown() -> None:
 
     Without `init`, or called again, it does nothing. A process that ends need not call it.
     """
-    _disconnect(at_exit=False)
+    _disconnect_from_job(at_exit=False)
 
 
 def _check_settings(settings: InitSettings) -> None:
@@ -134,7 +134,9 @@ def _check_settings(settings: InitSettings) -> None:
 
 
 def _identify_rank() -> ExternalRank:
-    """Return which rank this process is. Raises `MisuseError` if it is none."""
+    """Return this process's rank in a torchrun, srun or mpirun job. Raises `MisuseError` outside of
+    one.
+    """
     parent_worker = os.environ.get("RUNTIME_ACTOR")
     if parent_worker:
         raise MisuseError(
@@ -142,7 +144,7 @@ def _identify_rank() -> ExternalRank:
         )
     me = find_external_rank(os.environ)
     if me is None:
-        raise MisuseError(_OUTSIDE_MESSAGE)
+        raise MisuseError(_OUTSIDE_OF_JOB_MESSAGE)
     return me
 
 
@@ -152,7 +154,7 @@ def _identify_rank() -> ExternalRank:
 def _form_job(me: ExternalRank, settings: InitSettings, rendezvous: StoreRendezvous) -> WorkerSpec:
     """Meet the other ranks, wait for the agents of all hosts, and return this worker's spec."""
     keys = generate_keys() if me.local_rank == 0 else None
-    own_record = messages.encode(_build_record(me, keys, rendezvous))
+    own_record = messages.encode(_build_rank_record(me, keys, rendezvous))
     records = messages.decode(rendezvous.gather(own_record), list[RankRecord])
     job = EmbeddedJob(me.run_id, records)
     node_rank, local_rank = job.locate(me.rank)
@@ -168,13 +170,15 @@ def _form_job(me: ExternalRank, settings: InitSettings, rendezvous: StoreRendezv
         for number, leader in enumerate(job.leaders)
     ]
     rendezvous.finish()
-    return _take_spec(locate_spec_file(job_dirs[node_rank], local_rank))
+    return _read_and_delete_spec(locate_spec_file(job_dirs[node_rank], local_rank))
 
 
-def _build_record(
+def _build_rank_record(
     me: ExternalRank, keys: Security | None, rendezvous: StoreRendezvous
 ) -> RankRecord:
-    """Describe this rank to the others. A rank that has `keys` describes its host, too."""
+    """Build the record that describes this rank to the others. With `keys`, it also describes the
+    rank's host.
+    """
     record = RankRecord(
         pid=os.getpid(),
         host=socket.gethostname(),
@@ -192,7 +196,7 @@ def _build_record(
     return record
 
 
-def _take_spec(path: str) -> WorkerSpec:
+def _read_and_delete_spec(path: str) -> WorkerSpec:
     """Read and delete the spec that this host's agent has left, in a folder private to the user."""
     try:
         with open(path, "rb") as file:
@@ -208,7 +212,7 @@ def _take_spec(path: str) -> WorkerSpec:
 # -- connecting and disconnecting -------------------------------------------------------------
 
 
-def _connect(worker: Worker) -> JobConnection:
+def _connect_to_job(worker: Worker) -> JobConnection:
     """Start the worker's node. SIGTERM becomes a request to stop, unless the script handles it."""
     connection = JobConnection(worker._spec, worker._stop_request)
     connection.expect_functions(_find_own_rpc_names())
@@ -231,13 +235,13 @@ def _find_own_rpc_names() -> frozenset[str]:
         return frozenset()
 
 
-def _disconnect(*, at_exit: bool) -> None:
+def _disconnect_from_job(*, at_exit: bool) -> None:
     """Undo `init`. At the exit the job is not told, since the agent sees how this process ends."""
-    with _state.lock:
-        joined = _state.joined
+    with _init_state.lock:
+        joined = _init_state.joined
         if joined is None or joined.pid != os.getpid():
             return
-        _state.has_left = True
+        _init_state.has_left = True
 
         # Python sets `sys.last_value` when an exception has ended the program.
         if at_exit and not hasattr(sys, "last_value"):
@@ -248,7 +252,7 @@ def _disconnect(*, at_exit: bool) -> None:
         joined.connection.close(leave=False)
         if at_exit:
             joined.rendezvous.wait_for_readers()
-        _state.joined = None
+        _init_state.joined = None
 
         # An agent removes its job's folder itself, unless it has been killed.
         spec = joined.worker._spec

@@ -29,20 +29,22 @@ from runtime.processes.watch import ChildWatcher
 from runtime.worker.store_rendezvous import StoreRendezvous
 
 _READY_TIMEOUT_S = 30.0
-_POLL_S = 0.05
-_MASTER_KEY = "control"
+_STORE_POLL_INTERVAL_S = 0.05
+_MASTER_ADDRESS_STORE_KEY = "control"
 """The name under which the first host publishes the address of the control plane."""
 
 
 def start_agent(assignment: Assignment, rendezvous: StoreRendezvous) -> None:
     """Start this host's agent, and publish its job folder, or else why it has not started."""
-    host_key = _make_host_key(assignment.node_rank)
+    host_key = _make_store_key_for_host(assignment.node_rank)
     try:
-        LoopThread(_run_until_ready(assignment, rendezvous), "runtime-init").result()
+        LoopThread(
+            _start_agent_and_wait_until_ready(assignment, rendezvous), "runtime-init"
+        ).result()
     except (OSError, RuntimeFault) as error:
         text = f"the agent of {assignment.host} was not started: {error}"
         if assignment.node_rank == 0:
-            rendezvous.put_error(_MASTER_KEY, text)
+            rendezvous.put_error(_MASTER_ADDRESS_STORE_KEY, text)
         rendezvous.put_error(host_key, text)
         raise
     rendezvous.put(host_key, assignment.job_dir)
@@ -51,15 +53,17 @@ def start_agent(assignment: Assignment, rendezvous: StoreRendezvous) -> None:
 def wait_for_agent(node_rank: int, host: str, rendezvous: StoreRendezvous) -> str:
     """Wait until the agent of a host is ready, and return its job folder."""
     problem = f"the agent of {host} was not there"
-    job_dir: str = rendezvous.get(_make_host_key(node_rank), problem)
+    job_dir: str = rendezvous.get(_make_store_key_for_host(node_rank), problem)
     return job_dir
 
 
-def _make_host_key(node_rank: int) -> str:
+def _make_store_key_for_host(node_rank: int) -> str:
     return f"host/{node_rank}"
 
 
-async def _run_until_ready(assignment: Assignment, rendezvous: StoreRendezvous) -> None:
+async def _start_agent_and_wait_until_ready(
+    assignment: Assignment, rendezvous: StoreRendezvous
+) -> None:
     """Start the agent's process and wait until it is ready. If anything fails, kill it."""
     agent = spawn.start_agent(spawn.ADOPTING_AGENT_CODE)
     exited = asyncio.Event()
@@ -70,7 +74,7 @@ async def _run_until_ready(assignment: Assignment, rendezvous: StoreRendezvous) 
         if assignment.node_rank > 0:
             channel.send_message(FrameKind.COMMAND, await _wait_for_master_address(rendezvous))
         async with asyncio.timeout(_READY_TIMEOUT_S):
-            await _receive_until_ready(channel, rendezvous)
+            await _handle_events_until_ready(channel, rendezvous)
     except BaseException as error:
         watcher.send_signal(signal.SIGKILL)
         await exited.wait()
@@ -84,22 +88,28 @@ async def _run_until_ready(assignment: Assignment, rendezvous: StoreRendezvous) 
 
 
 async def _wait_for_master_address(rendezvous: StoreRendezvous) -> MasterAddressCommand:
-    """Poll the store, which has no notifications, until the first host has published it."""
+    """Wait until the first host has published the master's address, and return it. This polls,
+    since torch's store has no notifications.
+    """
     while True:
-        published = rendezvous.get_nowait(_MASTER_KEY, "the control plane was not there")
+        published = rendezvous.get_nowait(
+            _MASTER_ADDRESS_STORE_KEY, "the control plane was not there"
+        )
         if published is not None:
             return messages.decode(published, MasterAddressCommand)
-        await asyncio.sleep(_POLL_S)
+        await asyncio.sleep(_STORE_POLL_INTERVAL_S)
 
 
-async def _receive_until_ready(channel: Channel, rendezvous: StoreRendezvous) -> None:
+async def _handle_events_until_ready(channel: Channel, rendezvous: StoreRendezvous) -> None:
     """Handle the agent's events until it is ready. The first host's agent says where it listens."""
     while (frame := await channel.receive()) is not None:
         if frame.kind is not FrameKind.EVENT:
             continue
         match frame.decode(AnyEvent):
             case ListeningEvent(peer=peer, address=address):
-                rendezvous.put(_MASTER_KEY, messages.encode(MasterAddressCommand(peer, address)))
+                rendezvous.put(
+                    _MASTER_ADDRESS_STORE_KEY, messages.encode(MasterAddressCommand(peer, address))
+                )
             case RefusedEvent(text=text):
                 raise ConfigError(text)
             case ReadyEvent():

@@ -52,34 +52,34 @@ class RankRecord(Payload):
 
 
 class EmbeddedJob:
-    """All ranks of such a job, grouped by node."""
+    """All ranks of a job that torchrun, srun or mpirun has started, grouped by node."""
 
     def __init__(self, run_id: str, records: list[RankRecord]) -> None:
         """Group `records`, which are by rank. Raises `RendezvousError` for wrong local ranks."""
         self._run_id = run_id
-        self._records = records
-        self.nodes = _group_by_node(records)
+        self._rank_records = records
+        self.nodes = _group_ranks_by_node(records)
         """The ranks of each node, by local rank. The node of rank 0 is the first."""
         self.leaders = [records[ranks[0]] for ranks in self.nodes]
         """The record of each node's first rank, which starts that node's agent."""
-        self._places: dict[int, tuple[int, int]] = {}
+        self._node_and_local_ranks: dict[int, tuple[int, int]] = {}
         for node_rank, ranks in enumerate(self.nodes):
             for local_rank, rank in enumerate(ranks):
-                self._places[rank] = (node_rank, local_rank)
+                self._node_and_local_ranks[rank] = (node_rank, local_rank)
 
     def locate(self, rank: int) -> tuple[int, int]:
         """Return the node rank and the local rank of `rank`."""
-        return self._places[rank]
+        return self._node_and_local_ranks[rank]
 
     def list_actors(self) -> tuple[ActorInfo, ...]:
         """Describe each rank as a worker of an elastic role that runs this script."""
         entry = Entry("script", sys.argv[0] or "-", tuple(sys.argv[1:]))
-        role_sizes = Counter(record.role for record in self._records)
+        role_sizes = Counter(record.role for record in self._rank_records)
         roles = {
             role: RoleSpec(role, "elastic", entry, total=size) for role, size in role_sizes.items()
         }
         actors = []
-        for rank, record in enumerate(self._records):
+        for rank, record in enumerate(self._rank_records):
             node_rank, local_rank = self.locate(rank)
             actor = ActorInfo(
                 format_actor_name(record.role, record.role_rank),
@@ -97,15 +97,15 @@ class EmbeddedJob:
         return tuple(actors)
 
     def build_assignment(self, node_rank: int, settings: InitSettings) -> Assignment:
-        """Build what the agent of one node needs to know, as if it were the only node."""
+        """Build the `Assignment` for one node's agent, without the settings for several hosts."""
         actors = self.list_actors()
         roles = {actor.role: actor.spec for actor in actors if actor.spec}
-        pids = tuple(self._records[rank].pid for rank in self.nodes[node_rank])
+        pids = tuple(self._rank_records[rank].pid for rank in self.nodes[node_rank])
         return Assignment(
             job_id=self._run_id,
             job=JobSpec(self._run_id, roles),
             first_host=self.leaders[0].host,
-            entry=self._describe_for_master(actors) if node_rank == 0 else None,
+            entry=self._describe_job_for_master(actors) if node_rank == 0 else None,
             host=self.leaders[node_rank].host,
             job_dir=choose_job_dir(token_hex(4), os.environ),
             log_dir="",
@@ -120,7 +120,9 @@ class EmbeddedJob:
         )
 
     def add_network(self, assignment: Assignment, keys: Security) -> Assignment:
-        """Add what a job of several hosts needs: where this one listens, and whom it lets in."""
+        """Add to an agent's assignment what a job of several hosts needs: the address at which the
+        agent listens, and the keys of the hosts that it accepts.
+        """
         # The first host listens where the others have reached it. They listen where their route
         # to it begins.
         listen_addresses = [self.leaders[1].store_address]
@@ -137,7 +139,7 @@ class EmbeddedJob:
             security=keys._replace(allowed=allowed_keys),
         )
 
-    def _describe_for_master(self, actors: tuple[ActorInfo, ...]) -> JobSetup:
+    def _describe_job_for_master(self, actors: tuple[ActorInfo, ...]) -> JobSetup:
         """Build what the control plane needs to begin the job."""
         placed: dict[str, list[tuple[int, int]]] = {}
         for actor in sorted(actors, key=lambda actor: actor.rank):
@@ -150,7 +152,7 @@ class EmbeddedJob:
         )
 
 
-def _group_by_node(records: list[RankRecord]) -> list[list[int]]:
+def _group_ranks_by_node(records: list[RankRecord]) -> list[list[int]]:
     """Return the ranks of each node, sorted by local rank."""
     ranks_by_node: dict[str, list[int]] = {}
     for rank, record in enumerate(records):

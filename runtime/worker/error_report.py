@@ -33,9 +33,9 @@ from runtime.job import format_actor_name
 
 logger = logging.getLogger(__name__)
 
-_DISK_TIMEOUT_S = 5.0
+_ERROR_FILE_WRITE_TIMEOUT_S = 5.0
 """How long a worker waits for its error file to be written."""
-_HIDDEN_FILES = (
+_INTERNAL_FRAME_PATH_PREFIXES = (
     program.PACKAGE_FOLDER,
     "<frozen importlib",
     "<frozen runpy",
@@ -46,7 +46,9 @@ _HIDDEN_FILES = (
 
 
 def is_reportable(error: BaseException | None) -> bool:
-    """Return whether Python would print something: for an exception, or `sys.exit("text")`."""
+    """Return whether Python would print `error` at the exit, as it does for an exception or for
+    `sys.exit("text")`.
+    """
     if isinstance(error, SystemExit):
         return not (error.code is None or isinstance(error.code, int))
     return error is not None
@@ -70,7 +72,7 @@ def report_error(
             linked_error.__traceback__ = trim_traceback(linked_error)
         message = "".join(traceback.format_exception_only(error)).strip()
         full_text = "".join(traceback.format_exception(error))
-        _print_uncaught(error)
+        _print_uncaught_error(error)
     if not error_file:
         return
 
@@ -96,7 +98,7 @@ def report_error(
     except ThreadLimitError:
         _write_error_file(error_file, record)
     else:
-        writer.join(_DISK_TIMEOUT_S)
+        writer.join(_ERROR_FILE_WRITE_TIMEOUT_S)
 
 
 def list_blamed_workers(error: BaseException) -> list[str]:
@@ -157,10 +159,10 @@ def trim_traceback(error: BaseException) -> TracebackType | None:
 
 
 def _is_user_code(entry: TracebackType) -> bool:
-    return not entry.tb_frame.f_code.co_filename.startswith(_HIDDEN_FILES)
+    return not entry.tb_frame.f_code.co_filename.startswith(_INTERNAL_FRAME_PATH_PREFIXES)
 
 
-def _print_uncaught(error: BaseException) -> None:
+def _print_uncaught_error(error: BaseException) -> None:
     frames = error.__traceback__
     try:
         sys.excepthook(type(error), error, frames)
@@ -169,7 +171,7 @@ def _print_uncaught(error: BaseException) -> None:
 
 
 def _write_error_file(path: str, record: dict[str, Any]) -> None:
-    """Write the file under another name first, so that the agent never reads half of it."""
+    """Write the worker's error file atomically, so that the agent never reads half of it."""
     temporary_path = f"{path}.{os.getpid()}"
     try:
         os.makedirs(os.path.dirname(path) or ".", exist_ok=True)

@@ -54,7 +54,10 @@ def exit_after_timeout(activity: str, timeout: float | None, exit_code: int) -> 
     def exit_unless_finished() -> None:
         if finished.wait(timeout):
             return
-        text = f"runtime: {activity} did not end within {timeout:g} s; leaving\n{_format_stacks()}"
+        text = (
+            f"runtime: {activity} did not end within {timeout:g} s; leaving\n"
+            f"{_format_thread_stacks()}"
+        )
         os.write(2, text.encode(errors="backslashreplace"))
         exit_now(exit_code)
 
@@ -73,7 +76,7 @@ def exit_now(exit_code: int) -> None:
     os._exit(exit_code)
 
 
-def _format_stacks() -> str:
+def _format_thread_stacks() -> str:
     """Format the user's frames of the threads that keep the program from ending."""
     frames_by_thread = sys._current_frames()
     hidden_files = (PACKAGE_FOLDER, threading.__file__)
@@ -94,7 +97,9 @@ def _format_stacks() -> str:
 
 
 def _finalize_open_writers() -> None:
-    """Run the destructors of open writers, which give a gzip, zip or Parquet file its end."""
+    """Run the destructors of file writers that are still open, so that gzip, zip and Parquet files
+    are completed.
+    """
     all_objects = gc.get_objects()
     all_types = set(map(type, all_objects))
     writer_types = set(filter(_is_writer_type, all_types))
@@ -106,12 +111,12 @@ def _finalize_open_writers() -> None:
 
     # A writer is finalized before the one that it writes to. In a cycle, any order has to do.
     while writers:
-        outermost_ids = writers.keys() - _find_inner_writers(writers)
+        outermost_ids = writers.keys() - _find_wrapped_writer_ids(writers)
         for writer_id in outermost_ids or list(writers):
             _run_destructor(writers.pop(writer_id))
 
 
-def _find_inner_writers(writers: dict[int, Any]) -> set[int]:
+def _find_wrapped_writer_ids(writers: dict[int, Any]) -> set[int]:
     """Return the ids of the objects that one of `writers` may still write to."""
     inner_ids: set[int] = set()
     for writer_id, writer in writers.items():

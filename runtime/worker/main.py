@@ -36,8 +36,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _WRONG_ENTRY_EXIT_CODE = 2
-_STOP_AFTER_CLOSE_S = 2.0
-"""How long after a driver's queue has closed the request to stop may reach another role."""
+_STOP_WAIT_AFTER_QUEUE_CLOSE_S = 2.0
+"""How long a worker that finds a queue closed waits for a request to stop, before it fails."""
 
 
 def main(spec: WorkerSpec) -> int:
@@ -57,7 +57,7 @@ def _extend_import_path(folders: Sequence[str]) -> None:
     sys.path[:] = [*before, *sys.path, *after]
 
 
-def _report_serving(node_thread: NodeThread) -> None:
+def _report_role_only_serves_calls(node_thread: NodeThread) -> None:
     """Tell the master that this worker's role only answers calls."""
     from runtime.control.membership.messages import ReportServing  # Scripts need no msgspec.
 
@@ -65,7 +65,7 @@ def _report_serving(node_thread: NodeThread) -> None:
 
 
 class _WorkerLifecycle:
-    """Loads one worker's entry, runs it, and cleans up after it."""
+    """Loads the script, function or class of a worker, runs it, and cleans up after it."""
 
     def __init__(self, worker: Worker) -> None:
         self._worker = worker
@@ -74,8 +74,8 @@ class _WorkerLifecycle:
         self._is_driver = self._spec.job.roles[self._spec.info.role].driver
         self._pid = os.getpid()
         self._connection = JobConnection(self._spec, self._stop_request)
-        self._handlers = self._connection.handlers
-        self._stages = StageRunner()
+        self._handler_runner = self._connection.handlers
+        self._stage_runner = StageRunner()
         self._is_entry_loaded = False
         """True once the entry is imported and checked. An earlier failure is never restarted."""
         self._reported_error: BaseException | None = None
@@ -86,15 +86,15 @@ class _WorkerLifecycle:
         try:
             self._install_hooks()
             if self._spec.entry.form == "object":
-                self._run_object()
+                self._run_function_or_class()
             else:
                 self._run_script()
         except BaseException as raised:  # noqa: BLE001 - the program ends here, however it does
             error = raised
-        return self._finish(error)
+        return self._clean_up_after_program(error)
 
     def _install_hooks(self) -> None:
-        """Take over signals and `breakpoint()`."""
+        """Install the worker's signal handlers and its hook for `breakpoint()`."""
         self._stop_request.waits_for_agent = not self._is_driver
         self._stop_request.install()
         alarms.warn_off_main_thread()
@@ -107,9 +107,9 @@ class _WorkerLifecycle:
     # -- scripts and modules ------------------------------------------------------------------
 
     def _run_script(self) -> None:
-        """Run a script or a module. Its node starts only if it is needed."""
+        """Run a script or a module. The worker connects to the job only if it needs to."""
         entry = self._spec.entry
-        self._handlers.use_own_thread()
+        self._handler_runner.use_own_thread()
         if entry.form == "script":
             script = scripts.prepare_script(entry)
         else:
@@ -121,18 +121,18 @@ class _WorkerLifecycle:
         context.start_on_first_use(self._connection.start_for_script)
         if not script.has_own_node:
             method.set_export_listener(self._connection.export_function)
-        with rank_setup.prepare_rank(self._spec), self._treat_closed_as_stop():
+        with rank_setup.prepare_rank(self._spec), self._treat_closed_queue_as_stop():
             script.run()
 
     # -- functions and classes ----------------------------------------------------------------
 
-    def _run_object(self) -> None:
-        """Run a function or a class."""
+    def _run_function_or_class(self) -> None:
+        """Run a worker whose entry is a function or a class."""
         spec = self._spec
         # The node starts while the entry's module is imported, which may already use it.
         node_thread = self._connection.start_in_background()
         context.start_on_first_use(lambda: node_thread.start(spec.start_timeout_s))
-        self._stages.prepare()
+        self._stage_runner.prepare()
 
         module, target = objects.load_object(spec.entry)
         is_class = inspect.isclass(target)
@@ -145,16 +145,16 @@ class _WorkerLifecycle:
         node_thread.start(spec.start_timeout_s)
         if is_class and not objects.has_stage(target, "run") and self._is_driver:
             # This driver never returns by itself, so the job must not wait for it.
-            _report_serving(node_thread)
+            _report_role_only_serves_calls(node_thread)
             self._stop_request.waits_for_agent = True
         for function in method.list_rpc_functions(module):
             node_thread.node.endpoint.export_function(function)
 
         with rank_setup.prepare_rank(spec):
             if is_class:
-                self._run_instance(self._stages.construct(target), node_thread)
+                self._run_instance(self._stage_runner.construct(target), node_thread)
             else:
-                self._handlers.use_own_thread()
+                self._handler_runner.use_own_thread()
                 node_thread.run(node_thread.node.join())
                 self._run_main_stage(node_thread, target, *arguments)
 
@@ -168,13 +168,13 @@ class _WorkerLifecycle:
         if method.find_rpc_methods(type(instance)):
             endpoint.export_instance(None, instance)
         if has_run:
-            self._handlers.use_own_thread()
+            self._handler_runner.use_own_thread()
 
         try:
             # Both the constructor and `setup` may choose the GPU that handlers are to use.
-            self._stages.adopt_gpu_and_start_tasks()
+            self._stage_runner.adopt_gpu_and_start_tasks()
             self._run_optional_stage(instance, "setup")
-            self._stages.adopt_gpu_and_start_tasks()
+            self._stage_runner.adopt_gpu_and_start_tasks()
             if not has_run:
                 self._require_something_to_serve(node_thread)
             # Others find this worker only now, so calls wait at their caller during the set-up.
@@ -182,9 +182,9 @@ class _WorkerLifecycle:
             if has_run:
                 self._run_main_stage(node_thread, instance.run)
             else:
-                self._serve(node_thread)
+                self._serve_calls(node_thread)
         except BaseException as error:
-            self._report(error)  # This comes first, since the teardown may hang.
+            self._report_error_once(error)  # This comes first, since the teardown may hang.
             self._tear_down_after_error(instance, error)
             raise
 
@@ -205,23 +205,25 @@ class _WorkerLifecycle:
             )
 
     def _run_main_stage(self, node_thread: NodeThread, stage: Any, *args: Any) -> None:
-        """Run the function or `run`. Afterwards a role that is no driver goes on serving calls."""
-        with self._treat_closed_as_stop():
-            self._stages.run_main_stage(stage, *args)
+        """Run the entry's function, or the `run` method of its class. Afterwards a worker that is
+        not a driver goes on serving calls.
+        """
+        with self._treat_closed_queue_as_stop():
+            self._stage_runner.run_main_stage(stage, *args)
         if not self._is_driver and node_thread.node.endpoint.list_exports():
-            self._serve(node_thread)
+            self._serve_calls(node_thread)
 
-    def _serve(self, node_thread: NodeThread) -> None:
+    def _serve_calls(self, node_thread: NodeThread) -> None:
         """Give the main thread to the handlers until the worker is asked to stop."""
-        self._stop_request.redirect_to(self._handlers.stop)
-        self._handlers.serve(after_each=self._stages.start_tasks)
+        self._stop_request.redirect_to(self._handler_runner.stop)
+        self._handler_runner.serve(after_each=self._stage_runner.start_tasks)
         if not self._stop_request.is_requested:
             message = "this worker cannot serve calls any more: its node failed"
             raise Closed(message) from node_thread.error
 
     def _run_optional_stage(self, instance: Any, name: str) -> None:
         if objects.has_stage(instance, name):
-            self._stages.run(getattr(instance, name))
+            self._stage_runner.run(getattr(instance, name))
 
     def _tear_down_after_error(self, instance: Any, error: BaseException) -> None:
         """Run `teardown`, whose own failure must not hide `error`."""
@@ -235,7 +237,7 @@ class _WorkerLifecycle:
     # -- the end ------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _treat_closed_as_stop(self) -> Iterator[None]:
+    def _treat_closed_queue_as_stop(self) -> Iterator[None]:
         """Turn `Closed` into an orderly stop, if the request to stop follows it at once.
 
         A driver's queues close just before the other roles are asked to stop. A worker that meets
@@ -244,18 +246,18 @@ class _WorkerLifecycle:
         try:
             yield
         except Closed:
-            if not self._is_driver and self._worker.stop_event.wait(_STOP_AFTER_CLOSE_S):
+            if not self._is_driver and self._worker.stop_event.wait(_STOP_WAIT_AFTER_QUEUE_CLOSE_S):
                 raise SystemExit(STOPPED_EXIT_CODE) from None
             raise
 
-    def _finish(self, error: BaseException | None) -> int:
+    def _clean_up_after_program(self, error: BaseException | None) -> int:
         """Clean up after a program that has returned or raised `error`. Return the exit code."""
         self._stop_request.redirect_to(lambda: None)  # A SIGTERM must not interrupt the clean-up.
         if not self._is_entry_loaded and isinstance(error, MisuseError):
             exit_code = _WRONG_ENTRY_EXIT_CODE
         else:
             exit_code = program.convert_error_to_exit_code(error)
-        self._report(error)
+        self._report_error_once(error)
         program.set_exit_code(exit_code)
 
         # After a good end, the program's threads may take as long as they like.
@@ -263,12 +265,12 @@ class _WorkerLifecycle:
         if exit_code or self._stop_request.is_requested:
             timeout = self._compute_grace_s()
         with finalization.exit_after_timeout("what the program left running", timeout, exit_code):
-            finalization.finish_program(self._stages.close)
+            finalization.finish_program(self._stage_runner.close)
 
         background_failure = self._find_background_failure(exit_code)
         if background_failure is not None:
             exit_code = 1
-            self._report(background_failure)
+            self._report_error_once(background_failure)
         if exit_code == 0:
             self._connection.drain()
         self._connection.close(leave=exit_code == 0)
@@ -283,7 +285,7 @@ class _WorkerLifecycle:
             return exit_checks.find_failure()
         return None
 
-    def _report(self, error: BaseException | None) -> None:
+    def _report_error_once(self, error: BaseException | None) -> None:
         """Print `error` and write the error file, unless that has been done for this error."""
         if error is None or error is self._reported_error or not error_report.is_reportable(error):
             return

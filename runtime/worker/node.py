@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 
 _CLOSE_TIMEOUT_S = 2.0
 _LEAVE_TIMEOUT_S = 1.0
-_ONE_HOST_TIMEOUT_S = 3.0
+_FIXED_MASTER_HEARTBEAT_TIMEOUT_S = 3.0
 """The heartbeat timeout that is assumed in a job whose master cannot move to another host."""
 _CLOSED_MESSAGE = "the node of this process has been closed: nobody can be reached any more"
 
@@ -73,7 +73,7 @@ class Node(Service):
         self._transport = transport
         self._own_agent: PeerAddress | None = None
         """The agent that tells where the master has moved, if it can move."""
-        heartbeat_timeout_s = _ONE_HOST_TIMEOUT_S
+        heartbeat_timeout_s = _FIXED_MASTER_HEARTBEAT_TIMEOUT_S
         if identity.home:
             agent_peer, agent_address, heartbeat_timeout_s = identity.home
             self._own_agent = PeerAddress(agent_peer, agent_address)
@@ -168,7 +168,7 @@ class Node(Service):
 
     def join_later(self, seconds: float) -> None:
         """Call `join` after `seconds`. Use this only on the thread of the node's loop."""
-        self.spawn(self._join_after(seconds), "join later")
+        self.spawn(self._join_after_delay(seconds), "join later")
 
     def see_through(self, over: Callable[[], object]) -> None:
         """Call `over` once this process, whose program has returned, is no longer needed.
@@ -176,7 +176,7 @@ class Node(Service):
         That is when the others have fetched what it keeps for them, or have all returned as well.
         Use this only on the thread of the node's loop.
         """
-        self.spawn(self._drain(on_done=over), "drain")
+        self.spawn(self._wait_until_not_needed(on_done=over), "drain")
 
     async def __aenter__(self) -> Self:
         await super().__aenter__()
@@ -187,7 +187,7 @@ class Node(Service):
             raise
         return self
 
-    async def _join_after(self, seconds: float) -> None:
+    async def _join_after_delay(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
         try:
             await self.join()
@@ -196,12 +196,14 @@ class Node(Service):
         except RuntimeFault as error:
             logger.warning("%s could not join its job: %s", self._name, error)
 
-    async def _drain(self, on_done: Callable[[], object]) -> None:
-        """Wait until all is handed over or nobody is left to take it, and then call `on_done`."""
+    async def _wait_until_not_needed(self, on_done: Callable[[], object]) -> None:
+        """Wait until other processes have fetched what this one keeps for them, or none is left to
+        do so. Then call `on_done`.
+        """
         try:
             async with (
                 background(self.control.wait_until_all_returned(), "others") as all_returned,
-                background(self._hand_over(), "hand over") as handed_over,
+                background(self._run_before_leaving_callbacks(), "hand over") as handed_over,
             ):
                 await asyncio.wait({all_returned, handed_over}, return_when=asyncio.FIRST_COMPLETED)
         except RuntimeFault as error:
@@ -209,8 +211,10 @@ class Node(Service):
         finally:
             on_done()
 
-    async def _hand_over(self) -> None:
-        """Run what other parts, such as queues, have registered to be done before leaving."""
+    async def _run_before_leaving_callbacks(self) -> None:
+        """Run the callbacks that must finish before this process leaves the job, such as those of
+        queues that still hold items.
+        """
         assert self._context is not None
         async with asyncio.TaskGroup() as group:
             for work in self._context.before_leaving:

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 _THREAD_NAME = "runtime-peer"
 _START_TIMEOUT_S = 60.0
-_SWITCH_INTERVAL_S = 0.0005
+_GIL_SWITCH_INTERVAL_S = 0.0005
 _DEFAULT_GC_THRESHOLD = 2000 if sys.version_info >= (3, 13) else 700
 """Python's own threshold, which shows that the user has not chosen one."""
 _RAISED_GC_THRESHOLD = 10_000
@@ -43,7 +43,9 @@ _NOT_RUNNING_MESSAGE = "the node of this process is not running"
 
 
 class NodeThread:
-    """A node on its own thread. Any thread may call `start`, any number of times."""
+    """Runs a worker's `Node` on a thread with its own event loop. Any thread may call `start`, any
+    number of times.
+    """
 
     def __init__(
         self,
@@ -119,7 +121,7 @@ class NodeThread:
         if threading.current_thread() is self._thread:
             work.close()
             raise peer_loop.build_refusal("a blocking call", "its async form")
-        future = self._submit(work)
+        future = self._submit_to_loop(work)
         try:
             return peer_loop.wait_or_cancel(future, timeout)
         except TimeoutError:
@@ -163,7 +165,7 @@ class NodeThread:
     def _is_thread_alive(self) -> bool:
         return self._thread is not None and self._thread.is_alive()
 
-    def _submit(self, work: Coroutine[Any, Any, T]) -> futures.SafeFuture[T]:
+    def _submit_to_loop(self, work: Coroutine[Any, Any, T]) -> futures.SafeFuture[T]:
         """Start `work` on the loop. Raises `Closed` if the loop has ended."""
         with self._lock:  # The loop cannot end between the check and the submission.
             if self._loop is not None and self._is_thread_alive():
@@ -224,10 +226,12 @@ class NodeThread:
 
 
 def _tune_interpreter() -> None:
-    """Change two settings of the interpreter whose defaults make calls slow."""
+    """Shorten the GIL's switch interval and raise the garbage collector's threshold, since their
+    defaults make remote calls slow.
+    """
     # A busy main thread keeps the interpreter for a whole interval whenever the loop has something
     # to do. With the default of 5 ms, each call would take that long.
-    sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL_S))
+    sys.setswitchinterval(min(sys.getswitchinterval(), _GIL_SWITCH_INTERVAL_S))
     # A call makes some ten objects that the collector counts. With its default it looks through a
     # thousand outstanding calls again and again, which costs a fifth of their time.
     if gc.get_threshold()[0] == _DEFAULT_GC_THRESHOLD:

@@ -69,9 +69,9 @@ def _import_module(name: str, target: str) -> types.ModuleType:
     try:
         return importlib.import_module(name)
     except ModuleNotFoundError as error:
-        if scripts.is_about_module(error, name):
+        if scripts.is_module_itself_missing(error, name):
             raise MisuseError(
-                f"entry {target!r}: no module named {error.name!r} in {scripts.describe_path()}"
+                f"entry {target!r}: no module named {error.name!r} in {scripts.describe_sys_path()}"
             ) from None
         if (error.name or "").startswith("runtime."):
             hidden_file = scripts.find_other_runtime_package()

@@ -29,7 +29,7 @@ _GPU_BACKEND = "cpu:gloo,cuda:nccl"
 _WARN_AFTER_S = 60.0
 _DESTROY_TIMEOUT_S = 5.0
 
-_has_begun = threading.Event()
+_group_creation_begun = threading.Event()
 """Set while `create` runs, and after it has failed."""
 
 
@@ -39,14 +39,14 @@ def create(rank_name: str, *, on_gpu: bool) -> None:
     With `on_gpu`, NCCL connects on the calling thread's GPU. `rank_name` is for messages. Raises
     `RendezvousError`.
     """
-    if _has_begun.is_set():
+    if _group_creation_begun.is_set():
         raise RendezvousError(
             f"{rank_name} has failed to form the process group before: restart it"
         )
     formation = _GroupFormation(rank_name, on_gpu=on_gpu)
-    _has_begun.set()
+    _group_creation_begun.set()
     formation.run(formation.form)
-    _has_begun.clear()
+    _group_creation_begun.clear()
 
 
 def connect(rank_name: str) -> None:
@@ -56,9 +56,9 @@ def connect(rank_name: str) -> None:
 
 
 def is_member() -> bool:
-    """Return whether this process is in a default group, or on its way into one."""
+    """Return whether this process has a default torch process group, or has begun to create one."""
     is_initialized = getattr(get_imported("torch.distributed"), "is_initialized", None)
-    return _has_begun.is_set() or (is_initialized is not None and bool(is_initialized()))
+    return _group_creation_begun.is_set() or (is_initialized is not None and bool(is_initialized()))
 
 
 def destroy() -> None:
@@ -97,7 +97,9 @@ def check_all_reduce(rank_name: str, device: str, size: int) -> None:
 
 
 class _GroupFormation:
-    """One rank's way into the group. It knows which step it is in, and what to check there."""
+    """Connects one rank to the torch process group. It tracks the current step, so that an error
+    can say what has failed and what to check.
+    """
 
     def __init__(self, rank_name: str, *, on_gpu: bool) -> None:
         self._rank_name = rank_name
@@ -117,9 +119,9 @@ class _GroupFormation:
         """Call `take_steps`, which may hang in C code, on a thread, and wait within the limit."""
         steps = run_on_thread("runtime-process-group", gpu.bind_to_current(take_steps))
         try:
-            self._wait_for(steps)
+            self._wait_for_steps(steps)
         except TimeoutError:
-            raise self._build_error(
+            raise self._build_rendezvous_error(
                 f"after {self._limit_s:g} s ({GROUP_LIMIT_VARIABLE}) it is still {self._step}",
                 timed_out=True,
             ) from None
@@ -127,9 +129,9 @@ class _GroupFormation:
             raise
         except (RuntimeError, ValueError) as error:  # torch's own errors are RuntimeErrors
             reason = str(error).strip().rstrip(".")
-            raise self._build_error(f"it failed while {self._step}: {reason}") from error
+            raise self._build_rendezvous_error(f"it failed while {self._step}: {reason}") from error
 
-    def _wait_for(self, steps: Future[None]) -> None:
+    def _wait_for_steps(self, steps: Future[None]) -> None:
         """Wait for the steps, and warn once if they take long. Raises `TimeoutError`."""
         if self._limit_s <= _WARN_AFTER_S:
             return steps.result(self._limit_s)
@@ -180,7 +182,9 @@ class _GroupFormation:
         )
         check_all_reduce(self._rank_name, "cuda", size=1)
 
-    def _build_error(self, what_happened: str, *, timed_out: bool = False) -> RendezvousError:
+    def _build_rendezvous_error(
+        self, what_happened: str, *, timed_out: bool = False
+    ) -> RendezvousError:
         """Build the error. Its `details` reach `peer-runtime check` through the error file."""
         ranks = os.environ.get("WORLD_SIZE")
         return RendezvousError(

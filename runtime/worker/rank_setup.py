@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_CHECK_TIMEOUT_S = 60.0
+_NODE_CHECK_TIMEOUT_S = 60.0
 _MATMUL_SIZE = 256
 _ALL_REDUCE_SIZE = 1024
 
@@ -52,7 +52,7 @@ def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
             select_gpu(spec)
         yield
         return
-    _set_up(spec)
+    _set_up_gpu_and_group(spec)
     # The group is destroyed only after a good end. When this rank fails, others may be inside a
     # collective, and waiting for them would hide the failure.
     try:
@@ -65,7 +65,9 @@ def prepare_rank(spec: WorkerSpec) -> Iterator[None]:
 
 
 def find_device_type(job: JobSpec) -> Literal["CPU", "GPU"]:
-    """Return what this process computes on: what the job says, else GPUs where there are some."""
+    """Return the type of device that this process computes on: the job's setting if it has one, and
+    else the GPU if there is one.
+    """
     if job.device_type is not None:
         return job.device_type
     torch = get_imported("torch")
@@ -129,7 +131,7 @@ def _warn_of_absent_gpus(spec: WorkerSpec) -> None:
         )
 
 
-def _set_up(spec: WorkerSpec) -> None:
+def _set_up_gpu_and_group(spec: WorkerSpec) -> None:
     """Select the GPU and form the process group, and check each if the node check is on."""
     rank_name = describe_rank(spec.info)
     device = select_gpu(spec)
@@ -185,10 +187,10 @@ def _run_node_check(
 ) -> None:
     """Run `check` within a limit. Raises `error_type` if it hangs, or if torch raises in it."""
     try:
-        run_with_timeout("runtime-node-check", _CHECK_TIMEOUT_S, gpu.bind_to_current(check))
+        run_with_timeout("runtime-node-check", _NODE_CHECK_TIMEOUT_S, gpu.bind_to_current(check))
     except TimeoutError:
         raise error_type(
-            f"node check: {what} took longer than {_CHECK_TIMEOUT_S:g} s in {rank_name}"
+            f"node check: {what} took longer than {_NODE_CHECK_TIMEOUT_S:g} s in {rank_name}"
         ) from None
     except RuntimeFault:
         raise
@@ -197,7 +199,9 @@ def _run_node_check(
 
 
 def check_matmul(rank_name: str, device: str) -> None:
-    """Multiply by a permutation, whose result is exact whatever the hardware's rounding."""
+    """Test a device with a matrix product. One factor is a permutation, so that the result is exact
+    whatever the hardware's rounding.
+    """
     import torch
 
     # The entry's module may have chosen a low precision, so the numbers fit into bfloat16.

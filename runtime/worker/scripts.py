@@ -47,7 +47,7 @@ def prepare_script(entry: Entry) -> CompiledScript:
     # Only a folder or a zip application has an importer.
     importer = pkgutil.get_importer(path)
     if importer:
-        _put_first_on_path(path, always=True)
+        _put_first_on_sys_path(path, always=True)
         main_spec = importer.find_spec("__main__")
         if main_spec is None:
             raise MisuseError(f"cannot run {entry.target!r}: it has no __main__.py")
@@ -60,18 +60,18 @@ def prepare_script(entry: Entry) -> CompiledScript:
         raise MisuseError(
             f"cannot read the script {entry.target!r}: {error.strerror} (looked for {path})"
         ) from None
-    _put_first_on_path(os.path.dirname(os.path.realpath(path)))
+    _put_first_on_sys_path(os.path.dirname(os.path.realpath(path)))
     code = pkgutil.read_code(io.BytesIO(source))  # The file may be a .pyc.
     if code is None:
         code = compile(source, path, "exec", dont_inherit=True)
     main = install_empty_main()
     vars(main).update(__file__=path, __cached__=None, __loader__=SourceFileLoader("__main__", path))
-    return _build_script(code, main, source)
+    return _build_compiled_script(code, main, source)
 
 
 def prepare_module(entry: Entry) -> CompiledScript:
     """Find and compile a module as `python -m` does. Raises `MisuseError` if it is missing."""
-    _put_first_on_path(os.getcwd())
+    _put_first_on_sys_path(os.getcwd())
     sys.argv = ["-m", *entry.args]
     module_spec = _find_module(entry.target)
     is_package = module_spec.submodule_search_locations is not None
@@ -97,16 +97,16 @@ def _find_module(name: str) -> ModuleSpec:
     try:
         module_spec = importlib.util.find_spec(name)
     except ModuleNotFoundError as error:
-        if not is_about_module(error, name):
+        if not is_module_itself_missing(error, name):
             raise
-        raise MisuseError(f"cannot run module {name!r}: {error} in {describe_path()}") from None
+        raise MisuseError(f"cannot run module {name!r}: {error} in {describe_sys_path()}") from None
     except ValueError as error:  # The module is loaded already, and has no spec.
         raise MisuseError(f"cannot run module {name!r}: {error}") from None
     if module_spec is not None and module_spec.loader is not None:
         return module_spec
     if "." in name:
         raise MisuseError(f"cannot run module {name!r}: its package has no such module")
-    raise MisuseError(f"cannot run module {name!r}: no such module in {describe_path()}")
+    raise MisuseError(f"cannot run module {name!r}: no such module in {describe_sys_path()}")
 
 
 def _compile_module(module_spec: ModuleSpec, entry: Entry) -> CompiledScript:
@@ -131,10 +131,12 @@ def _compile_module(module_spec: ModuleSpec, entry: Entry) -> CompiledScript:
     get_data = getattr(module_spec.loader, "get_data", None)
     if get_data and module_spec.has_location:
         source = get_data(module_spec.origin)
-    return _build_script(code, main, source)
+    return _build_compiled_script(code, main, source)
 
 
-def _build_script(code: types.CodeType, main: types.ModuleType, source: bytes) -> CompiledScript:
+def _build_compiled_script(
+    code: types.CodeType, main: types.ModuleType, source: bytes
+) -> CompiledScript:
     return CompiledScript(
         code, main, rpc_names=find_rpc_names(source), has_own_node=b"Node.from_env" in source
     )
@@ -176,12 +178,14 @@ def _is_rpc_decorator(decorator: ast.expr) -> bool:
 # -- the import path --------------------------------------------------------------------------
 
 
-def is_about_module(error: ModuleNotFoundError, name: str) -> bool:
-    """Return whether `name` or a package above it is missing, and not something that it imports."""
+def is_module_itself_missing(error: ModuleNotFoundError, name: str) -> bool:
+    """Return whether `error` says that the module `name` or a parent package is missing, rather
+    than something that the module imports.
+    """
     return error.name is not None and f"{name}.".startswith(f"{error.name}.")
 
 
-def describe_path() -> str:
+def describe_sys_path() -> str:
     """List the folders of `sys.path`, for the message about a module that is missing."""
     return ", ".join(folder or os.getcwd() for folder in sys.path)
 
@@ -197,7 +201,7 @@ def find_other_runtime_package() -> str | None:
     return module_spec.origin
 
 
-def _put_first_on_path(folder: str, *, always: bool = False) -> None:
+def _put_first_on_sys_path(folder: str, *, always: bool = False) -> None:
     """Put the script's folder first on `sys.path`, as Python does unless it was given `-P`."""
     if always or not sys.flags.safe_path:
         sys.path.insert(0, folder)

@@ -24,13 +24,13 @@ from runtime.worker import finalization
 STOPPED_EXIT_CODE = 128 + signal.SIGTERM
 _CTRL_C_EXIT_CODE = 128 + signal.SIGINT
 
-_POLL_S = 0.01
-_RESEND_AFTER_S = 0.05
+_POLL_INTERVAL_S = 0.01
+_RESEND_SIGTERM_AFTER_S = 0.05
 """How long the main thread gets to handle a SIGTERM before it is sent to that thread again."""
-_STUCK_AFTER_S = 0.3
-"""How long the main thread gets in all, before it counts as stuck in C code."""
-_NOTE_TIMEOUT_S = 1.0
-"""How long a worker waits for its agent's note, after a SIGTERM that may be a scheduler's."""
+_MAIN_THREAD_STUCK_AFTER_S = 0.3
+"""How long the main thread may take to handle a SIGTERM before it counts as stuck in C code."""
+_STOP_NOTE_TIMEOUT_S = 1.0
+"""How long a worker waits after a SIGTERM for the file in which its agent explains the stop."""
 
 
 class _CtrlC(SystemExit, KeyboardInterrupt):
@@ -41,7 +41,9 @@ class _CtrlC(SystemExit, KeyboardInterrupt):
 
 
 class _StopNote(NamedTuple):
-    """What the agent has written down about a stop. Both are zero if it has sent no signal."""
+    """The contents of the file in which the agent tells a worker about its stop. Both fields are
+    zero if the agent has sent no signal.
+    """
 
     deadline: float = 0.0
     """The `time.monotonic()` at which the worker is killed."""
@@ -67,32 +69,32 @@ class StopRequest:
         agent asks it to stop, which is after the drivers have returned.
         """
         self._grace_s = grace_s
-        self._note_path = note_path
+        self._stop_note_path = note_path
         self._estimated_deadline: float | None = None
-        self._is_watched = False
+        self._is_watched_by_program = False
         self._has_handler_run = False
         self._has_resent_signal = False
-        self._consulting_agent = threading.Lock()
-        self._redirect: Callable[[], None] | None = None
+        self._stop_note_wait_lock = threading.Lock()
+        self._stop_callback: Callable[[], None] | None = None
 
     @property
     def deadline(self) -> float | None:
         """Return when this process is killed, by the agent's note or else by an estimate."""
         if self._estimated_deadline is None:
             return None
-        return self._read_note().deadline or self._estimated_deadline
+        return self._read_stop_note().deadline or self._estimated_deadline
 
     @property
     def is_from_agent(self) -> bool:
         """Return whether the agent has asked this worker to stop."""
-        return self._read_note().deadline > 0
+        return self._read_stop_note().deadline > 0
 
     def is_for_whole_job(self) -> bool:
         """Return whether the whole job is being stopped, and not only this worker. It may wait."""
         # A scheduler's SIGTERM may reach this worker before it reaches the agent.
-        if self._note_path:
-            _wait_until(lambda: self.is_from_agent, _NOTE_TIMEOUT_S)
-        return self._read_note().job_exit_code != 0
+        if self._stop_note_path:
+            _wait_until(lambda: self.is_from_agent, _STOP_NOTE_TIMEOUT_S)
+        return self._read_stop_note().job_exit_code != 0
 
     def install(self) -> None:
         """Take over SIGTERM. Only the main thread may call this."""
@@ -106,26 +108,32 @@ class StopRequest:
 
     def uninstall(self) -> None:
         """Let SIGTERM end the process again, unless the program has set a handler of its own."""
-        if self._is_installed():
+        if self._is_sigterm_handler_installed():
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.set_wakeup_fd(-1)
 
     def mark_watched(self) -> None:
-        """Note that the program watches for the request. From now on SIGUSR1 is one, too."""
-        if not self._is_watched and _is_main_thread() and self._is_installed():
+        """Record that the program checks for stop requests itself. From now on SIGUSR1 also counts
+        as a request to stop.
+        """
+        if (
+            not self._is_watched_by_program
+            and _is_main_thread()
+            and self._is_sigterm_handler_installed()
+        ):
             self._take_over_sigusr1()
-        self._is_watched = True
+        self._is_watched_by_program = True
 
     def redirect_to(self, callback: Callable[[], None]) -> None:
         """Call `callback` at a request from now on, instead of raising in the main thread.
 
         It is for a main thread that serves calls or is ending, and runs in the signal handler.
         """
-        self._redirect = callback
+        self._stop_callback = callback
         if self.is_requested:
             callback()
 
-    def _is_installed(self) -> bool:
+    def _is_sigterm_handler_installed(self) -> bool:
         return signal.getsignal(signal.SIGTERM) == self._handle_signal
 
     def _take_over_sigusr1(self) -> None:
@@ -136,50 +144,54 @@ class StopRequest:
         if handler is signal.SIG_DFL or is_ignored_outside_slurm:
             signal.signal(signal.SIGUSR1, self._handle_signal)
 
-    def _read_note(self) -> _StopNote:
+    def _read_stop_note(self) -> _StopNote:
         try:
-            deadline, job_exit_code = os.readlink(self._note_path).split()
+            deadline, job_exit_code = os.readlink(self._stop_note_path).split()
         except OSError:
             return _StopNote()
         return _StopNote(float(deadline), int(job_exit_code))
 
     def _is_from_ctrl_c(self) -> bool:
-        return self._read_note().job_exit_code == _CTRL_C_EXIT_CODE
+        return self._read_stop_note().job_exit_code == _CTRL_C_EXIT_CODE
 
     # -- when a signal arrives ----------------------------------------------------------------
 
     def _handle_signal(self, signal_number: int, frame: FrameType | None) -> None:
-        """Record the request, and end a program that does not watch for it."""
-        if signal_number == signal.SIGTERM and self._may_be_too_early():
-            start_new_thread(self._consult_agent, ())
+        """Record the request to stop, and end the program unless it checks for such requests
+        itself.
+        """
+        if signal_number == signal.SIGTERM and self._may_be_scheduler_sigterm():
+            start_new_thread(self._resend_sigterm_unless_agent_objects, ())
             return
         is_first = not self._has_handler_run
         self._has_handler_run = True
-        self._record_request()
-        if self._redirect is not None:
-            self._redirect()
-        elif is_first and not self._is_watched:
+        self._record_stop_request()
+        if self._stop_callback is not None:
+            self._stop_callback()
+        elif is_first and not self._is_watched_by_program:
             # pdb would catch a KeyboardInterrupt, and prompt again.
             if self._is_from_ctrl_c() and not _is_in_pdb(frame):
                 raise _CtrlC(STOPPED_EXIT_CODE)
             raise SystemExit(STOPPED_EXIT_CODE)
 
-    def _may_be_too_early(self) -> bool:
+    def _may_be_scheduler_sigterm(self) -> bool:
         """Return whether a SIGTERM may be a scheduler's, which this worker must outlive."""
         return self.waits_for_agent and not self.is_requested and not self.is_from_agent
 
-    def _consult_agent(self) -> None:
-        """Send the SIGTERM again, to be obeyed, unless the agent says that it will send its own."""
-        if not self._consulting_agent.acquire(blocking=False):
+    def _resend_sigterm_unless_agent_objects(self) -> None:
+        """Wait briefly for the agent to say that it will stop this worker later. If it does not,
+        send SIGTERM to the main thread again, and let it take effect.
+        """
+        if not self._stop_note_wait_lock.acquire(blocking=False):
             return
         try:
-            if not _wait_until(lambda: os.path.lexists(self._note_path), _NOTE_TIMEOUT_S):
+            if not _wait_until(lambda: os.path.lexists(self._stop_note_path), _STOP_NOTE_TIMEOUT_S):
                 self.waits_for_agent = False
                 _send_sigterm_to_main_thread()
         finally:
-            self._consulting_agent.release()
+            self._stop_note_wait_lock.release()
 
-    def _record_request(self) -> None:
+    def _record_stop_request(self) -> None:
         if self.is_requested:
             return
         self.is_requested = True
@@ -198,37 +210,39 @@ class StopRequest:
                 return
             if not signal_numbers:
                 return
-            if signal.SIGTERM in signal_numbers and self._is_installed():
-                if self._may_be_too_early():
-                    self._consult_agent()
+            if signal.SIGTERM in signal_numbers and self._is_sigterm_handler_installed():
+                if self._may_be_scheduler_sigterm():
+                    self._resend_sigterm_unless_agent_objects()
                 else:
-                    self._exit_if_stuck()
+                    self._exit_if_main_thread_stuck()
             elif any(number in signal_numbers for number in spawn.WARNING_SIGNALS):
                 # The program's own handler gets this signal, in place of a SIGTERM.
-                self._record_request()
+                self._record_stop_request()
 
-    def _exit_if_stuck(self) -> None:
-        """End the process if the main thread does not handle a SIGTERM, and nobody watches."""
-        if self._has_resent_signal or self._wait_for_handler(_RESEND_AFTER_S):
+    def _exit_if_main_thread_stuck(self) -> None:
+        """End the process if the main thread does not handle a SIGTERM in time, unless the program
+        checks for stop requests itself.
+        """
+        if self._has_resent_signal or self._wait_for_signal_handler(_RESEND_SIGTERM_AFTER_S):
             return
         # A system call goes on waiting if the signal came just before it, or to another thread.
         self._has_resent_signal = True
         _send_sigterm_to_main_thread()
-        if self._wait_for_handler(_STUCK_AFTER_S - _RESEND_AFTER_S):
+        if self._wait_for_signal_handler(_MAIN_THREAD_STUCK_AFTER_S - _RESEND_SIGTERM_AFTER_S):
             return
 
-        self._record_request()
-        if self._is_watched or self._redirect is not None:
+        self._record_stop_request()
+        if self._is_watched_by_program or self._stop_callback is not None:
             return
         if self._is_from_ctrl_c():
             # A script that saves on KeyboardInterrupt may be in the middle of a long backward pass.
-            if self._wait_for_handler(self._grace_s / 2):
+            if self._wait_for_signal_handler(self._grace_s / 2):
                 return
             with suppress(OSError):
                 os.write(2, b"runtime: stuck in C code; leaving without a KeyboardInterrupt\n")
         finalization.exit_now(STOPPED_EXIT_CODE)
 
-    def _wait_for_handler(self, timeout: float) -> bool:
+    def _wait_for_signal_handler(self, timeout: float) -> bool:
         """Return whether the main thread runs the signal handler within `timeout` seconds."""
         return _wait_until(lambda: self._has_handler_run, timeout)
 
@@ -239,7 +253,7 @@ def _wait_until(condition: Callable[[], bool], timeout: float) -> bool:
     while not condition():
         if time.monotonic() >= deadline:
             return False
-        time.sleep(_POLL_S)
+        time.sleep(_POLL_INTERVAL_S)
     return True
 
 

@@ -19,13 +19,17 @@ if TYPE_CHECKING:
 
 
 class StageRunner:
-    """Runs the stages of one entry. `prepare` must come first."""
+    """Runs the stages of a worker's function or class, such as `setup`, `run` and `teardown`,
+    whether sync or async. Call `prepare` first.
+    """
 
     def __init__(self) -> None:
         self._loop: UserLoop | None = None
 
     def prepare(self) -> None:
-        """Give the main thread the user loop. The entry's module may ask for it when imported."""
+        """Set the event loop for user code as the main thread's loop, since the entry's module may
+        ask for a loop when it is imported.
+        """
         from runtime.calls import user_loop
 
         self._loop = user_loop.adopt_main_thread()

@@ -34,44 +34,44 @@ from runtime.worker.torchrun_env import ExternalRank, StoreLocation
 T = TypeVar("T")
 
 _THREAD_NAME = "runtime-store"
-_FIRST_POLL_S = 0.02
-_SLOWEST_POLL_S = 0.25
+_FIRST_POLL_INTERVAL_S = 0.02
+_MAX_POLL_INTERVAL_S = 0.25
 _PROBE_TIMEOUT_S = 1.0
 _CONNECT_TIMEOUT_S = 20.0
 """It is long because torch looks up the names of addresses, and the resolver may not answer."""
-_LAST_ATTEMPT_S = 3.0
+_MIN_ATTEMPT_TIMEOUT_S = 3.0
 """How long an attempt to connect may take, even when the deadline is near."""
-_EXTRA_WAIT_S = 3.0
+_WAIT_PAST_DEADLINE_S = 3.0
 """How long past a deadline a rank waits: for rank 0 to say who is missing, or for the store."""
-_MAX_LISTED = 16
+_MAX_ITEMS_IN_MESSAGE = 16
 """How many ranks, hosts or ports a message lists."""
-_OTHER_HOSTS_PER_PASS = 4
+_FALLBACK_HOSTS_PER_SEARCH_PASS = 4
 
 
 class StoreRendezvous:
-    """One rank's part in one round. A signal or the timeout ends every wait.
+    """Lets one rank meet the other ranks and exchange values with them through a torch `TCPStore`.
 
-    All its errors are `RendezvousError`.
+    A signal or the timeout ends every wait. All its errors are `RendezvousError`.
     """
 
     def __init__(self, me: ExternalRank, timeout: float) -> None:
         """Serve the store, or wait until rank 0 or torchrun does and connect to it."""
         _import_distributed()  # This may take seconds, which must not count towards the timeout.
-        self._me = me
+        self._own_rank = me
         self._timeout = timeout
         self._deadline = time.monotonic() + timeout
         if me.rank != 0:
-            self._deadline += _EXTRA_WAIT_S
-        self._prefix = f"runtime/{me.run_id}/"
-        self._marker_key = self._prefix + me.launcher
+            self._deadline += _WAIT_PAST_DEADLINE_S
+        self._key_prefix = f"runtime/{me.run_id}/"
+        self._marker_key = self._key_prefix + me.launcher
         """A key that only a store of this very job has."""
-        self._round = ""
+        self._round_token = ""
 
         self.own_address = me.store.hosts[0]
         """This host's address on its route to the store. The rank that serves it has no route."""
         self.store_address = me.store.hosts[0]
         self._is_server = me.rank == 0 and not me.store.is_served
-        self._store = self._serve() if self._is_server else self._connect()
+        self._store = self._serve_store() if self._is_server else self._connect_to_store()
 
     # -- the round ----------------------------------------------------------------------------
 
@@ -79,20 +79,22 @@ class StoreRendezvous:
         """Publish this rank's record, and return the records of all ranks, in their order."""
         token = secrets.token_hex(8)
         own_record = {**own_record, "token": token}
-        self._write(f"rank/{self._me.rank}", json.dumps(own_record))
-        if self._me.rank == 0:
-            self._round = token
-            self._collect_records(own_record)
+        self._write_key(f"rank/{self._own_rank.rank}", json.dumps(own_record))
+        if self._own_rank.rank == 0:
+            self._round_token = token
+            self._collect_rank_records(own_record)
         else:
             problem = "rank 0 has not called runtime.init()"
-            self._round = _poll(lambda: self._read(f"called/{token}", problem))
+            self._round_token = _poll_until_result(
+                lambda: self._read_key(f"called/{token}", problem)
+            )
             self.put(f"here/{token}", "1")
         records: list[dict[str, Any]] = self.get("records", "rank 0 has not gathered all ranks")
         return records
 
     def put(self, name: str, value: Any) -> None:
         """Publish a JSON value to the other ranks of this round."""
-        self._write(f"{self._round}/{name}", json.dumps(value))
+        self._write_key(f"{self._round_token}/{name}", json.dumps(value))
 
     def put_error(self, name: str, text: str, missing: Sequence[str] = ()) -> None:
         """Make the ranks that `get` this name raise `RendezvousError(text, missing)`."""
@@ -100,11 +102,11 @@ class StoreRendezvous:
 
     def get(self, name: str, problem: str) -> Any:
         """Wait for a value and return it. `problem` says what is wrong if nobody puts one."""
-        return _poll(lambda: self.get_nowait(name, problem))
+        return _poll_until_result(lambda: self.get_nowait(name, problem))
 
     def get_nowait(self, name: str, problem: str) -> Any:
         """Return a value as `get` does, or None if it is not there yet."""
-        text = self._read(f"{self._round}/{name}", problem)
+        text = self._read_key(f"{self._round_token}/{name}", problem)
         if text is None:
             return None
         value = json.loads(text)
@@ -114,88 +116,94 @@ class StoreRendezvous:
 
     def finish(self) -> None:
         """Tell the rank that serves the store that this one needs it no longer."""
-        self._add_to_finished(1)
+        self._add_to_finished_rank_count(1)
 
     def wait_for_readers(self) -> None:
         """Wait a few seconds at most for all ranks to `finish`, if the store ends with this one."""
         if not self._is_server:
             return
-        self._deadline = time.monotonic() + _EXTRA_WAIT_S
+        self._deadline = time.monotonic() + _WAIT_PAST_DEADLINE_S
         with suppress(RendezvousError):
-            while self._add_to_finished(0) < self._me.world_size and not self._is_late():
-                time.sleep(_FIRST_POLL_S)
+            while (
+                self._add_to_finished_rank_count(0) < self._own_rank.world_size
+                and not self._is_past_deadline()
+            ):
+                time.sleep(_FIRST_POLL_INTERVAL_S)
 
-    def _add_to_finished(self, count: int) -> int:
+    def _add_to_finished_rank_count(self, count: int) -> int:
         """Add to the number of ranks that have finished, and return the sum."""
-        key = f"{self._prefix}{self._round}/finished"
+        key = f"{self._key_prefix}{self._round_token}/finished"
         total: int = self._call_store(self._store.add, key, count)
         return total
 
     # -- in rank 0 ----------------------------------------------------------------------------
 
-    def _collect_records(self, own_record: dict[str, Any]) -> None:
+    def _collect_rank_records(self, own_record: dict[str, Any]) -> None:
         """Wait until all ranks have confirmed, and publish their records or the missing ranks."""
-        all_ranks = range(self._me.world_size)
+        all_ranks = range(self._own_rank.world_size)
         records = {0: own_record}
         answered_tokens: set[str] = set()
 
         def check_once() -> bool | None:
-            was_late = self._is_late()
-            self._call_store(self._check_missing_ranks, records, answered_tokens)
+            was_late = self._is_past_deadline()
+            self._call_store(self._poll_missing_ranks, records, answered_tokens)
             if was_late or len(records) == len(all_ranks):
                 return True
             return None
 
-        _poll(check_once)
+        _poll_until_result(check_once)
         missing = [rank for rank in all_ranks if rank not in records]
         if missing:
             names = [f"rank {rank}" for rank in missing]
-            self.put_error("records", self._describe_missing(missing), names)
+            self.put_error("records", self._describe_missing_ranks(missing), names)
         else:
             self.put("records", [records[rank] for rank in all_ranks])
 
-    def _check_missing_ranks(
+    def _poll_missing_ranks(
         self, records: dict[int, dict[str, Any]], answered_tokens: set[str]
     ) -> None:
-        """Answer each new token, and add the ranks that have confirmed to `records`."""
-        for rank in range(self._me.world_size):
-            key = f"{self._prefix}rank/{rank}"
+        """Look once for each rank that is not in `records`. Answer the token that it has published,
+        and add its record once it has confirmed that answer.
+        """
+        for rank in range(self._own_rank.world_size):
+            key = f"{self._key_prefix}rank/{rank}"
             if rank in records or not self._store.check([key]):
                 continue
             record = json.loads(self._store.get(key))
             token = record["token"]
             if token not in answered_tokens:
                 answered_tokens.add(token)
-                self._store.set(f"{self._prefix}called/{token}", self._round)
-            if self._store.check([f"{self._prefix}{self._round}/here/{token}"]):
+                self._store.set(f"{self._key_prefix}called/{token}", self._round_token)
+            if self._store.check([f"{self._key_prefix}{self._round_token}/here/{token}"]):
                 records[rank] = record
 
-    def _describe_missing(self, missing: list[int]) -> str:
+    def _describe_missing_ranks(self, missing: list[int]) -> str:
         """Describe which ranks have not come, and where they may be looking instead."""
         if len(missing) == 1:
             subject = f"rank {missing[0]} has"
         else:
-            subject = f"ranks {_join_first(missing)} have"
+            subject = f"ranks {_format_truncated_list(missing)} have"
         text = (
             f"{subject} not called runtime.init() within {self._timeout:g} s "
-            f"(all {self._me.world_size} ranks of {self._me.launcher} job {self._me.run_id} must)"
+            f"(all {self._own_rank.world_size} ranks of {self._own_rank.launcher} "
+            f"job {self._own_rank.run_id} must)"
         )
         if self._is_server:
-            text += _describe_rank_0_host(self._me.store.hosts)
+            text += _describe_rank_0_host(self._own_rank.store.hosts)
         return text
 
     # -- the store ----------------------------------------------------------------------------
 
-    def _is_late(self) -> bool:
+    def _is_past_deadline(self) -> bool:
         return time.monotonic() > self._deadline
 
-    def _write(self, name: str, text: str) -> None:
-        self._call_store(self._store.set, self._prefix + name, text)
+    def _write_key(self, name: str, text: str) -> None:
+        self._call_store(self._store.set, self._key_prefix + name, text)
 
-    def _read(self, name: str, problem: str) -> str | None:
+    def _read_key(self, name: str, problem: str) -> str | None:
         """Return the text of a key, or None. If it is missing after the deadline, raise."""
-        was_late = self._is_late()
-        value = self._call_store(self._get_if_present, self._prefix + name)
+        was_late = self._is_past_deadline()
+        value = self._call_store(self._get_if_present, self._key_prefix + name)
         if value is not None:
             return str(value, "utf-8")
         if was_late:
@@ -206,8 +214,10 @@ class StoreRendezvous:
         return self._store.get(key) if self._store.check([key]) else None
 
     def _call_store(self, function: Callable[..., T], *args: Any) -> T:
-        """Use the store on a thread: torch would wait for ever if its host has lost power."""
-        timeout = max(self._deadline - time.monotonic(), 0.0) + _EXTRA_WAIT_S
+        """Run an operation of the store on a thread, since torch would wait for ever if the store's
+        host has lost power.
+        """
+        timeout = max(self._deadline - time.monotonic(), 0.0) + _WAIT_PAST_DEADLINE_S
         try:
             return run_with_timeout(_THREAD_NAME, timeout, function, *args)
         except (RuntimeError, TimeoutError) as error:
@@ -217,18 +227,18 @@ class StoreRendezvous:
                 f"the store of the job's ranks at {location} was lost: {reason}"
             ) from error
 
-    def _attempt(self, function: Callable[..., T], *args: Any) -> T:
+    def _run_opening_step(self, function: Callable[..., T], *args: Any) -> T:
         """Take one step of opening the store. Raises `TimeoutError` if it hangs."""
-        time_left = max(self._deadline - time.monotonic(), _LAST_ATTEMPT_S)
+        time_left = max(self._deadline - time.monotonic(), _MIN_ATTEMPT_TIMEOUT_S)
         timeout = min(time_left, 2 * _CONNECT_TIMEOUT_S)
         return run_with_timeout(_THREAD_NAME, timeout, function, *args)
 
-    def _serve(self) -> Any:
+    def _serve_store(self) -> Any:
         """Serve the store at the first port that is free, and return it."""
         problem = ""
-        for port in self._me.store.ports:
+        for port in self._own_rank.store.ports:
             try:
-                return self._attempt(_open_server, port, self._marker_key)
+                return self._run_opening_step(_open_store_server, port, self._marker_key)
             except RuntimeError as error:
                 problem = str(error).partition("\n")[0]
             except TimeoutError:
@@ -236,27 +246,30 @@ class StoreRendezvous:
                 break
         raise RendezvousError(f"rank 0 cannot serve a store for the job's ranks: {problem}")
 
-    def _connect(self) -> Any:
+    def _connect_to_store(self) -> Any:
         """Return a client of the first store that belongs to this job."""
-        location = self._me.store
+        location = self._own_rank.store
         problem = ""
-        for host, port in _iterate_candidates(location):
-            if problem and self._is_late():
+        for host, port in _iterate_store_addresses(location):
+            if problem and self._is_past_deadline():
                 break
             try:
-                self.own_address, self.store_address = self._attempt(_probe_route, host, port)
+                self.own_address, self.store_address = self._run_opening_step(
+                    _probe_route, host, port
+                )
             except (OSError, UnicodeError) as error:
                 problem = str(error) or "the name server does not answer"
                 continue
             problem = "what answers there is no store of this job"
             with suppress(RuntimeError, TimeoutError):
-                store = self._attempt(_open_store, self.store_address, port)
-                if location.is_served or self._attempt(store.check, [self._marker_key]):
+                store = self._run_opening_step(_open_store, self.store_address, port)
+                if location.is_served or self._run_opening_step(store.check, [self._marker_key]):
                     return store
         server = "torchrun" if location.is_served else "rank 0"
         raise RendezvousError(
-            f"{server} does not serve a store at {_join_first(location.hosts)}, "
-            f"port {_join_first(location.ports)}, within {self._timeout:g} s: {problem}. "
+            f"{server} does not serve a store at {_format_truncated_list(location.hosts)}, "
+            f"port {_format_truncated_list(location.ports)}, "
+            f"within {self._timeout:g} s: {problem}. "
             "If it is on another host, set MASTER_ADDR to that host"
         )
 
@@ -266,19 +279,19 @@ def _import_distributed() -> Any:
     return importlib.import_module("torch.distributed")
 
 
-def _poll(check: Callable[[], T | None]) -> T:
+def _poll_until_result(check: Callable[[], T | None]) -> T:
     """Call `check` until it returns something other than None, and return that.
 
     torch's own waits would handle no signals, and would write to stderr at each timeout.
     """
-    pause_s = _FIRST_POLL_S
+    pause_s = _FIRST_POLL_INTERVAL_S
     while (result := check()) is None:
         time.sleep(pause_s)
-        pause_s = min(_SLOWEST_POLL_S, pause_s * 1.2)
+        pause_s = min(_MAX_POLL_INTERVAL_S, pause_s * 1.2)
     return result
 
 
-def _iterate_candidates(location: StoreLocation) -> Iterator[tuple[str, int]]:
+def _iterate_store_addresses(location: StoreLocation) -> Iterator[tuple[str, int]]:
     """Yield the hosts and ports to try, without end.
 
     Each pass has the first host, which is the likeliest, and only a few of the others, because
@@ -286,17 +299,17 @@ def _iterate_candidates(location: StoreLocation) -> Iterator[tuple[str, int]]:
     """
     first_host, *other_hosts = location.hosts
     rotation = cycle(other_hosts)
-    others_per_pass = min(len(other_hosts), _OTHER_HOSTS_PER_PASS)
+    others_per_pass = min(len(other_hosts), _FALLBACK_HOSTS_PER_SEARCH_PASS)
     while True:
         hosts = [first_host, *islice(rotation, others_per_pass)]
         # Hosts change faster than ports, so one that never answers delays the others only once.
         for port, host in product(location.ports, hosts):
             yield host, port
-        time.sleep(_SLOWEST_POLL_S)
+        time.sleep(_MAX_POLL_INTERVAL_S)
 
 
 def _probe_route(host: str, port: int) -> tuple[str, str]:
-    """Connect once, and return our address and the other end's.
+    """Open a test connection, and return its local and its remote address.
 
     Unlike torch, this fails at once and without output where nobody listens yet.
     """
@@ -310,7 +323,7 @@ def _open_store(host: str, port: int, **options: bool) -> Any:
     return distributed.TCPStore(host, port, timeout=timeout, wait_for_workers=False, **options)
 
 
-def _open_server(port: int, marker_key: str) -> Any:
+def _open_store_server(port: int, marker_key: str) -> Any:
     """Serve a store on all addresses, which the script's own `init_process_group` can share."""
     # torch uses the host only to connect to itself, and would try a wrong MASTER_ADDR for minutes.
     store = _open_store("localhost", port, is_master=True, multi_tenant=True)
@@ -324,7 +337,9 @@ def _describe_rank_0_host(hosts: Sequence[str]) -> str:
     A foreign address is not refused at the start, since it may be forwarded to this host.
     """
     own_name = socket.gethostname()
-    text = f". Rank 0 is on {own_name}, and the others look for it at {_join_first(hosts)}"
+    text = (
+        f". Rank 0 is on {own_name}, and the others look for it at {_format_truncated_list(hosts)}"
+    )
     with suppress(TimeoutError):
         if not run_with_timeout(_THREAD_NAME, _PROBE_TIMEOUT_S, any, map(_is_this_host, hosts)):
             text += f", which is not this host: set MASTER_ADDR={own_name}"
@@ -341,9 +356,9 @@ def _is_this_host(host: str) -> bool:
     return False
 
 
-def _join_first(items: Sequence[object]) -> str:
+def _format_truncated_list(items: Sequence[object]) -> str:
     """Join the first items with commas, for a message."""
-    text = ", ".join(map(str, items[:_MAX_LISTED]))
-    if len(items) > _MAX_LISTED:
+    text = ", ".join(map(str, items[:_MAX_ITEMS_IN_MESSAGE]))
+    if len(items) > _MAX_ITEMS_IN_MESSAGE:
         text += ", ..."
     return text

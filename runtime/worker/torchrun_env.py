@@ -18,9 +18,10 @@ from runtime.base.ranks import read_env_int
 from runtime.errors import ConfigError, MisuseError
 from runtime.plan.hosts import parse_hosts
 
-_DERIVED_PORTS = range(20_000, 30_000)
-"""These lie below the ports that the kernel gives to outgoing connections."""
-_PORTS_TO_TRY = 8
+_DEFAULT_STORE_PORT_RANGE = range(20_000, 30_000)
+"""The ports for the store if MASTER_PORT is not set. They lie below the kernel's ephemeral ports.
+"""
+_STORE_PORT_ATTEMPTS = 8
 """How many neighbouring ports a job tries, in case another program has the first."""
 
 
@@ -59,19 +60,19 @@ def find_external_rank(env: Mapping[str, str]) -> ExternalRank | None:
     have no way to find each other.
     """
     if "TORCHELASTIC_RUN_ID" in env:
-        return _read_torchrun(env)
+        return _read_torchrun_env(env)
     # This comes before Slurm, since mpirun starts its daemons with srun.
     if "OMPI_COMM_WORLD_RANK" in env:
-        return _read_mpirun(env)
+        return _read_mpirun_env(env)
     # From Slurm 26.11 on a batch script has a step id too, but a negative one. It has no
     # SLURM_STEP_NUM_TASKS of its own, but inherits that of a step in which `sbatch` was run.
     is_in_step = env.get("SLURM_STEP_ID", "").isdecimal() and "SLURM_STEP_NUM_TASKS" in env
     if is_in_step and "SLURM_PROCID" in env:
-        return _read_srun(env)
+        return _read_srun_env(env)
     return None
 
 
-def _read_torchrun(env: Mapping[str, str]) -> ExternalRank:
+def _read_torchrun_env(env: Mapping[str, str]) -> ExternalRank:
     """Read the variables that torchrun sets."""
     if not env.get("MASTER_ADDR"):
         raise ConfigError("MASTER_ADDR is not set in the environment, which torchrun does")
@@ -94,14 +95,14 @@ def _read_torchrun(env: Mapping[str, str]) -> ExternalRank:
     )
 
 
-def _read_srun(env: Mapping[str, str]) -> ExternalRank:
+def _read_srun_env(env: Mapping[str, str]) -> ExternalRank:
     """Read the variables that srun sets."""
     job_id = env.get("SLURM_JOB_ID") or env.get("SLURM_JOBID", "")
     run_id = f"{job_id}.{env['SLURM_STEP_ID']}"
     rank = read_env_int(env, "SLURM_PROCID")
     world_size = read_env_int(env, "SLURM_STEP_NUM_TASKS")
     hosts = _read_master_addr(env) or _list_slurm_nodes(env)
-    store = StoreLocation(hosts, _choose_ports(env, f"slurm {run_id}"))
+    store = StoreLocation(hosts, _choose_store_ports(env, f"slurm {run_id}"))
     return ExternalRank(
         launcher="srun",
         run_id=run_id,
@@ -114,7 +115,7 @@ def _read_srun(env: Mapping[str, str]) -> ExternalRank:
     )
 
 
-def _read_mpirun(env: Mapping[str, str]) -> ExternalRank:
+def _read_mpirun_env(env: Mapping[str, str]) -> ExternalRank:
     """Read the variables that Open MPI's mpirun sets."""
     rank = read_env_int(env, "OMPI_COMM_WORLD_RANK")
     world_size = read_env_int(env, "OMPI_COMM_WORLD_SIZE")
@@ -127,7 +128,7 @@ def _read_mpirun(env: Mapping[str, str]) -> ExternalRank:
         world_size=world_size,
         local_rank=read_env_int(env, "OMPI_COMM_WORLD_LOCAL_RANK"),
         role_rank=rank,
-        store=StoreLocation(hosts, _choose_ports(env, f"mpirun {run_id}")),
+        store=StoreLocation(hosts, _choose_store_ports(env, f"mpirun {run_id}")),
     )
 
 
@@ -172,7 +173,7 @@ def _list_slurm_nodes(env: Mapping[str, str]) -> tuple[str, ...]:
     return tuple(host.name for host in parse_hosts(nodes, "SLURM_STEP_NODELIST"))
 
 
-def _choose_ports(env: Mapping[str, str], job_name: str) -> tuple[int, ...]:
+def _choose_store_ports(env: Mapping[str, str], job_name: str) -> tuple[int, ...]:
     """Return MASTER_PORT if it is set, or else a few ports that follow from `job_name`."""
     if env.get("MASTER_PORT"):
         port = read_env_int(env, "MASTER_PORT")
@@ -180,5 +181,7 @@ def _choose_ports(env: Mapping[str, str], job_name: str) -> tuple[int, ...]:
             raise ConfigError(f"MASTER_PORT={port} in the environment: must be from 1 to 65535")
         return (port,)
     first = crc32(job_name.encode())
-    indices = range(first, first + _PORTS_TO_TRY)
-    return tuple(_DERIVED_PORTS[index % len(_DERIVED_PORTS)] for index in indices)
+    indices = range(first, first + _STORE_PORT_ATTEMPTS)
+    return tuple(
+        _DEFAULT_STORE_PORT_RANGE[index % len(_DEFAULT_STORE_PORT_RANGE)] for index in indices
+    )

@@ -78,7 +78,7 @@ def test_what_an_earlier_round_has_left_in_the_store_is_never_read(served: Serve
 def test_ranks_that_rank_0_does_not_call_say_so(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runtime.worker.store_rendezvous._EXTRA_WAIT_S", 0.2)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._WAIT_PAST_DEADLINE_S", 0.2)
     place = StoreLocation((HOST,), (served.port,), is_served=True)
     (said,) = meet(place, {1: "b"}, timeout=0.3)
     assert said == "rank 0 has not called runtime.init() within 0.3 s"
@@ -99,7 +99,7 @@ def test_a_port_that_another_job_has_is_passed_over(served: Served) -> None:
 def test_where_no_port_is_left_rank_0_names_it(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("runtime.worker.store_rendezvous._EXTRA_WAIT_S", 0.2)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._WAIT_PAST_DEADLINE_S", 0.2)
     zero, one = meet(StoreLocation((HOST,), (served.port,)), {0: "a", 1: "b"}, timeout=0.3)
     assert "rank 0 cannot serve a store" in zero
     assert str(served.port) in zero
@@ -123,7 +123,7 @@ def test_rank_0_says_when_the_others_look_for_it_on_another_host(
 def test_a_name_server_that_hangs_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
     over = threading.Event()
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: over.wait() and [])
-    monkeypatch.setattr("runtime.worker.store_rendezvous._LAST_ATTEMPT_S", 0.1)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._MIN_ATTEMPT_TIMEOUT_S", 0.1)
     (said,) = meet(StoreLocation((HOST,), (1,), is_served=True), {0: "a"}, timeout=0.1)
     over.set()
     assert "the name server does not answer" in said
@@ -172,7 +172,7 @@ def test_a_store_that_says_nothing_any_more_is_given_up(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a power loss: torch itself would wait for ever."""
-    monkeypatch.setattr("runtime.worker.store_rendezvous._EXTRA_WAIT_S", 0.1)
+    monkeypatch.setattr("runtime.worker.store_rendezvous._WAIT_PAST_DEADLINE_S", 0.1)
     rendezvous = StoreRendezvous(
         outer(1, StoreLocation((HOST,), (served.port,), is_served=True)), 0.3
     )

@@ -222,7 +222,7 @@ async def test_only_who_gives_the_right_answer_is_taken_for_the_host() -> None:
             ("scope", "fe80::1%nosuch0", 1, secret),
         ]
         trials = {
-            host: await probe._connect("", to, ConnectCommand({to: at}, [], key, 2.0))
+            host: await probe._try_connection("", to, ConnectCommand({to: at}, [], key, 2.0))
             for host, to, at, key in targets
         }
         other.close()

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from runtime.agent.applicants import Applicant, find_refusal, name_program
+from runtime.agent.applicants import Applicant, derive_program_name, find_reason_to_refuse
 from runtime.job import Entry
 
 FIRST = Applicant("node1", 1000, "ada", {"default": "train"})
@@ -21,7 +21,7 @@ NODE = replace(FIRST, host="node2")
     ],
 )
 def test_a_program_is_the_same_whatever_its_path_and_arguments(entry):
-    assert name_program(entry) == "train"
+    assert derive_program_name(entry) == "train"
 
 
 @pytest.mark.parametrize(
@@ -35,7 +35,7 @@ def test_a_program_is_the_same_whatever_its_path_and_arguments(entry):
     ],
 )
 def test_a_node_of_the_same_user_that_means_the_job_is_let_in(node):
-    assert find_refusal(node, FIRST, has_key=False) == ""
+    assert find_reason_to_refuse(node, FIRST, has_key=False) == ""
 
 
 @pytest.mark.parametrize(
@@ -48,5 +48,5 @@ def test_a_node_of_the_same_user_that_means_the_job_is_let_in(node):
     ],
 )
 def test_another_user_or_program_needs_the_key(node, words):
-    assert words in find_refusal(node, FIRST, has_key=False)
-    assert find_refusal(node, FIRST, has_key=True) == ""
+    assert words in find_reason_to_refuse(node, FIRST, has_key=False)
+    assert find_reason_to_refuse(node, FIRST, has_key=True) == ""

@@ -31,6 +31,6 @@ async def test_the_lease_is_renewed_when_no_thread_can_be_started(tmp_path, monk
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
         with pytest.raises(asyncio.CancelledError):
-            await process._keep_lease(OneHeartbeat(42.0), str(tmp_path))
+            await process._keep_renewing_lease(OneHeartbeat(42.0), str(tmp_path))
 
     assert renewals == [(lease.locate(str(tmp_path)), 42.0)]

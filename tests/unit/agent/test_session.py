@@ -178,8 +178,8 @@ async def test_what_a_host_adds_to_its_failure_is_with_the_first_agent_at_the_en
         await job.exits(1, code=3, signal=0, cause="exit 3")
         for rank in (0, 2):
             await job.exits(rank, code=0, signal=15, cause="SIGTERM")
-        await job.followers[1].share_end(job.supervisors[1].ended.result())
-        end = await job.first.share_end(job.supervisors[0].ended.result())
+        await job.followers[1].exchange_final_reports(job.supervisors[1].ended.result())
+        end = await job.first.exchange_final_reports(job.supervisors[0].ended.result())
         added = [(f.name, f.code, f.log_dir) for f in list_failures(end)]
         assert added == [("w-1", 3, "/on/host/1")]
 

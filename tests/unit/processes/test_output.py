@@ -59,7 +59,7 @@ def test_a_bar_that_never_ends_does_not_grow() -> None:
     tested = lines()
     for step in range(10_000):
         tested.feed(b"\r%06d of many" % step)
-    assert len(tested._partial) < 100
+    assert len(tested._unfinished_line) < 100
 
 
 def test_a_bar_without_newline_ends_with_its_last_state() -> None:

@@ -23,8 +23,8 @@ def test_a_zygote_sees_what_its_workers_have_in_common_but_not_who_they_are() ->
 
 def test_variables_that_every_worker_follows_itself_do_not_part_zygotes() -> None:
     env = {"PYTHONUNBUFFERED": "1", "PYTHONPATH": "x", "OMP_NUM_THREADS": "2", "HOME": "/"}
-    assert starter._select_variables(env, tunables.READ_AT_START) == (("PYTHONPATH", "x"),)
-    found = dict(starter._select_variables(env, starter._READ_AT_IMPORT))
+    assert starter._select_env_vars(env, tunables.READ_AT_START) == (("PYTHONPATH", "x"),)
+    found = dict(starter._select_env_vars(env, starter._ENV_PREFIXES_READ_AT_IMPORT))
     assert found == {"PYTHONPATH": "x", "OMP_NUM_THREADS": "2"}
 
 

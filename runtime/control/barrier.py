@@ -26,7 +26,7 @@ from runtime.control.state_machine import (
 from runtime.errors import BarrierBroken, MisuseError, join_names
 
 EVERYBODY = "*"
-"""The scope that holds every actor of the job."""
+"""The scope of a barrier at which every actor of the job must arrive, whatever its role."""
 _LIVE_STATES = ("starting", "running")
 """The states in which a member has a process that can arrive."""
 
@@ -69,21 +69,21 @@ class Barrier(StateMachine):
     listens_to = (MemberChanged,)
 
     def __init__(self, visitors: str = "") -> None:
-        self._visitors = visitors
+        self._attached_role = visitors
         self._members: dict[str, MemberChanged] = {}
         """The latest event about each actor."""
         self._members_by_scope: dict[str, dict[str, MemberChanged]] = {}
-        self._gone_by_scope: dict[str, set[str]] = {}
+        self._gone_members_by_scope: dict[str, set[str]] = {}
         """The members that are gone for good, so that an arrival need not look at all members."""
         self._actor_by_peer: dict[str, str] = {}
         """The actor of each live process."""
         self._arrivals: dict[_BarrierId, _Arrivals] = {}
-        self._waiting: dict[CallId, tuple[_BarrierId, str]] = {}
+        self._arrival_by_call: dict[CallId, tuple[_BarrierId, str]] = {}
         """The barrier and the actor of each waiting request."""
-        self._completed_count = 0
+        self._completed_barrier_count = 0
 
     def handle(self, request: ArriveAtBarrier, call: CallId, now: float) -> list[Effect]:
-        """Record an arrival, and release everybody if it is the last."""
+        """Record a caller's arrival at a barrier, and release all callers if it is the last."""
         actor = self._actor_by_peer.get(call.client)
         if actor is None:
             raise MisuseError(
@@ -100,7 +100,7 @@ class Barrier(StateMachine):
         return self._release_if_complete(barrier)
 
     def handle_event(self, event: MemberChanged, now: float) -> list[Effect]:
-        """Update a member, and complete or break the barriers that its change decides."""
+        """Record a member's new state, and release or fail the barriers that waited for it."""
         previous = self._members.get(event.name)
         if previous is not None and previous.peer:
             has_ended = previous.peer != event.peer or event.state not in _LIVE_STATES
@@ -112,27 +112,27 @@ class Barrier(StateMachine):
             return self._remove_member(event)
         self._record_member(event)
         if event.gone:
-            return self._break_barriers_of(event.role)
+            return self._break_barriers_of_role(event.role)
         return []
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
         """Withdraw the arrival of a caller that has given up."""
-        self._withdraw(call)
+        self._withdraw_arrival(call)
         return []
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Withdraw the arrivals of a lost process."""
-        calls = [call for call in self._waiting if call.client == peer]
+        calls = [call for call in self._arrival_by_call if call.client == peer]
         for call in calls:
-            self._withdraw(call)
+            self._withdraw_arrival(call)
         return []
 
     def explain_wait(self, call: CallId) -> str | None:
         """Name the members that a caller waits for."""
-        if call not in self._waiting:
+        if call not in self._arrival_by_call:
             return None
-        barrier, _ = self._waiting[call]
-        members = self._get_members(barrier.scope)
+        barrier, _ = self._arrival_by_call[call]
+        members = self._get_members_of_scope(barrier.scope)
         arrivals = self._arrivals[barrier]
         missing = [
             _describe_member(member) for name, member in members.items() if name not in arrivals
@@ -147,31 +147,31 @@ class Barrier(StateMachine):
         return {
             "members": encode(list(self._members.values())),
             "arrived": encode(list(self._arrivals.items())),
-            "completed": self._completed_count,
+            "completed": self._completed_barrier_count,
         }
 
     def load(self, state: dict[str, Any]) -> None:
         """Replace the members and the arrivals by those that `dump` has returned."""
         self._members = {}
         self._members_by_scope = {}
-        self._gone_by_scope = {}
+        self._gone_members_by_scope = {}
         self._actor_by_peer = {}
         for member in decode(state["members"], list[MemberChanged]):
             self._record_member(member)
 
         self._arrivals = {}
-        self._waiting = {}
+        self._arrival_by_call = {}
         for barrier, arrivals in decode(state["arrived"], list[tuple[_BarrierId, _Arrivals]]):
             for actor, calls in arrivals.items():
                 for call in calls:
                     self._add_arrival(barrier, actor, call)
-        self._completed_count = state["completed"]
+        self._completed_barrier_count = state["completed"]
 
     # -- arrivals ---------------------------------------------------------------------------------
 
     def _check_is_member(self, actor: str, barrier: _BarrierId) -> None:
         """Raise `MisuseError` unless the barrier's scope exists and includes the actor."""
-        members = self._get_members(barrier.scope)
+        members = self._get_members_of_scope(barrier.scope)
         if not members:
             roles = sorted({member.role for member in self._members.values()})
             raise MisuseError(
@@ -188,13 +188,13 @@ class Barrier(StateMachine):
         calls = self._arrivals.setdefault(barrier, {}).setdefault(actor, [])
         if call not in calls:
             calls.append(call)
-        self._waiting[call] = (barrier, actor)
+        self._arrival_by_call[call] = (barrier, actor)
 
-    def _withdraw(self, call: CallId) -> None:
-        """Forget a waiting request, and with the actor's last one its arrival."""
-        if call not in self._waiting:
+    def _withdraw_arrival(self, call: CallId) -> None:
+        """Forget a waiting request. An actor with no request left no longer counts as arrived."""
+        if call not in self._arrival_by_call:
             return
-        barrier, actor = self._waiting.pop(call)
+        barrier, actor = self._arrival_by_call.pop(call)
         arrivals = self._arrivals[barrier]
         arrivals[actor].remove(call)
         if not arrivals[actor]:
@@ -205,14 +205,16 @@ class Barrier(StateMachine):
     # -- completing and breaking ------------------------------------------------------------------
 
     def _release_if_complete(self, barrier: _BarrierId) -> list[Effect]:
-        if len(self._arrivals[barrier]) < len(self._get_members(barrier.scope)):
+        if len(self._arrivals[barrier]) < len(self._get_members_of_scope(barrier.scope)):
             return []
-        self._completed_count += 1
-        passed = BarrierPassed(self._completed_count)
+        self._completed_barrier_count += 1
+        passed = BarrierPassed(self._completed_barrier_count)
         return [Reply(call, passed) for call in self._forget_barrier(barrier)]
 
-    def _break_barriers_of(self, role: str) -> list[Effect]:
-        """Fail the requests at the barriers that miss a member of `role` for good."""
+    def _break_barriers_of_role(self, role: str) -> list[Effect]:
+        """Fail the waiting requests at each barrier that needs a member of `role` which will never
+        come back.
+        """
         effects: list[Effect] = []
         affected = [barrier for barrier in self._arrivals if barrier.scope in (role, EVERYBODY)]
         for barrier in affected:
@@ -228,14 +230,16 @@ class Barrier(StateMachine):
         for calls_of_actor in self._arrivals.pop(barrier).values():
             calls += calls_of_actor
         for call in calls:
-            del self._waiting[call]
+            del self._arrival_by_call[call]
         return calls
 
     def _build_error_if_broken(self, barrier: _BarrierId) -> BarrierBroken | None:
         """Return the error of a barrier that can no longer complete, or else None."""
-        if not self._gone_by_scope[barrier.scope]:
+        if not self._gone_members_by_scope[barrier.scope]:
             return None
-        gone = [member for member in self._get_members(barrier.scope).values() if member.gone]
+        gone = [
+            member for member in self._get_members_of_scope(barrier.scope).values() if member.gone
+        ]
         causes = [f"{member.name} ({member.cause or 'ended'})" for member in gone]
         return BarrierBroken(
             f"{_describe_barrier(barrier)} cannot complete: gone for good: {join_names(causes)}",
@@ -245,20 +249,20 @@ class Barrier(StateMachine):
 
     # -- members ----------------------------------------------------------------------------------
 
-    def _get_members(self, scope: str) -> dict[str, MemberChanged]:
+    def _get_members_of_scope(self, scope: str) -> dict[str, MemberChanged]:
         return self._members_by_scope.get(scope, {})
 
     def _record_member(self, member: MemberChanged) -> None:
-        """Enter a member's new state in all tables."""
+        """Store a member's new state in the tables by name, by scope and by process."""
         self._members[member.name] = member
         if member.state in _LIVE_STATES:
             self._actor_by_peer[member.peer] = member.name
         scopes = [member.role]
-        if member.role != self._visitors:
+        if member.role != self._attached_role:
             scopes.append(EVERYBODY)
         for scope in scopes:
             self._members_by_scope.setdefault(scope, {})[member.name] = member
-            gone = self._gone_by_scope.setdefault(scope, set())
+            gone = self._gone_members_by_scope.setdefault(scope, set())
             if member.gone:
                 gone.add(member.name)
             else:
@@ -269,10 +273,10 @@ class Barrier(StateMachine):
         self._members.pop(member.name, None)
         for scope in self._members_by_scope.keys() & {member.role, EVERYBODY}:
             self._members_by_scope[scope].pop(member.name, None)
-            self._gone_by_scope[scope].discard(member.name)
+            self._gone_members_by_scope[scope].discard(member.name)
             if not self._members_by_scope[scope]:
                 del self._members_by_scope[scope]
-                del self._gone_by_scope[scope]
+                del self._gone_members_by_scope[scope]
 
         effects: list[Effect] = []
         for barrier in list(self._arrivals):

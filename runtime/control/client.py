@@ -49,14 +49,16 @@ _LEAVE_TIMEOUT_S = 2.0
 
 
 class NextMaster(Payload):
-    """The master of a view, and where it takes requests."""
+    """A newly elected master: its view (the number of its term) and its address."""
 
     view: int
     address: PeerAddress
 
 
 class WaitForNextMaster(Request[NextMaster], tag="next master"):
-    """Asks the agent of one's own host for the first master after `view`."""
+    """Asks the agent of the caller's host for the first master that is elected after the term
+    `view`.
+    """
 
     view: int
 
@@ -112,14 +114,14 @@ class ControlClient(Service):
         self.view = 0
         """The view of the master that this client asks."""
         self._endpoint = endpoint
-        self._master = control
-        self._me = me
+        self._master_address = control
+        self._own_actor = me
         self._peer = endpoint.peer
         self._requester = Requester(
             self._send_command, self._send_cancellation, Random(self._peer), unreachable_timeout
         )
 
-        self._version = version
+        self._membership_version = version
         self._roles: dict[str, list[ActorInfo]] = {}
         """Other threads read this, so an update replaces it as a whole."""
         for actor in sorted(actors, key=lambda actor: actor.rank):
@@ -128,7 +130,7 @@ class ControlClient(Service):
         """The actors that have been resolved, and whose processes are not known to have ended."""
         self._resolutions: dict[str, asyncio.Task[PeerAddress | RuntimeFault]] = {}
         self._exit_causes: dict[str, str] = {}
-        self._update_task: asyncio.Task[None] | None = None
+        self._membership_update_task: asyncio.Task[None] | None = None
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -145,7 +147,7 @@ class ControlClient(Service):
 
     def _send_command(self, number: int, command: Command) -> asyncio.Future[Any]:
         outcome: asyncio.Future[Any] = self._endpoint.call(
-            self._master, "control.ask", (number, encode(command))
+            self._master_address, "control.ask", (number, encode(command))
         )
         return outcome
 
@@ -154,18 +156,18 @@ class ControlClient(Service):
             return
         # This runs in the midst of a task's cancellation, which no other error may replace.
         with suppress(RuntimeFault):
-            self._endpoint.cast(self._master, "control.cancelled", (number,))
+            self._endpoint.cast(self._master_address, "control.cancelled", (number,))
 
     # -- the master -------------------------------------------------------------------------------
 
     @property
     def address(self) -> PeerAddress:
         """Return the address of the agent that is the master."""
-        return self._master
+        return self._master_address
 
     def describe_master(self) -> Member:
         """Return the agent that is the master, in the form of a `Member`."""
-        master = self._master
+        master = self._master_address
         name, _, _incarnation = master.peer.rpartition(".")
         return Member(
             id=name or master.peer,
@@ -179,11 +181,13 @@ class ControlClient(Service):
         )
 
     def switch_master(self, view: int, master: PeerAddress) -> bool:
-        """Ask the master of `view` from now on. Return False if that view is not newer."""
+        """Send requests to a newly elected master from now on. Return False if its `view` (the
+        number of its term) is not newer.
+        """
         if view <= self.view:
             return False
         self.view = view
-        self._master = master
+        self._master_address = master
         self._requester.resend_all()
         return True
 
@@ -210,13 +214,13 @@ class ControlClient(Service):
         await self.ask(WaitForDrivers(), quiet=True)
 
     async def leave(self, *, final: bool = False) -> None:
-        """Tell the job that this process ends. Wait only briefly, and raise nothing if unheard.
+        """Tell the master that this process ends. Wait only briefly, and ignore a missing answer.
 
         With `final`, the actor is not started again, and the process may go on by itself.
         """
-        if self._update_task is not None:
+        if self._membership_update_task is not None:
             # The master refuses the requests of a process that has left.
-            self._update_task.cancel()
+            self._membership_update_task.cancel()
         try:
             await self.ask(LeaveJob(final), _LEAVE_TIMEOUT_S)
         except (PeerLostError, TimeoutError, Closed) as error:
@@ -252,8 +256,8 @@ class ControlClient(Service):
         return self._roles
 
     async def refresh(self) -> None:
-        """Bring `roles` up to date."""
-        self._apply_update(await self.ask(GetUpdate(since=self._version)))
+        """Fetch the latest membership update, so that `roles` is up to date."""
+        self._apply_membership_update(await self.ask(GetUpdate(since=self._membership_version)))
 
     async def resolve(self, name: str) -> PeerAddress:
         """Wait until an actor runs, and return its address. A role's name means its rank 0."""
@@ -266,7 +270,7 @@ class ControlClient(Service):
         # All callers share one request, so a caller that gives up must not cancel it.
         task = self._resolutions.get(name)
         if task is None:
-            task = self.spawn(self._fetch_address(name), f"resolve {name}")
+            task = self.spawn(self._fetch_actor_address(name), f"resolve {name}")
             self._resolutions[name] = task
         await asyncio.wait({task})
         if task.cancelled():
@@ -276,7 +280,7 @@ class ControlClient(Service):
             raise result
         return result
 
-    async def _fetch_address(self, name: str) -> PeerAddress | RuntimeFault:
+    async def _fetch_actor_address(self, name: str) -> PeerAddress | RuntimeFault:
         """Ask for an actor's address. Return an error, because raising it would end the client."""
         try:
             # The call that needs the address warns about a long wait.
@@ -295,7 +299,7 @@ class ControlClient(Service):
 
     async def fetch_exit_cause(self, peer: str) -> str | None:
         """Return why a process has died, or None if nobody knows that it has."""
-        if peer == self._master.peer or peer.startswith("@agent"):
+        if peer == self._master_address.peer or peer.startswith("@agent"):
             return None  # The master records only the exits of actors.
         if peer in self._exit_causes:
             return self._exit_causes[peer]
@@ -307,15 +311,17 @@ class ControlClient(Service):
     # -- membership updates -----------------------------------------------------------------------
 
     async def _on_start(self) -> None:
-        if self._me is not None:
-            self._update_task = self.serve(self._poll_updates(), "watch")
+        if self._own_actor is not None:
+            self._membership_update_task = self.serve(self._poll_membership_updates(), "watch")
 
-    async def _poll_updates(self) -> None:
+    async def _poll_membership_updates(self) -> None:
         """Wait for one membership update after the other, and apply each."""
         backoff = Backoff(Random(self._peer), limit=5.0)
         while True:
             try:
-                update = await self.ask(GetUpdate(since=self._version, wait=True), quiet=True)
+                update = await self.ask(
+                    GetUpdate(since=self._membership_version, wait=True), quiet=True
+                )
             except MisuseError as error:
                 # This process lives, but was declared lost. It keeps its last picture of the job.
                 logger.error("this process is no part of the job any more: %s", error)
@@ -327,14 +333,16 @@ class ControlClient(Service):
                 await backoff.wait()
             else:
                 backoff.reset()
-                self._apply_update(update)
+                self._apply_membership_update(update)
 
-    def _apply_update(self, update: MembershipUpdate) -> None:
+    def _apply_membership_update(self, update: MembershipUpdate) -> None:
         """Take over the new roles, and tell the endpoint which processes are fenced or dead."""
-        if update.version <= self._version:
+        if update.version <= self._membership_version:
             return
-        self._version = update.version
-        self._roles = {role: self._build_role(role, hosts) for role, hosts in update.roles.items()}
+        self._membership_version = update.version
+        self._roles = {
+            role: self._build_actors_of_role(role, hosts) for role, hosts in update.roles.items()
+        }
         for peer in update.lost:
             if peer != self._peer:
                 self._endpoint.fence(peer)
@@ -346,8 +354,10 @@ class ControlClient(Service):
             if peer != self._peer:
                 self._endpoint.mark_dead(peer, cause)
 
-    def _build_role(self, role: str, hosts: list[str] | None) -> list[ActorInfo]:
-        """Return a role's actors on these hosts. None for `hosts` means that they are unchanged."""
+    def _build_actors_of_role(self, role: str, hosts: list[str] | None) -> list[ActorInfo]:
+        """Return a role's actors, one for each of `hosts`. If that is None, return the known
+        actors.
+        """
         if hosts is None:
             return self._roles[role]
         spec = self._roles[role][0].spec if role in self._roles else None

@@ -41,7 +41,9 @@ class RegisterName(_DirectoryRequest[None], tag="register"):
     name: str
     value: Any = None
     last: bool = False
-    """If true, the caller gives the name up, and the value stays until somebody registers it."""
+    """If true, the caller gives the name up, and its value stays until the name is registered
+    again.
+    """
 
 
 class LookUpName(_DirectoryRequest[NameRecord], tag="lookup"):
@@ -75,11 +77,13 @@ class NameDirectory(StateMachine):
         """Register, look up or list names."""
         match request:
             case RegisterName():
-                return self._register(request, call)
+                return self._register_name(request, call)
             case LookUpName(name):
                 if name in self._records:
                     return [Reply(call, self._records[name])]
-                return [Later(_name_topic(name), f"waiting for somebody to own the name {name!r}")]
+                return [
+                    Later(_make_name_topic(name), f"waiting for somebody to own the name {name!r}")
+                ]
             case ListNames(owner):
                 names = [
                     name
@@ -103,16 +107,16 @@ class NameDirectory(StateMachine):
         """Replace all records by those that `dump` has returned."""
         self._records = decode(state["names"], dict[str, NameRecord])
 
-    def _register(self, request: RegisterName, call: CallId) -> list[Effect]:
+    def _register_name(self, request: RegisterName, call: CallId) -> list[Effect]:
         name = request.name
         existing = self._records.get(name)
         if existing is not None and existing.owner not in ("", call.client):
             raise MisuseError(f"the name {name!r} is owned by {existing.owner}, which is alive")
         owner = "" if request.last else call.client
         self._records[name] = NameRecord(owner, request.value)
-        return [Reply(call, None), Changed(_name_topic(name))]
+        return [Reply(call, None), Changed(_make_name_topic(name))]
 
 
-def _name_topic(name: str) -> str:
-    """Return the topic for which the look-ups of a name wait."""
+def _make_name_topic(name: str) -> str:
+    """Return the topic that wakes the waiting look-ups of a name when it is registered."""
     return f"name {name}"

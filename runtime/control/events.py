@@ -28,7 +28,9 @@ class ProcessLost(Event, tag="lost"):
 
 
 class MayStillRun(Event, tag="may still run"):
-    """A process was given up with its host. Nobody saw it end, so it stays fenced for ever."""
+    """The event that a process was lost with its host. Nobody saw it end, so its requests are
+    refused for ever.
+    """
 
     peer: str
 
@@ -59,7 +61,9 @@ class MasterElected(Event, tag="master"):
 
 
 class VotersChanged(Event, tag="voters"):
-    """A majority has confirmed a new list of voters."""
+    """The event that a majority has confirmed a new list of voters, the agents that elect the
+    master.
+    """
 
     view: int
     voters: list[str]

@@ -27,15 +27,21 @@ STOPPED = 143
 """The exit code of a job that was stopped from outside. A shell gives it for SIGTERM."""
 
 SIGNAL_HEAD_START_S = 0.1
-"""How much earlier than a death by signal the errors that it causes may be recorded."""
-_SELF_INFLICTED_CODES = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
-"""Native code ends with these when it loses a connection, so they may be cause or consequence."""
-_CONSEQUENTIAL_ERRORS = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
+"""How many seconds a death by signal may be recorded later than the errors that it has caused in
+other workers.
+"""
+_NATIVE_CRASH_EXIT_CODES = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
+"""The exit codes of SIGABRT and SIGPIPE. Native code ends with these when it loses a connection, so
+such a death may be the cause of other deaths or their consequence.
+"""
+_PEER_DEATH_ERRORS = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
 """The errors that only report the death of another worker."""
 
 
 class DeathKind(IntEnum):
-    """The kinds of death, from the likeliest cause to the surest consequence."""
+    """The ways in which a worker can die, ordered by how likely each is to be a failure's root
+    cause.
+    """
 
     HOST_LOST = 0
     KILLED = 1
@@ -55,34 +61,36 @@ class Death:
     rank: int
     host: str = "localhost"
     pid: int = 0
-    """This is 0 if there was no process, or if it was lost with its host."""
+    """The worker's process id, or 0 if there was no process or it was lost with its host."""
     attempt: int = 0
     incarnation: int = 0
     code: int = 0
     signal: int = 0
     cause: str = ""
-    """How it has ended, in words."""
+    """How the worker has ended, in words."""
     at: float = 0.0
-    """The time of day, for people only. 0 means that it is not known."""
+    """The time of day of the death, for display only. 0 means that it is not known."""
     error: dict[str, Any] = field(default_factory=dict)
     """What it has raised: the "type", the "message" and the "traceback".
 
     "final" is set if no restart would help. "blames" names the actors whose deaths it reports.
     """
     step: int | None = None
-    """The last step that it has reported."""
+    """The last training step that the worker has reported."""
     recovered: bool = False
     """Whether the job has gone on after this death."""
     evidence: str = ""
-    """What its host knows about a kill, such as that the kernel was out of memory."""
+    """What the worker's host knows about a kill, such as that the kernel was out of memory."""
     last_lines: list[str] = field(default_factory=list)
     log_dir: str = ""
     lost: bool = False
-    """Whether it was lost with its host."""
+    """Whether the worker was lost with its host."""
     host_time: float | None = None
-    """When it raised or died, by the monotonic clock of its host. None means unknown."""
+    """When the worker raised or died, by the monotonic clock of its host. None means unknown."""
     job_time: float = 0.0
-    """The same moment by the master's clock. It is late by the time that the report travelled."""
+    """When the worker raised or died, by the master's clock. It is late by the report's travel
+    time.
+    """
 
     @classmethod
     def from_dict(cls, message: Mapping[str, Any]) -> Death:
@@ -101,8 +109,8 @@ class Death:
 
     @property
     def has_lost_a_save(self) -> bool:
-        """Return whether the process has ended with the error of a checkpoint."""
-        return self._error_class == "CheckpointError"
+        """Return whether the worker has ended with a `CheckpointError`."""
+        return self._error_class_name == "CheckpointError"
 
     @property
     def killed(self) -> bool:
@@ -114,39 +122,39 @@ class Death:
 
     @property
     def summary(self) -> str:
-        """Return one line that says what it has raised, or else how it has ended."""
+        """Return one line that says what the worker has raised, or else how it has ended."""
         lines = str(self.error.get("message") or self.cause).splitlines() or [""]
         is_syntax_error = lines[0].lstrip().startswith('File "')  # Its name comes last.
         return lines[-1] if is_syntax_error else lines[0]
 
     @property
     def category(self) -> str:
-        """Return the type of its error, or else its exit code. Similar failures have the same."""
+        """Return the error's type, or else the exit code, as a key that groups similar failures."""
         return str(self.error.get("type") or self.exit_code)
 
     @property
     def is_consequence(self) -> bool:
-        """Return whether its error only reports the death of another worker."""
-        return self._error_class in _CONSEQUENTIAL_ERRORS
+        """Return whether the worker's error only reports the death of another worker."""
+        return self._error_class_name in _PEER_DEATH_ERRORS
 
     @property
     def kind(self) -> DeathKind:
         """Return how likely this death is to have caused others."""
         if self.lost:
             return DeathKind.HOST_LOST
-        if self.killed and self.exit_code not in _SELF_INFLICTED_CODES:
+        if self.killed and self.exit_code not in _NATIVE_CRASH_EXIT_CODES:
             return DeathKind.KILLED
         if self.is_consequence:
             return DeathKind.CONSEQUENCE
         return DeathKind.FAILED
 
     @property
-    def _error_class(self) -> str:
-        """Return the name of its error's class, without the module."""
+    def _error_class_name(self) -> str:
+        """Return the class name of the error that the worker has raised, without the module."""
         return str(self.error.get("type", "")).rpartition(".")[2]
 
     def blames(self, name: str) -> bool:
-        """Return whether its error reports the death of the actor `name`."""
+        """Return whether the worker's error reports the death of the actor `name`."""
         return name in self.error.get("blames", ())
 
 

@@ -72,16 +72,16 @@ class PutKey(_KeyRequest[PutAnswer], tag="put"):
 
     value: Any = None
     if_version: int | None = None
-    """If set, the key must have this version."""
+    """If set, the put fails unless the key has this version."""
     ttl_s: float | None = None
-    """If set, the key expires after so many seconds."""
+    """If set, the key expires this many seconds after the put."""
 
 
 class DeleteKey(_KeyRequest[DeleteAnswer], tag="delete"):
     """Deletes a key."""
 
     if_version: int | None = None
-    """If set, the key must have this version."""
+    """If set, the deletion fails unless the key has this version."""
 
 
 KvRequest = GetKey | WatchKey | PutKey | DeleteKey
@@ -114,13 +114,13 @@ class KvStore(StateMachine):
             raise MisuseError(f"{get_tag(request)!r} needs a key that is not empty")
         match request:
             case GetKey():
-                return [Reply(call, self._read(request.key, now))]
+                return [Reply(call, self._read_key(request.key, now))]
             case WatchKey():
-                return self._watch(request, call, now)
+                return self._watch_key(request, call, now)
             case PutKey():
-                return self._put(request, call, now)
+                return self._put_key(request, call, now)
             case DeleteKey():
-                return self._delete(request, call, now)
+                return self._delete_key(request, call, now)
 
     def tick(self, now: float) -> list[Effect]:
         """Delete the keys that have expired."""
@@ -128,7 +128,7 @@ class KvStore(StateMachine):
         for key in expired:
             del self._entries[key]
             del self._expires_at[key]
-        return [Changed(_name_topic(key)) for key in expired]
+        return [Changed(_make_key_topic(key)) for key in expired]
 
     def get_deadline(self) -> float | None:
         """Return the time at which the next key expires."""
@@ -148,14 +148,16 @@ class KvStore(StateMachine):
         self._entries = decode(state["entries"], dict[str, _VersionedValue])
         self._expires_at = dict(state["expires"])
 
-    def _watch(self, request: WatchKey, call: CallId, now: float) -> list[Effect]:
-        stored = self._read(request.key, now)
+    def _watch_key(self, request: WatchKey, call: CallId, now: float) -> list[Effect]:
+        stored = self._read_key(request.key, now)
         if stored.version != request.since:
             return [Reply(call, stored)]
         awaited = "change" if request.since else "appear"
-        return [Later(_name_topic(request.key), f"waiting for key {request.key!r} to {awaited}")]
+        return [
+            Later(_make_key_topic(request.key), f"waiting for key {request.key!r} to {awaited}")
+        ]
 
-    def _put(self, request: PutKey, call: CallId, now: float) -> list[Effect]:
+    def _put_key(self, request: PutKey, call: CallId, now: float) -> list[Effect]:
         """Store a value under a new version, and set or clear the key's expiry."""
         key = request.key
         if request.ttl_s is not None and not request.ttl_s > 0:
@@ -169,18 +171,18 @@ class KvStore(StateMachine):
             self._expires_at.pop(key, None)
         else:
             self._expires_at[key] = now + request.ttl_s
-        return [Reply(call, PutAnswer(self._last_version)), Changed(_name_topic(key))]
+        return [Reply(call, PutAnswer(self._last_version)), Changed(_make_key_topic(key))]
 
-    def _delete(self, request: DeleteKey, call: CallId, now: float) -> list[Effect]:
+    def _delete_key(self, request: DeleteKey, call: CallId, now: float) -> list[Effect]:
         key = request.key
         self._check_version(key, request.if_version, now)
-        if self._read(key, now).version == 0:
+        if self._read_key(key, now).version == 0:
             return [Reply(call, DeleteAnswer(deleted=False))]
         del self._entries[key]
         self._expires_at.pop(key, None)
-        return [Reply(call, DeleteAnswer(deleted=True)), Changed(_name_topic(key))]
+        return [Reply(call, DeleteAnswer(deleted=True)), Changed(_make_key_topic(key))]
 
-    def _read(self, key: str, now: float) -> StoredValue:
+    def _read_key(self, key: str, now: float) -> StoredValue:
         """Return the value of a key. An expired key is absent even before a tick deletes it."""
         entry = self._entries.get(key)
         expires_at = self._expires_at.get(key)
@@ -193,7 +195,7 @@ class KvStore(StateMachine):
         """Raise `VersionConflict` if a version is expected and the key has another."""
         if expected is None:
             return
-        actual = self._read(key, now).version
+        actual = self._read_key(key, now).version
         if expected != actual:
             state = f"has version {actual}" if actual else "does not exist"
             condition = f"version {expected}" if expected else "that it does not exist"
@@ -201,6 +203,6 @@ class KvStore(StateMachine):
             raise VersionConflict(text, key, expected, actual)
 
 
-def _name_topic(key: str) -> str:
-    """Return the topic for which the watchers of a key wait."""
+def _make_key_topic(key: str) -> str:
+    """Return the topic that wakes the waiting watchers of a key when it changes."""
     return f"key {key}"

@@ -20,12 +20,12 @@ from runtime.control.quorum import VOTER_COUNT
 from runtime.control.replica_messages import Append, AppendAck, LogPosition
 from runtime.control.state_machine import Effect, Emit, Send
 
-BEATS_PER_ELECTION = 12
+HEARTBEATS_PER_ELECTION_TIMEOUT = 12
 """How many heartbeats the master sends to each backup within the election time."""
-_BEATS_PER_ANNOUNCEMENT = 4
-"""One in so many heartbeats also goes to the agents that may not know this master yet."""
+_HEARTBEATS_PER_MASTER_ANNOUNCEMENT = 4
+"""Every n-th heartbeat also goes to the agents that may not know this master yet. This is n."""
 _MAX_LOG_LENGTH = 20_000
-"""A backup that lags by more entries gets a snapshot instead."""
+"""How many log entries a backup may lag behind before it is sent a snapshot instead."""
 
 
 @dataclass(slots=True)
@@ -34,14 +34,18 @@ class _Backup:
 
     last_contact_at: float
     log_length: int = -1
-    """How many entries it has. It is -1 until the backup has a snapshot of this view."""
+    """How many log entries the backup has. It is -1 until it has a snapshot from this master."""
     confirmed_round: int = 0
     awaited_number: int = 1
-    """The number of the message that it must acknowledge before it gets more, or 0 for none."""
+    """The number of the message that the backup must acknowledge before it gets more, or 0 for
+    none.
+    """
 
 
 class _HeldEffects(NamedTuple):
-    """Effects that wait until their round is confirmed."""
+    """Answers and events that the master holds back until a majority of voters has confirmed
+    `round`.
+    """
 
     round: int
     effects: list[Effect]
@@ -64,10 +68,10 @@ class Leader:
         last_contact_times: Mapping[str, float] | None = None,
     ) -> None:
         self.voters = voters
-        self._me = me
+        self._own_peer = me
         self._plane = master.plane
         self._view = position.view
-        self._election_s = election_s
+        self._election_timeout_s = election_s
 
         self._log_start = position.length
         """How many entries came before those in `_log`."""
@@ -80,10 +84,10 @@ class Leader:
         }
         self._dropped_learners: set[str] = set()
         """Agents that were tried as voters and dropped. Others are tried before them."""
-        self._uninformed = set(self._plane.agents) - {me}
+        self._uninformed_agents = set(self._plane.agents) - {me}
         """Agents that may not know this master yet."""
 
-        self._held: deque[_HeldEffects] = deque()
+        self._held_effects: deque[_HeldEffects] = deque()
         self._round = 0
         """The newest round."""
         self._confirmed_round = 0
@@ -92,7 +96,7 @@ class Leader:
         """The newest round that cannot wait for the next heartbeat."""
         self._voter_change_round = 0
         """The round in which the voters changed last."""
-        self._is_end_confirmed = False
+        self._is_job_end_confirmed = False
         """True once a majority has confirmed the end of the job."""
 
         self._messages_sent = 0
@@ -102,23 +106,26 @@ class Leader:
 
     @property
     def position(self) -> LogPosition:
-        """Return the position of the master's own copy."""
+        """Return how far the master's own copy of the control plane is in the log."""
         return LogPosition(self._view, self._log_start + len(self._log))
 
     def hold(self, effects: list[Effect], now: float, *, is_urgent: bool) -> list[Effect]:
-        """Hold the master's effects until a new round is confirmed. Return what can be done now."""
+        """Hold the master's answers and events back until a majority of voters confirms them.
+
+        Return the effects that can be performed now.
+        """
         if effects:
             self._round += 1
-            self._held.append(_HeldEffects(self._round, effects, self._plane.is_over))
+            self._held_effects.append(_HeldEffects(self._round, effects, self._plane.is_over))
             if is_urgent:
                 self._urgent_round = self._round
         if is_urgent or len(self.voters) == 1:
-            return self._advance(now)
+            return self._advance_replication(now)
         return []
 
     def receive_ack(self, ack: AppendAck, now: float) -> list[Effect]:
-        """Record how far a backup is, and return what can be done now."""
-        self._uninformed.discard(ack.sender)
+        """Record how much of the log a backup has. Return the effects that can be performed now."""
+        self._uninformed_agents.discard(ack.sender)
         backup = self._backups.get(ack.sender)
         if backup is None:
             return []
@@ -128,11 +135,11 @@ class Leader:
             backup.log_length = max(backup.log_length, ack.position.length)
         if ack.append_number >= backup.awaited_number:
             backup.awaited_number = 0
-        return self._advance(now)
+        return self._advance_replication(now)
 
     def get_deadline(self) -> float | None:
         """Return the time of the next heartbeat, or None if there is nobody to send it to."""
-        if self._backups or self._uninformed:
+        if self._backups or self._uninformed_agents:
             return self._next_heartbeat_at
         return None
 
@@ -141,55 +148,60 @@ class Leader:
 
         A heartbeat carries no entries. Entries that were lost are sent again when it is answered.
         """
-        if self._election_s is None or now < self._next_heartbeat_at:
+        if self._election_timeout_s is None or now < self._next_heartbeat_at:
             return []
-        effects = self._advance(now)
-        self._next_heartbeat_at = now + self._election_s / BEATS_PER_ELECTION
+        effects = self._advance_replication(now)
+        self._next_heartbeat_at = now + self._election_timeout_s / HEARTBEATS_PER_ELECTION_TIMEOUT
         self._heartbeats_sent += 1
-        self._uninformed &= self._plane.agents.keys()
+        self._uninformed_agents &= self._plane.agents.keys()
 
         receivers = list(self._backups)
-        if self._heartbeats_sent % _BEATS_PER_ANNOUNCEMENT == 1:
-            receivers += sorted(self._uninformed - self._backups.keys())
-        return effects + [Send(peer, self._build_append(now)) for peer in receivers]
+        if self._heartbeats_sent % _HEARTBEATS_PER_MASTER_ANNOUNCEMENT == 1:
+            receivers += sorted(self._uninformed_agents - self._backups.keys())
+        return effects + [Send(peer, self._build_append_message(now)) for peer in receivers]
 
     # -- rounds and entries -----------------------------------------------------------------------
 
-    def _advance(self, now: float) -> list[Effect]:
+    def _advance_replication(self, now: float) -> list[Effect]:
         """Release the confirmed effects, change the voters if needed, and update the backups."""
         for voter in self.voters:
-            if voter != self._me and voter not in self._backups:
+            if voter != self._own_peer and voter not in self._backups:
                 self._backups[voter] = _Backup(now)
-        effects = self._release_confirmed()
+        effects = self._release_confirmed_effects()
 
         # The voters may change again only when the last change is confirmed.
         if self._confirmed_round >= self._voter_change_round:
             voters = self._choose_voters(now)
             if voters != self.voters:
                 self._change_voters(voters)
-                return effects + self._advance(now)
+                return effects + self._advance_replication(now)
 
         self._plane.journal = self._log if self._backups else None
         effects += self._update_backups(now)
         self._trim_log(now)
         return effects
 
-    def _release_confirmed(self) -> list[Effect]:
-        """Return the held effects of the rounds that a majority has confirmed."""
+    def _release_confirmed_effects(self) -> list[Effect]:
+        """Return the answers and events that were held back and that a majority has now
+        confirmed.
+        """
         rounds = sorted(
-            self._round if voter == self._me else self._backups[voter].confirmed_round
+            self._round if voter == self._own_peer else self._backups[voter].confirmed_round
             for voter in self.voters
         )
         # A majority has confirmed at least the lower median.
         self._confirmed_round = max(self._confirmed_round, rounds[(len(rounds) - 1) // 2])
 
         effects: list[Effect] = []
-        while self._held:
+        while self._held_effects:
             # Once the job's end is confirmed the voters exit, and nothing is left to disagree on.
-            if self._held[0].round > self._confirmed_round and not self._is_end_confirmed:
+            if (
+                self._held_effects[0].round > self._confirmed_round
+                and not self._is_job_end_confirmed
+            ):
                 break
-            held = self._held.popleft()
-            self._is_end_confirmed = held.is_job_over
+            held = self._held_effects.popleft()
+            self._is_job_end_confirmed = held.is_job_over
             effects += held.effects
         return effects
 
@@ -202,7 +214,7 @@ class Leader:
                 continue
             if backup.log_length >= log_length and backup.confirmed_round >= self._urgent_round:
                 continue
-            append = self._build_append(now)
+            append = self._build_append_message(now)
             if backup.log_length < self._log_start:
                 append.snapshot = pickle.dumps(self._plane.dump())
             else:
@@ -212,12 +224,12 @@ class Leader:
         return effects
 
     def _trim_log(self, now: float) -> None:
-        """Drop the entries that every backup has, leaving out the backups that are silent."""
+        """Drop the log entries that every responsive backup has already."""
         log_length = self._log_start + len(self._log)
         lengths = (
             backup.log_length
             for backup in self._backups.values()
-            if not self._is_silent(backup, now)
+            if not self._is_backup_silent(backup, now)
         )
         shortest = min(lengths, default=log_length)
         new_start = max(shortest, self._log_start, log_length - _MAX_LOG_LENGTH)
@@ -227,11 +239,11 @@ class Leader:
             # No entries are recorded now. The length still grows, so no older copy looks complete.
             self._log_start += 1
 
-    def _build_append(self, now: float) -> Append:
-        """Build the next message, as yet without a snapshot or entries."""
+    def _build_append_message(self, now: float) -> Append:
+        """Build the next `Append` message for a backup, as yet without a snapshot or entries."""
         self._messages_sent += 1
         return Append(
-            sender=self._me,
+            sender=self._own_peer,
             view=self._view,
             position=self.position,
             voters=self.voters,
@@ -254,7 +266,7 @@ class Leader:
         self._urgent_round = self._round
         self._voter_change_round = self._round
         changed = Emit(VotersChanged(self._view, voters))
-        self._held.append(_HeldEffects(self._round, [changed], is_job_over=False))
+        self._held_effects.append(_HeldEffects(self._round, [changed], is_job_over=False))
 
     def _choose_voters(self, now: float) -> list[str]:
         """Return the next list of voters, on the way to `VOTER_COUNT` healthy ones.
@@ -263,14 +275,14 @@ class Leader:
         lone voter may add two at once.
         """
         agents = self._plane.agents
-        if self._election_s is None or self._me not in agents or self._plane.is_over:
+        if self._election_timeout_s is None or self._own_peer not in agents or self._plane.is_over:
             return self.voters
         unhealthy = [
             peer
             for peer, backup in self._backups.items()
-            if peer not in agents or self._is_silent(backup, now)
+            if peer not in agents or self._is_backup_silent(backup, now)
         ]
-        other_voters = [voter for voter in self.voters if voter != self._me]
+        other_voters = [voter for voter in self.voters if voter != self._own_peer]
         healthy_voters = [voter for voter in other_voters if voter not in unhealthy]
         target_count = VOTER_COUNT if len(agents) >= VOTER_COUNT else 1
         missing_count = max(0, target_count - 1 - len(healthy_voters))
@@ -290,7 +302,9 @@ class Leader:
         return [*self.voters, *promoted]
 
     def _choose_learners(self, count: int, unhealthy: list[str], now: float) -> list[str]:
-        """Keep or add learners until there are `count` healthy ones, and return them."""
+        """Choose and return up to `count` healthy learners: agents that get the log in order to
+        become voters.
+        """
         agents = self._plane.agents
         old_learners = [peer for peer in self._backups if peer not in self.voters]
         learners = [peer for peer in old_learners if peer not in unhealthy][:count]
@@ -301,7 +315,9 @@ class Leader:
         if len(learners) == count:
             return learners
 
-        candidates = [peer for peer in agents if peer != self._me and peer not in self._backups]
+        candidates = [
+            peer for peer in agents if peer != self._own_peer and peer not in self._backups
+        ]
         if self._dropped_learners.issuperset(candidates):
             self._dropped_learners.clear()
         candidates.sort(key=lambda peer: (peer in self._dropped_learners, agents[peer].node))
@@ -312,5 +328,5 @@ class Leader:
             learners.append(peer)
         return learners
 
-    def _is_silent(self, backup: _Backup, now: float) -> bool:
-        return now - backup.last_contact_at > (self._election_s or 0.0)
+    def _is_backup_silent(self, backup: _Backup, now: float) -> bool:
+        return now - backup.last_contact_at > (self._election_timeout_s or 0.0)

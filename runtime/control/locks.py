@@ -43,16 +43,16 @@ class Locks(StateMachine):
     accepts = LockRequest
 
     def __init__(self) -> None:
-        self._claims: dict[str, list[_LockClaim]] = {}
+        self._claims_by_lock: dict[str, list[_LockClaim]] = {}
         """The claims on each lock, in order. The first one holds it."""
         self._grant_count = 0
 
     def handle(self, request: LockRequest, call: CallId, now: float) -> list[Effect]:
         """Acquire or release a lock."""
         if isinstance(request, AcquireLock):
-            claims = self._claims.setdefault(request.name, [])
+            claims = self._claims_by_lock.setdefault(request.name, [])
             claims.append(_LockClaim(call, request.claim))
-            return self._grant(call) if len(claims) == 1 else []
+            return self._grant_lock(call) if len(claims) == 1 else []
 
         def is_released(claim: _LockClaim) -> bool:
             return claim.call.client == call.client and claim.token == request.claim
@@ -61,15 +61,15 @@ class Locks(StateMachine):
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
         """End the claim of a caller that has given up."""
-        return self._remove_claims_everywhere(lambda claim: claim.call == call)
+        return self._remove_claims_on_all_locks(lambda claim: claim.call == call)
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """End all claims of a lost process."""
-        return self._remove_claims_everywhere(lambda claim: claim.call.client == peer)
+        return self._remove_claims_on_all_locks(lambda claim: claim.call.client == peer)
 
     def explain_wait(self, call: CallId) -> str | None:
         """Name the holder of the lock that a caller waits for."""
-        for name, claims in self._claims.items():
+        for name, claims in self._claims_by_lock.items():
             if any(claim.call == call for claim in claims):
                 actor, _, _incarnation = claims[0].call.client.rpartition(".")
                 return f"lock {name!r} is held by {actor}"
@@ -77,30 +77,30 @@ class Locks(StateMachine):
 
     def dump(self) -> dict[str, Any]:
         """Return all claims as plain data."""
-        return {"grant_count": self._grant_count, "claims": encode(self._claims)}
+        return {"grant_count": self._grant_count, "claims": encode(self._claims_by_lock)}
 
     def load(self, state: dict[str, Any]) -> None:
         """Replace all claims by those that `dump` has returned."""
         self._grant_count = state["grant_count"]
-        self._claims = decode(state["claims"], dict[str, list[_LockClaim]])
+        self._claims_by_lock = decode(state["claims"], dict[str, list[_LockClaim]])
 
-    def _remove_claims_everywhere(self, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
+    def _remove_claims_on_all_locks(self, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
         effects: list[Effect] = []
-        for name in list(self._claims):
+        for name in list(self._claims_by_lock):
             effects += self._remove_claims(name, matches)
         return effects
 
     def _remove_claims(self, name: str, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
         """Remove the matching claims on a lock. If one held it, grant it to the next."""
-        claims = self._claims.pop(name, [])
+        claims = self._claims_by_lock.pop(name, [])
         remaining = [claim for claim in claims if not matches(claim)]
         if not remaining:
             return []
-        self._claims[name] = remaining
+        self._claims_by_lock[name] = remaining
         if remaining[0] == claims[0]:
             return []
-        return self._grant(remaining[0].call)
+        return self._grant_lock(remaining[0].call)
 
-    def _grant(self, call: CallId) -> list[Effect]:
+    def _grant_lock(self, call: CallId) -> list[Effect]:
         self._grant_count += 1
         return [Reply(call, self._grant_count)]

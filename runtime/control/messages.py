@@ -30,7 +30,7 @@ class _Command(Message, kw_only=True):
 
 
 class Envelope(_Command, tag="ask"):
-    """A command that carries a request to the state machine of that name."""
+    """A command that carries a request to the state machine that `state_machine` names."""
 
     state_machine: str = msgspec.field(name="machine")
     request: dict[str, Any] = msgspec.field(name="message")
@@ -133,7 +133,9 @@ class HeartbeatAnswer(Payload):
 
 
 class Heartbeats(Payload):
-    """What the master knows from the heartbeats."""
+    """The answer to `GetHeartbeats`: how long each agent has been silent, and how far each actor
+    is.
+    """
 
     quiet_s: dict[str, float]
     """For each agent, the seconds since its last heartbeat."""
@@ -142,7 +144,7 @@ class Heartbeats(Payload):
 
 
 class _MasterRequest(ControlRequest[AnswerT]):
-    """A request that the master answers without the plane."""
+    """A request that the master answers by itself, without a state machine or a log entry."""
 
     state_machine = MASTER
     read_only = True

@@ -52,8 +52,10 @@ from runtime.control.state_machine import (
 from runtime.control.warning_claims import WarningClaims
 from runtime.errors import MisuseError, join_names
 
-_MAX_FENCED = 4096
-"""How many exited processes stay fenced. The oldest is forgotten first."""
+_MAX_FENCED_PROCESSES = 4096
+"""How many exited processes are remembered so as to refuse their requests. The oldest is dropped
+first.
+"""
 
 
 def build_state_machines(visitors: str = "") -> dict[str, StateMachine]:
@@ -132,9 +134,9 @@ class ControlPlane:
         self.journal: list[bytes] | None = None
         """If set, each entry is pickled and appended here, for the other voters."""
         self._clients: dict[str, _ClientRecord] = {}
-        self._fenced: dict[str, str] = {}
+        self._fenced_processes: dict[str, str] = {}
         """For each lost process, the cause. The oldest comes first."""
-        self._may_still_run: set[str] = set()
+        self._permanently_fenced_processes: set[str] = set()
         """The agents and workers of lost hosts. They stay fenced for ever."""
         self._log_time = 0.0
         self._deadline: float | None = None
@@ -158,7 +160,7 @@ class ControlPlane:
             case CancelEntry():
                 return self._apply_cancel(entry.call, now)
             case LossEntry():
-                return self._apply_loss(entry.peer, entry.cause, now)
+                return self._apply_process_loss(entry.peer, entry.cause, now)
 
     def handle(self, command: Envelope | Withdraw, call: CallId, now: float) -> list[Effect]:
         """Apply a log entry for a client's command."""
@@ -179,8 +181,10 @@ class ControlPlane:
     # -- reading and copying the plane ------------------------------------------------------------
 
     def refuse_if_fenced(self, call: CallId) -> list[Effect]:
-        """Return the refusal for a client that was lost, and no effect for any other."""
-        cause = self._fenced.get(call.client)
+        """Return an effect that fails the call if its client was declared lost, or else no
+        effects.
+        """
+        cause = self._fenced_processes.get(call.client)
         if cause is None:
             return []
         # An agent's id means nothing to the user, who reads this in the last screen of its host.
@@ -209,9 +213,11 @@ class ControlPlane:
             "log_time": self._log_time,
             "agents": encode(self.agents),
             "is_over": self.is_over,
-            "clients": {name: _dump_client(client) for name, client in self._clients.items()},
-            "fenced": dict(self._fenced),
-            "may_still_run": sorted(self._may_still_run),
+            "clients": {
+                name: _dump_client_record(client) for name, client in self._clients.items()
+            },
+            "fenced": dict(self._fenced_processes),
+            "may_still_run": sorted(self._permanently_fenced_processes),
             "state_machines": {name: each.dump() for name, each in self.state_machines.items()},
         }
 
@@ -222,8 +228,8 @@ class ControlPlane:
         self.agents = decode(state["agents"], dict[str, AgentJoined])
         self.is_over = state["is_over"]
         self._clients = decode(state["clients"], dict[str, _ClientRecord])
-        self._fenced = dict(state["fenced"])
-        self._may_still_run = set(state["may_still_run"])
+        self._fenced_processes = dict(state["fenced"])
+        self._permanently_fenced_processes = set(state["may_still_run"])
         for name, state_machine in self.state_machines.items():
             state_machine.load(state["state_machines"][name])
 
@@ -233,20 +239,22 @@ class ControlPlane:
         self, command: Envelope | Withdraw, call: CallId, now: float
     ) -> list[Effect]:
         """Run a command, unless it has run before or its client no longer wants the answer."""
-        if call.client in self._fenced:
+        if call.client in self._fenced_processes:
             return self.refuse_if_fenced(call)
         client = self._clients.setdefault(call.client, _ClientRecord())
         effects = self._forget_closed_commands(client, command.open, call, now)
         if not client.wants_answer(call.id) or call.id in client.waiting:
             return effects
         if call.id in client.outcomes:
-            return effects + _repeat_outcome(call, client.outcomes[call.id])
+            return effects + _answer_repeated_command(call, client.outcomes[call.id])
         return effects + self._run_command(command, call, now)
 
     def _forget_closed_commands(
         self, client: _ClientRecord, still_open: list[int], call: CallId, now: float
     ) -> list[Effect]:
-        """Forget the client's earlier commands, except those that its newest one lists as open."""
+        """Forget the client's earlier commands, except those whose answers it says that it still
+        wants.
+        """
         if call.id <= client.newest:
             return []
         # Never open a number again. This command may have been sent before one with a lower
@@ -263,7 +271,9 @@ class ControlPlane:
         abandoned = [number for number in client.waiting if not client.wants_answer(number)]
         for number in abandoned:
             state_machine = self.state_machines[client.waiting.pop(number)]
-            effects += self._route(state_machine.cancel(CallId(call.client, number), now), now)
+            effects += self._route_effects(
+                state_machine.cancel(CallId(call.client, number), now), now
+            )
         return effects
 
     def _run_command(self, command: Envelope | Withdraw, call: CallId, now: float) -> list[Effect]:
@@ -276,12 +286,12 @@ class ControlPlane:
                 request = decode_request(state_machine, command.request)
                 effects = state_machine.handle(request, call, now)
             else:
-                effects = self._withdraw(CallId(call.client, command.id), call, now)
+                effects = self._withdraw_command(CallId(call.client, command.id), call, now)
         except Exception as error:  # noqa: BLE001 - an odd argument must end only its request
             effects = [Fail(call, error)]
-        # The command waits until `_route` sees its answer, which may be among these effects.
+        # The command waits until `_route_effects` sees its answer, which may be one of these.
         self._clients[call.client].waiting[call.id] = holder
-        return self._route(effects, now)
+        return self._route_effects(effects, now)
 
     def _get_state_machine(self, name: str) -> StateMachine:
         if name not in self.state_machines:
@@ -289,7 +299,7 @@ class ControlPlane:
             raise MisuseError(f"no state machine {name!r}; there are {names}")
         return self.state_machines[name]
 
-    def _withdraw(self, target: CallId, call: CallId, now: float) -> list[Effect]:
+    def _withdraw_command(self, target: CallId, call: CallId, now: float) -> list[Effect]:
         """Cancel the command `target`, or hand over its outcome if it has one already."""
         why = self.explain_wait(target)
         outcome = self._clients[call.client].outcomes.get(target.id)
@@ -303,12 +313,12 @@ class ControlPlane:
         for state_machine in self.state_machines.values():
             deadline = state_machine.get_deadline()
             if deadline is not None and deadline <= now:
-                effects += self._route(state_machine.tick(now), now)
+                effects += self._route_effects(state_machine.tick(now), now)
         return effects
 
     def _apply_cancel(self, call: CallId, now: float) -> list[Effect]:
         """Mark a command as withdrawn, and tell the state machine that holds it."""
-        if call.client in self._fenced:
+        if call.client in self._fenced_processes:
             return []
         client = self._clients.setdefault(call.client, _ClientRecord())
         if not client.wants_answer(call.id):
@@ -318,30 +328,38 @@ class ControlPlane:
         holder = client.waiting.pop(call.id, None)
         if holder is None:
             return []
-        return self._route(self.state_machines[holder].cancel(call, now), now)
+        return self._route_effects(self.state_machines[holder].cancel(call, now), now)
 
-    def _apply_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
+    def _apply_process_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Fence a process, and let every state machine forget it."""
-        if peer in self._fenced:
+        if peer in self._fenced_processes:
             return []
-        self._fenced[peer] = cause
+        self._fenced_processes[peer] = cause
         if peer in self.agents:
             del self.agents[peer]
-            self._may_still_run.add(peer)
-        if len(self._fenced) > _MAX_FENCED + len(self._may_still_run):
-            oldest = next(other for other in self._fenced if other not in self._may_still_run)
-            del self._fenced[oldest]
+            self._permanently_fenced_processes.add(peer)
+        if len(self._fenced_processes) > _MAX_FENCED_PROCESSES + len(
+            self._permanently_fenced_processes
+        ):
+            oldest = next(
+                other
+                for other in self._fenced_processes
+                if other not in self._permanently_fenced_processes
+            )
+            del self._fenced_processes[oldest]
         self._clients.pop(peer, None)
 
         effects: list[Effect] = []
         for state_machine in self.state_machines.values():
-            effects += self._route(state_machine.handle_loss(peer, cause, now), now)
+            effects += self._route_effects(state_machine.handle_loss(peer, cause, now), now)
         return effects
 
     # -- effects ----------------------------------------------------------------------------------
 
-    def _route(self, effects: Iterable[Effect], now: float) -> list[Effect]:
-        """Record the answers and publish the events among `effects`. Return what is left to do."""
+    def _route_effects(self, effects: Iterable[Effect], now: float) -> list[Effect]:
+        """Record the answers and publish the events among `effects`. Return the effects still to
+        perform.
+        """
         routed: list[Effect] = []
         for effect in effects:
             match effect:
@@ -352,7 +370,7 @@ class ControlPlane:
                         routed.append(effect)
                 case Emit(event):
                     routed.append(effect)
-                    routed += self._publish(event, now)
+                    routed += self._publish_event(event, now)
                 case _:
                     routed.append(effect)
         return routed
@@ -374,7 +392,7 @@ class ControlPlane:
         client.outcomes[call.id] = outcome
         return True
 
-    def _publish(self, event: Event, now: float) -> list[Effect]:
+    def _publish_event(self, event: Event, now: float) -> list[Effect]:
         """Act on an event, and pass it to the state machines that listen to it."""
         match event:
             case JobEnded():
@@ -382,18 +400,18 @@ class ControlPlane:
             case AgentJoined():
                 self.agents[event.peer] = event
             case MayStillRun():
-                self._may_still_run.add(event.peer)
+                self._permanently_fenced_processes.add(event.peer)
             case ProcessLost():
-                return self._apply_loss(event.peer, event.cause, now)
+                return self._apply_process_loss(event.peer, event.cause, now)
 
         effects: list[Effect] = []
         for state_machine in self.state_machines.values():
             if isinstance(event, state_machine.listens_to):
-                effects += self._route(state_machine.handle_event(event, now), now)
+                effects += self._route_effects(state_machine.handle_event(event, now), now)
         return effects
 
 
-def _dump_client(client: _ClientRecord) -> dict[str, Any]:
+def _dump_client_record(client: _ClientRecord) -> dict[str, Any]:
     """Return a client's record as plain data that does not depend on the order of a set."""
     return {
         "newest": client.newest,
@@ -403,7 +421,7 @@ def _dump_client(client: _ClientRecord) -> dict[str, Any]:
     }
 
 
-def _repeat_outcome(call: CallId, outcome: Outcome) -> list[Effect]:
+def _answer_repeated_command(call: CallId, outcome: Outcome) -> list[Effect]:
     """Answer a repeated command as it was answered the first time."""
     match outcome:
         case Answered(value):

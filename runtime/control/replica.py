@@ -21,7 +21,7 @@ from functools import partial
 from typing import NamedTuple
 
 from runtime.control.events import MasterElected
-from runtime.control.leader import BEATS_PER_ELECTION, Leader
+from runtime.control.leader import HEARTBEATS_PER_ELECTION_TIMEOUT, Leader
 from runtime.control.master import Master
 from runtime.control.messages import Command, is_heartbeat
 from runtime.control.replica_messages import (
@@ -36,10 +36,12 @@ from runtime.control.state_machine import CallId, Effect, Emit, Send
 
 ELECTION_S = 3.0
 """How long the master may be silent before the voters elect another."""
-_LOYALTY = 2 / 3
-"""For this share of the election time after hearing the master, a voter refuses pre-votes."""
-_ROUNDING_S = 1e-6
-"""Added to a deadline, so that it has passed in log time however the conversion rounds."""
+_PRE_VOTE_REFUSAL_FRACTION = 2 / 3
+"""For this fraction of the election timeout after hearing the master, a voter refuses pre-votes."""
+_DEADLINE_ROUNDING_MARGIN_S = 1e-6
+"""The margin that is added to a deadline, so that it has passed on the log's clock despite
+rounding.
+"""
 
 
 class _Ballot(NamedTuple):
@@ -65,8 +67,8 @@ class Replica:
         if first:
             self.leader = Leader(me, master, LogPosition(0, 0), [me], election_s)
 
-        self._election_s = election_s or 0.0
-        self._position = LogPosition(-1, 0)
+        self._election_timeout_s = election_s or 0.0
+        self._log_position = LogPosition(-1, 0)
         """How new this replica's copy of the plane is."""
         self._voters: list[str] = []
         self._known_master = (0, "")
@@ -93,7 +95,9 @@ class Replica:
         """Handle a client's command. Unless this is the master, drop it: the client repeats it."""
         # The answer to a heartbeat can wait for the next round.
         is_urgent = not is_heartbeat(command)
-        return self._decide(partial(self.master.handle, command, call), now, is_urgent=is_urgent)
+        return self._run_master_step(
+            partial(self.master.handle, command, call), now, is_urgent=is_urgent
+        )
 
     def receive(self, message: ReplicaMessage, now: float) -> list[Effect]:
         """Handle a message of another replica."""
@@ -112,21 +116,23 @@ class Replica:
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
         """Tell the master that a caller has given up."""
-        return self._decide(partial(self.master.cancel, call), now)
+        return self._run_master_step(partial(self.master.cancel, call), now)
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Tell the master that a process is gone for good."""
-        return self._decide(partial(self.master.handle_loss, peer, cause), now)
+        return self._run_master_step(partial(self.master.handle_loss, peer, cause), now)
 
     def tick(self, now: float) -> list[Effect]:
-        """Do what is due: as the master its deadlines and heartbeats, else a campaign."""
+        """Do what is due. The master acts on deadlines and sends heartbeats; another voter starts
+        an election.
+        """
         if not self.leader:
-            return self._campaign(_Ballot(self.view + 1, is_pre_vote=True), now)
+            return self._request_votes(_Ballot(self.view + 1, is_pre_vote=True), now)
         log_time = now + self._log_time_offset
         effects: list[Effect] = []
         deadline = self.master.get_deadline()
         if deadline is not None and deadline <= log_time:
-            effects += self._decide(self.master.tick, now)
+            effects += self._run_master_step(self.master.tick, now)
         return effects + self.leader.send_heartbeats(log_time)
 
     def get_deadline(self) -> float | None:
@@ -137,58 +143,62 @@ class Replica:
         earliest = min((deadline for deadline in deadlines if deadline is not None), default=None)
         if earliest is None:
             return None
-        return earliest - self._log_time_offset + _ROUNDING_S
+        return earliest - self._log_time_offset + _DEADLINE_ROUNDING_MARGIN_S
 
     # -- replication ------------------------------------------------------------------------------
 
-    def _decide(
+    def _run_master_step(
         self, step: Callable[[float], list[Effect]], now: float, *, is_urgent: bool = True
     ) -> list[Effect]:
-        """Run a step of the master in log time, and hold its effects until a majority confirms."""
+        """Call a method of the master with the log's time, and hold its effects until a majority
+        confirms them.
+        """
         if not self.leader:
             return []
         log_time = now + self._log_time_offset
         return self.leader.hold(step(log_time), log_time, is_urgent=is_urgent)
 
     def _receive_append(self, append: Append, now: float) -> list[Effect]:
-        """Update the copy from the master's message, and acknowledge the message."""
-        effects = self._learn_master(append.view, append.sender)
+        """Update this replica's copy of the control plane from the master's message, and
+        acknowledge it.
+        """
+        effects = self._record_elected_master(append.view, append.sender)
         is_current = append.view == self.view
         if is_current:
-            self._update_copy(append)
+            self._update_plane_copy(append)
             self._last_master_contact_at = now
             self._log_time_offset = append.log_time - now
             self._ballot = None
-            self._postpone_campaign(now, self._election_s)
+            self._postpone_campaign(now, self._election_timeout_s)
 
         # A master of an older view is answered too, so that it learns that it is deposed.
-        is_up_to_date = is_current and self._position >= append.position
+        is_up_to_date = is_current and self._log_position >= append.position
         ack = AppendAck(
             sender=self.me,
             view=self.view,
             append_view=append.view,
             append_number=append.number,
-            position=self._position,
+            position=self._log_position,
             round=append.round if is_up_to_date else 0,
         )
         return [*effects, Send(append.sender, ack)]
 
-    def _update_copy(self, append: Append) -> None:
+    def _update_plane_copy(self, append: Append) -> None:
         """Load the snapshot or apply the new entries, unless that would leave a gap in the log."""
-        if append.position <= self._position:
+        if append.position <= self._log_position:
             return
         if append.snapshot is not None:
             self.master.plane.load(pickle.loads(append.snapshot))
         else:
             start = LogPosition(append.position.view, append.position.length - len(append.entries))
-            if start > self._position:
+            if start > self._log_position:
                 return
-            missing = append.position.length - self._position.length
+            missing = append.position.length - self._log_position.length
             for entry in append.entries[-missing:]:
                 # An empty entry stands for a change of voters.
                 if entry:
                     self.master.plane.apply(pickle.loads(entry))
-        self._position = append.position
+        self._log_position = append.position
         self._voters = list(append.voters)
 
     def _receive_ack(self, ack: AppendAck, now: float) -> list[Effect]:
@@ -196,7 +206,7 @@ class Replica:
             return []
         return self.leader.receive_ack(ack, now + self._log_time_offset)
 
-    def _learn_master(self, view: int, peer: str) -> list[Effect]:
+    def _record_elected_master(self, view: int, peer: str) -> list[Effect]:
         """Emit `MasterElected` if this master is newer than the one that was known."""
         if (view, peer) <= self._known_master:
             return []
@@ -206,44 +216,52 @@ class Replica:
     # -- elections --------------------------------------------------------------------------------
 
     def _enter_view(self, view: int, now: float) -> None:
-        """Move to a newer view. If this replica is the master, it steps down."""
+        """Move to a newer view (election term). If this replica is the master, it steps down."""
         if self.leader:
-            self._position = self.leader.position
+            self._log_position = self.leader.position
             self._voters = self.leader.voters
         self.view = view
         self._ballot = None
         self.leader = None
         self.master.plane.journal = None
-        self._postpone_campaign(now, self._election_s / 3)
+        self._postpone_campaign(now, self._election_timeout_s / 3)
 
     def _postpone_campaign(self, now: float, seconds: float) -> None:
-        """Set the time of the next campaign. Voters take turns, so the first host is preferred."""
+        """Set when this voter next stands for election. Voters take turns, so the first host is
+        preferred.
+        """
         _, last_master = self._known_master
         candidates = [voter for voter in self._voters if voter != last_master or voter == self.me]
         place = candidates.index(self.me) if self.me in candidates else 0
-        self._campaign_at = now + seconds + place * 2 * self._election_s / BEATS_PER_ELECTION
+        self._campaign_at = (
+            now + seconds + place * 2 * self._election_timeout_s / HEARTBEATS_PER_ELECTION_TIMEOUT
+        )
 
-    def _campaign(self, ballot: _Ballot, now: float) -> list[Effect]:
+    def _request_votes(self, ballot: _Ballot, now: float) -> list[Effect]:
         """Ask the other voters for their votes, and count this replica's own."""
         self._ballot = ballot
         self._votes = set()
-        self._postpone_campaign(now, self._election_s / 3)
-        request = RequestVote(self.me, ballot.view, ballot.is_pre_vote, self._position)
+        self._postpone_campaign(now, self._election_timeout_s / 3)
+        request = RequestVote(self.me, ballot.view, ballot.is_pre_vote, self._log_position)
         requests = [Send(voter, request) for voter in self._voters if voter != self.me]
         return [*requests, *self._count_vote(self.me, now)]
 
     def _receive_vote_request(self, request: RequestVote, now: float) -> list[Effect]:
-        """Grant a vote if the candidate's view and copy are new enough."""
+        """Grant a vote if the candidate's view (election term) and log are new enough."""
         # A real request has moved this replica to its view already. A pre-vote has not.
         lowest_view = self.view + 1 if request.is_pre_vote else self.view
         if request.view < lowest_view:
             refusal = Vote(self.me, self.view, is_pre_vote=False, is_granted=False)
             return [Send(request.sender, refusal)]
-        if self.leader or request.position < self._position:
+        if self.leader or request.position < self._log_position:
             return []
 
         if request.is_pre_vote:
-            if now < self._last_master_contact_at + _LOYALTY * self._election_s:
+            if (
+                now
+                < self._last_master_contact_at
+                + _PRE_VOTE_REFUSAL_FRACTION * self._election_timeout_s
+            ):
                 return []
         else:
             if self._voted_view >= request.view:
@@ -268,24 +286,31 @@ class Replica:
         if ballot.is_pre_vote:
             self.view = ballot.view
             self._voted_view = ballot.view
-            return self._campaign(_Ballot(ballot.view, is_pre_vote=False), now)
+            return self._request_votes(_Ballot(ballot.view, is_pre_vote=False), now)
         return self._become_master(ballot.view, now)
 
     def _become_master(self, view: int, now: float) -> list[Effect]:
         """Take over as the master of `view`, and tell the other agents."""
         # Log time leaves out the silence, during which nobody could renew a key or a lease.
-        self._log_time_offset -= min(now - self._last_master_contact_at, self._election_s)
+        self._log_time_offset -= min(now - self._last_master_contact_at, self._election_timeout_s)
         log_time = now + self._log_time_offset
 
         # The last master gets no fresh lease: a majority has not heard it for some time.
         _, last_master = self._known_master
         last_contact_times: dict[str, float] = {}
         if last_master != self.me:
-            last_contact_times[last_master] = log_time - _LOYALTY * self._election_s
+            last_contact_times[last_master] = (
+                log_time - _PRE_VOTE_REFUSAL_FRACTION * self._election_timeout_s
+            )
 
         self.master.take_over(last_contact_times, log_time)
-        position = LogPosition(view, self._position.length)
+        position = LogPosition(view, self._log_position.length)
         self.leader = Leader(
-            self.me, self.master, position, self._voters, self._election_s, last_contact_times
+            self.me,
+            self.master,
+            position,
+            self._voters,
+            self._election_timeout_s,
+            last_contact_times,
         )
-        return self._learn_master(view, self.me) + self.leader.send_heartbeats(log_time)
+        return self._record_elected_master(view, self.me) + self.leader.send_heartbeats(log_time)

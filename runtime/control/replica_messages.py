@@ -10,7 +10,9 @@ from runtime.base.messages import Message
 
 
 class LogPosition(NamedTuple):
-    """Says how new a copy of the plane is. A greater position is a newer copy."""
+    """Says how far a copy of the control plane is in the log. A greater position is a newer
+    copy.
+    """
 
     view: int
     """The view whose master the copy came from."""
@@ -34,7 +36,9 @@ class Append(_ReplicaMessage, tag="append"):
     position: LogPosition
     voters: list[str]
     round: int
-    """The master's newest round, which the backup confirms if it reaches `position`."""
+    """The number of the master's newest batch of held effects. A backup that reaches `position`
+    confirms it.
+    """
     number: int
     """Counts the master's messages, so that an acknowledgement can name the one that it answers."""
     log_time: float
@@ -48,9 +52,9 @@ class AppendAck(_ReplicaMessage, tag="ack"):
     append_view: int
     append_number: int
     position: LogPosition
-    """How new the sender's copy is now."""
+    """How far the sender's copy of the control plane is in the log now."""
     round: int
-    """The round that the sender confirms, or 0 for none."""
+    """The `Append.round` that the sender confirms, or 0 for none."""
 
 
 class RequestVote(_ReplicaMessage, tag="elect"):

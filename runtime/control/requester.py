@@ -30,11 +30,11 @@ from runtime.control.messages import (
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import MisuseError, PeerLostError, Timeout
 
-_REPORT_TIMEOUT_S = 2.0
+_WAIT_REPORT_TIMEOUT_S = 2.0
 """How long the master may take to withdraw or explain a request."""
 _MAX_RETRY_DELAY_S = 0.5
 """The longest pause before a request is sent again to a master that could not be reached."""
-_CANCELLATIONS_KEPT = 64
+_MAX_CANCELLATIONS_KEPT = 64
 """How many of the latest cancellations are repeated to a new master."""
 
 Attempt = asyncio.Future[Any]
@@ -60,19 +60,19 @@ class Requester:
         self._send_cancellation = send_cancellation
         self._random = random
         self._unreachable_timeout = unreachable_timeout
-        self._last_number = 0
-        self._open_numbers: set[int] = set()
+        self._last_command_number = 0
+        self._open_command_numbers: set[int] = set()
         self._attempts: set[Attempt] = set()
-        self._cancelled_numbers: deque[int] = deque(maxlen=_CANCELLATIONS_KEPT)
-        self._master_changes = 0
+        self._cancelled_command_numbers: deque[int] = deque(maxlen=_MAX_CANCELLATIONS_KEPT)
+        self._master_change_count = 0
 
     def resend_all(self) -> None:
         """Send the open requests and the latest cancellations again, because the master is new."""
-        self._master_changes += 1
+        self._master_change_count += 1
         # The task that waits for a cancelled attempt makes a new one.
         for attempt in list(self._attempts):
             attempt.cancel()
-        for number in self._cancelled_numbers:
+        for number in self._cancelled_command_numbers:
             self._send_cancellation(number)
 
     async def ask(
@@ -82,31 +82,31 @@ class Requester:
         if timeout is not None and not timeout >= 0:
             raise MisuseError(f"timeout={timeout!r}: allowed are seconds from 0 on, or None")
         envelope = Envelope(request.state_machine, encode(request))
-        number = self._open_next_number()
+        number = self._allocate_command_number()
         wait = None if quiet else waits.Wait(lambda: repr(request))
         try:
             answer = await self._wait_for_answer(number, envelope, timeout, wait)
         except asyncio.CancelledError:
-            self._cancel(number)
+            self._cancel_command(number)
             raise
         finally:
-            self._open_numbers.discard(number)
+            self._open_command_numbers.discard(number)
             if wait is not None:
                 wait.end()
         return decode_answer(request, answer)
 
-    def _open_next_number(self) -> int:
-        self._last_number += 1
-        self._open_numbers.add(self._last_number)
-        return self._last_number
+    def _allocate_command_number(self) -> int:
+        self._last_command_number += 1
+        self._open_command_numbers.add(self._last_command_number)
+        return self._last_command_number
 
-    def _cancel(self, number: int) -> None:
-        self._cancelled_numbers.append(number)
+    def _cancel_command(self, number: int) -> None:
+        self._cancelled_command_numbers.append(number)
         self._send_cancellation(number)
 
-    def _send(self, number: int, command: Command) -> Attempt:
+    def _transmit_command(self, number: int, command: Command) -> Attempt:
         """Transmit a command once, with the numbers of the earlier ones that are still open."""
-        command.open = sorted(other for other in self._open_numbers if other < number)
+        command.open = sorted(other for other in self._open_command_numbers if other < number)
         attempt = self._send_command(number, command)
         self._attempts.add(attempt)
         attempt.add_done_callback(self._attempts.discard)
@@ -123,7 +123,7 @@ class Requester:
         backoff = Backoff(self._random, limit=_MAX_RETRY_DELAY_S)
         unreachable_since: dict[int, float] = {}
 
-        attempt = self._send(number, envelope)
+        attempt = self._transmit_command(number, envelope)
         try:
             while True:
                 wake_times = [time for time in (deadline, warn_at) if time is not None]
@@ -133,37 +133,39 @@ class Requester:
                 if _has_outcome(attempt):
                     return _read_answer(attempt)
                 if deadline is not None and now >= deadline:
-                    return await self._withdraw(number, attempt, now - started)
+                    return await self._withdraw_timed_out_request(number, attempt, now - started)
 
                 if attempt.done():
-                    self._check_outage(attempt, unreachable_since, now)
+                    self._check_master_outage(attempt, unreachable_since, now)
                     await backoff.wait()
-                    attempt = self._send(number, envelope)
+                    attempt = self._transmit_command(number, envelope)
                 elif wait is not None and warn_at is not None and now >= warn_at:
                     warn_at = None
                     wait.warn(await self._explain_wait(number))
         finally:
             attempt.cancel()
 
-    def _check_outage(
+    def _check_master_outage(
         self, attempt: Attempt, unreachable_since: dict[int, float], now: float
     ) -> None:
         """Note a failed attempt. Raise `PeerLostError` if the master stays out of reach."""
-        # Each new master gets the whole timeout, so the times are kept by `_master_changes`.
+        # Each new master gets the whole timeout, so the times are kept by `_master_change_count`.
         if attempt.cancelled():
             unreachable_since.clear()
             return
-        since = unreachable_since.setdefault(self._master_changes, now)
+        since = unreachable_since.setdefault(self._master_change_count, now)
         if now - since > self._unreachable_timeout:
             raise _build_master_lost_error(attempt)
 
-    async def _withdraw(self, number: int, attempt: Attempt, waited_s: float) -> Any:
+    async def _withdraw_timed_out_request(
+        self, number: int, attempt: Attempt, waited_s: float
+    ) -> Any:
         """Withdraw a request and raise `Timeout`, or return its answer if that came first."""
-        report = await self._request_report(Withdraw(number))
+        report = await self._fetch_wait_report(Withdraw(number))
         if _has_outcome(attempt):
             return _read_answer(attempt)
         if report is None:
-            self._cancel(number)
+            self._cancel_command(number)
             reason = "the control plane does not answer; it may have carried this out"
         elif isinstance(report.outcome, Answered | Failed):
             return _unwrap_outcome(report.outcome)
@@ -173,31 +175,35 @@ class Requester:
 
     async def _explain_wait(self, number: int) -> str:
         """Ask the master what a request waits for."""
-        report = await self._request_report(ExplainWait(number))
+        report = await self._fetch_wait_report(ExplainWait(number))
         if report is None:
             return "the control plane does not answer"
         return report.why or "the answer is on its way"
 
-    async def _request_report(self, command: Withdraw | ExplainWait) -> WaitReport | None:
-        """Send a command about a pending request. Return None if it is not answered soon."""
-        number = self._open_next_number()
-        attempt = self._send(number, command)
+    async def _fetch_wait_report(self, command: Withdraw | ExplainWait) -> WaitReport | None:
+        """Ask the master to withdraw or explain a waiting request. Return None if it does not
+        answer soon.
+        """
+        number = self._allocate_command_number()
+        attempt = self._transmit_command(number, command)
         try:
-            await asyncio.wait({attempt}, timeout=_REPORT_TIMEOUT_S)
+            await asyncio.wait({attempt}, timeout=_WAIT_REPORT_TIMEOUT_S)
             if attempt.cancelled():
                 # There is a new master.
-                attempt = self._send(number, command)
-                await asyncio.wait({attempt}, timeout=_REPORT_TIMEOUT_S)
+                attempt = self._transmit_command(number, command)
+                await asyncio.wait({attempt}, timeout=_WAIT_REPORT_TIMEOUT_S)
             if not _has_outcome(attempt):
                 return None
             return decode(_read_answer(attempt), WaitReport)
         finally:
             attempt.cancel()
-            self._open_numbers.discard(number)
+            self._open_command_numbers.discard(number)
 
 
 def _has_outcome(attempt: Attempt) -> bool:
-    """Return whether an attempt has ended in another way than by not reaching the master."""
+    """Return whether the sending of a command has ended with an answer, or an error other than a
+    lost master.
+    """
     if not attempt.done() or attempt.cancelled():
         return False
     return not isinstance(attempt.exception(), PeerLostError)

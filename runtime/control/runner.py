@@ -18,12 +18,14 @@ from runtime.control.state_machine import CallId, Effect, Fail
 from runtime.errors import RuntimeFault
 
 _TURNS_PER_YIELD = 64
-"""How many turns the runner takes before it lets the loop's other tasks run."""
+"""How many times the runner calls its state machine in a row before it lets the loop's other tasks
+run.
+"""
 _MIN_SLEEP_S = 1e-6
 """The shortest sleep. Rounding may leave less time than a simulated clock ever advances by."""
 
 RunnerStep = Callable[[float], list[Effect]]
-"""A call into the state machine that lacks only the time."""
+"""A call of a state machine's method, with all arguments bound except the current time."""
 
 
 class Runnable(Protocol):
@@ -61,7 +63,7 @@ class StateMachineRunner(Service):
         super().__init__(name)
         self.state_machine = state_machine
         """Others may read it between turns, but only the runner changes it."""
-        self._perform = perform
+        self._perform_effect = perform
         self._clock = clock
         self._inbox: deque[RunnerStep] = deque()
         self._step_arrived = asyncio.Event()
@@ -75,16 +77,18 @@ class StateMachineRunner(Service):
         self.post(partial(self.state_machine.cancel, call))
 
     def post(self, step: RunnerStep, *, wake: bool = True) -> None:
-        """Queue a step. Without `wake` it waits until something else starts a turn."""
+        """Queue a call into the state machine. Without `wake`, it waits until something else wakes
+        the runner.
+        """
         self._inbox.append(step)
         if wake:
             self._step_arrived.set()
 
     async def _on_start(self) -> None:
-        self.serve(self._run_turns(), "turns")
+        self.serve(self._run_state_machine(), "turns")
 
-    async def _run_turns(self) -> None:
-        """Tick and run steps for as long as the service lives."""
+    async def _run_state_machine(self) -> None:
+        """Run the state machine's ticks and the queued calls for as long as the service lives."""
         clock = self._clock or asyncio.get_running_loop().time
         busy_turns = 0
         while True:
@@ -97,16 +101,16 @@ class StateMachineRunner(Service):
                 continue
 
             if is_due:
-                self._perform_all(self.state_machine.tick(now))
+                self._perform_effects(self.state_machine.tick(now))
             if self._inbox:
                 step = self._inbox.popleft()
-                self._perform_all(step(now))
+                self._perform_effects(step(now))
             busy_turns += 1
             if busy_turns % _TURNS_PER_YIELD == 0:
                 await asyncio.sleep(0)
 
     async def _wait_for_step(self, deadline: float | None, now: float) -> None:
-        """Sleep until a step arrives or the deadline comes."""
+        """Sleep until a call is queued or the state machine's deadline comes."""
         timeout = None if deadline is None else max(deadline - now, _MIN_SLEEP_S)
         self._step_arrived.clear()
         try:
@@ -121,6 +125,6 @@ class StateMachineRunner(Service):
         except RuntimeFault as error:
             return [Fail(call, error)]
 
-    def _perform_all(self, effects: list[Effect]) -> None:
+    def _perform_effects(self, effects: list[Effect]) -> None:
         for effect in effects:
-            self._perform(effect)
+            self._perform_effect(effect)

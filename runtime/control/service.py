@@ -52,7 +52,7 @@ _DISCONNECT_DELAY_S = 0.02
 """How long the connection to a lost process stays open, so that a last answer gets out."""
 _SEND_TIMEOUT_S = 10.0
 """How long a message to another replica may take."""
-_STALL_INTERVALS = 3
+_STALL_HEARTBEAT_INTERVALS = 3
 """A gap of more than this many heartbeat intervals means that this process did not run."""
 
 
@@ -72,7 +72,7 @@ class LogClock:
         """Return the time in seconds."""
         reading = self._read_time()
         gap = 0.0 if self._last_reading is None else reading - self._last_reading
-        if gap > _STALL_INTERVALS * self._interval:
+        if gap > _STALL_HEARTBEAT_INTERVALS * self._interval:
             self._skipped_s += gap - self._interval
             logger.warning("the control plane did not run for %.1f s; leases are extended", gap)
         self._last_reading = reading
@@ -107,7 +107,7 @@ class ControlService(Service):
         They stay within reach when they are lost, because a voter votes until it is replaced.
         """
         self._plane_runner: StateMachineRunner | None = None
-        self._waiting: dict[CallId, list[asyncio.Future[Outcome]]] = {}
+        self._outcome_futures: dict[CallId, list[asyncio.Future[Outcome]]] = {}
         """The futures that wait for each command. A command that was sent again has several."""
 
     # -- start and close --------------------------------------------------------------------------
@@ -116,7 +116,7 @@ class ControlService(Service):
         """Start the runner and the heartbeats, and export the control plane's methods."""
         clock = LogClock(asyncio.get_running_loop().time, self._heartbeat_interval)
         self._plane_runner = StateMachineRunner(
-            self._master, self._perform, clock=clock, name="control plane"
+            self._master, self._perform_effect, clock=clock, name="control plane"
         )
         await self._plane_runner.start()
         self.serve(self._plane_runner.wait(), "plane")
@@ -129,11 +129,11 @@ class ControlService(Service):
     async def _on_close(self) -> None:
         if self._plane_runner is not None:
             await self._plane_runner.close()
-        for futures in list(self._waiting.values()):
+        for futures in list(self._outcome_futures.values()):
             for future in list(futures):
-                self._refuse_after_close(future)
+                self._refuse_command_after_close(future)
 
-    def _refuse_after_close(self, future: asyncio.Future[Outcome]) -> None:
+    def _refuse_command_after_close(self, future: asyncio.Future[Outcome]) -> None:
         """Fail a command, unless the job may go on under another master, which will answer it."""
         if self._has_other_voters():
             assert self._replica is not None
@@ -170,36 +170,38 @@ class ControlService(Service):
             command = decode_command(data)
         except WireError as error:
             return encode(Failed(encode_error(error)))
-        return encode(await self._submit(command, call))
+        return encode(await self._submit_command(command, call))
 
     async def _receive_cancellation(self, number: int) -> None:
         """Serve `control.cancelled`: the caller has given up on its command `number`."""
         self._get_runner().cancel(CallId(get_current_call().peer, number))
 
-    def _submit(self, command: Command, call: CallId) -> asyncio.Future[Outcome]:
+    def _submit_command(self, command: Command, call: CallId) -> asyncio.Future[Outcome]:
         """Queue a command for the runner, and return the future of its outcome."""
         future: asyncio.Future[Outcome] = asyncio.get_running_loop().create_future()
         if not self.running:
-            self._refuse_after_close(future)
+            self._refuse_command_after_close(future)
             return future
-        self._waiting.setdefault(call, []).append(future)
-        future.add_done_callback(partial(self._forget_future, call))
+        self._outcome_futures.setdefault(call, []).append(future)
+        future.add_done_callback(partial(self._forget_outcome_future, call))
         # A replicated master wakes several times a second anyway, and takes all heartbeats then.
         can_wait = self._has_other_voters() and is_heartbeat(command)
         self._get_runner().handle(command, call, wake=not can_wait)
         return future
 
-    def _forget_future(self, call: CallId, future: asyncio.Future[Outcome]) -> None:
-        futures = self._waiting.get(call, [])
+    def _forget_outcome_future(self, call: CallId, future: asyncio.Future[Outcome]) -> None:
+        futures = self._outcome_futures.get(call, [])
         if future in futures:
             futures.remove(future)
         if not futures:
-            self._waiting.pop(call, None)
+            self._outcome_futures.pop(call, None)
 
     # -- other replicas ---------------------------------------------------------------------------
 
     def get_agent_address(self, peer: str) -> PeerAddress:
-        """Return where an agent listens, with its node as the rank. A lost one may be blank."""
+        """Return where an agent listens, with its node's number as the rank. A lost agent's may be
+        blank.
+        """
         agent = self._find_agent(peer) or AgentJoined(peer)
         return PeerAddress(peer, agent.address, "@agent", agent.node, agent.host)
 
@@ -212,7 +214,9 @@ class ControlService(Service):
         return self._known_agents.get(peer)
 
     async def _receive_replica_message(self, sender_data: object, data: object) -> None:
-        """Serve `control.replica`. The sender says where it listens: this copy may not know yet."""
+        """Serve `control.replica`: take a message of another replica. It comes with the sender's
+        address, which this replica may not know yet.
+        """
         assert self._replica is not None
         message = decode(data, ReplicaMessage)
         sender = get_current_call().peer
@@ -235,27 +239,27 @@ class ControlService(Service):
 
     # -- effects ----------------------------------------------------------------------------------
 
-    def _perform(self, effect: Effect) -> None:
+    def _perform_effect(self, effect: Effect) -> None:
         """Perform one effect that the master or the replica has returned."""
         match effect:
             case Reply(call, value):
-                self._settle(call, Answered(value))
+                self._resolve_outcome_futures(call, Answered(value))
             case Fail(call, error):
                 # Any other error than a `RuntimeFault` is a bug in a state machine.
                 if not isinstance(error, RuntimeFault):
                     logger.error("the control plane failed at a request", exc_info=error)
-                self._settle(call, Failed(encode_error(error)))
+                self._resolve_outcome_futures(call, Failed(encode_error(error)))
             case Emit(event):
-                self._publish(event)
+                self._publish_event(event)
             case Send(peer, message):
                 self._send_to_replica(peer, message)
 
-    def _settle(self, call: CallId, outcome: Outcome) -> None:
-        for future in self._waiting.pop(call, []):
+    def _resolve_outcome_futures(self, call: CallId, outcome: Outcome) -> None:
+        for future in self._outcome_futures.pop(call, []):
             if not future.done():
                 future.set_result(outcome)
 
-    def _publish(self, event: Event) -> None:
+    def _publish_event(self, event: Event) -> None:
         """Pass an event to the hosting process, and disconnect from a process that is lost."""
         if isinstance(event, ProcessLost):
             stays_connected = event.peer == self._endpoint.peer or event.peer in self._known_agents

@@ -20,10 +20,10 @@ import msgspec
 from runtime.base.messages import AnswerT, Message, Payload, Request, decode, get_tag
 from runtime.errors import MisuseError, WireError
 
-_SCALARS = (str, int, float, bool)
+_SCALAR_TYPES = (str, int, float, bool)
 _SCALAR_BY_ANNOTATION: dict[object, type] = {
-    **{scalar: scalar for scalar in _SCALARS},
-    **{scalar | None: scalar for scalar in _SCALARS},
+    **{scalar: scalar for scalar in _SCALAR_TYPES},
+    **{scalar | None: scalar for scalar in _SCALAR_TYPES},
 }
 """The annotations of scalar fields, optional or not, each with its scalar type."""
 
@@ -168,14 +168,16 @@ def decode_request(receiver: RequestReceiver, data: Mapping[str, Any]) -> Any:
     try:
         return decode(data, request_class)
     except WireError as error:
-        raise MisuseError(_describe_wrong_scalar(request_class, data) or str(error)) from None
+        raise MisuseError(
+            _describe_invalid_scalar_field(request_class, data) or str(error)
+        ) from None
 
 
 def find_request_class(
     receiver: RequestReceiver, data: Mapping[str, Any]
 ) -> type[ControlRequest[Any]]:
     """Return the class that the tag in `data` names, or raise `MisuseError`."""
-    classes = _index_by_tag(receiver.accepts)
+    classes = _index_request_classes_by_tag(receiver.accepts)
     tag = data.get("op")
     request_class = classes.get(str(tag))
     if request_class is None:
@@ -186,18 +188,18 @@ def find_request_class(
 
 def is_query(receiver: RequestReceiver, data: Mapping[str, Any]) -> bool:
     """Return whether `data` is one of the read-only requests of `receiver`."""
-    request_class = _index_by_tag(receiver.accepts).get(str(data.get("op")))
+    request_class = _index_request_classes_by_tag(receiver.accepts).get(str(data.get("op")))
     return request_class is not None and request_class.read_only
 
 
 @functools.cache
-def _index_by_tag(accepts: Any) -> dict[str, type[ControlRequest[Any]]]:
+def _index_request_classes_by_tag(accepts: Any) -> dict[str, type[ControlRequest[Any]]]:
     """Map tags to the classes of a union. Decoding to one class is faster than to a union."""
     classes = get_args(accepts) or (accepts,)
     return {get_tag(request_class): request_class for request_class in classes}
 
 
-def _describe_wrong_scalar(
+def _describe_invalid_scalar_field(
     request_class: type[ControlRequest[Any]], data: Mapping[str, Any]
 ) -> str | None:
     """Name a scalar field, such as a user's argument, that is missing or has the wrong type."""

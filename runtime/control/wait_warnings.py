@@ -19,7 +19,9 @@ from runtime.errors import Closed, RuntimeFault
 
 _MASTER_TIMEOUT_S = 2.0
 _LOOP_TIMEOUT_S = 1.0
-"""How long the node's loop may take to pick up a warning, before it is logged without a claim."""
+"""How long the node's loop may take to pick up a warning. After that it is logged without asking
+whether another rank has logged it.
+"""
 _MAX_SUBJECT_CHARACTERS = 500
 
 
@@ -39,7 +41,9 @@ class RoleWarningFilter(Service):
         waits.remove_warning_filter(self._filter_warning)
 
     def _filter_warning(self, wait: waits.Wait, log_warning: Callable[[], None]) -> None:
-        """Hand the decision to the node's loop. This runs on the thread that waits."""
+        """Let the node's loop decide whether a warning is logged. This runs on the thread that
+        waits.
+        """
         has_ended = asyncio.Event()
         wait.on_end = lambda: self._call_on_loop(has_ended.set)
         if not wait.is_open:  # Another thread has ended it just now.
@@ -64,7 +68,7 @@ class RoleWarningFilter(Service):
             if not is_handled.acquire(blocking=False):
                 return
             try:
-                self.spawn(self._warn_if_first(subject, log_warning, has_ended), "warn")
+                self.spawn(self._warn_if_first_in_role(subject, log_warning, has_ended), "warn")
             except Closed:
                 log_warning()
 
@@ -74,10 +78,12 @@ class RoleWarningFilter(Service):
         with suppress(RuntimeError):  # The loop has been closed.
             self._loop.call_soon_threadsafe(function)
 
-    async def _warn_if_first(
+    async def _warn_if_first_in_role(
         self, subject: str, log_warning: Callable[[], None], has_ended: asyncio.Event
     ) -> None:
-        """Log the warning if no other rank has, and hold the claim until the wait ends."""
+        """Log the warning if no other rank has, and keep the others from logging it until the wait
+        ends.
+        """
         claim = ClaimWarning(self._role, subject)
         try:
             is_first = await self._client.ask(claim, _MASTER_TIMEOUT_S, quiet=True)

@@ -55,7 +55,7 @@ def read_key() -> Security:
     with open(path, encoding="utf-8-sig") as file, suppress(ValueError):
         key_pair = bytes.fromhex(file.read(1024))
         if len(key_pair) == 2 * _KEY_BYTES:
-            _warn_if_exposed(os.fstat(file.fileno()).st_mode)
+            _warn_if_key_is_exposed(os.fstat(file.fileno()).st_mode)
             public_key = key_pair[:_KEY_BYTES]
             secret_key = key_pair[_KEY_BYTES:]
             return Security(public_key, secret_key, frozenset([public_key]))
@@ -81,7 +81,7 @@ def read_or_create_key() -> Security:
     return read_key()
 
 
-def _warn_if_exposed(mode: int) -> None:
+def _warn_if_key_is_exposed(mode: int) -> None:
     # This is no refusal, because Kubernetes mounts secrets with mode 0644 where no other user is.
     if mode & 0o077:
         logger.warning(

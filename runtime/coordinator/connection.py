@@ -56,20 +56,22 @@ class CoordinatorConnection:
         self._endpoint: Endpoint | None = None
         self._connect_lock = asyncio.Lock()
         self._heartbeat_failed = asyncio.Event()
-        self._obstacle = ""
+        self._connect_problem = ""
         """Why the key file or the coordinator's address is not to be had, if that is so."""
-        self._thread = LoopThread(self._run(), "runtime-coordinator-link")
+        self._thread = LoopThread(self._send_heartbeats_until_closed(), "runtime-coordinator-link")
 
     def submit(self, request: ControlRequest[T], timeout: float | None, quiet: bool) -> Future[T]:
         """Start a request from any thread, and return the future of its answer."""
-        return self._thread.submit(self._ask(request, timeout, quiet))
+        return self._thread.submit(self._connect_and_ask(request, timeout, quiet))
 
     def close(self) -> None:
         """Leave the coordinator and end the thread. In a forked child, do nothing."""
         if os.getpid() == self._pid:
             self._thread.cancel()
 
-    async def _ask(self, request: ControlRequest[T], timeout: float | None, quiet: bool) -> T:
+    async def _connect_and_ask(
+        self, request: ControlRequest[T], timeout: float | None, quiet: bool
+    ) -> T:
         async with self._connect_lock:
             if self._client is None:
                 self._client = await self._connect()
@@ -78,7 +80,7 @@ class CoordinatorConnection:
 
     # -- heartbeats -------------------------------------------------------------------------------
 
-    async def _run(self) -> None:
+    async def _send_heartbeats_until_closed(self) -> None:
         """Send heartbeats until the connection is closed, and then leave."""
         try:
             while True:
@@ -104,15 +106,17 @@ class CoordinatorConnection:
 
     async def _raise_when_heartbeat_fails(self) -> None:
         await self._heartbeat_failed.wait()
-        raise self._build_lost_error("it has stopped answering")
+        raise self._build_coordinator_lost_error("it has stopped answering")
 
     # -- connecting -------------------------------------------------------------------------------
 
     async def _connect(self) -> ControlClient:
-        """Reach the coordinator. It, its name and its key file may come later than the workers."""
+        """Connect to the coordinator. Wait for it, its DNS name and its key file, which may appear
+        after the workers.
+        """
         from runtime.transport.zmq_transport import ZmqTransport
 
-        self._obstacle = ""
+        self._connect_problem = ""
         with suppress(TimeoutError, PeerLostError):
             async with asyncio.timeout(self._timeout_s):
                 ip, key = await self._wait_for_address_and_key()
@@ -129,10 +133,10 @@ class CoordinatorConnection:
                 client = ControlClient(
                     self._endpoint, coordinator, me=None, unreachable_timeout=self._timeout_s
                 )
-                await self._greet(client)
+                await self._check_coordinator_version(client)
                 return client
-        raise self._build_lost_error(
-            f"{self._obstacle or 'no answer'}. Does `peer-runtime coordinator` of version "
+        raise self._build_coordinator_lost_error(
+            f"{self._connect_problem or 'no answer'}. Does `peer-runtime coordinator` of version "
             f"{VERSION} run there, and is {access.get_key_path()} a copy of its key?"
         )
 
@@ -143,28 +147,32 @@ class CoordinatorConnection:
                 ip = await asyncio.to_thread(access.resolve_host, self._host)
                 key = await asyncio.to_thread(access.read_key)
             except OSError as error:
-                self._report_obstacle(error)
+                self._warn_of_connect_problem(error)
                 await asyncio.sleep(_RETRY_INTERVAL_S)
             else:
-                self._obstacle = ""
+                self._connect_problem = ""
                 return ip, key
 
-    def _report_obstacle(self, error: OSError) -> None:
+    def _warn_of_connect_problem(self, error: OSError) -> None:
         """Warn at once about a missing key or an unknown name, but only once about each."""
         obstacle = f"{error.filename or self._host}: {error.strerror}"
-        if obstacle != self._obstacle:
+        if obstacle != self._connect_problem:
             awaited = "a copy of the coordinator's key" if error.filename else "that name"
             logger.warning("%s; waiting up to %g s for %s", obstacle, self._timeout_s, awaited)
-        self._obstacle = obstacle
+        self._connect_problem = obstacle
 
-    async def _greet(self, client: ControlClient) -> None:
+    async def _check_coordinator_version(self, client: ControlClient) -> None:
         """Compare versions with the coordinator, and raise `ConfigError` if they differ."""
         version = await client.ask(GreetCoordinator(VERSION), quiet=True) or UNSTATED
         if version != VERSION:
-            raise ConfigError(describe_mismatch(self._describe(), version, "this worker"))
+            raise ConfigError(
+                describe_mismatch(self._describe_coordinator(), version, "this worker")
+            )
 
-    def _build_lost_error(self, why: str) -> PeerLostError:
-        return PeerLostError(f"{self._describe()} was not reached for {self._timeout_s:g} s: {why}")
+    def _build_coordinator_lost_error(self, why: str) -> PeerLostError:
+        return PeerLostError(
+            f"{self._describe_coordinator()} was not reached for {self._timeout_s:g} s: {why}"
+        )
 
-    def _describe(self) -> str:
+    def _describe_coordinator(self) -> str:
         return f"the coordinator at {self._host}:{self._port}"

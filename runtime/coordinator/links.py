@@ -36,7 +36,9 @@ _REGISTRATION_TIMEOUT_S = 600.0
 
 
 class ControlLink:
-    """The way to a control plane, at which this process is rank `rank` of `world_size`."""
+    """The means by which this process, rank `rank` of `world_size`, sends requests to a control
+    plane.
+    """
 
     knows_rank = True
     """False if `rank` and `world_size` are only defaults, because nothing has set them."""
@@ -127,7 +129,9 @@ class JobLink(ControlLink):
         return futures.submit(current.control.ask(request, timeout, quiet=quiet), current.loop)
 
     def list_members(self, worker: int | str, epoch: str, has_added_workers: bool) -> EpochMembers:
-        """Return the actors of the role that `worker` names, or else of the obvious role."""
+        """Return the actors of the role that `worker` names, or else of this process's default
+        role.
+        """
         roles = context.get_current().directory.roles()
         role, _, _rank = str(worker).rpartition("-")
         if role not in roles:

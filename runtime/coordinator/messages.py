@@ -28,13 +28,13 @@ class RegisteredRank(Payload):
     peer: str | None = None
     """The process that has registered last for this rank."""
     cause: str | None = None
-    """Why that process is gone."""
+    """Why the rank's last process is gone."""
     about: dict[str, Any] = msgspec.field(default_factory=dict)
     """What the worker has said about its host."""
 
 
 class Registration(NamedTuple):
-    """The place that a worker gets when it registers."""
+    """The rank and the world size that a worker gets when it registers."""
 
     rank: int
     world_size: int
@@ -46,7 +46,7 @@ class EpochMembers(NamedTuple):
     ids: list[str]
     """The ids of all ranks, in rank order."""
     absent: list[str]
-    """The ids of those that take no part in this epoch."""
+    """The ids of the workers that take no part in this epoch."""
 
 
 class WorkerChanged(MemberChanged, tag="member"):
@@ -75,9 +75,9 @@ class RegisterWorker(_RegistryRequest[Registration], tag="register"):
 
     worker_id: str
     rank: int | None = None
-    """None means the id's earlier rank, or else any free one."""
+    """The rank to take. None means the id's earlier rank, or else any free one."""
     world_size: int | None = msgspec.field(default=None, name="world")
-    """None means the size of the current run, or else 1."""
+    """The number of ranks. None means that of the current run, or else 1."""
     about: dict[str, Any] = msgspec.field(default_factory=dict)
 
 
@@ -89,7 +89,7 @@ class GetEpochMembers(_RegistryRequest[EpochMembers], tag="members"):
     """Asks who takes part in an epoch. The first request for an epoch fixes the answer."""
 
     epoch: str
-    """Names a dataset and its epoch."""
+    """A key that names a dataset and one of its epochs."""
 
 
 class WaitForAllRanks(_RegistryRequest[None], tag="gathered"):

@@ -76,9 +76,9 @@ class TrainingOrchestrator:
             host = {"ip": ip, "port": port, "gpu_count": gpu_count, "memory_bytes": memory_bytes}
             about = _convert_to_plain_data({**host, "metadata": metadata})
             # Greet again, because the coordinator may have been restarted since the first time.
-            await self._ask(GreetCoordinator(VERSION))
+            await self._ask_control_plane(GreetCoordinator(VERSION))
             request = RegisterWorker(self.worker_id, self.rank, self.world_size, about)
-            registration = await self._ask(request)
+            registration = await self._ask_control_plane(request)
             link.rank = registration.rank
             link.world_size = registration.world_size
             share_link(link)
@@ -91,7 +91,7 @@ class TrainingOrchestrator:
         """Wait for all ranks. Raise `Timeout`, or `BarrierBroken` if one has left or died."""
         if not self._is_registered and isinstance(self._link, CoordinatorLink):
             raise MisuseError(f"{self.worker_id} is not registered: await register_worker() first")
-        await self._ask(ArriveAtBarrier(str(barrier_id)), timeout)
+        await self._ask_control_plane(ArriveAtBarrier(str(barrier_id)), timeout)
 
     async def heartbeat(
         self, step: int | None = None, epoch: int | None = None, state: str | None = None
@@ -109,14 +109,14 @@ class TrainingOrchestrator:
         changes = {key: value for key, value in arguments.items() if value is not None}
         earlier = link.progress.get(self.worker_id, {})
         link.progress[self.worker_id] = earlier | _convert_to_plain_data(changes)
-        await self._ask(Heartbeat(dict(link.progress)))
+        await self._ask_control_plane(Heartbeat(dict(link.progress)))
 
     async def workers(self) -> list[dict[str, Any]]:
         """Return a dict for each rank: its `state`, its registration and its last `heartbeat`."""
         if not isinstance(self._link, CoordinatorLink):
             raise MisuseError("in a job, runtime.members() lists the workers")
-        heartbeats = await self._ask(GetHeartbeats())
-        records = await self._ask(ListRanks())
+        heartbeats = await self._ask_control_plane(GetHeartbeats())
+        records = await self._ask_control_plane(ListRanks())
         return [_describe_rank(record, heartbeats.steps) for record in records]
 
     async def notify_checkpoint(
@@ -127,11 +127,11 @@ class TrainingOrchestrator:
         metadata: Mapping[str, Any] | None = None,
     ) -> None:
         """Record a checkpoint that has been written durably."""
-        await self._ask(make_notification(step, path, size, metadata, self.worker_id))
+        await self._ask_control_plane(make_notification(step, path, size, metadata, self.worker_id))
 
     async def latest_checkpoint(self) -> RecoveryInfo | None:
         """Return the checkpoint that was recorded last, even in an earlier run, or None."""
-        return make_recovery_info(await self._ask(GetLatestCheckpoint()))
+        return make_recovery_info(await self._ask_control_plane(GetLatestCheckpoint()))
 
     async def deregister(self) -> None:
         """Leave the coordinator. The end of the process does that too."""
@@ -139,7 +139,9 @@ class TrainingOrchestrator:
         if isinstance(self._link, CoordinatorLink):
             await asyncio.to_thread(self._link.close)
 
-    async def _ask(self, request: ControlRequest[T], timeout: float | None = None) -> T:
+    async def _ask_control_plane(
+        self, request: ControlRequest[T], timeout: float | None = None
+    ) -> T:
         return await asyncio.wrap_future(self._link.submit(request, timeout))
 
 

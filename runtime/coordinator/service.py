@@ -44,7 +44,7 @@ class CoordinatorService(Service):
 
     async def _on_start(self) -> None:
         listening: Future[None] = Future()
-        self._thread = LoopThread(self._run_plane(listening), "runtime-coordinator")
+        self._thread = LoopThread(self._serve_control_plane(listening), "runtime-coordinator")
         await signal_first_done(listening, self._thread.future).wait()
         if not listening.done():
             self._thread.result()  # This raises the error that has ended the thread.
@@ -59,7 +59,7 @@ class CoordinatorService(Service):
         if self._thread is not None:
             await asyncio.to_thread(self._thread.cancel)
 
-    async def _run_plane(self, listening: Future[None]) -> None:
+    async def _serve_control_plane(self, listening: Future[None]) -> None:
         """Serve the control plane until cancelled. Complete `listening` once workers can come."""
         host, port = access.parse_url(self.address)
         try:

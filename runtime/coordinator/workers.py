@@ -31,7 +31,7 @@ from runtime.coordinator.messages import (
 from runtime.errors import ConfigError, MisuseError, join_names
 
 _MAX_WORLD_SIZE = 65_536
-_MAX_RANKS_NAMED = 8
+_MAX_RANKS_IN_MESSAGE = 8
 """How many ranks a message lists before it abbreviates."""
 _ABSENT_STATES = ("gone", "awaited")
 """The states of a rank whose worker has been there and is not now."""
@@ -45,7 +45,7 @@ class WorkerRegistry(StateMachine):
 
     def __init__(self) -> None:
         self._ranks: list[RegisteredRank] = []
-        self._absent_by_epoch: dict[str, list[int]] = {}
+        self._absent_ranks_by_epoch: dict[str, list[int]] = {}
         """For each epoch, the ranks that were absent when the first worker asked for its shards."""
 
     def handle(self, request: RegistryRequest, call: CallId, now: float) -> list[Effect]:
@@ -56,16 +56,16 @@ class WorkerRegistry(StateMachine):
                 # From now on the master expects heartbeats from the caller, as from an agent.
                 return [Reply(call, VERSION), Emit(AgentJoined(call.client))]
             case RegisterWorker():
-                return self._register(request, call)
+                return self._register_worker(request, call)
             case LeaveCoordinator():
                 return [Reply(call, None), Emit(ProcessLost(call.client, "left"))]
             case GetEpochMembers():
-                return [Reply(call, self._fix_epoch_members(request.epoch))]
+                return [Reply(call, self._freeze_epoch_members(request.epoch))]
             case WaitForAllRanks():
                 missing = self._list_unregistered_ranks()
                 if not missing:
                     return [Reply(call, None)]
-                why = f"waiting for register_worker() of rank {_join_ranks(missing)}"
+                why = f"waiting for register_worker() of rank {_format_rank_list(missing)}"
                 return [Later(_ALL_REGISTERED_TOPIC, why)]
             case ListRanks():
                 return [Reply(call, self._ranks)]
@@ -76,19 +76,19 @@ class WorkerRegistry(StateMachine):
         for record in self._ranks:
             if record.peer == peer:
                 gone = replace(record, state="gone", cause=f"{record.worker_id}: {cause}")
-                effects.append(self._update_rank(gone))
+                effects.append(self._update_rank_record(gone))
         return effects
 
     def dump(self) -> dict[str, Any]:
         """Return the ranks and their absences as plain data."""
-        return {"ranks": encode(self._ranks), "absent": encode(self._absent_by_epoch)}
+        return {"ranks": encode(self._ranks), "absent": encode(self._absent_ranks_by_epoch)}
 
     def load(self, state: dict[str, Any]) -> None:
         """Replace the ranks and their absences by those that `dump` has returned."""
         self._ranks = decode(state["ranks"], list[RegisteredRank])
-        self._absent_by_epoch = decode(state["absent"], dict[str, list[int]])
+        self._absent_ranks_by_epoch = decode(state["absent"], dict[str, list[int]])
 
-    def _register(self, request: RegisterWorker, call: CallId) -> list[Effect]:
+    def _register_worker(self, request: RegisterWorker, call: CallId) -> list[Effect]:
         """Give the caller a rank, in the current run or in a new one."""
         world_size = self._choose_world_size(request.world_size)
         is_run_over = all(record.state in _ABSENT_STATES for record in self._ranks)
@@ -105,11 +105,11 @@ class WorkerRegistry(StateMachine):
         if is_new_run:
             effects += self._begin_run(ranks)
         elif replaces_process:
-            effects += self._await_gone_ranks()
+            effects += self._mark_gone_ranks_awaited()
         running = RegisteredRank(
             rank, "running", request.worker_id, call.client, about=request.about
         )
-        effects.append(self._update_rank(running))
+        effects.append(self._update_rank_record(running))
         if previous_peer is not None and replaces_process:
             cause = f"another process has registered as {request.worker_id}"
             effects.append(Emit(ProcessLost(previous_peer, cause)))
@@ -134,15 +134,15 @@ class WorkerRegistry(StateMachine):
         """Replace the ranks of the last run by new ones."""
         removals = [_make_rank_event(RegisteredRank(old.rank, "removed")) for old in self._ranks]
         self._ranks = ranks
-        self._absent_by_epoch = {}
+        self._absent_ranks_by_epoch = {}
         return [*removals, *map(_make_rank_event, ranks)]
 
-    def _await_gone_ranks(self) -> list[Effect]:
+    def _mark_gone_ranks_awaited(self) -> list[Effect]:
         """Expect the ranks that are gone to come back, because one worker has."""
         gone = [record for record in self._ranks if record.state == "gone"]
-        return [self._update_rank(replace(record, state="awaited")) for record in gone]
+        return [self._update_rank_record(replace(record, state="awaited")) for record in gone]
 
-    def _update_rank(self, record: RegisteredRank) -> Emit:
+    def _update_rank_record(self, record: RegisteredRank) -> Emit:
         self._ranks[record.rank] = record
         return _make_rank_event(record)
 
@@ -151,14 +151,14 @@ class WorkerRegistry(StateMachine):
             return [0]  # The world size is not known yet, but it is at least 1.
         return [record.rank for record in self._ranks if record.state == "expected"]
 
-    def _fix_epoch_members(self, epoch: str) -> EpochMembers:
+    def _freeze_epoch_members(self, epoch: str) -> EpochMembers:
         """Return the members of an epoch. Its first request decides who counts as absent."""
         ids = [
             f"rank {record.rank}" if record.worker_id is None else record.worker_id
             for record in self._ranks
         ]
         absent_now = [record.rank for record in self._ranks if record.state in _ABSENT_STATES]
-        absent = self._absent_by_epoch.setdefault(epoch, absent_now)
+        absent = self._absent_ranks_by_epoch.setdefault(epoch, absent_now)
         return EpochMembers(ids, [ids[rank] for rank in absent])
 
 
@@ -180,7 +180,7 @@ def _choose_rank(request: RegisterWorker, ranks: list[RegisteredRank]) -> int:
     if own:
         why = f"that id has rank {own[0]}"
     else:
-        why = f"of {len(ranks)} ranks these are free: {_join_ranks(allowed)}"
+        why = f"of {len(ranks)} ranks these are free: {_format_rank_list(allowed)}"
     raise MisuseError(f"{request.worker_id} cannot register with rank={request.rank}: {why}")
 
 
@@ -198,5 +198,5 @@ def _make_rank_event(record: RegisteredRank) -> Emit:
     return Emit(event)
 
 
-def _join_ranks(ranks: list[int]) -> str:
-    return join_names([str(rank) for rank in ranks], _MAX_RANKS_NAMED)
+def _format_rank_list(ranks: list[int]) -> str:
+    return join_names([str(rank) for rank in ranks], _MAX_RANKS_IN_MESSAGE)

@@ -297,7 +297,7 @@ def _check_shape(job: Any, role: Any) -> None:
 def _check_devices(job: Any) -> None:
     taken: Counter[Any] = Counter()
     for reservation in job.reservations.values():
-        owner = job.find_by_peer(reservation.owner)
+        owner = job.find_actor_by_peer(reservation.owner)
         demand(owner and owner.live, reservation, "outlives its owner")
         for reserved in reservation.nodes:
             for device in reserved.devices:

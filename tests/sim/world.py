@@ -131,7 +131,7 @@ class World:
 
     def _check_wait(self, call: CallId) -> None:
         """Demand that a waiting query has no answer yet. Otherwise a `Changed` is missing."""
-        if question := self.master._waiting.get(call.client, {}).get(call.id):
+        if question := self.master._waiting_queries.get(call.client, {}).get(call.id):
             try:
                 (answer,) = question.state_machine.handle(question.request, call, self.now)
             except RuntimeFault as error:
@@ -175,8 +175,8 @@ class World:
         plane = self.master.plane
         left = (
             plane._clients,
-            self.master._waiting,
-            self.master._by_topic,
+            self.master._waiting_queries,
+            self.master._queries_by_topic,
             self.job_state.waiting_requests,
         )
         left += (

@@ -9,7 +9,7 @@ from runtime.control.state_machine import ControlRequest
 
 
 class OfferedBlob(NamedTuple):
-    """A blob that a rank has. Blobs with the same content have the same id."""
+    """A piece of checkpoint data that a rank could write. Equal content has the same id."""
 
     id: str
     size: int
@@ -36,7 +36,7 @@ class SaveOutcome(Message, tag="outcome"):
 
 
 class SaveGoesOn(Message, tag="goes on"):
-    """The request was noted, and the save is not over yet."""
+    """The answer that a request about a save was recorded, and that the save is not over yet."""
 
 
 class OtherSteps(Message, tag="others"):
@@ -64,7 +64,9 @@ class ManifestDraft(Payload):
 
 
 class WriteManifest(Message, tag="manifest"):
-    """All shares are durable. The rank that gets this answer is to write the manifest."""
+    """The answer that tells a rank to write the manifest, because all ranks have written their
+    data.
+    """
 
     manifest: ManifestDraft
 
@@ -84,7 +86,7 @@ class LatestCheckpoint(Payload):
 
 
 class _CommitsRequest(ControlRequest[AnswerT]):
-    """The base of all requests to the commits."""
+    """The base of all requests to `Commits`, the state machine that coordinates saves."""
 
     state_machine = "commits"
 
@@ -111,13 +113,13 @@ class SaveRequest(_CommitsRequest[AnswerT]):
 
 
 class ListOtherSteps(SaveRequest[OtherSteps | SaveOutcome], tag="others"):
-    """Ask which other steps are being saved to this path. Their parts are no leftovers."""
+    """Ask which other steps are being saved to this path, so that a clean-up spares their files."""
 
     read_only = True
 
 
 class OfferBlobs(SaveRequest[SaveGoesOn | SaveOutcome], tag="offer"):
-    """Report the blobs that a rank has, by name."""
+    """Report, by name, the pieces of checkpoint data (blobs) that a rank could write."""
 
     blobs: dict[str, OfferedBlob]
     metadata: str = ""
@@ -131,11 +133,13 @@ class GetShare(SaveRequest[WriteShare | SaveOutcome], tag="share"):
 
 
 class ReportWritten(SaveRequest[WriteManifest | SaveGoesOn | SaveOutcome], tag="written"):
-    """Report that a rank's share is durable. The last rank to do so gets the manifest."""
+    """Report that a rank has durably written its share of a checkpoint. The last rank to do so is
+    told to write the manifest.
+    """
 
 
 class ReportCommitted(SaveRequest[SaveOutcome], tag="committed"):
-    """Report that the manifest is durable, so that the step counts."""
+    """Report that a checkpoint's manifest is durably written, which completes the save."""
 
     path: str
     name: str

@@ -66,9 +66,9 @@ EVERY_RANK_ADVICE = (
     "every rank of the role must call save() with the same step on the same path, "
     "or one with alone=True"
 )
-_SMALLEST_EXTENT = 4 << 20
+_MIN_EXTENT_BYTES = 4 << 20
 """A blob that several ranks have is divided among them only into pieces of at least this size."""
-_OUTCOMES_KEPT = 4096
+_MAX_SAVE_OUTCOMES_KEPT = 4096
 """How many ended saves are remembered."""
 
 _Extents = dict[str, list[list[int]]]
@@ -85,15 +85,15 @@ class _StepSave(Payload):
     deadline: float
     """When the save fails unless all ranks have begun it."""
     agents: dict[int, str] = field(default_factory=dict)
-    """By each rank that has begun the save, its agent."""
+    """For each rank that has begun the save, the agent of its host."""
     offers: dict[int, dict[str, OfferedBlob]] = field(default_factory=dict)
     unwritten: dict[int, list[BlobSlice]] = field(default_factory=dict)
-    """By rank, the shares that are not durable yet."""
+    """For each rank, the slices of checkpoint data that it has yet to write durably."""
     extents: _Extents = field(default_factory=dict)
     """Where the blobs will be. This is empty until all ranks have made their offers."""
     metadata: str = ""
     committer: int | None = None
-    """The rank that has got the manifest to write."""
+    """The rank that was told to write the checkpoint's manifest."""
 
     @property
     def has_all_ranks(self) -> bool:
@@ -113,14 +113,14 @@ class _StepSave(Payload):
 
 
 class _CommitsState(Payload, omit_defaults=False):
-    """The whole state of the commits. A save is known by the token of its first rank."""
+    """All that `Commits` knows about a job's saves. Each is keyed by its first rank's token."""
 
     open_saves: dict[str, _StepSave] = field(default_factory=dict)
     failed_saves: dict[str, _StepSave] = field(default_factory=dict)
-    """The failed saves that some rank has yet to begin. It then learns of the failure."""
+    """The failed saves that some rank has yet to begin. They are kept to tell it of the failure."""
     outcomes: dict[str, SaveOutcome] = field(default_factory=dict)
     exits: dict[str, dict[int, RankExited]] = field(default_factory=dict)
-    """By role and rank, how the ranks have ended that have no process now."""
+    """How each rank that has no process now has ended, by role and rank."""
     latest: LatestCheckpoint | None = None
 
 
@@ -142,7 +142,7 @@ def divide_writes(
     # Blobs with few owners leave little choice, so they go first. The others even out the load.
     for blob in sorted(owners, key=lambda blob: (len(owners[blob]), -blob.size, blob)):
         least_loaded = sorted(owners[blob], key=lambda rank: (bytes_to_write[rank], rank))
-        writers = least_loaded[: max(1, blob.size // _SMALLEST_EXTENT)]
+        writers = least_loaded[: max(1, blob.size // _MIN_EXTENT_BYTES)]
         for index, rank in enumerate(writers):
             start = blob.size * index // len(writers)
             end = blob.size * (index + 1) // len(writers)
@@ -154,23 +154,23 @@ def divide_writes(
 
 
 class Commits(StateMachine):
-    """The state machine of a job's saves."""
+    """The state machine that coordinates the ranks which save a checkpoint together."""
 
     accepts = CommitsRequest
     listens_to = (MemberChanged, RankExited)
 
     def __init__(self) -> None:
         self._state = _CommitsState()
-        self._effects: list[Effect] = []
+        self._pending_effects: list[Effect] = []
 
     # -- the interface of a state machine -----------------------------------------------------
 
     def handle(self, request: CommitsRequest, call: CallId, now: float) -> list[Effect]:
-        """Answer a request, and report the saves that it has ended."""
+        """Answer a request about checkpoints, and announce the saves that end because of it."""
         answer: object = None
         match request:
             case BeginSave():
-                answer = self._begin(request, call.client, now)
+                answer = self._begin_save(request, call.client, now)
             case WaitForSaves():
                 answer = self._wait_for_saves(request)
             case GetLatestCheckpoint():
@@ -179,15 +179,15 @@ class Commits(StateMachine):
                 worker = request.name
                 if worker is None:
                     worker, _, _ = call.client.rpartition(".")
-                self._set_latest(
+                self._set_latest_checkpoint(
                     LatestCheckpoint(
                         request.step, request.path, worker, request.size, request.metadata
                     )
                 )
             case _:
-                answer = self._continue_save(request)
+                answer = self._answer_save_request(request)
         reply = answer if isinstance(answer, Later) else Reply(call, answer)
-        return [reply, *self._take_effects()]
+        return [reply, *self._take_pending_effects()]
 
     def handle_event(self, event: Event, now: float) -> list[Effect]:
         """Keep track of the ranks that have no process, and fail the saves that wait for them."""
@@ -196,10 +196,10 @@ class Commits(StateMachine):
                 self._state.exits.setdefault(event.role, {})[event.rank] = event
                 for token, save in list(self._state.open_saves.items()):
                     if save.role == event.role:
-                        self._fail_if_deserted(token, save)
+                        self._fail_save_if_rank_has_exited(token, save)
             case MemberChanged(state="starting" | "removed"):
-                self._forget_exit(event)
-        return self._take_effects()
+                self._forget_rank_exit(event)
+        return self._take_pending_effects()
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Fail the saves that still need a writer of a lost agent."""
@@ -208,7 +208,7 @@ class Commits(StateMachine):
                 if agent == peer and save.needs_writer_of(rank):
                     self._end_save(token, f"the host of rank {rank} is lost: {cause}")
                     break
-        return self._take_effects()
+        return self._take_pending_effects()
 
     def tick(self, now: float) -> list[Effect]:
         """Fail the saves that some rank has not begun in time."""
@@ -221,7 +221,7 @@ class Commits(StateMachine):
                     f"rank {join_names(late_ranks, 8)} did not save it within {BEGIN_TIMEOUT_S:g} s"
                 )
                 self._end_save(token, f"{error}; {EVERY_RANK_ADVICE}")
-        return self._take_effects()
+        return self._take_pending_effects()
 
     def get_deadline(self) -> float | None:
         """Return the earliest deadline of the saves that still wait for a rank."""
@@ -234,12 +234,12 @@ class Commits(StateMachine):
         return state
 
     def load(self, state: dict[str, Any]) -> None:
-        """Take over a state that `dump` has returned."""
+        """Replace the state of all saves by one that `dump` has returned."""
         self._state = decode(state, _CommitsState)
 
     # -- requests -----------------------------------------------------------------------------
 
-    def _begin(self, request: BeginSave, agent: str, now: float) -> str:
+    def _begin_save(self, request: BeginSave, agent: str, now: float) -> str:
         """Add a rank to the save of its step, or open that save. Return the save's token."""
         state = self._state
         awaiting_this_rank = {
@@ -267,10 +267,10 @@ class Commits(StateMachine):
                     f"and rank {request.rank} step {request.step}; {EVERY_RANK_ADVICE}"
                 )
                 self._end_save(earlier_token, error)
-        self._fail_if_deserted(request.token, new_save)
+        self._fail_save_if_rank_has_exited(request.token, new_save)
         return request.token
 
-    def _continue_save(self, request: StepRequest) -> object:
+    def _answer_save_request(self, request: StepRequest) -> object:
         """Answer a request about a save that has begun. If it is over, answer with its outcome."""
         token = request.token
         save = self._state.open_saves.get(token)
@@ -282,13 +282,13 @@ class Commits(StateMachine):
             case ListOtherSteps():
                 return self._list_other_steps(save)
             case OfferBlobs():
-                self._take_offer(save, request)
+                self._record_offered_blobs(save, request)
                 return SaveGoesOn()
             case GetShare() if save.extents:
                 return WriteShare(save.unwritten[request.rank])
             case GetShare() | GetSaveOutcome():
                 why = f"waiting for the other ranks to save step {save.step}"
-                return Later(_make_topic(token), why)
+                return Later(_make_save_topic(token), why)
             case ReportWritten():
                 del save.unwritten[request.rank]
                 if save.unwritten:
@@ -296,7 +296,7 @@ class Commits(StateMachine):
                 save.committer = request.rank
                 return WriteManifest(save.draft_manifest())
             case ReportCommitted():
-                self._set_latest(
+                self._set_latest_checkpoint(
                     LatestCheckpoint(
                         save.step, request.path, request.name, request.size, save.metadata
                     )
@@ -313,32 +313,34 @@ class Commits(StateMachine):
         others = [other for other in self._state.open_saves.values() if other is not save]
         return OtherSteps([other.step for other in others if other.path == save.path])
 
-    def _take_offer(self, save: _StepSave, request: OfferBlobs) -> None:
-        """Record a rank's blobs. After the last offer, divide the writing among the ranks."""
+    def _record_offered_blobs(self, save: _StepSave, request: OfferBlobs) -> None:
+        """Record the data that a rank could write. Once all ranks have, divide the writing among
+        them.
+        """
         save.offers[request.rank] = request.blobs
         if request.rank == 0:
             save.metadata = request.metadata
         if len(save.offers) == save.world:
             save.extents, save.unwritten = divide_writes(save.offers)
-            self._effects.append(Changed(_make_topic(request.token)))
+            self._pending_effects.append(Changed(_make_save_topic(request.token)))
 
     def _wait_for_saves(self, request: WaitForSaves) -> Later | None:
-        """Wait for the selected saves that need no worker any more."""
+        """Postpone the query while a save that it selects is open and all ranks have begun it."""
         for token, save in self._state.open_saves.items():
             is_selected = request.path in (None, save.path) and request.role in (None, save.role)
             if is_selected and save.has_all_ranks:
                 why = f"waiting for step {save.step} to be written to {save.path}"
-                return Later(_make_topic(token), why)
+                return Later(_make_save_topic(token), why)
         return None
 
-    def _set_latest(self, checkpoint: LatestCheckpoint) -> None:
+    def _set_latest_checkpoint(self, checkpoint: LatestCheckpoint) -> None:
         self._state.latest = checkpoint
         role, _, _ = checkpoint.worker_id.rpartition("-")
-        self._effects.append(Emit(SaveCommitted(role, checkpoint.step, checkpoint.path)))
+        self._pending_effects.append(Emit(SaveCommitted(role, checkpoint.step, checkpoint.path)))
 
     # -- the end of a save --------------------------------------------------------------------
 
-    def _forget_exit(self, event: MemberChanged) -> None:
+    def _forget_rank_exit(self, event: MemberChanged) -> None:
         """Forget the exit of a rank that restarts or is removed, and its role's failed saves."""
         state = self._state
         exits = state.exits.get(event.role)
@@ -352,7 +354,7 @@ class Commits(StateMachine):
             token: save for token, save in state.failed_saves.items() if save.role != event.role
         }
 
-    def _fail_if_deserted(self, token: str, save: _StepSave) -> None:
+    def _fail_save_if_rank_has_exited(self, token: str, save: _StepSave) -> None:
         """Fail a save if a rank has ended without beginning it."""
         if save.has_all_ranks:
             return
@@ -374,9 +376,9 @@ class Commits(StateMachine):
         # No manifest can exist before a rank has got it to write.
         outcome = SaveOutcome(error, discard=discard or save.committer is None)
         state.outcomes[token] = outcome
-        self._effects.append(Changed(_make_topic(token)))
+        self._pending_effects.append(Changed(_make_save_topic(token)))
         if error:
-            self._effects.append(Emit(SaveFailed(save.role, save.step, error)))
+            self._pending_effects.append(Emit(SaveFailed(save.role, save.step, error)))
 
         if len(save.agents) < save.world:
             save.offers = {}
@@ -390,17 +392,17 @@ class Commits(StateMachine):
             }
 
         for history in (state.outcomes, state.failed_saves):
-            if len(history) > _OUTCOMES_KEPT:
+            if len(history) > _MAX_SAVE_OUTCOMES_KEPT:
                 oldest = next(iter(history))
                 del history[oldest]
         return outcome
 
-    def _take_effects(self) -> list[Effect]:
-        effects = self._effects
-        self._effects = []
+    def _take_pending_effects(self) -> list[Effect]:
+        effects = self._pending_effects
+        self._pending_effects = []
         return effects
 
 
-def _make_topic(token: str) -> str:
+def _make_save_topic(token: str) -> str:
     """Return the topic of the queries that wait for a save."""
     return f"save {token}"

@@ -36,27 +36,31 @@ def begin_job(job: JobState, request: BeginJob, agent: str, attached_role: str) 
     job.roles[attached_role] = Role(attached_role)
     if job.held:
         # Rank 0 is kept for the program that holds the job.
-        job.lay_out(job.roles[attached_role], [(0, [])])
+        job.place_role_actors(job.roles[attached_role], [(0, [])])
 
     register_agent(job, RegisterAgent(request.address, request.ip, node=0), agent)
     if job.settings.embedded:
-        _adopt_embedded_ranks(job, request.placed)
+        _adopt_externally_started_ranks(job, request.placed)
 
 
-def _adopt_embedded_ranks(job: JobState, placed: dict[str, list[tuple[int, int]]]) -> None:
+def _adopt_externally_started_ranks(
+    job: JobState, placed: dict[str, list[tuple[int, int]]]
+) -> None:
     """Record the ranks that torchrun, srun or mpirun has started. The job runs already."""
     job.enter_stage("running")
     job.deadline = job.now + AGENT_TIMEOUT_S
     for name, ranks in placed.items():
         role = job.roles[name]
-        job.lay_out(role, [(node, []) for node, _ in ranks])
+        job.place_role_actors(role, [(node, []) for node, _ in ranks])
         for actor, (_, restart_count) in zip(role.actors, ranks, strict=True):
             job.start_actor(actor, restart_count)
 
 
-def start_when_hosts_are_there(job: JobState) -> None:
-    """Start a new job's roles when its hosts are there, or end it when they do not come."""
-    lose_absent_hosts(job)
+def start_job_when_hosts_are_ready(job: JobState) -> None:
+    """Start a new job's roles once enough hosts have registered, or end the job if they do not in
+    time.
+    """
+    give_up_unregistered_hosts(job)
     settings = job.settings
     hosts = [node.name for node in job.nodes if node.state != "lost" and not node.spare]
     if len(hosts) < settings.fewest:
@@ -76,7 +80,7 @@ def start_when_hosts_are_there(job: JobState) -> None:
     try:
         _start_roles(job, roles, settings.node_num)
     except ConfigError as error:
-        losses = _describe_losses(job)
+        losses = _describe_lost_hosts(job)
         code = HOST_LOST if losses else USAGE
         job_end.stop_job(job, "; ".join([*losses, str(error)]), code)
         return
@@ -95,20 +99,20 @@ def _wait_for_more_hosts(job: JobState, hosts: list[str]) -> None:
     job.deadline = job.stage_since + timeout_s
     if job.now < job.deadline:
         return
-    reasons = _describe_losses(job)
+    reasons = _describe_lost_hosts(job)
     if timeout_s:
         count = f"{len(hosts)} of {job.settings.fewest} hosts"
         reasons.insert(0, f"{count} have come within {timeout_s:g} s: {', '.join(hosts)}")
     job_end.stop_job(job, "; ".join(reasons), HOST_LOST)
 
 
-def _describe_losses(job: JobState) -> list[str]:
+def _describe_lost_hosts(job: JobState) -> list[str]:
     return [
         f"host {node.name} was lost: {node.cause}" for node in job.nodes if node.state == "lost"
     ]
 
 
-def lose_absent_hosts(job: JobState) -> None:
+def give_up_unregistered_hosts(job: JobState) -> None:
     """Give up the hosts whose agents have not registered in time."""
     for number, node in enumerate(job.nodes):
         if node.state == "expected" and job.now >= job.stage_since + AGENT_TIMEOUT_S:
@@ -135,7 +139,7 @@ def register_agent(job: JobState, request: RegisterAgent, agent: str) -> int:
     job.emit(AgentJoined(peer=agent, node=number, address=node.address, host=node.name))
 
     if request.joins is not None and job.stage == "running":
-        _use_new_host(job)
+        _assign_work_to_new_host(job)
     return number
 
 
@@ -164,8 +168,10 @@ def _add_node(job: JobState, node: JobNode) -> int:
     return len(job.nodes) - 1
 
 
-def _use_new_host(job: JobState) -> None:
-    """Give a new host to those that wait for one, and let elastic roles grow into what is left."""
+def _assign_work_to_new_host(job: JobState) -> None:
+    """Give a new host to the actors and requests that wait for room, then let elastic roles grow
+    onto it.
+    """
     placement.move_unplaced_actors(job)
     retry_waiting_requests(job)
     for role in job.roles.values():
@@ -176,7 +182,7 @@ def _use_new_host(job: JobState) -> None:
             continue
         places = placement.resize_role(job, role)
         if places is not None and len(places) > len(role.actors):
-            restart.renew_role(job, role, "a host has joined")
+            restart.restart_role_without_failure(job, role, "a host has joined")
 
 
 # -- programs -----------------------------------------------------------------------------------
@@ -194,7 +200,7 @@ def attach_program(job: JobState, request: AttachProgram, agent: str, attached_r
     job.fence(actor, "it has attached again", "failed")
     actor.node = job.find_node_of_agent(agent) or 0
     actor.host = request.host
-    role.version = job.publish_update()
+    role.version = job.publish_membership_update()
     job.set_incarnation(actor, actor.incarnation + 1)
     return actor
 
@@ -246,7 +252,9 @@ def add_roles(job: JobState, request: AddRoles, call: CallId) -> None:
 
 
 def _check_existing_roles(roles: list[Role], *, exist_ok: bool) -> None:
-    """Raise `MisuseError` unless these roles of the job can stand for the ones to be added."""
+    """Raise `MisuseError` unless `exist_ok` is set and these roles, which a request adds again, are
+    usable.
+    """
     for role in roles:
         if role.is_external:
             raise MisuseError(
@@ -266,7 +274,10 @@ def _check_existing_roles(roles: list[Role], *, exist_ok: bool) -> None:
 
 
 def retry_waiting_requests(job: JobState) -> None:
-    """Try the waiting requests again, oldest first. One that does not fit holds no other up."""
+    """Retry the requests for roles or reservations that wait for room, oldest first.
+
+    A request that still does not fit does not block the later ones.
+    """
     earlier_requests = job.waiting_requests
     job.waiting_requests = []
     for call, request, _ in earlier_requests:
@@ -274,16 +285,18 @@ def retry_waiting_requests(job: JobState) -> None:
             if isinstance(request, AddRoles):
                 add_roles(job, request, call)
             else:
-                reservations.reserve(job, request, call)
+                reservations.reserve_bundles(job, request, call)
         except RuntimeFault as error:
             job.effects.append(Fail(call, error))
 
 
 def _start_roles(job: JobState, roles: list[Role], node_num: int | None) -> None:
-    """Place roles and start their actors. Raise `ConfigError`, and change nothing, without room."""
+    """Place roles and start their actors. If they do not fit, raise `ConfigError` and change
+    nothing.
+    """
     places = placement.place_new_roles(job, roles, node_num)
     for role in roles:
         job.roles[role.name] = role
-        job.lay_out(role, places[role.name])
+        job.place_role_actors(role, places[role.name])
         for actor in role.actors:
             job.start_actor(actor, 0)

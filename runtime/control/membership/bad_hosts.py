@@ -11,40 +11,46 @@ from runtime.control.failures import Death
 from runtime.control.membership.records import Actor, Role
 from runtime.control.membership.state import JobState
 
-TRIAL_S = 600.0
-"""For how long after it has got a role a host that came late can be found unfit."""
+LATE_HOST_TRIAL_S = 600.0
+"""For how many seconds after a late host gets a role's workers, their failure may be blamed on the
+host.
+"""
 _CANNOT_EXECUTE_CODES = (126, 127)
 """The exit codes of a shell for a program that is not executable, or is not found."""
 _SETUP_ERRORS = ("ImportError", "ModuleNotFoundError", "FileNotFoundError", "PermissionError")
 """The errors which, before the first step, show that something is missing on a host."""
-_EXCESS_FAILURES = 2
-"""A rank must have failed this many more times on its host than its role has on all others."""
+_EXCESS_FAILURES_TO_BLAME_HOST = 2
+"""A host is blamed once a rank has failed this many more times on it than its role has on all
+others.
+"""
 
 
-def is_on_trial(job: JobState, role: Role, number: int) -> bool:
-    """Return whether host `number` came late, and has had `role` for less than `TRIAL_S`."""
+def is_late_host_on_trial(job: JobState, role: Role, number: int) -> bool:
+    """Return whether host `number` came after the launch and got `role` so recently that it may
+    still prove unfit.
+    """
     node = job.nodes[number]
     came_late = node.joined or node.replaces >= 0
     if not came_late or node.has_launcher or node.state != "up":
         return False
     arrival_time = role.arrival_times.get(number)
-    return arrival_time is not None and job.now < arrival_time + TRIAL_S
+    return arrival_time is not None and job.now < arrival_time + LATE_HOST_TRIAL_S
 
 
-def shows_unfit_host(job: JobState, actor: Actor, death: Death) -> bool:
+def is_death_due_to_unfit_host(job: JobState, actor: Actor, death: Death) -> bool:
     """Return whether an actor has died because its host lacks what the other hosts have."""
     role = job.roles[actor.role]
-    if not (is_on_trial(job, role, actor.node) and _is_setup_failure(death)):
+    if not (is_late_host_on_trial(job, role, actor.node) and _is_setup_failure(death)):
         return False
 
     # If a host that is beyond doubt has just failed in the same way, the program is broken.
     trusted_hosts = {
         node.name
         for number, node in enumerate(job.nodes)
-        if node.state == "up" and not is_on_trial(job, role, number)
+        if node.state == "up" and not is_late_host_on_trial(job, role, number)
     }
     for other in job.failures:
-        is_recent = job.now < other.job_time + TRIAL_S
+        is_recent = job.now < other.job_time + LATE_HOST_TRIAL_S
         is_alike = other.role == role.name and other.category == death.category
         if is_recent and is_alike and other.host in trusted_hosts:
             return False
@@ -70,7 +76,7 @@ def count_failures_on_failing_host(job: JobState, actor: Actor, death: Death) ->
         elif earlier.category == death.category:
             failures_elsewhere += 1
 
-    if failures_here < failures_elsewhere + _EXCESS_FAILURES:
+    if failures_here < failures_elsewhere + _EXCESS_FAILURES_TO_BLAME_HOST:
         return 0
     return failures_here
 

@@ -14,11 +14,15 @@ class UserNotice(Event, tag="message"):
 
 
 class JobBegun(Event, tag="begun"):
-    """The job has its hosts, and its workers are being started. A new master repeats this."""
+    """The event that the job has its hosts and its workers are being started. A new master emits it
+    again.
+    """
 
 
 class HostsChanged(Event, tag="hosts"):
-    """The record by which commands find the job's hosts and logs is out of date."""
+    """The event that the job's hosts or placement have changed, so the job record, by which
+    commands find hosts and logs, must be rewritten.
+    """
 
     nodes: list[JobNode]
     placed: dict[str, int]

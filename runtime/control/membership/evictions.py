@@ -21,20 +21,24 @@ class _DueRestart(NamedTuple):
 
 
 def drop_unfit_hosts(job: JobState) -> None:
-    """Drop the hosts that have come late and cannot run their workers. That uses up no restart."""
+    """Drop the hosts that came after the launch and cannot run their workers. This does not count
+    against the restart limit.
+    """
     for role, actors, failures in _find_due_restarts(job):
         for death in failures:
             actor = role.actors[death.rank]
-            if actor.displaced or not bad_hosts.shows_unfit_host(job, actor, death):
+            if actor.displaced or not bad_hosts.is_death_due_to_unfit_host(job, actor, death):
                 continue
             # A missing file may yet appear, so a restart is better than the certain end of the job.
-            if restart.may_restart(role, actors, failures) and not _can_do_without(job, actor.node):
+            if restart.may_restart(role, actors, failures) and not _can_job_do_without_node(
+                job, actor.node
+            ):
                 continue
             cause = f"unfit for {role.name}: {death.summary}"
             host_loss.lose_host(job, actor.node, cause, "dropped")
 
 
-def leave_failing_hosts(job: JobState) -> set[str]:
+def move_ranks_off_failing_hosts(job: JobState) -> set[str]:
     """Move ranks that keep failing on their host to an idle one, with what is collocated with them.
 
     Return the names of the actors that must not start yet, since their partners still have to end.
@@ -54,20 +58,20 @@ def leave_failing_hosts(job: JobState) -> set[str]:
 
         unit = placement.list_actors_moving_with(job, culprit)
         running = [actor for actor in unit if actor.desired]
-        if not unit or not all(_can_start_again(job, actor) for actor in running):
+        if not unit or not all(_can_actor_be_restarted(job, actor) for actor in running):
             continue
-        stand_in = placement.find_stand_in(job, unit)
+        stand_in = placement.find_replacement_node(job, unit)
         if stand_in is None:
             continue
 
         why = f"{culprit.name} has failed {failure_count} times on {culprit.host}"
         names = [actor.name for actor in unit]
         if running:
-            _stop_partners(job, running, why)
+            _stop_actors_moving_along(job, running, why)
             held_back.update(names)
         else:
             job.notify_user(f"{why}: moving {join_names(names, 4)} to {job.nodes[stand_in].name}")
-            placement.move_to_stand_in(job, unit, stand_in)
+            placement.move_to_replacement_node(job, unit, stand_in)
     return held_back
 
 
@@ -89,12 +93,16 @@ def _find_due_restarts(job: JobState) -> list[_DueRestart]:
     due_restarts = []
     for role, actors in failed.values():
         if not any(actor.desired for actor in actors):
-            due_restarts.append(_DueRestart(role, actors, restart.list_open_failures(job, actors)))
+            due_restarts.append(
+                _DueRestart(role, actors, restart.list_unrecovered_failures(job, actors))
+            )
     return due_restarts
 
 
-def _can_do_without(job: JobState, node: int) -> bool:
-    """Return whether all workers of a node could move, be done without, or wait for a new host."""
+def _can_job_do_without_node(job: JobState, node: int) -> bool:
+    """Return whether the job could go on without a node: its workers could move, be dropped by an
+    elastic role, or wait for a new host.
+    """
     # The loss is tried out on a copy of the job.
     trial = deepcopy(job)
     host_loss.lose_host(trial, node, "")
@@ -107,17 +115,19 @@ def _can_do_without(job: JobState, node: int) -> bool:
     return trial.stage == "running"
 
 
-def _can_start_again(job: JobState, actor: Actor) -> bool:
+def _can_actor_be_restarted(job: JobState, actor: Actor) -> bool:
     """Return whether an actor that runs may be stopped, and then be started on another host."""
     return not actor.returned and job.roles[actor.role].policy != "never"
 
 
-def _stop_partners(job: JobState, partners: list[Actor], why: str) -> None:
-    """Stop actors that are to move with one that has failed. That uses up no restart."""
+def _stop_actors_moving_along(job: JobState, partners: list[Actor], why: str) -> None:
+    """Stop the healthy actors that must change host together with a failed one. This does not count
+    against the restart limit.
+    """
     for actor in partners:
         role = job.roles[actor.role]
         if role.policy == "gang":
-            restart.renew_role(job, role, why)
+            restart.restart_role_without_failure(job, role, why)
         elif actor.desired == "run":
             job.set_start_pending([actor], True)
             actor.displaced = True

@@ -14,7 +14,9 @@ from runtime.job import WITNESS
 
 
 def lose_host(job: JobState, number: int, cause: str, verb: str = "lost") -> None:
-    """Take a node out of the job, with its processes. The user reads that the host is `verb`."""
+    """Take a node and its processes out of the job. `verb` tells the user what happened to the
+    host.
+    """
     node = job.nodes[number]
     if node.state == "lost":
         return
@@ -27,20 +29,20 @@ def lose_host(job: JobState, number: int, cause: str, verb: str = "lost") -> Non
 
     for actor in job.iter_actors():
         if actor.node == number:
-            _lose_actor(job, actor, cause)
+            _declare_actor_lost(job, actor, cause)
 
     # The loss of an actor may have just ended the job.
     if job.stage in ("new", "running") and not node.spare:
-        _replace_by_spare(job, number)
+        _replace_node_by_spare(job, number)
     if node.has_launcher:
         reason = f"host {node.name}, where the job was launched, was lost: {cause}"
         job_end.stop_job(job, reason, HOST_LOST, grace_s=restart.RESTART_GRACE_S)
     if node.agent:
-        job.drop_claims(node.agent)
+        job.drop_requests_and_reservations(node.agent)
         job.emit(ProcessLost(node.agent, cause))
 
 
-def _lose_actor(job: JobState, actor: Actor, cause: str) -> None:
+def _declare_actor_lost(job: JobState, actor: Actor, cause: str) -> None:
     """Count the process of an actor on a lost host as dead, though it may still run."""
     if actor.desired or actor.live:
         job.declare_lost(actor)
@@ -51,7 +53,7 @@ def _lose_actor(job: JobState, actor: Actor, cause: str) -> None:
     job.roles[actor.role].deadline = None
 
 
-def _replace_by_spare(job: JobState, lost: int) -> None:
+def _replace_node_by_spare(job: JobState, lost: int) -> None:
     """Let the first spare take the place of a lost node, unless one has done so before."""
     if any(node.replaces == lost for node in job.nodes):
         return
@@ -62,13 +64,17 @@ def _replace_by_spare(job: JobState, lost: int) -> None:
 
 
 def stop_gangs_of_leaving_host(job: JobState, number: int, grace_s: float | None) -> None:
-    """Restart the gangs that have ranks on a host that leaves. So all their ranks can save."""
+    """Restart the gangs that have ranks on a leaving host, so that all their ranks can save
+    first.
+    """
     if job.stage != "running":
         return
     for role in job.roles.values():
         runs_there = any(actor.node == number and actor.desired == "run" for actor in role.actors)
         if role.policy == "gang" and runs_there:
-            restart.renew_role(job, role, f"host {job.nodes[number].name} leaves", grace_s)
+            restart.restart_role_without_failure(
+                job, role, f"host {job.nodes[number].name} leaves", grace_s
+            )
 
 
 def add_final_reports(job: JobState, reports: list[Death]) -> None:

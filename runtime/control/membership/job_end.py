@@ -33,7 +33,7 @@ def stop_job(
         stop_order.stop_drivers(job, reason or default_reason, grace_s)
 
     if not is_orderly:
-        stop_order.stop_the_rest(job)
+        stop_order.stop_remaining_workers(job)
 
 
 def stop_on_request(job: JobState, request: StopJob) -> None:
@@ -72,7 +72,7 @@ def finish_if_drivers_are_done(job: JobState) -> None:
             return  # Its failure may yet end the job.
 
     drivers = [role for role in job.roles.values() if role.driver]
-    working = [role for role in drivers if _is_working(role)]
+    working = [role for role in drivers if _has_unfinished_actors(role)]
     if not working:
         # A job that has never had a driver runs until it is stopped.
         if drivers or job.had_drivers:
@@ -81,7 +81,7 @@ def finish_if_drivers_are_done(job: JobState) -> None:
         _warn_of_serving_drivers(job, working, len(drivers))
 
 
-def end_if_workers_are_gone(job: JobState) -> None:
+def end_job_if_workers_are_gone(job: JobState) -> None:
     """Complete the job's end once its last process has ended."""
     if job.stage not in ("stopping", "finishing"):
         return
@@ -94,13 +94,15 @@ def end_if_workers_are_gone(job: JobState) -> None:
     job.wake_all_agents()
 
 
-def _is_working(role: Role) -> bool:
+def _has_unfinished_actors(role: Role) -> bool:
     """Return whether any actor of a role has not returned yet, or is going to start again."""
     return any(actor.start_pending or not (actor.gone or actor.returned) for actor in role.actors)
 
 
 def _warn_of_serving_drivers(job: JobState, serving: list[Role], driver_count: int) -> None:
-    """Warn once that the job waits only for roles that never return."""
+    """Warn once that the job cannot end, because its remaining drivers only answer calls and never
+    return.
+    """
     if job.has_warned_of_serving_driver:
         return
     job.has_warned_of_serving_driver = True

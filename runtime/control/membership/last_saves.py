@@ -5,7 +5,7 @@ from __future__ import annotations
 from runtime.control.membership.state import JobState, LastSave
 
 
-def note_commit(job: JobState, role: str, step: int, path: str) -> None:
+def record_committed_save(job: JobState, role: str, step: int, path: str) -> None:
     """Remember that a role has committed a checkpoint."""
     save = job.last_saves.setdefault(role, LastSave())
     save.step = step
@@ -13,7 +13,7 @@ def note_commit(job: JobState, role: str, step: int, path: str) -> None:
     save.is_of_stop = job.stage != "running"
 
 
-def note_failure(job: JobState, role: str, error: str) -> None:
+def record_failed_save(job: JobState, role: str, error: str) -> None:
     """Remember why a role could not save, if that is its first such failure during the stop."""
     if job.stage != "running":
         save = job.last_saves.setdefault(role, LastSave())
@@ -21,7 +21,9 @@ def note_failure(job: JobState, role: str, error: str) -> None:
 
 
 def describe_last_saves(job: JobState) -> list[str]:
-    """Say for each role that has saved, or has tried to, what the stop has left of its work."""
+    """Describe the last checkpoint of each role that has saved or tried to, for the report of a
+    stopped job.
+    """
     lines = []
     for role, save in job.last_saves.items():
         checkpoint = f"step {save.step}"

@@ -38,9 +38,9 @@ class MembershipUpdate(JobLayout):
     """What has changed in the job since the version that a process knows."""
 
     ended: dict[str, str]
-    """By each process that has ended, the cause in words."""
+    """For each process that has ended, the cause in words."""
     exit_kinds: dict[str, ExitKind]
-    """By each process that has ended, how it has ended."""
+    """For each process that has ended, a code that says how."""
 
 
 class JobEnd(Payload, omit_defaults=False):
@@ -76,17 +76,19 @@ class DesiredRole(Payload):
     devices: list[list[str]]
     """By local rank, the devices of each actor of the role on this host."""
     added: int
-    """The number with which `GetProgram` gives the role's code. 0 means the launch."""
+    """The number by which `GetProgram` finds the role's code. It is 0 for a role of the launch."""
     drives: bool
-    """Whether the workers do work of their own, for which they may need other roles."""
+    """Whether the role is a driver: it runs a program of its own, and may call other roles."""
     master: tuple[str, int] | None
     """For an elastic role, the IP address and port of rank 0. The port is 0 until `OfferPort`."""
     why: str
-    """Why the workers are to stop. This and the next two matter only for those that are."""
+    """Why the workers are to stop. Like `grace_s` and `limit_s`, it matters only for workers that
+    stop.
+    """
     grace_s: float
     """How long the workers have before SIGKILL."""
     limit_s: float
-    """How long the whole stop may take. The drivers may have used a part of that."""
+    """How many seconds the whole stop may take, including the time that the drivers have used."""
 
 
 class DesiredState(Payload):
@@ -95,7 +97,7 @@ class DesiredState(Payload):
     version: int
     roles: dict[str, DesiredRole]
     layout: JobLayout | None
-    """The whole layout, if any worker is to run on this host."""
+    """The hosts of all the job's actors. It is set only if a worker is to run on this host."""
     code: int | None
     """The job's exit code, once the job has finished or is being stopped from outside."""
     draining: bool
@@ -203,7 +205,7 @@ class RegisterAgent(_MembershipRequest[int], tag="agent"):
     node: int = -1
     """The number of a node that the job expects."""
     joins: HostDescription | None = None
-    """In place of `node`, a host that the job does not know yet."""
+    """The description of a host that the job does not know yet. It is given in place of `node`."""
 
 
 class ReportNewMaster(_MembershipRequest[None], tag="moved"):
@@ -276,7 +278,7 @@ class AttachProgram(_MembershipRequest[AttachedIdentity], tag="attach"):
 
     host: str
     owner: bool
-    """Whether the program has started the job. That one gets rank 0."""
+    """Whether the attaching program has started the job, in which case it gets rank 0."""
 
 
 # -- requests of workers ------------------------------------------------------------------------
@@ -314,7 +316,7 @@ class AddRoles(_MembershipRequest[None], tag="add"):
     """What agents need to start the roles. The control plane does not open it."""
     node_num: int | None = None
     wait: bool = False
-    """Whether to wait for room, and not to refuse roles that do not fit now."""
+    """Whether roles that do not fit now wait for room. Otherwise they are refused."""
     exist_ok: bool = False
 
 
@@ -326,7 +328,7 @@ class RemoveRole(_MembershipRequest[bool], tag="remove"):
 
 
 class RestartRoles(_MembershipRequest[None], tag="restart"):
-    """Restart one role, or all roles if `role` is None. That uses up no restart."""
+    """Restart one role, or all if `role` is None. This does not count against the restart limit."""
 
     role: str | None = None
     only_gone: bool = False
@@ -335,7 +337,9 @@ class RestartRoles(_MembershipRequest[None], tag="restart"):
 
 
 class HoldJob(_MembershipRequest[None], tag="hold"):
-    """Set whether the program that has started the job keeps it alive, as a driver does."""
+    """Set whether the job stays alive for the program that has started it, as it does for a
+    driver.
+    """
 
     held: bool
 
@@ -358,12 +362,14 @@ class KillJob(StopJob, tag="kill"):
 
 
 class ReserveBundles(_MembershipRequest[list[ReservedNode]], tag="reserve"):
-    """Make a reservation. The answer leaves out the nodes that have no bundles."""
+    """Reserve bundles, each the resources of one worker. The answer leaves out the nodes without
+    bundles.
+    """
 
     key: str
     """The caller chooses the key, so that it can release a reservation whose answer never came."""
     name: str
-    """What messages call the reservation."""
+    """The name of the reservation in messages to the user."""
     bundle_counts: list[int]
     gpus_per_bundle: float = 1.0
     use_gpus: bool | None = None
@@ -387,7 +393,7 @@ class AssignBundles(_MembershipRequest[list[TiedBundles]], tag="assign"):
     counts: list[int] = field(default_factory=list)
     """How many bundles to take of each node. Empty means all that are free."""
     tied: list[TiedBundles] = field(default_factory=list)
-    """Exactly these bundles, in place of `counts`."""
+    """The exact bundles to assign. They are given in place of `counts`."""
 
 
 class VacateBundles(_MembershipRequest[None], tag="vacate"):
@@ -441,7 +447,9 @@ class GetMembershipStatus(_MembershipQuery[MembershipStatus], tag="status"):
 
 
 class GetProgram(_MembershipQuery[bytes | None], tag="program"):
-    """Ask for the `AddRoles.program` of the roles whose `DesiredRole.added` is `added`."""
+    """Ask for the code of roles that were added to the running job, by the number in
+    `DesiredRole.added`.
+    """
 
     added: int
 
@@ -453,7 +461,9 @@ class WaitForRemoval(_MembershipQuery[None], tag="removed"):
 
 
 class WaitForDrivers(_MembershipQuery[None], tag="finished"):
-    """Wait until all drivers have returned or, in a stop, until their time is up."""
+    """Wait until all drivers have returned or, if the job is being stopped, their grace period is
+    over.
+    """
 
 
 class WaitForEnd(_MembershipQuery[JobEnd], tag="end"):

@@ -19,16 +19,18 @@ from runtime.plan.devices import SHARE_TOLERANCE
 from runtime.plan.placement import HostCapacity
 from runtime.plan.planning import arrange_roles
 
-_WHOLE_HOST = -1
-"""In place of the number of a group, this stands for all ranks of a role on one host."""
+_WHOLE_HOST_GROUP = -1
+"""The group number that stands for all ranks of a role on one host."""
 
 
 class _UnitKey(NamedTuple):
-    """What the actors of one unit have in common."""
+    """The key that is equal for the actors of one unit, which must move to another host
+    together.
+    """
 
     node: int
     roles: str
-    """The name of their role, or the collocation key of their roles."""
+    """The name of the actors' role, or the key that their collocated roles share."""
     group: int
 
 
@@ -41,11 +43,11 @@ def place_new_roles(
     """Return where a plan would put these roles. Raise `ConfigError` if they do not fit."""
     if all(role.reservation for role in roles):
         return {role.name: _place_on_bundles(job, role) for role in roles}
-    usable = sorted(find_usable_nodes(job), key=lambda node: _get_node_order(job.nodes[node]))
+    usable = sorted(find_usable_nodes(job), key=lambda node: _get_node_sort_key(job.nodes[node]))
     if roles[0].per_host:
-        return {roles[0].name: _place_per_host(job, roles[0], usable)}
+        return {roles[0].name: _place_ranks_per_host(job, roles[0], usable)}
 
-    capacities = _compute_capacities(job, usable)
+    capacities = _compute_host_capacities(job, usable)
     _, ranks_by_role = arrange_roles(_make_job_spec(roles, node_num), list(capacities.values()))
 
     # On hosts without devices, a plan lets roles do without. That must not hide a lost host.
@@ -77,7 +79,7 @@ def _place_on_bundles(job: JobState, role: Role) -> Places:
     return places
 
 
-def _place_per_host(job: JobState, role: Role, usable: list[int]) -> Places:
+def _place_ranks_per_host(job: JobState, role: Role, usable: list[int]) -> Places:
     """Give each host as many ranks as it has asked for, as torchrun does."""
     assert role.nnodes is not None
     _, most_hosts = role.nnodes
@@ -88,13 +90,15 @@ def _place_per_host(job: JobState, role: Role, usable: list[int]) -> Places:
     return places
 
 
-def _compute_capacities(job: JobState, usable: list[int]) -> dict[int, HostCapacity]:
-    """Return, by node, what each has and what is taken there. The least crowded come first."""
-    residents = _group_by_node(job)
+def _compute_host_capacities(job: JobState, usable: list[int]) -> dict[int, HostCapacity]:
+    """Return each usable node's slots and devices, and how much of them is taken, least crowded
+    first.
+    """
+    residents = _group_actors_by_node(job)
     capacities = {}
     for number in sorted(usable, key=lambda number: len(residents[number])):
         node = job.nodes[number]
-        taken = _compute_taken_shares(job, number, residents[number])
+        taken = _compute_taken_device_shares(job, number, residents[number])
         used_slots = len(residents[number])
         capacities[number] = HostCapacity(
             node.name, node.slots, node.role, node.devices, used_slots, taken
@@ -146,23 +150,23 @@ def promote_spare(job: JobState, spare: int, replaced: int) -> None:
 
 def move_unplaced_actors(job: JobState) -> None:
     """Move the actors that are to start again from their lost hosts to hosts where they fit."""
-    residents = _group_by_node(job)
+    residents = _group_actors_by_node(job)
     unplaced: list[Actor] = []
     for actors in residents.values():
         unplaced += filter(job.is_unplaced, actors)
 
-    for unit in _split_into_units(job, unplaced):
+    for unit in _split_into_movable_units(job, unplaced):
         lost_node = job.nodes[unit[0].node]
-        for node in _rank_destinations(job, unit, residents):
+        for node in _sort_destination_nodes(job, unit, residents):
             if not residents[node] and _has_other_node_rank(job.nodes[node], lost_node):
                 continue
-            new_devices = _fit_unit(job, unit, node, residents[node])
+            new_devices = _map_devices_onto_node(job, unit, node, residents[node])
             if new_devices is not None:
-                _move_unit(job, unit, node, new_devices, residents[node])
+                _move_actors_to_node(job, unit, node, new_devices, residents[node])
                 break
 
 
-def _split_into_units(job: JobState, actors: Iterable[Actor]) -> list[list[Actor]]:
+def _split_into_movable_units(job: JobState, actors: Iterable[Actor]) -> list[list[Actor]]:
     """Divide the actors of lost hosts into units, and return the units that are to start again.
 
     A unit is a group, or an elastic role's ranks of one host, with what is collocated with it.
@@ -171,7 +175,7 @@ def _split_into_units(job: JobState, actors: Iterable[Actor]) -> list[list[Actor
 
     def make_whole_host_key(actor: Actor) -> _UnitKey:
         role = job.roles[actor.role]
-        return _UnitKey(actor.node, role.collocation or role.name, _WHOLE_HOST)
+        return _UnitKey(actor.node, role.collocation or role.name, _WHOLE_HOST_GROUP)
 
     elastic_keys = {
         make_whole_host_key(actor) for actor in movable if job.roles[actor.role].kind == "elastic"
@@ -184,11 +188,11 @@ def _split_into_units(job: JobState, actors: Iterable[Actor]) -> list[list[Actor
         units[key].append(actor)
 
     # The units that are hardest to place go first, and those that their role can do without last.
-    shrinkable_roles = {name for name, role in job.roles.items() if _may_shrink(job, role)}
+    shrinkable_roles = {name for name, role in job.roles.items() if _may_role_shrink(job, role)}
 
     def compute_priority(key: _UnitKey) -> tuple[bool, bool, float]:
-        device_count = sum(_sum_shares(job, units[key]).values())
-        return key.roles in shrinkable_roles, key.group != _WHOLE_HOST, -device_count
+        device_count = sum(_sum_device_shares(job, units[key]).values())
+        return key.roles in shrinkable_roles, key.group != _WHOLE_HOST_GROUP, -device_count
 
     ordered_units = [units[key] for key in sorted(units, key=compute_priority)]
     return [unit for unit in ordered_units if _has_pending_start(unit)]
@@ -198,7 +202,7 @@ def _has_pending_start(unit: list[Actor]) -> bool:
     return any(actor.start_pending for actor in unit)
 
 
-def _may_shrink(job: JobState, role: Role) -> bool:
+def _may_role_shrink(job: JobState, role: Role) -> bool:
     """Return whether an elastic role still has enough hosts without its lost ones."""
     if role.kind != "elastic" or role.nnodes is None:
         return False
@@ -206,10 +210,10 @@ def _may_shrink(job: JobState, role: Role) -> bool:
     return len(living_nodes) >= role.nnodes[0]
 
 
-def _rank_destinations(
+def _sort_destination_nodes(
     job: JobState, unit: list[Actor], residents: dict[int, list[Actor]]
 ) -> list[int]:
-    """Sort all nodes by how well they suit a unit whose host is lost.
+    """Sort all nodes by how well they suit a unit: actors that must leave a lost host together.
 
     First comes the spare that has replaced that host, then other spares, then the least crowded
     host. Hosts on which the unit's roles have kept failing come last.
@@ -244,9 +248,11 @@ def list_actors_moving_with(job: JobState, actor: Actor) -> list[Actor]:
     return unit
 
 
-def find_stand_in(job: JobState, unit: list[Actor]) -> int | None:
-    """Return an idle node with room for a unit: a host that has joined, or else a spare."""
-    residents = _group_by_node(job)
+def find_replacement_node(job: JobState, unit: list[Actor]) -> int | None:
+    """Return an idle node with room for a unit of actors that move together: a host that has
+    joined, or else a spare.
+    """
+    residents = _group_actors_by_node(job)
     failing_nodes = _collect_failing_nodes(job, unit)
     idle_nodes = [
         number
@@ -256,24 +262,24 @@ def find_stand_in(job: JobState, unit: list[Actor]) -> int | None:
     for number in sorted(idle_nodes, key=lambda number: job.nodes[number].spare):
         if _has_other_node_rank(job.nodes[number], job.nodes[unit[0].node]):
             continue
-        if _fit_unit(job, unit, number, []) is not None:
+        if _map_devices_onto_node(job, unit, number, []) is not None:
             return number
     return None
 
 
-def move_to_stand_in(job: JobState, unit: list[Actor], stand_in: int) -> None:
-    """Move a unit that has no processes to the node that `find_stand_in` has returned."""
+def move_to_replacement_node(job: JobState, unit: list[Actor], stand_in: int) -> None:
+    """Move a unit of stopped actors to the node that `find_replacement_node` has returned."""
     failing_node = unit[0].node
-    new_devices = _fit_unit(job, unit, stand_in, [])
+    new_devices = _map_devices_onto_node(job, unit, stand_in, [])
     assert new_devices is not None
     for name in dict.fromkeys(actor.role for actor in unit):
         job.roles[name].failing_nodes.append(failing_node)
     job.nodes[stand_in].replaces = failing_node
-    _move_unit(job, unit, stand_in, new_devices, [])
+    _move_actors_to_node(job, unit, stand_in, new_devices, [])
 
 
 def _collect_failing_nodes(job: JobState, unit: list[Actor]) -> set[int]:
-    """Return the nodes that any role of a unit has left because it kept failing there."""
+    """Return the nodes that the roles of these actors have left because they kept failing there."""
     failing_nodes: set[int] = set()
     for actor in unit:
         failing_nodes.update(job.roles[actor.role].failing_nodes)
@@ -300,7 +306,7 @@ def resize_role(job: JobState, role: Role) -> Places | None:
         if not node.spare and number not in nodes and number not in role.failing_nodes
     ]
     # This looks at every actor of the job, so it is skipped where it is not needed.
-    residents = _group_by_node(job) if candidates else {}
+    residents = _group_actors_by_node(job) if candidates else {}
 
     # A new host gets ranks like those on the host of rank 0, or as many as it has asked for.
     first_host_ranks = [actor for actor in role.actors if actor.node == role.actors[0].node]
@@ -313,7 +319,7 @@ def resize_role(job: JobState, role: Role) -> Places | None:
             continue
         if len(nodes) >= most_hosts:
             break
-        new_devices = _fit_unit(job, new_ranks, number, residents[number])
+        new_devices = _map_devices_onto_node(job, new_ranks, number, residents[number])
         if new_devices is None:
             continue
         for actor in new_ranks:
@@ -322,7 +328,7 @@ def resize_role(job: JobState, role: Role) -> Places | None:
 
     # Collocated ranks keep their order, since each belongs with the same group of its partner.
     if not role.collocation:
-        places.sort(key=lambda place: _get_node_order(job.nodes[place[0]]))
+        places.sort(key=lambda place: _get_node_sort_key(job.nodes[place[0]]))
     if len(nodes) >= fewest_hosts or len(places) >= len(role.actors):
         return places
     return None
@@ -331,10 +337,11 @@ def resize_role(job: JobState, role: Role) -> Places | None:
 # -- fitting and moving a unit ------------------------------------------------------------------
 
 
-def _fit_unit(
+def _map_devices_onto_node(
     job: JobState, unit: Sequence[Actor], number: int, residents: Sequence[Actor]
 ) -> dict[str, str] | None:
-    """Map each device of a unit to one of the node `number`, so that what was shared stays so.
+    """Map each device of the moving actors to one of node `number`, so that shared devices stay
+    shared.
 
     `residents` are the actors that the node has already. Return None if the unit does not fit.
     """
@@ -345,13 +352,13 @@ def _fit_unit(
     takes_any_role = node.role is None and (node.spare or node.joined)
     if not is_kept_for_same_role and not takes_any_role:
         return None
-    if not _has_slots_for(job, unit, node, residents):
+    if not _has_slots_for_elastic_ranks(job, unit, node, residents):
         return None
 
     # The largest shares are placed first, each on the fullest device that has room.
-    taken = _compute_taken_shares(job, number, residents)
+    taken = _compute_taken_device_shares(job, number, residents)
     unused_devices = sorted(node.devices, key=lambda device: -taken[device])
-    shares = _sum_shares(job, unit)
+    shares = _sum_device_shares(job, unit)
     new_devices = {}
     for old_device in sorted(shares, key=lambda device: -shares[device]):
         for device in unused_devices:
@@ -364,10 +371,12 @@ def _fit_unit(
     return new_devices
 
 
-def _has_slots_for(
+def _has_slots_for_elastic_ranks(
     job: JobState, unit: Sequence[Actor], node: JobNode, residents: Sequence[Actor]
 ) -> bool:
-    """Return whether a node can take the elastic ranks of a unit. Other actors need no slots."""
+    """Return whether a node has slots for the elastic ranks among the moving actors. Others need
+    none.
+    """
     elastic_residents = [actor for actor in residents if job.roles[actor.role].kind == "elastic"]
     for name, count in Counter(actor.role for actor in unit).items():
         role = job.roles[name]
@@ -381,14 +390,14 @@ def _has_slots_for(
     return True
 
 
-def _move_unit(
+def _move_actors_to_node(
     job: JobState,
     unit: list[Actor],
     number: int,
     new_devices: dict[str, str],
     residents: list[Actor],
 ) -> None:
-    """Move a unit to the node `number`, and add it to that node's `residents`."""
+    """Move the actors in `unit` to node `number`, and add them to that node's `residents`."""
     if job.nodes[number].spare:
         promote_spare(job, number, unit[0].node)
     for actor in unit:
@@ -397,16 +406,16 @@ def _move_unit(
         actor.devices = [new_devices[device] for device in actor.devices]
         actor.local_rank = sum(resident.role == actor.role for resident in residents)
         residents.append(actor)
-        job.roles[actor.role].version = job.publish_update()
+        job.roles[actor.role].version = job.publish_membership_update()
 
 
-def _get_node_order(node: JobNode) -> float:
+def _get_node_sort_key(node: JobNode) -> float:
     """Return the key that sorts nodes by their `--node-rank`, and those without one last."""
     return inf if node.order is None else node.order
 
 
 def _has_other_node_rank(new: JobNode, old: JobNode) -> bool:
-    """Return whether `new` has come for the workers of another `--node-rank` than that of `old`."""
+    """Return whether both hosts were given a `--node-rank`, and the two differ."""
     return new.order is not None and old.order is not None and new.order != old.order
 
 
@@ -414,18 +423,20 @@ def _has_other_node_rank(new: JobNode, old: JobNode) -> bool:
 
 
 def find_usable_nodes(job: JobState) -> list[int]:
-    """Return the numbers of the nodes on which something new may be placed."""
+    """Return the numbers of the nodes on which new roles and reservations may be placed."""
     return [
         number for number, node in enumerate(job.nodes) if node.state == "up" and not node.spare
     ]
 
 
-def compute_free_shares(job: JobState) -> dict[int, dict[str, float]]:
-    """Return, for each usable node, how much of each of its devices nobody holds."""
-    residents = _group_by_node(job)
+def compute_free_device_shares(job: JobState) -> dict[int, dict[str, float]]:
+    """Return, for each usable node, the fraction of each device that no actor or reservation
+    holds.
+    """
+    residents = _group_actors_by_node(job)
     free = {}
     for node in find_usable_nodes(job):
-        taken = _compute_taken_shares(job, node, residents[node])
+        taken = _compute_taken_device_shares(job, node, residents[node])
         free[node] = {device: 1.0 - taken[device] for device in job.nodes[node].devices}
     return free
 
@@ -435,15 +446,17 @@ def describe_device_holders(job: JobState) -> str:
     holdings = []
     for role in job.roles.values():
         if not _is_covered_by_reservation(job, role):
-            holdings.append((role.name, sum(_sum_shares(job, role.actors).values())))
+            holdings.append((role.name, sum(_sum_device_shares(job, role.actors).values())))
     for reservation in job.reservations.values():
         bundle_count = sum(len(reserved.devices) for reserved in reservation.nodes)
         holdings.append((reservation.name, bundle_count * reservation.gpus_per_bundle))
     return ", ".join(f"{name} holds {amount:.3g}" for name, amount in holdings if amount)
 
 
-def _group_by_node(job: JobState) -> dict[int, list[Actor]]:
-    """Return, by node, the actors that the job has placed there. A missing node gives none."""
+def _group_actors_by_node(job: JobState) -> dict[int, list[Actor]]:
+    """Return the actors that the job has placed on each node. Any other node maps to an empty
+    list.
+    """
     residents = defaultdict[int, list[Actor]](list)
     for actor in job.iter_actors():
         if not job.roles[actor.role].is_external:
@@ -456,12 +469,14 @@ def _is_covered_by_reservation(job: JobState, role: Role) -> bool:
     return role.reservation in job.reservations
 
 
-def _compute_taken_shares(job: JobState, node: int, residents: Iterable[Actor]) -> dict[str, float]:
+def _compute_taken_device_shares(
+    job: JobState, node: int, residents: Iterable[Actor]
+) -> dict[str, float]:
     """Return how much of each device of a node is held, by reservations and by its `residents`."""
     uncovered = [
         actor for actor in residents if not _is_covered_by_reservation(job, job.roles[actor.role])
     ]
-    taken = _sum_shares(job, uncovered)
+    taken = _sum_device_shares(job, uncovered)
     for reservation in job.reservations.values():
         for reserved in reservation.nodes:
             if reserved.node == node:
@@ -470,8 +485,8 @@ def _compute_taken_shares(job: JobState, node: int, residents: Iterable[Actor]) 
     return taken
 
 
-def _sum_shares(job: JobState, actors: Iterable[Actor]) -> dict[str, float]:
-    """Return how much of each device these actors hold. A missing device gives 0."""
+def _sum_device_shares(job: JobState, actors: Iterable[Actor]) -> dict[str, float]:
+    """Return the fraction of each device that these actors hold. Any other device maps to 0."""
     shares = defaultdict[str, float](float)
     for actor in actors:
         # An actor's whole devices come first in its list, and then its fraction of one.

@@ -25,8 +25,8 @@ from runtime.control.membership.messages import (
 )
 from runtime.control.membership.records import Actor, Role
 from runtime.control.membership.state import (
+    MEMBERSHIP_UPDATE_TOPIC,
     STAGE_TOPIC,
-    UPDATE_TOPIC,
     JobState,
     make_actor_topic,
     make_node_topic,
@@ -38,10 +38,12 @@ SummaryT = TypeVar("SummaryT", bound=ActorSummary)
 
 
 def answer_query(job: JobState, query: MembershipQuery) -> object:
-    """Return the answer that the class of `query` declares, or `Later`."""
+    """Answer a read-only request about the membership, or return `Later` if the caller must
+    wait.
+    """
     match query:
         case requests.GetUpdate():
-            return _describe_update(job, query.since, wait=query.wait)
+            return _build_membership_update(job, query.since, wait=query.wait)
         case requests.ResolveActor():
             return _resolve_actor(job, query.name)
         case requests.GetDesiredState():
@@ -51,11 +53,11 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
         case requests.ListActors():
             return [_summarize_actor(actor, ActorSummary) for actor in job.iter_actors()]
         case requests.GetMembershipStatus():
-            return _describe_status(job)
+            return _build_membership_status(job)
         case requests.GetProgram():
             return job.programs.get(query.added)
         case requests.WaitForRemoval():
-            return _wait_for_removal(job, query.role)
+            return _wait_for_role_removal(job, query.role)
         case requests.WaitForDrivers():
             return _wait_for_drivers(job)
         case requests.WaitForEnd():
@@ -83,7 +85,7 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
             is_any_to_run = True
 
     layout = describe_layout(job) if is_any_to_run else None
-    end = _describe_end(job) if job.stage == "ended" else None
+    end = _build_job_end(job) if job.stage == "ended" else None
     return DesiredState(version, roles, layout, job.code, job.draining is not None, end)
 
 
@@ -126,13 +128,13 @@ def describe_layout(job: JobState, since: int = -1) -> JobLayout:
     return JobLayout(job.version, hosts_by_role, lost)
 
 
-def _describe_update(job: JobState, since: int, *, wait: bool) -> MembershipUpdate | Later:
+def _build_membership_update(job: JobState, since: int, *, wait: bool) -> MembershipUpdate | Later:
     """Return the changes of the layout, and the processes that have ended, since a version.
 
     Starts are left out. Every process listens, so they would make a job's start quadratic.
     """
     if wait and since >= job.version:
-        return Later(UPDATE_TOPIC, "waiting for news of the job")
+        return Later(MEMBERSHIP_UPDATE_TOPIC, "waiting for news of the job")
     causes = {}
     exit_kinds = {}
     for peer, ended in reversed(job.ended.items()):
@@ -174,7 +176,7 @@ def _explain_missing_actor(job: JobState, name: str) -> Exception:
 
 def _find_exit_cause(job: JobState, peer: str) -> str | Later | None:
     """Return why a process has ended, once it has. Return None for one that is not known."""
-    actor = job.find_by_peer(peer)
+    actor = job.find_actor_by_peer(peer)
     if actor is not None and actor.live:
         return Later(make_actor_topic(actor.name), f"waiting for the verdict on {peer}")
     ended = job.ended.get(peer)
@@ -184,7 +186,7 @@ def _find_exit_cause(job: JobState, peer: str) -> str | Later | None:
 # -- the job's status ---------------------------------------------------------------------------
 
 
-def _describe_status(job: JobState) -> MembershipStatus:
+def _build_membership_status(job: JobState) -> MembershipStatus:
     """Return a snapshot of the whole job."""
     workers = [actor for actor in job.iter_actors() if not job.roles[actor.role].is_external]
     return MembershipStatus(
@@ -219,7 +221,7 @@ def _describe_awaited_hosts(job: JobState) -> str:
 # -- ends ---------------------------------------------------------------------------------------
 
 
-def _wait_for_removal(job: JobState, name: str) -> Later | None:
+def _wait_for_role_removal(job: JobState, name: str) -> Later | None:
     role = job.roles.get(name)
     if role is None or not role.removing:
         return None
@@ -240,7 +242,7 @@ def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
     awaits_agents = alone and sum(node.state == "up" for node in job.nodes) > 1
     if job.stage != "ended" or awaits_agents:
         return Later(STAGE_TOPIC, "waiting for the job's end")
-    end = _describe_end(job)
+    end = _build_job_end(job)
     # The desired state has no checkpoints, since it is sent while they may still be being written.
     was_stopped = job.code not in (None, 0)
     if was_stopped:
@@ -248,7 +250,7 @@ def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
     return end
 
 
-def _describe_end(job: JobState) -> JobEnd:
+def _build_job_end(job: JobState) -> JobEnd:
     """Return the exit code of a job that has ended, and the failures that have led to its end."""
     # Failures count only in a job that has neither finished nor been stopped from outside.
     failures = []

@@ -9,20 +9,20 @@ from runtime.control.membership.state import JobState
 def reconcile(job: JobState) -> None:
     """Begin the job, start the actors that can start, or end the job, as far as is possible now."""
     if job.stage == "new" and job.nodes:
-        admission.start_when_hosts_are_there(job)
+        admission.start_job_when_hosts_are_ready(job)
 
     if job.stage == "running":
         _remove_orphaned_groups(job)
         _forget_removed_roles(job)
         evictions.drop_unfit_hosts(job)
-        held_back = evictions.leave_failing_hosts(job)
+        held_back = evictions.move_ranks_off_failing_hosts(job)
         restart.start_pending_actors(job, held_back)
 
     # A restart that was refused has just changed the stage.
     if job.stage == "running" and not job.held:
         job_end.finish_if_drivers_are_done(job)
-    stop_order.stop_the_rest_if_unneeded(job)
-    job_end.end_if_workers_are_gone(job)
+    stop_order.stop_remaining_workers_if_unneeded(job)
+    job_end.end_job_if_workers_are_gone(job)
 
     admission.retry_waiting_requests(job)
 
@@ -41,7 +41,7 @@ def _forget_removed_roles(job: JobState) -> None:
     """Delete the roles that are being removed and whose last process has ended."""
     for role in list(job.roles.values()):
         if role.removing and not role.has_processes:
-            job.lay_out(role, [], "its role was removed")
+            job.place_role_actors(role, [], "its role was removed")
             del job.roles[role.name]
             is_program_needed = any(other.added == role.added for other in job.roles.values())
             if not is_program_needed:

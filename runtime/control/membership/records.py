@@ -26,7 +26,7 @@ ExitKind = Literal["left", "succeeded", "terminated", "killed", "failed"]
 """
 
 TiedBundles = tuple[int, list[int]]
-"""A node of a reservation, and bundles there whose workers get the same data."""
+"""The index of a reservation's node, and those of its bundles whose workers get the same data."""
 
 
 class JobNode(HostDescription, omit_defaults=False):
@@ -46,7 +46,7 @@ class JobNode(HostDescription, omit_defaults=False):
     version: int = 0
     """The version of the node's desired state."""
     started: dict[str, int] = field(default_factory=dict)
-    """By actor, the first incarnation that was started here. Its logs are on this host."""
+    """For each actor, its first incarnation on this node, so that its logs can be found."""
 
     @property
     def joined(self) -> bool:
@@ -75,26 +75,30 @@ class Actor(Payload):
     devices: list[str] = field(default_factory=list)
     incarnation: int = -1
     peer: str = ""
-    """The name of its newest process."""
+    """The name of the actor's newest process."""
     desired: Desired = ""
     live: bool = False
-    """Whether its process takes part in the job: it has neither left nor ended."""
+    """Whether the actor's process takes part in the job: it has neither left nor ended."""
     start_pending: bool = False
-    """Whether it is to start again, once its last process has ended and it has a host."""
+    """Whether the actor is to start again, once its last process has ended and it has a host."""
     displaced: bool = False
-    """Whether it starts again only because it must change its host. That uses up no restart."""
+    """Whether the actor restarts only to change its host, which does not count against the restart
+    limit.
+    """
     returned: bool = False
-    """Whether its program has returned, while its process stays to serve others."""
+    """Whether the actor's program has returned, while its process stays to serve others."""
     restarts: int = 0
-    """How many of its role's `max` restarts it has used up. A gang counts them at rank 0."""
+    """How many of the restarts that its role allows the actor has used. A gang counts them at rank
+    0.
+    """
     last_errors: list[ErrorSignature] = field(default_factory=list)
-    """What its last incarnations have failed with. A gang keeps these at rank 0."""
+    """The errors of the actor's last incarnations. A gang keeps these at rank 0."""
     address: str = ""
     metadata: dict[str, Any] = field(default_factory=dict)
     cause: str = ""
-    """Why its last process has ended, in words."""
+    """Why the actor's last process has ended, in words."""
     code: int | None = None
-    """The exit code of its last process."""
+    """The exit code of the actor's last process."""
 
     @property
     def state(self) -> ActorState:
@@ -133,40 +137,46 @@ class Role(RoleDescription):
     port: int = 0
     """The `MASTER_PORT` of this attempt, once the agent of rank 0 has chosen it."""
     restarting: bool = False
-    """Whether all its actors must end before any starts again."""
+    """Whether the role restarts as a whole, so that all its actors must end before any starts
+    again.
+    """
     renewing: bool = False
-    """Whether it restarts though no actor has failed. Their exits are then no failures."""
+    """Whether the role restarts though no actor has failed. Its actors' exits are then no
+    failures.
+    """
     removing: bool = False
-    """Whether it is forgotten as soon as its processes have ended."""
+    """Whether the role is being removed. It is forgotten as soon as its processes have ended."""
     serves: bool = False
-    """Whether its entry only answers calls, and so never returns."""
+    """Whether the role's workers only answer calls, and so never return."""
     deadline: float | None = None
-    """Until when it waits for a host to join."""
+    """The time until which the role waits for a host to join."""
     arrival_times: dict[int, float | None] = field(default_factory=dict)
     """By node, when the node first got actors of this role. None stands for the role's start."""
     counted_failures: list[CountedFailure] = field(default_factory=list)
     failing_nodes: list[int] = field(default_factory=list)
-    """The nodes that it has left because it kept failing there. It returns only if it must."""
+    """The nodes that the role has left because it kept failing there. They are its last choice."""
     stop_reason: str = ""
-    """Why its actors were last asked to stop."""
+    """Why the role's actors were last asked to stop."""
     stop_grace_s: float = 0.0
-    """How long they were given to end."""
+    """How many seconds the role's actors were given to end when they were last asked to stop."""
     stop_limit_s: float = 0.0
-    """How long the whole stop may take. The drivers may have used a part of that."""
+    """How many seconds the whole stop may take, including the time that the drivers have used."""
 
     @property
     def drives(self) -> bool:
-        """Return whether its actors do work of their own, for which they may need other roles."""
+        """Return whether the role runs a program of its own, for which it may need other roles."""
         return self.driver and not self.serves
 
     @property
     def has_processes(self) -> bool:
-        """Return whether any of its actors has a process, or is being started."""
+        """Return whether any actor of the role has a process, or is being started."""
         return any(actor.desired for actor in self.actors)
 
     @property
     def is_external(self) -> bool:
-        """Return whether somebody else starts its processes, as with a program that attaches."""
+        """Return whether the role's processes are started outside the job, as programs that attach
+        are.
+        """
         return self.policy == "none"
 
 

@@ -32,10 +32,10 @@ from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficien
 from runtime.plan.devices import take_devices
 
 _BundleLoads = Counter[tuple[int, int]]
-"""By node and bundle, how many roles it is assigned to."""
+"""For each bundle, keyed by its node and number, how many roles it is assigned to."""
 
 
-def reserve(job: JobState, request: ReserveBundles, call: CallId) -> None:
+def reserve_bundles(job: JobState, request: ReserveBundles, call: CallId) -> None:
     """Make a reservation and answer `call`, or keep the request if it is to wait for room."""
     if not 0 < request.gpus_per_bundle <= 1:
         raise MisuseError(
@@ -47,9 +47,9 @@ def reserve(job: JobState, request: ReserveBundles, call: CallId) -> None:
         raise Closed(f"the job is {job.stage}: nothing is reserved for {request.name}")
 
     try:
-        nodes = _place_nodes(job, request, placement.compute_free_shares(job))
+        nodes = _place_reserved_nodes(job, request, placement.compute_free_device_shares(job))
     except ConfigError as error:
-        if not _may_get_room(job, request):
+        if not _may_reservation_fit_later(job, request):
             raise ResourceInsufficientError(str(error)) from None
         # The GPUs of a group whose cluster is gone are about to be free, so any request waits.
         is_room_coming = any(map(job.is_orphaned, job.roles.values()))
@@ -63,7 +63,7 @@ def reserve(job: JobState, request: ReserveBundles, call: CallId) -> None:
     job.effects.append(Reply(call, nodes))
 
 
-def assign(job: JobState, request: AssignBundles) -> list[TiedBundles]:
+def assign_bundles(job: JobState, request: AssignBundles) -> list[TiedBundles]:
     """Give a role its bundles, the least used ones first. Raise `ResourceInsufficientError`."""
     reservation = job.reservations.get(request.key)
     if reservation is None:
@@ -89,14 +89,14 @@ def assign(job: JobState, request: AssignBundles) -> list[TiedBundles]:
     return chosen
 
 
-def vacate(job: JobState, request: VacateBundles) -> None:
+def vacate_bundles(job: JobState, request: VacateBundles) -> None:
     """Take back the bundles of a role, if it has any."""
     reservation = job.reservations.get(request.key)
     if reservation is not None:
         reservation.roles.pop(request.role, None)
 
 
-def release(job: JobState, request: ReleaseReservation) -> None:
+def release_reservation(job: JobState, request: ReleaseReservation) -> None:
     """End a reservation, or the waiting request for it, if there is one."""
     job.reservations.pop(request.key, None)
     for waiting in list(job.waiting_requests):
@@ -117,7 +117,9 @@ def _list_bundles(tied: list[TiedBundles]) -> list[tuple[int, int]]:
 def _choose_bundles(
     reservation: Reservation, loads: _BundleLoads, counts: list[int], max_roles: int
 ) -> list[TiedBundles]:
-    """Choose `counts` bundles of each node. By default choose the free ones, or all if none is."""
+    """Choose `counts` bundles of each node. By default choose the free ones, or all if none is
+    free.
+    """
     sizes = [node.bundle_count for node in reservation.nodes]
     if not counts:
         free_counts = []
@@ -133,23 +135,28 @@ def _choose_bundles(
     return chosen
 
 
-def _may_get_room(job: JobState, request: ReserveBundles) -> bool:
-    """Return whether a host can join, or the request would fit if all GPUs were given back."""
+def _may_reservation_fit_later(job: JobState, request: ReserveBundles) -> bool:
+    """Return whether waiting can help a reservation: a host can join, or it would fit if all GPUs
+    were free.
+    """
     # The agent of a job that stays on one host has no IP address.
     if any(host.ip for host in job.nodes):
         return True
     all_free = {number: dict.fromkeys(host.devices, 1.0) for number, host in enumerate(job.nodes)}
     try:
-        _place_nodes(job, request, all_free)
+        _place_reserved_nodes(job, request, all_free)
     except ConfigError:
         return False
     return True
 
 
-def _place_nodes(
+def _place_reserved_nodes(
     job: JobState, request: ReserveBundles, free: dict[int, dict[str, float]]
 ) -> list[ReservedNode]:
-    """Find a host for each node, using up the `free` shares. Raise `ConfigError` without room."""
+    """Choose a host for each node of a reservation, and take its GPUs out of the `free` shares.
+
+    Raise `ConfigError` if a node fits on no host.
+    """
     usable = _find_usable_hosts(job, request)
     on_gpus = request.use_gpus
     if on_gpus is None:
@@ -166,11 +173,11 @@ def _place_nodes(
     placed: list[ReservedNode] = []
     for node, count in enumerate(request.bundle_counts):
         for host in sorted(usable, key=lambda host: (own_nodes[host], other_nodes[host])):
-            devices = _take_gpus(request, node, free[host]) if on_gpus else []
+            devices = _take_gpus_for_bundles(request, node, free[host]) if on_gpus else []
             if devices is not None:
                 break
         else:
-            raise ConfigError(_describe_shortage(job, request, node, usable, placed))
+            raise ConfigError(_describe_gpu_shortage(job, request, node, usable, placed))
         own_nodes[host] += 1
         if count:
             placed.append(ReservedNode(host, count, devices))
@@ -191,7 +198,9 @@ def _find_usable_hosts(job: JobState, request: ReserveBundles) -> list[int]:
     return [numbers[name] for name in request.hosts or numbers]
 
 
-def _take_gpus(request: ReserveBundles, node: int, free: dict[str, float]) -> list[str] | None:
+def _take_gpus_for_bundles(
+    request: ReserveBundles, node: int, free: dict[str, float]
+) -> list[str] | None:
     """Take a GPU for each bundle of a node out of a host's `free` shares.
 
     Return None, and take nothing, if they do not all fit.
@@ -216,7 +225,7 @@ def _take_gpus(request: ReserveBundles, node: int, free: dict[str, float]) -> li
     return taken
 
 
-def _describe_shortage(
+def _describe_gpu_shortage(
     job: JobState, request: ReserveBundles, node: int, usable: list[int], placed: list[ReservedNode]
 ) -> str:
     """Explain why no host has room for a node, and who holds the GPUs."""

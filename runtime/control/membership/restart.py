@@ -33,10 +33,12 @@ from runtime.control.membership.state import JobState, Places
 from runtime.errors import join_names
 
 RESTART_GRACE_S = 2.0
-"""The time to stop for ranks that have lost a partner. They cannot save a whole step any more."""
+"""How many seconds the surviving ranks of a gang have to stop. It is short, because they cannot
+save a whole step without the failed rank.
+"""
 _MAX_IDENTICAL_FAILURES = 3
 """After this many equal errors at the same step, a restart is taken to be hopeless."""
-_FAILURES_KEPT = 256
+_MAX_FAILURES_KEPT = 256
 """How many past failures the job, and each role, remembers."""
 
 
@@ -47,7 +49,7 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
     """Record the end of an actor's process. If it has failed, plan a restart or give up."""
     role = job.roles[actor.role]
     was_to_run = actor.desired == "run"
-    death = _make_death(job, actor, report)
+    death = _build_death_record(job, actor, report)
     actor.desired = ""
     actor.code = death.exit_code
     job.fence(actor, death.cause, _classify_exit(death))
@@ -61,7 +63,7 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
     elif job.code is not None:
         # The job has finished, or is stopped from outside. Nothing changes its exit code.
         if death.has_lost_a_save:
-            last_saves.note_failure(job, role.name, death.summary)
+            last_saves.record_failed_save(job, role.name, death.summary)
         return
     elif not was_to_run:
         is_dismissed = job.stage == "running" and not actor.start_pending
@@ -73,9 +75,9 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         return  # What follows was decided when the actor was asked to stop.
 
     # An error that no restart would mend may still be mended by another host.
-    is_final = death.is_final and not bad_hosts.shows_unfit_host(job, actor, death)
+    is_final = death.is_final and not bad_hosts.is_death_due_to_unfit_host(job, actor, death)
     if role.policy == "never" or is_final:
-        _give_up(job, role, role.actors, "")
+        _fail_job_or_role(job, role, role.actors, "")
     elif role.policy == "gang" or role.restarting:
         role.restarting = True
         job.set_start_pending(role.actors, True)
@@ -83,7 +85,7 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         job.set_start_pending([actor], True)
 
 
-def _make_death(job: JobState, actor: Actor, report: ReportExit) -> Death:
+def _build_death_record(job: JobState, actor: Actor, report: ReportExit) -> Death:
     """Combine an agent's report with what the master knows of the actor."""
     # Both times of the report are by the clock of its host, so only their difference is of use.
     age_s = 0.0
@@ -124,7 +126,7 @@ def _classify_exit(death: Death) -> ExitKind:
 
 
 def _has_ended_on_request(role: Role, report: ReportExit) -> bool:
-    """Return whether a worker that was to stop has ended because of that."""
+    """Return whether a worker has ended because it was asked to stop, and so has not failed."""
     if report.lost:
         return False  # The loss of its host may have caused the stop.
     # Where no failure has begun the stop, one worker's obedience may be another one's error.
@@ -145,20 +147,20 @@ def start_pending_actors(job: JobState, held_back: set[str]) -> None:
         if not ready:
             continue
         if role.restarting:
-            _start_together(job, role, may_start=len(ready) == len(pending))
+            _restart_actors_together(job, role, may_start=len(ready) == len(pending))
         else:
-            _start_each(job, role, ready)
+            _restart_actors_separately(job, role, ready)
 
 
-def _start_each(job: JobState, role: Role, pending: list[Actor]) -> None:
+def _restart_actors_separately(job: JobState, role: Role, pending: list[Actor]) -> None:
     """Restart each of these actors that has a host and no process."""
     _wait_for_host(job, role, [actor for actor in pending if job.is_unplaced(actor)])
     for actor in pending:
         if actor.start_pending and not actor.desired and not job.is_unplaced(actor):
-            _restart(job, role, [actor])
+            _restart_if_allowed(job, role, [actor])
 
 
-def _start_together(job: JobState, role: Role, *, may_start: bool) -> None:
+def _restart_actors_together(job: JobState, role: Role, *, may_start: bool) -> None:
     """Stop the actors of a role that still run, and restart the role once all have ended."""
     places = placement.resize_role(job, role)
     stuck = [] if places else role.actors
@@ -168,15 +170,16 @@ def _start_together(job: JobState, role: Role, *, may_start: bool) -> None:
     if any(actor.desired == "run" for actor in role.actors):
         _stop_gang(job, role)
     if places and may_start and not role.has_processes:
-        _restart(job, role, role.actors, places)
+        _restart_if_allowed(job, role, role.actors, places)
 
 
 def _stop_gang(job: JobState, role: Role) -> None:
     """Stop the survivors of a gang, or give up at once if it is certain not to start again."""
-    why = f"{list_open_failures(job, role.actors)[0].name} failed"
+    why = f"{list_unrecovered_failures(job, role.actors)[0].name} failed"
     has_restarts_left = role.actors[0].restarts < role.max
     may_restart_for_free = any(
-        actor.displaced or bad_hosts.is_on_trial(job, role, actor.node) for actor in role.actors
+        actor.displaced or bad_hosts.is_late_host_on_trial(job, role, actor.node)
+        for actor in role.actors
     )
     if has_restarts_left or may_restart_for_free:
         job.ask_to_stop(role, why, min(RESTART_GRACE_S, job.settings.stop_timeout_s))
@@ -184,19 +187,19 @@ def _stop_gang(job: JobState, role: Role) -> None:
         # The cause may be the loss of a host that is not known yet. That restart would be free.
         job.ask_to_stop(role, why)
     else:
-        _give_up(job, role, role.actors, "")
+        _fail_job_or_role(job, role, role.actors, "")
 
 
 def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
     """Let actors that no host has room for wait for one to join, and give up after the timeout."""
-    if not stuck or (role.kind == "simple" and _has_shrinking_partner(job, role)):
+    if not stuck or (role.kind == "simple" and _has_shrinking_collocated_role(job, role)):
         role.deadline = None
         return
 
     names = join_names([actor.name for actor in stuck if job.is_unplaced(actor)], 4)
     if role.reservation:
         # A host that joins has none of the group's bundles, so there is nothing to wait for.
-        _give_up(job, role, stuck, f"the host of {names} is lost")
+        _fail_job_or_role(job, role, stuck, f"the host of {names} is lost")
         return
 
     timeout_s = role.join_timeout_s or job.settings.join_timeout_s
@@ -210,11 +213,13 @@ def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
         advice = "see --spares, --nnodes MIN:MAX, --join-timeout"
         if timeout_s:
             advice = f"none has joined within {timeout_s:g} s"
-        _give_up(job, role, stuck, f"no other host has room for {names}; {advice}")
+        _fail_job_or_role(job, role, stuck, f"no other host has room for {names}; {advice}")
 
 
-def _has_shrinking_partner(job: JobState, role: Role) -> bool:
-    """Return whether a collocated elastic role is about to shrink, which lets `role` move alone."""
+def _has_shrinking_collocated_role(job: JobState, role: Role) -> bool:
+    """Return whether a collocated elastic role is about to shrink, so that `role` may change host
+    alone.
+    """
     if not role.collocation:
         return False
     partners = (other for other in job.roles.values() if other.collocation == role.collocation)
@@ -224,9 +229,11 @@ def _has_shrinking_partner(job: JobState, role: Role) -> bool:
     )
 
 
-def _restart(job: JobState, role: Role, actors: list[Actor], places: Places | None = None) -> None:
+def _restart_if_allowed(
+    job: JobState, role: Role, actors: list[Actor], places: Places | None = None
+) -> None:
     """Start one actor again, or a whole role at these `places`, if the policy allows it."""
-    failures = list_open_failures(job, actors)
+    failures = list_unrecovered_failures(job, actors)
     leader = actors[0]  # A gang counts its restarts and errors at rank 0.
 
     # A restart is free if a host was lost, or if nobody has failed.
@@ -235,13 +242,13 @@ def _restart(job: JobState, role: Role, actors: list[Actor], places: Places | No
     if first_failure is not None:
         refusal = _find_reason_not_to_restart(job, role, leader, first_failure, failures)
         if refusal is not None:
-            _give_up(job, role, actors, refusal)
+            _fail_job_or_role(job, role, actors, refusal)
             return
-        _use_up_restart(role, leader, first_failure)
+        _charge_restart_budget(role, leader, first_failure)
 
-    _mark_recovered(job, failures)
+    _mark_failures_recovered(job, failures)
     if places and places != [(actor.node, actor.devices) for actor in actors]:
-        job.lay_out(role, places, "its role has fewer hosts now")
+        job.place_role_actors(role, places, "its role has fewer hosts now")
     role.restarting = False
     role.renewing = False
     role.port = 0
@@ -303,15 +310,17 @@ def may_restart(role: Role, actors: list[Actor], failures: list[Death]) -> bool:
     return not role.only_killed or any(death.killed for death in failures)
 
 
-def _use_up_restart(role: Role, leader: Actor, failure: Death) -> None:
+def _charge_restart_budget(role: Role, leader: Actor, failure: Death) -> None:
     leader.restarts += 1
     role.counted_failures.append(CountedFailure(failure.name, failure.host, failure.category))
-    del role.counted_failures[:-_FAILURES_KEPT]
+    del role.counted_failures[:-_MAX_FAILURES_KEPT]
 
 
-def _give_up(job: JobState, role: Role, actors: list[Actor], reason: str) -> None:
-    """Fail the job. An added role fails alone if it is no driver, or if it cannot be loaded."""
-    first_failure = find_first_failure(list_open_failures(job, actors))
+def _fail_job_or_role(job: JobState, role: Role, actors: list[Actor], reason: str) -> None:
+    """Fail the job, since actors cannot be restarted. A role that was added later fails alone if it
+    is no driver or cannot be loaded.
+    """
+    first_failure = find_first_failure(list_unrecovered_failures(job, actors))
     cannot_be_loaded = first_failure is not None and first_failure.is_final
     if not role.added or (role.driver and not cannot_be_loaded):
         code = HOST_LOST if first_failure is None else None
@@ -324,14 +333,18 @@ def _give_up(job: JobState, role: Role, actors: list[Actor], reason: str) -> Non
         reason = f"{first_failure.name} failed ({first_failure.summary})"
     names = join_names([actor.name for actor in actors], 4)
     job.notify_user(f"{reason}; the job goes on without {names}")
-    _dismiss_actors(job, role, actors, reason)
+    _continue_without_actors(job, role, actors, reason)
 
 
 # -- restarts and removals without a failure ----------------------------------------------------
 
 
-def renew_role(job: JobState, role: Role, why: str, grace_s: float | None = None) -> None:
-    """Restart all actors of a role, though none has failed. That uses up no restart."""
+def restart_role_without_failure(
+    job: JobState, role: Role, why: str, grace_s: float | None = None
+) -> None:
+    """Restart all actors of a role, though none has failed. This does not count against the restart
+    limit.
+    """
     if role.restarting or role.removing:
         return
     role.restarting = True
@@ -344,15 +357,17 @@ def remove_role(job: JobState, role: Role, why: str, grace_s: float | None = Non
     """Stop the workers of a role. `reconcile.py` forgets the role when they have ended."""
     role.removing = True
     role.driver = False
-    _dismiss_actors(job, role, role.actors, why, grace_s)
+    _continue_without_actors(job, role, role.actors, why, grace_s)
 
 
-def _dismiss_actors(
+def _continue_without_actors(
     job: JobState, role: Role, actors: list[Actor], why: str, grace_s: float | None = None
 ) -> None:
-    """Let the job go on without these actors. They are a whole role, or have no processes."""
+    """Let the job go on without these actors, which are either a whole role or have no
+    processes.
+    """
     job.set_start_pending(actors, False)
-    _mark_recovered(job, list_open_failures(job, actors))
+    _mark_failures_recovered(job, list_unrecovered_failures(job, actors))
     role.deadline = None
     if len(actors) == len(role.actors):
         role.restarting = False
@@ -362,13 +377,13 @@ def _dismiss_actors(
 # -- the job's list of failures -----------------------------------------------------------------
 
 
-def list_open_failures(job: JobState, actors: list[Actor]) -> list[Death]:
+def list_unrecovered_failures(job: JobState, actors: list[Actor]) -> list[Death]:
     """Return the failures of these actors from which the job has not recovered yet."""
     names = {actor.name for actor in actors}
     return [death for death in job.failures if death.name in names and not death.recovered]
 
 
-def _mark_recovered(job: JobState, failures: list[Death]) -> None:
+def _mark_failures_recovered(job: JobState, failures: list[Death]) -> None:
     """Note that these failures do not end the job.
 
     The latest past failures are kept, since later failures may follow from them.
@@ -379,4 +394,4 @@ def _mark_recovered(job: JobState, failures: list[Death]) -> None:
     still_open = [
         death for death in job.failures if not death.recovered and death.name not in names
     ]
-    job.failures = past[-_FAILURES_KEPT:] + still_open
+    job.failures = past[-_MAX_FAILURES_KEPT:] + still_open

@@ -30,12 +30,14 @@ from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
 from runtime.job import format_actor_name
 from runtime.plan.job_setup import JobSettings
 
-_HISTORY_LENGTH = 8192
+_EXIT_HISTORY_LENGTH = 8192
 """How many ended processes, and removed actors, are remembered beyond the size of the job."""
 
 STAGE_TOPIC = "stage"
-"""The topic of queries that wait for the job's stage, its draining, or the loss of a host."""
-UPDATE_TOPIC = "update"
+"""The topic that wakes waiting queries when the job's stage or draining changes, or a host is
+lost.
+"""
+MEMBERSHIP_UPDATE_TOPIC = "update"
 """The topic of queries that wait for a membership update."""
 
 Places = list[tuple[int, list[str]]]
@@ -101,9 +103,9 @@ class JobState:
     deadline: float | None = None
     """When the wait for hosts is over or, once the job runs, when its time is up."""
     enough_hosts_since: float | None = None
-    """Since when a job that has not begun has had the fewest hosts that it needs."""
+    """The time since which a job that has not begun has had its minimum number of hosts."""
     held: bool = False
-    """Whether the program that has started the job counts as a driver that has not returned."""
+    """Whether the job stays alive for the program that has started it, as for a running driver."""
     had_drivers: bool = False
     """Whether the job was launched with a driver role."""
     has_warned_of_serving_driver: bool = False
@@ -114,7 +116,7 @@ class JobState:
     """Why the job ends."""
     draining: Draining | None = None
     last_saves: dict[str, LastSave] = field(default_factory=dict)
-    """By role, its last checkpoint."""
+    """The last checkpoint of each role."""
     failures: list[Death] = field(default_factory=list)
     restarts: int = 0
     version: int = 0
@@ -124,11 +126,11 @@ class JobState:
     lost: dict[str, int] = field(default_factory=dict)
     """The processes of lost hosts, which may still run, each with the version of that update."""
     removed: dict[str, str] = field(default_factory=dict)
-    """By name, why an actor is no part of the job any more."""
+    """For each actor that is no longer part of the job, the reason."""
     additions: int = 0
     """How often roles have been added to the running job."""
     programs: dict[int, bytes] = field(default_factory=dict)
-    """By the number of an addition, what agents need to start its roles."""
+    """For each numbered addition of roles, the code that agents need to start them."""
     waiting_requests: list[WaitingRequest] = field(default_factory=list)
     reservations: dict[str, Reservation] = field(default_factory=dict)
 
@@ -154,7 +156,7 @@ class JobState:
             return None
         return role.actors[int(rank)]
 
-    def find_by_peer(self, peer: str) -> Actor | None:
+    def find_actor_by_peer(self, peer: str) -> Actor | None:
         """Return the actor whose newest process is `peer`."""
         name, _, _ = peer.rpartition(".")
         actor = self.find_actor(name)
@@ -192,11 +194,11 @@ class JobState:
         self._changed_actors[actor.name] = actor
 
     def mark_hosts_changed(self) -> None:
-        """Note that the record by which commands find the job's hosts and logs is out of date."""
+        """Note that hosts or placement have changed, so that the job record is rewritten."""
         self._have_hosts_changed = True
 
     def mark_stage_changed(self) -> None:
-        """Have the queries asked again that wait for the job's end or for its drivers."""
+        """Wake the queries that wait for the job's end or for its drivers."""
         self.effects.append(Changed(STAGE_TOPIC))
 
     def wake_agent(self, node: int) -> None:
@@ -205,19 +207,19 @@ class JobState:
         self.effects.append(Changed(make_node_topic(node)))
 
     def wake_agents_of(self, role: Role) -> None:
-        """Wake the agent of each node on which a role has actors."""
+        """Send a new desired state to the agent of each node on which a role has actors."""
         for node in dict.fromkeys(actor.node for actor in role.actors):
             self.wake_agent(node)
 
     def wake_all_agents(self) -> None:
-        """Wake the agent of every node."""
+        """Send a new desired state to the agent of every node."""
         for node in range(len(self.nodes)):
             self.wake_agent(node)
 
-    def publish_update(self) -> int:
+    def publish_membership_update(self) -> int:
         """Announce a membership update to every process, and return its version."""
         self.version += 1
-        self.effects.append(Changed(UPDATE_TOPIC))
+        self.effects.append(Changed(MEMBERSHIP_UPDATE_TOPIC))
         return self.version
 
     # -- changing -----------------------------------------------------------------------------
@@ -228,7 +230,7 @@ class JobState:
         self.stage_since = self.now
         self.mark_stage_changed()
 
-    def lay_out(self, role: Role, places: Places, why: str = "") -> None:
+    def place_role_actors(self, role: Role, places: Places, why: str = "") -> None:
         """Give a role that has no processes one rank at each of `places`.
 
         Ranks beyond those are removed, with `why` as the cause.
@@ -248,7 +250,7 @@ class JobState:
             actor.local_rank = ranks_on_node[node]
             ranks_on_node[node] += 1
             self.mark_actor_changed(actor)
-        role.version = self.publish_update()
+        role.version = self.publish_membership_update()
         self.mark_hosts_changed()
 
     def set_incarnation(self, actor: Actor, incarnation: int) -> None:
@@ -315,18 +317,18 @@ class JobState:
         if not actor.live:
             return
         actor.live = False
-        self.drop_claims(actor.peer)
-        self.ended[actor.peer] = EndedProcess(self.publish_update(), cause, kind)
+        self.drop_requests_and_reservations(actor.peer)
+        self.ended[actor.peer] = EndedProcess(self.publish_membership_update(), cause, kind)
         self.emit(ProcessLost(actor.peer, cause))
         is_clean = kind in ("left", "succeeded")
         self.emit(RankExited(actor.role, actor.rank, cause, is_clean))
 
     def declare_lost(self, actor: Actor) -> None:
         """Have every process refuse the calls of this actor's process, which may still run."""
-        self.lost[actor.peer] = self.publish_update()
+        self.lost[actor.peer] = self.publish_membership_update()
         self.emit(MayStillRun(actor.peer))
 
-    def drop_claims(self, peer: str) -> None:
+    def drop_requests_and_reservations(self, peer: str) -> None:
         """Forget the waiting requests and the reservations of a process that has ended."""
         self.waiting_requests = [
             waiting for waiting in self.waiting_requests if waiting.call.client != peer
@@ -340,7 +342,9 @@ class JobState:
     # -- the end of a log entry ---------------------------------------------------------------
 
     def take_effects(self) -> list[Effect]:
-        """Return the effects of all steps since the last call, and begin a new list."""
+        """Return the answers and events that have accumulated since the last call, and clear
+        them.
+        """
         self._emit_changed_actors()
         if self._have_hosts_changed and self.stage != "new":
             placed = {
@@ -350,7 +354,7 @@ class JobState:
             }
             # The event has copies, since the nodes may change again before it is sent.
             self.effects.insert(0, Emit(HostsChanged(deepcopy(self.nodes), placed)))
-        self._trim_history()
+        self._trim_exit_history()
 
         effects = self.effects
         self.effects = []
@@ -382,9 +386,9 @@ class JobState:
             self.emit(event)
             self.effects.append(Changed(make_actor_topic(actor.name)))
 
-    def _trim_history(self) -> None:
+    def _trim_exit_history(self) -> None:
         """Forget the oldest ended processes and removed actors, so that the state stays bounded."""
-        limit = _HISTORY_LENGTH + sum(len(role.actors) for role in self.roles.values())
+        limit = _EXIT_HISTORY_LENGTH + sum(len(role.actors) for role in self.roles.values())
         for history in (self.ended, self.lost, self.removed):
             while len(history) > limit:
                 oldest = next(iter(history))

@@ -54,7 +54,7 @@ class Membership(StateMachine):
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
 
         reservation_count = len(job.reservations)
-        answer = self._apply(request, call)
+        answer = self._apply_request(request, call)
         # These two requests may have to wait for room, so their functions answer by themselves.
         if not isinstance(request, requests.AddRoles | requests.ReserveBundles):
             # The answer goes first, since a process gets none once it is fenced.
@@ -66,12 +66,14 @@ class Membership(StateMachine):
         return job.take_effects()
 
     def handle_event(self, event: Event, now: float) -> list[Effect]:
-        """Note the outcome of a save, for the last screen of a stopped job."""
+        """Record the outcome of a save, so that a stopped job can report its last checkpoints."""
         match event:
             case SaveCommitted():
-                last_saves.note_commit(self._job, event.role, event.step, event.path)
+                last_saves.record_committed_save(self._job, event.role, event.step, event.path)
             case SaveFailed():
-                last_saves.note_failure(self._job, event.role, f"step {event.step}: {event.error}")
+                last_saves.record_failed_save(
+                    self._job, event.role, f"step {event.step}: {event.error}"
+                )
         return []
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
@@ -93,7 +95,7 @@ class Membership(StateMachine):
         if job.stage != "new" and job.deadline is not None and job.deadline <= now:
             job.deadline = None
             if job.settings.embedded:
-                admission.lose_absent_hosts(job)
+                admission.give_up_unregistered_hosts(job)
             else:
                 job_end.stop_for_timeout(job)
         reconcile(job)
@@ -126,28 +128,28 @@ class Membership(StateMachine):
         return state
 
     def load(self, state: dict[str, Any]) -> None:
-        """Take over a state that `dump` has returned."""
+        """Replace the job's state by one that `dump` has returned."""
         self._job = decode(state, JobState)
 
     # -- dispatching --------------------------------------------------------------------------
 
-    def _apply(self, request: MembershipChange, call: CallId) -> object:
+    def _apply_request(self, request: MembershipChange, call: CallId) -> object:
         """Pass a request to the function that applies it, and return the answer."""
         job = self._job
         match request:
             # Requests of workers. A large job sends many of these, so they come first.
             case requests.JoinJob():
-                self._join(self._get_calling_actor(call), request)
+                self._record_actor_join(self._get_calling_actor(call), request)
             case requests.LeaveJob():
-                self._leave(self._get_calling_actor(call), request)
+                self._record_actor_leave(self._get_calling_actor(call), request)
             case requests.ReportReturned():
                 self._get_calling_actor(call).returned = True
             case requests.ReportServing():
-                self._mark_serving(self._get_calling_actor(call))
+                self._mark_role_as_serving(self._get_calling_actor(call))
 
             # Requests of agents.
             case requests.ReportExit():
-                actor = job.find_by_peer(request.peer)
+                actor = job.find_actor_by_peer(request.peer)
                 if actor is not None and (actor.desired or actor.live):
                     restart.handle_exit(job, actor, request)
             case requests.BeginJob():
@@ -159,7 +161,7 @@ class Membership(StateMachine):
                 layout = queries.describe_layout(job)
                 return requests.AttachedIdentity(actor.name, actor.peer, actor.incarnation, layout)
             case requests.OfferPort():
-                self._set_port(request)
+                self._set_rendezvous_port(request)
             case requests.ReportNewMaster():
                 self._announce_master(call.client)
             case requests.ReportHostLeaving():
@@ -183,13 +185,13 @@ class Membership(StateMachine):
             case requests.StopJob():
                 job_end.stop_on_request(job, request)
             case requests.ReserveBundles():
-                reservations.reserve(job, request, call)
+                reservations.reserve_bundles(job, request, call)
             case requests.AssignBundles():
-                return reservations.assign(job, request)
+                return reservations.assign_bundles(job, request)
             case requests.VacateBundles():
-                reservations.vacate(job, request)
+                reservations.vacate_bundles(job, request)
             case requests.ReleaseReservation():
-                reservations.release(job, request)
+                reservations.release_reservation(job, request)
             case _:
                 assert_never(request)
         return None
@@ -205,37 +207,43 @@ class Membership(StateMachine):
             case requests.JoinJob() | requests.OfferPort():
                 return False
             case requests.ReportServing():
-                actor = job.find_by_peer(call.client)
+                actor = job.find_actor_by_peer(call.client)
                 return actor is not None and actor.rank == 0
             case requests.LeaveJob() | requests.ReportReturned():
-                actor = job.find_by_peer(call.client)
-                return actor is not None and _is_done(job.roles[actor.role])
+                actor = job.find_actor_by_peer(call.client)
+                return actor is not None and _have_all_actors_finished(job.roles[actor.role])
             case requests.ReportExit():
-                actor = job.find_by_peer(request.peer)
-                return actor is not None and _is_decisive_exit(job.roles[actor.role], actor)
+                actor = job.find_actor_by_peer(request.peer)
+                return actor is not None and _does_exit_need_reconciling(
+                    job.roles[actor.role], actor
+                )
         return True
 
     # -- requests of workers ------------------------------------------------------------------
 
     def _get_calling_actor(self, call: CallId) -> Actor:
-        actor = self._job.find_by_peer(call.client)
+        actor = self._job.find_actor_by_peer(call.client)
         if actor is None or not actor.live:
             raise MisuseError(f"{call.client} is no running process of the job")
         return actor
 
-    def _join(self, actor: Actor, request: requests.JoinJob) -> None:
+    def _record_actor_join(self, actor: Actor, request: requests.JoinJob) -> None:
         actor.address = request.address
         actor.metadata = request.metadata
         self._job.mark_actor_changed(actor)
 
-    def _leave(self, actor: Actor, request: requests.LeaveJob) -> None:
-        """Fence a process that leaves. Its exit follows, unless no agent is going to report it."""
+    def _record_actor_leave(self, actor: Actor, request: requests.LeaveJob) -> None:
+        """Fence a process that leaves the job. Record its exit too, if no agent is going to report
+        it.
+        """
         self._job.fence(actor, CAUSE_LEFT, "left")
         if request.final or not actor.desired:
             restart.handle_exit(self._job, actor, requests.ReportExit(actor.peer, cause=CAUSE_LEFT))
 
-    def _mark_serving(self, actor: Actor) -> None:
-        """Note that an actor's role never returns. If it was added, it is no driver any more."""
+    def _mark_role_as_serving(self, actor: Actor) -> None:
+        """Record that an actor's role only answers calls. A role that was added later stops being a
+        driver.
+        """
         role = self._job.roles[actor.role]
         if not role.serves:
             self._job.wake_agents_of(role)
@@ -245,9 +253,11 @@ class Membership(StateMachine):
 
     # -- requests of agents -------------------------------------------------------------------
 
-    def _set_port(self, request: requests.OfferPort) -> None:
-        """Pass the port of rank 0 to the agents of its role. That is all of their rendezvous."""
-        actor = self._job.find_by_peer(request.peer)
+    def _set_rendezvous_port(self, request: requests.OfferPort) -> None:
+        """Pass the port on which rank 0 listens to the agents of its role, so that the other ranks
+        find it.
+        """
+        actor = self._job.find_actor_by_peer(request.peer)
         if actor is not None and actor.desired == "run":
             role = self._job.roles[actor.role]
             role.port = request.port
@@ -280,7 +290,7 @@ class Membership(StateMachine):
             if request.only_gone:
                 job.set_start_pending([actor for actor in role.actors if actor.gone], True)
             else:
-                restart.renew_role(job, role, "to be restarted", request.grace_s)
+                restart.restart_role_without_failure(job, role, "to be restarted", request.grace_s)
 
     def _select_roles(self, name: str | None) -> list[Role]:
         """Return the role `name`, or for None all roles whose processes the job starts itself."""
@@ -295,12 +305,12 @@ class Membership(StateMachine):
         return [roles[name]]
 
 
-def _is_done(role: Role) -> bool:
+def _have_all_actors_finished(role: Role) -> bool:
     """Return whether all actors of a role have returned or ended."""
     return all(actor.returned for actor in role.actors if actor.desired)
 
 
-def _is_decisive_exit(role: Role, actor: Actor) -> bool:
+def _does_exit_need_reconciling(role: Role, actor: Actor) -> bool:
     """Return whether an actor's exit needs a decision before the rest of its role has ended."""
     if actor.start_pending and not role.restarting:
         return True  # It starts again by itself, or others wait to move with it.
@@ -308,4 +318,4 @@ def _is_decisive_exit(role: Role, actor: Actor) -> bool:
         # This is a failure of its own, unless the others are stopping, too.
         stopping = (other for other in role.actors if other.desired in ("stop", "kill"))
         return all(other.returned for other in stopping)
-    return _is_done(role)
+    return _have_all_actors_finished(role)

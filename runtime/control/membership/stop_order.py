@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from runtime.control.membership.state import Draining, JobState
 
-_LEAST_GRACE_S = 2.0
-"""Roles that serve have this long to end, even if the drivers have used up all the time."""
+_MIN_GRACE_S = 2.0
+"""How many seconds the roles that only answer calls have to end, even if the drivers have used up
+the grace period.
+"""
 
 
 def stop_drivers(job: JobState, why: str, grace_s: float) -> None:
-    """Ask the drivers to stop. `stop_the_rest` asks the other workers later."""
+    """Ask the drivers to stop. `stop_remaining_workers` asks the other workers later."""
     job.draining = Draining(why, grace_s, deadline=job.now + grace_s)
     for role in job.roles.values():
         if role.drives:
@@ -24,16 +26,18 @@ def stop_drivers(job: JobState, why: str, grace_s: float) -> None:
     job.wake_all_agents()
 
 
-def stop_the_rest_if_unneeded(job: JobState) -> None:
+def stop_remaining_workers_if_unneeded(job: JobState) -> None:
     """Ask the remaining workers to stop if no driver needs them any more, or the time is up."""
     if job.draining is None:
         return
     if job.now >= job.draining.deadline or not _has_working_driver(job):
-        stop_the_rest(job)
+        stop_remaining_workers(job)
 
 
-def stop_the_rest(job: JobState) -> None:
-    """Ask all workers that still run to stop, in the time that the drivers have left."""
+def stop_remaining_workers(job: JobState) -> None:
+    """Ask all workers that still run to stop, within what the drivers have left of the grace
+    period.
+    """
     draining = job.draining
     if draining is None:
         return
@@ -41,7 +45,7 @@ def stop_the_rest(job: JobState) -> None:
     job.mark_stage_changed()
 
     used_s = job.now - job.stage_since
-    least_s = min(_LEAST_GRACE_S, draining.grace_s)
+    least_s = min(_MIN_GRACE_S, draining.grace_s)
     left_s = max(draining.grace_s - used_s, least_s)
     for role in job.roles.values():
         job.ask_to_stop(role, draining.why, left_s, limit_s=draining.grace_s)

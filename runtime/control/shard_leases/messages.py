@@ -43,7 +43,7 @@ class ShardLease(NamedTuple):
     place: int
     """The shard's place in the order of the epoch."""
     consumed: int
-    """How many of its samples earlier readers have consumed."""
+    """How many of the shard's samples earlier readers have consumed."""
     generation: int
 
 
@@ -64,11 +64,13 @@ class ClaimDataset(_ShardLeasesRequest[ClaimResult], tag="claim"):
     """A digest of the dataset's files and options."""
     rank: int = 0
     round: str | None = None
-    """A key that is equal in ranks that run the same line. It is None if there is only one rank."""
+    """A key that is equal in all ranks for the same call in the program. It is None with only one
+    rank.
+    """
 
 
 class RegisterDataset(_ShardLeasesRequest[None], tag="register"):
-    """End the caller's turn to scan, and register what it has found."""
+    """Register the result of the caller's scan of a dataset's files, and end its turn to scan."""
 
     dataset: str
     facts: str
@@ -110,7 +112,9 @@ class DescribeDataset(DatasetRequest[DatasetDescription], tag="describe"):
 
     read_only = True
     has: str = ""
-    """The facts of the index that the caller has already."""
+    """The digest (`facts`) of the index that the caller has already, so that it is not sent
+    again.
+    """
 
 
 class AdvanceEpoch(DatasetRequest[int], tag="advance"):
@@ -132,17 +136,21 @@ class LeaseShard(DatasetRequest[ShardLease | None], tag="lease"):
 
     epoch: int
     generation: int | None = None
-    """The generation of the caller's last lease."""
+    """The generation of the caller's last lease. It rises with each new version and each
+    restore.
+    """
 
 
 class AckShard(DatasetRequest[bool], tag="ack"):
-    """Acknowledge samples of a leased shard. The answer is whether no shard is open any more."""
+    """Report samples of a leased shard as consumed. The answer is whether all shards that were
+    handed out in the epoch are finished.
+    """
 
     epoch: int
     place: int
     generation: int
     consumed: int | None = None
-    """How many of its samples are consumed. None means all, which ends the lease."""
+    """How many of the shard's samples are consumed. None means all, which ends the lease."""
 
 
 class ReleaseShard(DatasetRequest[None], tag="release"):

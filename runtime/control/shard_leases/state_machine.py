@@ -25,21 +25,23 @@ from runtime.control.shard_leases.messages import (
 from runtime.control.state_machine import CallId, Changed, Effect, Later, Reply, StateMachine
 from runtime.errors import LeaseLost, MisuseError, join_names, suggest_name
 
-_TOPIC = "shard_leases"
-"""The topic of all queries that wait here."""
+_SHARD_LEASES_TOPIC = "shard_leases"
+"""The one topic that wakes all waiting queries about datasets and their shards."""
 
 
 class _OpenShard(Payload):
     """A shard that has been handed out and is not fully consumed."""
 
     consumed: int = 0
-    """How many of its samples are consumed."""
+    """How many of the shard's samples are consumed."""
     holder: str = ""
     """The process that has the lease. It is empty if the shard has been given back."""
 
 
 class _DatasetClaim(NamedTuple):
-    """What one rank has last claimed about a dataset."""
+    """One rank's last request to scan a dataset, kept to check that all ranks see the same
+    files.
+    """
 
     process: str
     rank: int
@@ -51,17 +53,21 @@ class _DatasetRecord(Payload):
     """One version of a dataset, and the progress of its readers."""
 
     facts: str
-    """A digest of its files and options."""
+    """A digest of the dataset's files and options."""
     index: bytes
     shard_count: int
     version: int
     generation: int
-    """This rises with each new version and each restore. Older leases are refused."""
+    """A counter that rises with each new version and each restore, so that older leases are
+    refused.
+    """
     epoch: int = 0
     handed_out: dict[int, int] = field(default_factory=dict)
     """By epoch, how many shards have been handed out. Those that are not open are consumed."""
     open_shards: dict[int, dict[int, _OpenShard]] = field(default_factory=dict)
-    """The open shards, by epoch and place."""
+    """The shards that are handed out and not fully consumed, by epoch and place in the epoch's
+    order.
+    """
     positions: dict[int, dict[int, int]] = field(default_factory=dict)
     """In ordered mode, the committed positions by epoch and rank."""
 
@@ -90,14 +96,14 @@ class _ShardLeasesState(Payload, omit_defaults=False):
 
     datasets: dict[str, _DatasetRecord] = field(default_factory=dict)
     scanners: dict[str, str] = field(default_factory=dict)
-    """By dataset, the process that scans its files for all."""
+    """For each dataset, the process that scans its files on behalf of all ranks."""
     claims: dict[str, _DatasetClaim] = field(default_factory=dict)
     """By dataset, the last claim of a rank that still lives."""
     weight_changes: list[tuple[str, int | float]] = field(default_factory=list)
 
 
 class ShardLeases(StateMachine):
-    """The state machine of datasets and their shards."""
+    """The state machine that registers datasets and leases their shards to readers."""
 
     accepts = ShardLeasesRequest
 
@@ -108,7 +114,7 @@ class ShardLeases(StateMachine):
 
     def handle(self, request: ShardLeasesRequest, call: CallId, now: float) -> list[Effect]:
         """Answer a request, and wake the queries whose wait it may have ended."""
-        answer = self._answer(request, call.client)
+        answer = self._answer_request(request, call.client)
         if isinstance(answer, Later):
             return [answer]
 
@@ -117,7 +123,7 @@ class ShardLeases(StateMachine):
         )
         closes_last_shard = isinstance(request, requests.AckShard) and answer
         if frees_something or closes_last_shard:
-            return [Reply(call, answer), Changed(_TOPIC)]
+            return [Reply(call, answer), Changed(_SHARD_LEASES_TOPIC)]
         return [Reply(call, answer)]
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
@@ -132,7 +138,7 @@ class ShardLeases(StateMachine):
         leased = [shard for shard in self._iter_open_shards() if shard.holder == peer]
         for shard in leased:
             shard.holder = ""
-        return [Changed(_TOPIC)] if scanned or leased else []
+        return [Changed(_SHARD_LEASES_TOPIC)] if scanned or leased else []
 
     def dump(self) -> dict[str, Any]:
         """Return the whole state as plain data."""
@@ -140,12 +146,12 @@ class ShardLeases(StateMachine):
         return state
 
     def load(self, state: dict[str, Any]) -> None:
-        """Take over a state that `dump` has returned."""
+        """Replace the datasets and leases by those that `dump` has returned."""
         self._state = decode(state, _ShardLeasesState)
 
     # -- dispatching --------------------------------------------------------------------------
 
-    def _answer(self, request: ShardLeasesRequest, client: str) -> object:
+    def _answer_request(self, request: ShardLeasesRequest, client: str) -> object:
         """Pass a request to the function that applies it, and return the answer or `Later`."""
         match request:
             case requests.LeaseShard():
@@ -159,33 +165,33 @@ class ShardLeases(StateMachine):
             case requests.WaitForFreeShard():
                 return _wait_for_free_shard(self._get_dataset(request), request, client)
             case requests.GetLeaseSnapshot():
-                return _take_snapshot(self._get_dataset(request))
+                return _take_lease_snapshot(self._get_dataset(request))
             case requests.RestoreLeases():
-                _restore_snapshot(self._get_dataset(request), request)
+                _restore_lease_snapshot(self._get_dataset(request), request)
             case requests.GetLeaseStatistics():
-                return _compute_statistics(self._get_dataset(request), request.epoch)
+                return _compute_lease_statistics(self._get_dataset(request), request.epoch)
 
             case requests.CommitPosition():
-                _commit_position(self._get_dataset(request), request)
+                _commit_read_position(self._get_dataset(request), request)
             case requests.GetCommittedPosition():
                 return self._get_dataset(request).get_committed_position(request.epoch)
             case requests.ClearPositions():
                 self._get_dataset(request).positions = {}
 
             case requests.ClaimDataset():
-                return self._claim(request, client)
+                return self._claim_dataset_scan(request, client)
             case requests.RegisterDataset():
-                self._register(request)
+                self._register_dataset(request)
             case requests.WaitForScan():
                 return self._wait_for_scan(request.dataset)
             case requests.DescribeDataset():
-                return self._wait_for_scan(request.dataset) or self._describe(request)
+                return self._wait_for_scan(request.dataset) or self._describe_dataset(request)
             case requests.AdvanceEpoch():
                 dataset = self._get_dataset(request)
                 dataset.epoch += 1
                 return dataset.epoch
             case requests.SetWorkerWeight():
-                self._set_weight(request.worker, request.weight)
+                self._set_worker_weight(request.worker, request.weight)
             case requests.ListWeightChanges():
                 return self._state.weight_changes
             case _:
@@ -215,11 +221,11 @@ class ShardLeases(StateMachine):
 
     # -- registering datasets and workers -----------------------------------------------------
 
-    def _claim(self, request: requests.ClaimDataset, client: str) -> ClaimResult:
+    def _claim_dataset_scan(self, request: requests.ClaimDataset, client: str) -> ClaimResult:
         """Give the caller the turn to scan a dataset, unless it is known or being scanned."""
         name = request.dataset
         if request.round is not None:
-            self._record_claim(
+            self._record_dataset_claim(
                 name, _DatasetClaim(client, request.rank, request.round, request.facts)
             )
         dataset = self._state.datasets.get(name)
@@ -228,7 +234,7 @@ class ShardLeases(StateMachine):
         scanner = self._state.scanners.setdefault(name, client)
         return "yours" if scanner == client else "taken"
 
-    def _record_claim(self, name: str, claim: _DatasetClaim) -> None:
+    def _record_dataset_claim(self, name: str, claim: _DatasetClaim) -> None:
         """Remember a rank's claim. Raise `MisuseError` if another rank of its round disagrees.
 
         A version for each of them would let them take slices of different orders.
@@ -242,8 +248,10 @@ class ShardLeases(StateMachine):
             )
         self._state.claims[name] = claim
 
-    def _register(self, request: requests.RegisterDataset) -> None:
-        """End the scan of a dataset, and make a new version of it if its facts have changed."""
+    def _register_dataset(self, request: requests.RegisterDataset) -> None:
+        """End the scan of a dataset, and make a new version of it if its files or options have
+        changed.
+        """
         name = request.dataset
         self._state.scanners.pop(name, None)
         previous = self._state.datasets.get(name)
@@ -261,14 +269,16 @@ class ShardLeases(StateMachine):
         scanner = self._state.scanners.get(name)
         if not scanner:
             return None
-        return Later(_TOPIC, f"{_get_actor_name(scanner)} reads the files of dataset {name!r}")
+        return Later(
+            _SHARD_LEASES_TOPIC, f"{_get_actor_name(scanner)} reads the files of dataset {name!r}"
+        )
 
-    def _describe(self, request: requests.DescribeDataset) -> DatasetDescription:
+    def _describe_dataset(self, request: requests.DescribeDataset) -> DatasetDescription:
         dataset = self._get_dataset(request)
         index = None if request.has == dataset.facts else dataset.index
         return DatasetDescription(dataset.version, dataset.epoch, dataset.facts, index)
 
-    def _set_weight(self, worker: str, weight: int | float) -> None:
+    def _set_worker_weight(self, worker: str, weight: int | float) -> None:
         """Record a worker's new weight. Several ranks may report the same change."""
         current_weights = dict(self._state.weight_changes)
         if current_weights.get(worker) != weight:
@@ -330,10 +340,12 @@ def _wait_for_free_shard(
     if not holders or client in holders:
         return False
     names = join_names(sorted(map(_get_actor_name, holders)), 5)
-    return Later(_TOPIC, f"the last shards of {request.dataset!r} are leased to {names}")
+    return Later(
+        _SHARD_LEASES_TOPIC, f"the last shards of {request.dataset!r} are leased to {names}"
+    )
 
 
-def _compute_statistics(dataset: _DatasetRecord, epoch: int | None) -> LeaseStatistics:
+def _compute_lease_statistics(dataset: _DatasetRecord, epoch: int | None) -> LeaseStatistics:
     if epoch is None:
         epoch = dataset.epoch
     open_shards = dataset.open_shards.get(epoch, {})
@@ -342,7 +354,7 @@ def _compute_statistics(dataset: _DatasetRecord, epoch: int | None) -> LeaseStat
     return LeaseStatistics(dataset.version, epoch, leased_count, acked_count)
 
 
-def _take_snapshot(dataset: _DatasetRecord) -> list[list[Any]]:
+def _take_lease_snapshot(dataset: _DatasetRecord) -> list[list[Any]]:
     """Return what has been consumed, in the form of `RestoreLeases.snapshot`."""
     snapshot = []
     for epoch, handed_out in dataset.handed_out.items():
@@ -353,7 +365,7 @@ def _take_snapshot(dataset: _DatasetRecord) -> list[list[Any]]:
     return snapshot
 
 
-def _restore_snapshot(dataset: _DatasetRecord, request: requests.RestoreLeases) -> None:
+def _restore_lease_snapshot(dataset: _DatasetRecord, request: requests.RestoreLeases) -> None:
     dataset.generation += 1
     dataset.handed_out = {}
     dataset.open_shards = {}
@@ -365,7 +377,7 @@ def _restore_snapshot(dataset: _DatasetRecord, request: requests.RestoreLeases) 
 # -- committed positions, in ordered mode -------------------------------------------------------
 
 
-def _commit_position(dataset: _DatasetRecord, request: requests.CommitPosition) -> None:
+def _commit_read_position(dataset: _DatasetRecord, request: requests.CommitPosition) -> None:
     epoch = request.epoch
     if len(dataset.positions.get(epoch, ())) != request.world:
         # The number of ranks is new. Each of them begins at what all old ranks have committed.

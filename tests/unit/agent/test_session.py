@@ -445,8 +445,8 @@ async def test_a_call_whose_time_ends_in_an_election_learns_that_it_took_effect(
         await asyncio.sleep(2)
         service = job.first._service
         answer = PutAnswer(version=1)
-        settle = service._settle
-        service._settle = lambda call, reply: (
+        settle = service._resolve_outcome_futures
+        service._resolve_outcome_futures = lambda call, reply: (
             job.cut(0) if reply == Answered(encode(answer)) else settle(call, reply)
         )
         assert await job.followers[3].client.ask(PutKey("k"), 2.5) == answer

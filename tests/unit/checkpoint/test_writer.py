@@ -82,7 +82,7 @@ def tiny(monkeypatch):
     for module, name, value in [
         (blobs, "BLOCK_BYTES", 64),
         (blobs, "SPAN_BYTES", 128),
-        (state_machine, "_SMALLEST_EXTENT", 50),
+        (state_machine, "_MIN_EXTENT_BYTES", 50),
     ]:
         monkeypatch.setattr(module, name, value)
     monkeypatch.setattr(locks, "try_lock", lambda fd: None)

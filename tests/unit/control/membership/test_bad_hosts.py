@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.control.membership.bad_hosts import TRIAL_S
+from runtime.control.membership.bad_hosts import LATE_HOST_TRIAL_S
 from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
 SPARE = {"spare": True}
@@ -98,7 +98,7 @@ def test_a_program_that_is_broken_on_an_old_host_too_costs_no_host(how):
         ("t-0", NO_ENTRY, 0),
         ("t-2", BUG, 0),
         ("t-2", NO_LIBRARY | {"step": 3}, 0),
-        ("t-2", NO_LIBRARY, TRIAL_S),
+        ("t-2", NO_LIBRARY, LATE_HOST_TRIAL_S),
     ],
 )
 def test_other_failures_are_the_programs(name, how, later_s):

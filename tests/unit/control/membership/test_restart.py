@@ -202,7 +202,7 @@ def test_only_errors_of_one_and_the_same_are_the_same() -> None:
 
 
 def test_of_very_many_failures_the_latest_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("runtime.control.membership.restart._FAILURES_KEPT", 8)
+    monkeypatch.setattr("runtime.control.membership.restart._MAX_FAILURES_KEPT", 8)
     rig = Rig(role("w", 1, policy="one", most=999))
     for _ in range(12):
         rig.exits("w-0", **KILLED)

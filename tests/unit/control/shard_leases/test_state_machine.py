@@ -152,7 +152,7 @@ def test_what_is_committed_has_each_sample_once_in_each_epoch():
 @pytest.mark.parametrize(
     ("owner", "name"),
     [
-        (state_machine, "_restore_snapshot"),
+        (state_machine, "_restore_lease_snapshot"),
         (ShardLeases, "handle_loss"),
         (DynamicCursor, "acknowledge"),
         (OrderedCursor, "load"),

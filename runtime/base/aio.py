@@ -44,8 +44,8 @@ class Service:
         self._finished: asyncio.Event | None = None
         self._error: BaseException | None = None
         self._closing = False
-        self._entered_by: asyncio.Task[Any] | None = None
-        self._cancelled_body = False
+        self._with_block_task: asyncio.Task[Any] | None = None
+        self._has_cancelled_with_block = False
 
     @property
     def running(self) -> bool:
@@ -107,7 +107,7 @@ class Service:
             raise self._error
 
     async def __aenter__(self) -> Self:
-        self._entered_by = asyncio.current_task()
+        self._with_block_task = asyncio.current_task()
         await self.start()
         return self
 
@@ -117,14 +117,14 @@ class Service:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        body = self._entered_by
-        self._entered_by = None
+        body = self._with_block_task
+        self._with_block_task = None
         try:
             await self.close()
         finally:
             # Take back the cancellation of `_fail`. One from anybody else must go on.
             was_cancelled_only_by_us = (
-                self._cancelled_body and body is not None and body.uncancel() == 0
+                self._has_cancelled_with_block and body is not None and body.uncancel() == 0
             )
         is_our_cancellation = was_cancelled_only_by_us and kind is asyncio.CancelledError
         if self._error is not None and (error is None or is_our_cancellation):
@@ -146,14 +146,16 @@ class Service:
             work.close()
             raise Closed(f"{self._name} is not running; {name} cannot be started in it")
         full_name = f"{self._name}/{name}"
-        task = self._group.create_task(self._supervise(work, full_name, may_end), name=full_name)
+        task = self._group.create_task(
+            self._supervise_task(work, full_name, may_end), name=full_name
+        )
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         # A task that is cancelled before its first step never enters `work`.
         task.add_done_callback(lambda _: work.close())
         return task
 
-    async def _supervise(self, work: Coroutine[Any, Any, T], name: str, may_end: bool) -> T:
+    async def _supervise_task(self, work: Coroutine[Any, Any, T], name: str, may_end: bool) -> T:
         """Await `work`, and fail the service if it raises or ends when it should not."""
         try:
             result = await work
@@ -175,9 +177,9 @@ class Service:
             return
         logger.error("%s failed: %s: %s", name, type(error).__name__, error, exc_info=error)
         self._error = error
-        if self._entered_by is not None:
-            self._cancelled_body = True
-            self._entered_by.cancel()
+        if self._with_block_task is not None:
+            self._has_cancelled_with_block = True
+            self._with_block_task.cancel()
 
     async def _on_start(self) -> None:
         """Do the subclass's part of `start`. Tasks can be spawned here. An error closes the

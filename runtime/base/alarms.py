@@ -18,7 +18,7 @@ from typing import Any
 
 logger = logging.getLogger(__name__)
 
-_set_handler = _signal.signal
+_original_set_handler = _signal.signal
 
 
 def warn_off_main_thread() -> None:
@@ -32,15 +32,15 @@ def warn_off_main_thread() -> None:
 
 def _set_handler_or_warn(failures: Iterator[int], number: int, handler: Any, /) -> Any:
     try:
-        return _set_handler(number, handler)
+        return _original_set_handler(number, handler)
     except ValueError:
         if number == signal.SIGALRM:
-            _warn(next(failures))
+            _warn_of_alarm_failure(next(failures))
         raise
 
 
-def _warn(failures: int) -> None:
-    """Log the first failure, the 10th, the 100th and so on."""
+def _warn_of_alarm_failure(failures: int) -> None:
+    """Warn that this thread cannot use `signal.alarm`, at failure 1, 10, 100 and so on."""
     if str(failures).rstrip("0") != "1":
         return
     logger.warning(

@@ -17,12 +17,12 @@ from runtime.errors import MisuseError
 
 T = TypeVar("T")
 
-_FOREVER_S = 1e9
+_UNLIMITED_TIMEOUT_S = 1e9
 """A timeout of this length, about 30 years, counts as no timeout. Timers overflow beyond it."""
 _MAX_METADATA_BYTES = 1 << 16
 
-_SIZE_PATTERN = r"(?P<number>[0-9]+\.?[0-9]*) *(?:(?P<prefix>[KMGT])(?P<binary>I)?)?B?"
-_EXPONENT_BY_PREFIX = {None: 0, "K": 1, "M": 2, "G": 3, "T": 4}
+_BYTE_SIZE_PATTERN = r"(?P<number>[0-9]+\.?[0-9]*) *(?:(?P<prefix>[KMGT])(?P<binary>I)?)?B?"
+_EXPONENT_BY_UNIT_PREFIX = {None: 0, "K": 1, "M": 2, "G": 3, "T": 4}
 
 
 def check_int(name: str, value: Any, minimum: int) -> int:
@@ -45,7 +45,7 @@ def check_seconds(name: str, value: Any, *, above_0: bool = False) -> float | No
     if not is_allowed:
         allowed = "above 0" if above_0 else "from 0 on"
         raise MisuseError(f"{name}={value!r}: allowed are seconds {allowed}, or None for no limit")
-    if value >= _FOREVER_S:
+    if value >= _UNLIMITED_TIMEOUT_S:
         return None
     return float(value)
 
@@ -89,12 +89,12 @@ def parse_size(text: str, *, gb_is_decimal: bool = False) -> int:
     "GB" means 2**30 bytes, as it does for memory. With `gb_is_decimal` it means 10**9, as it does
     for the files of Hugging Face's libraries. "GiB" always means 2**30.
     """
-    size = re.fullmatch(_SIZE_PATTERN, text.strip().upper())
+    size = re.fullmatch(_BYTE_SIZE_PATTERN, text.strip().upper())
     if size is None:
         raise ValueError("must be a size such as 8GB or 512MiB, or a number of bytes")
     is_decimal = gb_is_decimal and not size["binary"]
     base = 1000 if is_decimal else 1024
-    unit: int = base ** _EXPONENT_BY_PREFIX[size["prefix"]]
+    unit: int = base ** _EXPONENT_BY_UNIT_PREFIX[size["prefix"]]
     return round(float(size["number"]) * unit)
 
 

@@ -10,17 +10,17 @@ from collections.abc import Callable
 ExitCheck = Callable[[], BaseException | None]
 """A function that returns a failure which the program has not seen, or None."""
 
-_checks: list[ExitCheck] = []
+_registered_checks: list[ExitCheck] = []
 
 
 def register(check: ExitCheck) -> None:
     """Have `check` called when the program of this worker has ended."""
-    _checks.append(check)
+    _registered_checks.append(check)
 
 
 def find_failure() -> BaseException | None:
     """Return the first failure that a registered check reports, or None."""
-    for check in _checks:
+    for check in _registered_checks:
         failure = check()
         if failure is not None:
             return failure

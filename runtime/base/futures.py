@@ -26,10 +26,10 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # The keys of `SafeFuture._decisions`, and the marks that may stand under them.
-_START_DECISION = "start"
-_OUTCOME_DECISION = "outcome"
-_RUNNING = object()
-_CANCELLED = (None, None)
+_START_KEY = "start"
+_OUTCOME_KEY = "outcome"
+_RUNNING_MARKER = object()
+_CANCELLED_OUTCOME = (None, None)
 """It has the shape of a result of None, and is told from one by identity."""
 
 _HANDOVER_TIMEOUT_S = 1.0
@@ -49,28 +49,28 @@ class SafeFuture(concurrent.futures.Future[T]):
     def __init__(self) -> None:
         super().__init__()
         self._decisions: dict[str, Any] = {}
-        """The first entry for each key decides. The outcome is `_CANCELLED` or (value, error)."""
-        self._wakers: list[Callable[[Any], object]] = []
+        """Each key's first entry decides. The outcome is `_CANCELLED_OUTCOME` or (value, error)."""
+        self._wake_functions: list[Callable[[Any], object]] = []
         """Functions that wake waiting threads. They may be called more than once."""
 
     def done(self) -> bool:
         """Return whether the future has a result or an error, or was cancelled."""
-        return _OUTCOME_DECISION in self._decisions
+        return _OUTCOME_KEY in self._decisions
 
     def cancelled(self) -> bool:
         """Return whether the future was cancelled."""
-        return self._decisions.get(_OUTCOME_DECISION) is _CANCELLED
+        return self._decisions.get(_OUTCOME_KEY) is _CANCELLED_OUTCOME
 
     def running(self) -> bool:
         """Return whether an executor has begun the work. For a call's future this is never true."""
-        return self._decisions.get(_START_DECISION) is _RUNNING and not self.done()
+        return self._decisions.get(_START_KEY) is _RUNNING_MARKER and not self.done()
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise the error."""
-        if _OUTCOME_DECISION not in self._decisions:
+        if _OUTCOME_KEY not in self._decisions:
             self._wait(timeout)
-        outcome = self._decisions[_OUTCOME_DECISION]
-        if outcome[1] is None and outcome is not _CANCELLED:
+        outcome = self._decisions[_OUTCOME_KEY]
+        if outcome[1] is None and outcome is not _CANCELLED_OUTCOME:
             return outcome[0]  # type: ignore[no-any-return]
         try:
             raise self.exception()  # type: ignore[misc]
@@ -79,11 +79,11 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Wait until the future is done, and return its error or None."""
-        if _OUTCOME_DECISION not in self._decisions:
+        if _OUTCOME_KEY not in self._decisions:
             self._wait(timeout)
         if self.cancelled():
             raise CancelledError
-        return self._decisions[_OUTCOME_DECISION][1]  # type: ignore[no-any-return]
+        return self._decisions[_OUTCOME_KEY][1]  # type: ignore[no-any-return]
 
     def add_done_callback(self, callback: Callable[[Any], object]) -> None:
         """Call `callback(future)` when the future is done, or at once if it is done already.
@@ -107,12 +107,12 @@ class SafeFuture(concurrent.futures.Future[T]):
         """Set the result or the error. Return False if the future was done or cancelled before."""
         outcome = (value, error)
         try:
-            if self._decisions.setdefault(_OUTCOME_DECISION, outcome) is not outcome:
+            if self._decisions.setdefault(_OUTCOME_KEY, outcome) is not outcome:
                 return False
-            self._announce()
+            self._wake_waiters_and_run_callbacks()
         except BaseException:  # a signal
             if self.done():
-                self._announce()
+                self._wake_waiters_and_run_callbacks()
             raise
         return True
 
@@ -128,9 +128,9 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def set_running_or_notify_cancel(self) -> bool:
         """Mark the work as begun, as executors do. Return False if it was cancelled."""
-        if self._decisions.setdefault(_START_DECISION, _RUNNING) is _RUNNING:
+        if self._decisions.setdefault(_START_KEY, _RUNNING_MARKER) is _RUNNING_MARKER:
             return True
-        self._finish_cancel()
+        self._complete_cancellation()
         return False
 
     def cancel(self) -> bool:
@@ -163,7 +163,10 @@ class SafeFuture(concurrent.futures.Future[T]):
     # -- for subclasses -----------------------------------------------------------------------
 
     def _hand_to_loop(self, work: Callable[[], None]) -> bool:
-        """Have the future's loop run `work`. False if it has none, or this is the loop's thread."""
+        """Schedule `work` on the future's event loop, and return whether that was done.
+
+        Return False if the future has no loop, or if this is the loop's own thread.
+        """
         return False
 
     def _withdraw(self) -> None:
@@ -174,7 +177,9 @@ class SafeFuture(concurrent.futures.Future[T]):
             raise TimeoutError
 
     def _may_be_signal(self, error: BaseException) -> bool:
-        """Return whether `error`, which user code has raised on this thread, must not be caught."""
+        """Return whether `error`, raised in user code, may stem from a signal and so must
+        propagate.
+        """
         return not isinstance(error, Exception) and is_main_thread()
 
     def _call_back(self, callback: Callable[[Any], object]) -> None:
@@ -191,32 +196,32 @@ class SafeFuture(concurrent.futures.Future[T]):
         """Wait at most `seconds`, and return whether the future is done."""
         woken: SimpleQueue[object] = SimpleQueue()
         wake = woken.put
-        self._wakers.append(wake)
+        self._wake_functions.append(wake)
         try:
-            if _OUTCOME_DECISION not in self._decisions:
+            if _OUTCOME_KEY not in self._decisions:
                 _wait_until_woken(woken, seconds)
         finally:
-            self._wakers.remove(wake)
-        return _OUTCOME_DECISION in self._decisions
+            self._wake_functions.remove(wake)
+        return _OUTCOME_KEY in self._decisions
 
-    def _decide_cancel(self) -> bool:
-        """Record the cancellation, unless the work has begun or ended. Return whether it stands."""
-        if self._decisions.setdefault(_START_DECISION, _CANCELLED) is _RUNNING:
+    def _try_record_cancellation(self) -> bool:
+        """Record the cancellation, unless the work has begun or ended. Return whether cancelled."""
+        if self._decisions.setdefault(_START_KEY, _CANCELLED_OUTCOME) is _RUNNING_MARKER:
             return False
-        return self._decisions.setdefault(_OUTCOME_DECISION, _CANCELLED) is _CANCELLED
+        return self._decisions.setdefault(_OUTCOME_KEY, _CANCELLED_OUTCOME) is _CANCELLED_OUTCOME
 
-    def _finish_cancel(self) -> None:
-        if self._decide_cancel():
+    def _complete_cancellation(self) -> None:
+        if self._try_record_cancellation():
             self._withdraw()
-            self._announce()
+            self._wake_waiters_and_run_callbacks()
 
-    def _announce(self) -> None:
+    def _wake_waiters_and_run_callbacks(self) -> None:
         """Wake all waiters and run the callbacks. Any thread may call this again."""
         if self._condition.acquire(blocking=False):
             self._notify_standard_waiters(has_lock=True)
         else:
             _thread.start_new_thread(self._notify_standard_waiters_later, ())
-        for wake in self._wakers.copy():
+        for wake in self._wake_functions.copy():
             wake(self)
         while self._done_callbacks:
             try:
@@ -244,7 +249,7 @@ class SafeFuture(concurrent.futures.Future[T]):
         for waiter in waiters:
             if self.cancelled():
                 notify = waiter.add_cancelled
-            elif self._decisions[_OUTCOME_DECISION][1] is None:
+            elif self._decisions[_OUTCOME_KEY][1] is None:
                 notify = waiter.add_result
             else:
                 notify = waiter.add_exception
@@ -268,12 +273,12 @@ def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:
 
     def decide() -> None:
         for future in pending:
-            future._decide_cancel()
+            future._try_record_cancellation()
 
     def finish() -> None:
         decide()
         for future in pending:
-            future._finish_cancel()
+            future._complete_cancellation()
         finished.put(None)
 
     if is_main_thread() and pending[0]._hand_to_loop(finish):
@@ -311,14 +316,14 @@ def wait_for_all(
 
     try:
         for future in futures:
-            future._wakers.append(note_done)
+            future._wake_functions.append(note_done)
             if future.done():
                 note_done(future)
         return _wait_until_woken(woken, timeout)
     finally:
         for future in futures:
-            if note_done in future._wakers:
-                future._wakers.remove(note_done)
+            if note_done in future._wake_functions:
+                future._wake_functions.remove(note_done)
 
 
 def wait_for_any(futures: Sequence[SafeFuture[Any]], timeout: float | None = None) -> bool:
@@ -327,7 +332,7 @@ def wait_for_any(futures: Sequence[SafeFuture[Any]], timeout: float | None = Non
 
 
 def _wait_until_woken(woken: SimpleQueue[object], seconds: float | None) -> bool:
-    """Wait until something is put into `woken`. False if the time ran out."""
+    """Block until something is put into the queue `woken`. Return False on a timeout."""
     if seconds is not None:
         seconds = max(0.0, min(seconds, threading.TIMEOUT_MAX))
     try:
@@ -357,12 +362,12 @@ class _TaskFuture(SafeFuture[T]):
             work.close()
             return
         self._task = self._loop.create_task(work)
-        self._task.add_done_callback(self._copy_outcome)
+        self._task.add_done_callback(self._copy_task_outcome)
 
-    def _copy_outcome(self, task: asyncio.Task[T]) -> None:
+    def _copy_task_outcome(self, task: asyncio.Task[T]) -> None:
         self._task = None
         if task.cancelled():
-            self._finish_cancel()
+            self._complete_cancellation()
         elif task.exception() is None:
             self.settle(task.result())
         else:

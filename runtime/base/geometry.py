@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 
 class Box(NamedTuple):
-    """The elements of a tensor that lie within `shape` from `offset` on."""
+    """A rectangular region of a tensor, which starts at `offset` and has the size `shape`."""
 
     offset: tuple[int, ...]
     shape: tuple[int, ...]
@@ -26,7 +26,7 @@ class Box(NamedTuple):
 
     @property
     def size(self) -> int:
-        """Count the elements."""
+        """Count the tensor elements in this box."""
         return math.prod(self.shape)
 
     def intersect(self, other: Box) -> Box | None:
@@ -52,7 +52,7 @@ class Box(NamedTuple):
 
 
 class Tile(NamedTuple):
-    """One box of a shard."""
+    """One rectangular piece of a rank's shard, with its place in the whole and the local tensor."""
 
     box: Box
     """Where the elements lie in the whole tensor."""
@@ -74,14 +74,14 @@ class Split(NamedTuple):
 
 
 class Flaw(NamedTuple):
-    """An element that is not covered exactly once."""
+    """A tensor element that a set of boxes misses or covers more than once."""
 
     element: tuple[int, ...]
     times: int
 
 
 def locate_shard(shape: Sequence[int], splits: Iterable[Split]) -> list[Tile]:
-    """Return what is left of a tensor after `splits`, of which each cuts what those before left.
+    """Return the tiles of the shard that remains when `splits` are applied to a tensor in order.
 
     An empty shard has no tiles.
     """
@@ -140,11 +140,16 @@ def find_flaws(region: Box, boxes: Iterable[Box]) -> Iterator[Flaw]:
         return
     overlaps = (box.intersect(region) for box in boxes)
     inside = [overlap for overlap in overlaps if overlap is not None]
-    yield from _sweep(region, inside, ())
+    yield from _find_flaws_by_dimension(region, inside, ())
 
 
-def _sweep(region: Box, boxes: list[Box], element: tuple[int, ...]) -> Iterator[Flaw]:
-    """Cut the next dimension wherever a box begins or ends, and look at each slab in turn."""
+def _find_flaws_by_dimension(
+    region: Box, boxes: list[Box], element: tuple[int, ...]
+) -> Iterator[Flaw]:
+    """Yield the elements of `region` that `boxes` do not cover exactly once, one for each part.
+
+    This cuts the next dimension wherever a box begins or ends, and recurses into each slab.
+    """
     dim = len(element)
     if dim == len(region.shape):
         if len(boxes) != 1:
@@ -165,7 +170,7 @@ def _sweep(region: Box, boxes: list[Box], element: tuple[int, ...]) -> Iterator[
             slab.append(box)
 
     for start, slab in zip(cuts, slabs, strict=False):
-        yield from _sweep(region, slab, (*element, start))
+        yield from _find_flaws_by_dimension(region, slab, (*element, start))
 
 
 def _apply_split(runs: list[range], split: Split) -> list[range]:
@@ -174,8 +179,8 @@ def _apply_split(runs: list[range], split: Split) -> list[range]:
     run_starts = list(itertools.accumulate(map(len, runs), initial=0))
     kept: list[range] = []
     for number in range(split.sections):
-        section = _chunk(positions, split.sections, number)
-        part_range = _chunk(section, split.parts, split.part)
+        section = _compute_chunk_range(positions, split.sections, number)
+        part_range = _compute_chunk_range(section, split.parts, split.part)
         for run, run_start in zip(runs, run_starts, strict=False):
             found = run[max(0, part_range.start - run_start) : max(0, part_range.stop - run_start)]
             if found and kept and kept[-1].stop == found.start:
@@ -185,7 +190,10 @@ def _apply_split(runs: list[range], split: Split) -> list[range]:
     return kept
 
 
-def _chunk(indices: range, parts: int, part: int) -> range:
-    """Return one part as `torch.chunk` cuts them: the last ones are shorter, or empty."""
+def _compute_chunk_range(indices: range, parts: int, part: int) -> range:
+    """Return the indices of chunk number `part`, when `torch.chunk` cuts `indices` into `parts`.
+
+    The last chunks may be shorter, or empty.
+    """
     length = -(-len(indices) // parts)
     return indices[part * length : (part + 1) * length]

@@ -30,17 +30,20 @@ class _ProcessGpu:
 
 
 class _ThreadGpu(threading.local):
-    """The selection that was last applied to the calling thread."""
+    """The thread-local record of which GPU selection was last applied to a thread."""
 
     followed: int | None = None
 
 
-_process = _ProcessGpu()
-_thread = _ThreadGpu()
+_process_gpu = _ProcessGpu()
+_thread_gpu = _ThreadGpu()
 
 
 def count_installed() -> int:
-    """Count the GPUs that this process may open, whatever its mask is, without asking CUDA."""
+    """Count the GPUs that this process may open, ignoring `CUDA_VISIBLE_DEVICES`.
+
+    This does not call CUDA.
+    """
     # In a container or a Slurm job, /proc lists all GPUs of the host. `access` asks the device
     # cgroup as `open` does, but does not wake the GPU.
     nodes = [path for path in glob("/dev/nvidia[0-9]*") if os.access(path, os.R_OK | os.W_OK)]
@@ -63,7 +66,7 @@ def get_current() -> int | None:
 
 def get_selected() -> int | None:
     """Return the GPU of this process, or None if it has selected none."""
-    return _process.selected
+    return _process_gpu.selected
 
 
 def select(index: int) -> None:
@@ -71,8 +74,8 @@ def select(index: int) -> None:
     import torch
 
     torch.cuda.set_device(index)
-    _process.selected = index
-    _thread.followed = index
+    _process_gpu.selected = index
+    _thread_gpu.followed = index
 
 
 def adopt_main_threads_choice() -> None:
@@ -81,8 +84,8 @@ def adopt_main_threads_choice() -> None:
         return
     index = get_current()
     # Device 0 is also what a thread has that has not chosen yet.
-    if index or (index == 0 and _process.selected is not None):
-        _process.selected = index
+    if index or (index == 0 and _process_gpu.selected is not None):
+        _process_gpu.selected = index
 
 
 def apply_to_thread() -> None:
@@ -91,12 +94,12 @@ def apply_to_thread() -> None:
     A thread is moved once for each selection, so user code that moves it again is respected. The
     main thread is where selections come from, and is never moved.
     """
-    index = _process.selected
-    if index is None or index == _thread.followed:
+    index = _process_gpu.selected
+    if index is None or index == _thread_gpu.followed:
         return
     if threading.current_thread() is not threading.main_thread():
         sys.modules["torch"].cuda.set_device(index)
-    _thread.followed = index
+    _thread_gpu.followed = index
 
 
 def bind_to_current(target: Callable[P, T]) -> Callable[P, T]:

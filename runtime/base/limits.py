@@ -23,7 +23,7 @@ _ADVICE_BY_ERRNO = {
 
 
 def explain(error: BaseException) -> str:
-    """Return the text of `error`, with the limit to raise if one was reached."""
+    """Return the text of `error`, with advice if an operating system limit has caused it."""
     if isinstance(error, MemoryError):
         return f"out of memory: {_MEMORY_ADVICE}"
     # ZeroMQ's errors have a number too, but are no `OSError`s.

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TextIO
 
-_COLOURS = {"DEBUG": "2", "WARNING": "33", "ERROR": "31", "CRITICAL": "1;31"}
+_ANSI_COLOUR_BY_LEVEL = {"DEBUG": "2", "WARNING": "33", "ERROR": "31", "CRITICAL": "1;31"}
 
 
 @dataclass(frozen=True)
@@ -33,7 +33,7 @@ class LogLineFormatter(logging.Formatter):
         """Return the record as one line. Only a traceback takes more lines."""
         time = f"{self.formatTime(record, '%H:%M:%S')}.{int(record.msecs):03d}"
         level = record.levelname.lower()
-        colour = _COLOURS.get(record.levelname) if self._colours else None
+        colour = _ANSI_COLOUR_BY_LEVEL.get(record.levelname) if self._colours else None
         if colour is not None:
             level = f"\x1b[{colour}m{level}\x1b[0m"
         message = "\\n".join(record.getMessage().splitlines())

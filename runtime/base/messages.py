@@ -82,7 +82,7 @@ def decode(data: object, expected: object) -> Any:
     try:
         return msgspec.convert(data, expected, builtin_types=_BINARY_TYPES)
     except msgspec.ValidationError as error:
-        raise WireError(f"{_name_message(data)} is malformed: {error}") from None
+        raise WireError(f"{_describe_message(data)} is malformed: {error}") from None
 
 
 def decode_answer(request: Request[AnswerT], data: object) -> AnswerT:
@@ -107,7 +107,7 @@ def find_answer_type(request_class: type) -> object:
     raise TypeError(f"{request_class.__name__} declares no answer: extend Request[...]")
 
 
-def _name_message(data: object) -> str:
+def _describe_message(data: object) -> str:
     if isinstance(data, dict) and "op" in data:
         return f"the message {data['op']!r}"
     return "a message"

@@ -53,7 +53,10 @@ class Variable(NamedTuple):
 
 
 def discards_result() -> bool:
-    """Return whether the program's call into this package is a statement of its own."""
+    """Return whether the user's code ignores the result of its current call into this package.
+
+    That is so if the call is a statement of its own.
+    """
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
         frame = frame.f_back
@@ -77,7 +80,7 @@ def clear_last_traceback() -> None:
     """Free the local variables that a notebook or the REPL keeps of its last uncaught error."""
     for error in walk_errors(getattr(sys, "last_value", None)):
         for frame, _ in traceback.walk_tb(error.__traceback__):
-            _clear_if_finished(frame)
+            _clear_frame_if_finished(frame)
 
 
 def walk_errors(first: BaseException | None) -> Iterator[BaseException]:
@@ -95,7 +98,7 @@ def walk_errors(first: BaseException | None) -> Iterator[BaseException]:
             pending += error.exceptions
 
 
-def _clear_if_finished(frame: FrameType) -> None:
+def _clear_frame_if_finished(frame: FrameType) -> None:
     # Clearing the frame of a generator or coroutine that is only suspended would close it.
     if frame.f_code.co_flags & _SUSPENDABLE_CODE_FLAGS:
         return
@@ -119,7 +122,7 @@ def _find_next_instruction(frame: FrameType | None) -> dis.Instruction | None:
 
 @dataclass
 class _ExitState:
-    """What is known about the end of this process."""
+    """The process-wide record of how the program has ended, from which its exit code follows."""
 
     is_watched: bool = False
     outermost_frame: FrameType | None = None
@@ -131,16 +134,16 @@ class _ExitState:
     failures: list[str] = field(default_factory=list)
 
 
-_exit = _ExitState()
+_exit_state = _ExitState()
 # In a forked child the parent's failures are not its own.
-os.register_at_fork(after_in_child=lambda: _exit.failures.clear())
+os.register_at_fork(after_in_child=lambda: _exit_state.failures.clear())
 
 
 def watch_exit() -> None:
     """Enable `find_exit_code` and `fail_at_exit`. Call this before registering exit handlers."""
-    if _exit.is_watched:
+    if _exit_state.is_watched:
         return
-    _exit.is_watched = True
+    _exit_state.is_watched = True
     _record_outermost_frame()
     atexit.register(_exit_with_failure)
     original_exit = sys.exit
@@ -148,7 +151,7 @@ def watch_exit() -> None:
     @functools.wraps(original_exit)
     def record_and_exit(status: Any = None, /) -> NoReturn:
         if threading.current_thread() is threading.main_thread():
-            _exit.requested_code = _convert_status(status)
+            _exit_state.requested_code = _convert_status_to_exit_code(status)
             _record_outermost_frame()  # In the REPL each statement has its own.
         original_exit(status)
 
@@ -157,7 +160,7 @@ def watch_exit() -> None:
 
 def set_exit_code(code: int) -> None:
     """Record the program's exit code. A worker knows it before it runs the exit handlers."""
-    _exit.code = code
+    _exit_state.code = code
 
 
 def find_exit_code() -> int | None:
@@ -165,9 +168,9 @@ def find_exit_code() -> int | None:
 
     It is None after a `SystemExit` that did not come from `sys.exit`, which leaves no trace.
     """
-    if _exit.code is not None:
-        return _exit.code
-    frame = _exit.outermost_frame
+    if _exit_state.code is not None:
+        return _exit_state.code
+    frame = _exit_state.outermost_frame
     if frame is not None:
         last_instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
         if last_instruction.startswith("RETURN"):
@@ -176,26 +179,26 @@ def find_exit_code() -> int | None:
     # returned, since a console or a notebook goes on after an error.
     if hasattr(sys, "last_value"):
         return 1
-    return _exit.requested_code
+    return _exit_state.requested_code
 
 
 def is_failure(error: BaseException | None) -> bool:
     """Return whether a block that is left with `error` has failed. `sys.exit(0)` has not."""
     if isinstance(error, SystemExit):
-        return _convert_status(error.code) != 0
+        return _convert_status_to_exit_code(error.code) != 0
     return error is not None
 
 
 def fail_at_exit(reason: str) -> None:
-    """Let the program exit with 1 instead of 0, for a failure that no caller could be told of."""
-    _exit.failures.append(reason)
+    """Make the program exit with 1 instead of 0, for a failure that no caller can receive."""
+    _exit_state.failures.append(reason)
 
 
 def get_failure() -> RuntimeFault | None:
     """Return the reasons that were given to `fail_at_exit` as one error, or None."""
-    if not _exit.failures:
+    if not _exit_state.failures:
         return None
-    return RuntimeFault("; ".join(_exit.failures))
+    return RuntimeFault("; ".join(_exit_state.failures))
 
 
 def convert_error_to_exit_code(error: BaseException | None) -> int:
@@ -203,13 +206,13 @@ def convert_error_to_exit_code(error: BaseException | None) -> int:
     if error is None:
         return 0
     if isinstance(error, SystemExit):
-        return _convert_status(error.code) & 0xFF
+        return _convert_status_to_exit_code(error.code) & 0xFF
     if isinstance(error, KeyboardInterrupt):
         return 128 + signal.SIGINT
     return 1
 
 
-def _convert_status(status: object) -> int:
+def _convert_status_to_exit_code(status: object) -> int:
     """Return the exit code that `sys.exit(status)` asks for."""
     if status is None:
         return 0
@@ -220,13 +223,13 @@ def _record_outermost_frame() -> None:
     frame = sys._current_frames().get(threading.main_thread().ident or 0)
     while frame is not None and frame.f_back is not None:
         frame = frame.f_back
-    _exit.outermost_frame = frame
+    _exit_state.outermost_frame = frame
 
 
 def _exit_with_failure() -> None:
     """Make the process exit with 1 if `fail_at_exit` was called, and it would exit with 0."""
     # A worker, which sets the exit code, asks for the failure itself.
-    if not _exit.failures or _exit.code is not None or find_exit_code():
+    if not _exit_state.failures or _exit_state.code is not None or find_exit_code():
         return
     import ctypes
 
@@ -235,5 +238,5 @@ def _exit_with_failure() -> None:
     # handlers run after all of that, the last registered first.
     libc = ctypes.CDLL(None)
     at_c_exit = libc["__cxa_atexit"]
-    at_c_exit(libc._exit, ctypes.c_void_p(1), None)
+    at_c_exit(libc._exit_state, ctypes.c_void_p(1), None)
     at_c_exit(libc.fflush, None, None)

@@ -31,15 +31,15 @@ def is_rank_set() -> bool:
 
 def get_world_size() -> int:
     """Return how many ranks the launcher has started."""
-    return _read_count(_WORLD_SIZE_VARIABLES)
+    return _read_count_from_env(_WORLD_SIZE_VARIABLES)
 
 
 def get_local_world_size() -> int:
     """Return how many ranks our launcher or torchrun has started on this host."""
-    return _read_count(["LOCAL_WORLD_SIZE"])
+    return _read_count_from_env(["LOCAL_WORLD_SIZE"])
 
 
-def _read_count(variables: Sequence[str]) -> int:
+def _read_count_from_env(variables: Sequence[str]) -> int:
     for name in variables:
         text = os.environ.get(name, "").strip()
         if text.isdecimal():

@@ -44,17 +44,19 @@ class SerialExecutor:
         future: SafeFuture[T] = SafeFuture()
         if not threading.main_thread().is_alive():
             # Exit handlers are running, and nobody would wait for a thread that begins now.
-            _settle_future(future, partial(function, *args, **kwargs))
+            _call_and_settle_future(future, partial(function, *args, **kwargs))
             return future
         with self._lock:
             if self._thread is None or not self._thread.is_alive():
                 # It is no daemon, since the interpreter's exit must not cut a write off.
-                self._thread = threading.Thread(target=self._serve, name=self._name, daemon=False)
+                self._thread = threading.Thread(
+                    target=self._run_queued_calls, name=self._name, daemon=False
+                )
                 limits.start_thread(self._thread)
             self._queue.append((future, partial(function, *args, **kwargs)))
         return future
 
-    def _serve(self) -> None:
+    def _run_queued_calls(self) -> None:
         """Make the queued calls, and end the thread when there are none left."""
         while True:
             with self._lock:
@@ -63,7 +65,7 @@ class SerialExecutor:
                     return
                 future, call = self._queue.popleft()
             if future.set_running_or_notify_cancel():
-                _settle_future(future, call)
+                _call_and_settle_future(future, call)
             del future, call  # They may hold all the bytes of a checkpoint.
 
 
@@ -85,7 +87,7 @@ def map_on_threads(function: Callable[[Any], T], items: Iterable[Any], threads: 
         wait_for_all(running)
 
 
-def _settle_future(future: SafeFuture[Any], call: Callable[[], Any]) -> None:
+def _call_and_settle_future(future: SafeFuture[Any], call: Callable[[], Any]) -> None:
     """Make `call`, and put its result or its error into `future`."""
     try:
         result = call()

@@ -7,11 +7,11 @@ import re
 
 from runtime.errors import ConfigError
 
-_MAX_MIB = 16
+_MAX_FILE_SIZE_MIB = 16
 _BYTE_ORDER_MARK = "\ufeff"
 _REPLACEMENT_CHARACTER = "\ufffd"
 _DOS_END_OF_FILE = "\x1a"
-_COMMENT = r"""^\s*#.*|\s#[^"']*$"""
+_COMMENT_PATTERN = r"""^\s*#.*|\s#[^"']*$"""
 
 
 def read_text(path: str) -> str:
@@ -19,11 +19,11 @@ def read_text(path: str) -> str:
 
     Raise `OSError` if it cannot be read, and `ConfigError` if it is no text or is too large.
     """
-    max_bytes = _MAX_MIB << 20
+    max_bytes = _MAX_FILE_SIZE_MIB << 20
     with open(path, "rb") as file:
         data = file.read(max_bytes + 1)
     if len(data) > max_bytes:
-        raise ConfigError(f"{path}: larger than {_MAX_MIB} MiB; is it the right file?")
+        raise ConfigError(f"{path}: larger than {_MAX_FILE_SIZE_MIB} MiB; is it the right file?")
     return decode_text(data, path)
 
 
@@ -43,6 +43,6 @@ def decode_text(data: bytes, source: str) -> str:
     # A replacement character marks bytes that could not be decoded, unless the file has its own.
     if _REPLACEMENT_CHARACTER.encode() not in data:
         for number, line in enumerate(lines, 1):
-            if _REPLACEMENT_CHARACTER in re.sub(_COMMENT, "", line):
+            if _REPLACEMENT_CHARACTER in re.sub(_COMMENT_PATTERN, "", line):
                 raise ConfigError(f"{source}:{number}: not UTF-8 text; save the file as UTF-8")
     return "\n".join(lines)

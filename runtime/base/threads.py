@@ -26,7 +26,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 Args = TypeVarTuple("Args")
 
-_IDLE_S = 10.0
+_IDLE_THREAD_TIMEOUT_S = 10.0
 """How long a thread of an `ElasticThreadPool` waits for more work before it ends."""
 
 
@@ -48,7 +48,7 @@ def run_on_thread(name: str, function: Callable[[*Args], T], *args: *Args) -> Fu
     """
     future: Future[T] = Future()
     future.set_running_or_notify_cancel()
-    start_daemon(name, _settle_future, future, function, args)
+    start_daemon(name, _call_and_settle_future, future, function, args)
     return future
 
 
@@ -60,7 +60,9 @@ def run_with_timeout(name: str, timeout: float, function: Callable[[*Args], T], 
     return run_on_thread(name, function, *args).result(timeout)
 
 
-def _settle_future(future: Future[T], function: Callable[[*Args], T], args: tuple[*Args]) -> None:
+def _call_and_settle_future(
+    future: Future[T], function: Callable[[*Args], T], args: tuple[*Args]
+) -> None:
     """Call `function(*args)`, and put its result or its error into `future`."""
     try:
         result = function(*args)
@@ -98,13 +100,13 @@ class ThreadRunner:
         self._prepare = prepare
         self._max_threads = threads
         self._threads: list[threading.Thread] = []
-        self._work: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        self._work_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """The work that waits for a thread. A None ends the thread that takes it."""
 
     def submit(self, work: Callable[[], None]) -> None:
         """Queue `work`. Raises `RuntimeError` if there is no thread and none can be started."""
         # The work is queued first, so that a new thread begins with it at once.
-        self._work.put(work)
+        self._work_queue.put(work)
         if len(self._threads) < self._max_threads:
             self._add_thread()
 
@@ -112,7 +114,7 @@ class ThreadRunner:
         """End the threads after their current work, and drop the work that is still queued."""
         while True:
             try:
-                self._work.get_nowait()
+                self._work_queue.get_nowait()
             except queue.Empty:
                 break
         self.finish()
@@ -120,21 +122,21 @@ class ThreadRunner:
     def finish(self) -> None:
         """End the threads when they have done all the work that is queued."""
         for _ in self._threads:
-            self._work.put(None)
+            self._work_queue.put(None)
 
     def _add_thread(self) -> None:
         """Start one more thread. If not even the first can start, drop the work and raise."""
         try:
-            thread = start_daemon(f"{self._name}-{len(self._threads)}", self._serve)
+            thread = start_daemon(f"{self._name}-{len(self._threads)}", self._run_queued_work)
         except limits.ThreadLimitError:
             if self._threads:
                 return  # The threads that exist will do the work.
             with suppress(queue.Empty):
-                self._work.get_nowait()
+                self._work_queue.get_nowait()
             raise
         self._threads.append(thread)
 
-    def _serve(self) -> None:
+    def _run_queued_work(self) -> None:
         """Prepare this thread, and then run work until the runner is stopped."""
         try:
             if self._prepare is not None:
@@ -142,7 +144,7 @@ class ThreadRunner:
         except Exception:
             # The thread goes on, so that each handler can tell its caller what is missing.
             logger.exception("%s: preparing the thread failed", self._name)
-        while (work := self._work.get()) is not None:
+        while (work := self._work_queue.get()) is not None:
             try:
                 work()
             except BaseException:
@@ -157,10 +159,10 @@ class ElasticThreadPool:
     def __init__(self, name: str, *, limit: float = math.inf) -> None:
         self._name = name
         self._limit = limit
-        self._work: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
+        self._work_queue: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._lock = threading.Lock()
         self._thread_count = 0
-        self._unfinished_count = 0
+        self._unfinished_work_count = 0
         """How much of the submitted work is queued or running."""
 
     def submit(self, work: Callable[[], None]) -> None:
@@ -169,30 +171,30 @@ class ElasticThreadPool:
         Raises `RuntimeError`, and drops `work`, if it needs a thread and none can be started.
         """
         with self._lock:
-            self._unfinished_count += 1
-            needs_thread = self._thread_count < min(self._unfinished_count, self._limit)
+            self._unfinished_work_count += 1
+            needs_thread = self._thread_count < min(self._unfinished_work_count, self._limit)
             if needs_thread:
                 self._thread_count += 1
         if needs_thread:
             self._add_thread()
-        self._work.put(work)
+        self._work_queue.put(work)
 
     def _add_thread(self) -> None:
         try:
-            start_daemon(self._name, self._serve)
+            start_daemon(self._name, self._run_queued_work)
         except RuntimeError:
             with self._lock:
                 self._thread_count -= 1
-                self._unfinished_count -= 1
+                self._unfinished_work_count -= 1
             raise
 
-    def _serve(self) -> None:
+    def _run_queued_work(self) -> None:
         """Run work until this thread has been idle for a while."""
         while True:
             try:
-                work = self._work.get(timeout=_IDLE_S)
+                work = self._work_queue.get(timeout=_IDLE_THREAD_TIMEOUT_S)
             except queue.Empty:
-                if self._try_to_retire():
+                if self._try_to_retire_thread():
                     return
                 continue
             try:
@@ -201,12 +203,12 @@ class ElasticThreadPool:
                 logger.exception("%s: work failed", self._name)
             del work  # It may hold gigabytes, and the next work may be long in coming.
             with self._lock:
-                self._unfinished_count -= 1
+                self._unfinished_work_count -= 1
 
-    def _try_to_retire(self) -> bool:
-        """Stop counting the calling thread. Return False if new work relies on it."""
+    def _try_to_retire_thread(self) -> bool:
+        """Remove the calling idle thread from the pool. Return False if new work still needs it."""
         with self._lock:
-            is_spare = self._thread_count > self._unfinished_count
+            is_spare = self._thread_count > self._unfinished_work_count
             if is_spare:
                 self._thread_count -= 1
         return is_spare

@@ -34,20 +34,20 @@ def parse_toml(text: str, source: str) -> dict[str, Any]:
         return tomllib.loads(text.removeprefix("\ufeff"))
     except tomllib.TOMLDecodeError as error:
         message = f"{source}: this is not TOML: {error}"
-        line = _find_wrong_line(text, error)
+        line = _find_invalid_line(text, error)
         if line:
-            message += f" in {line!r}{_choose_hint(line)}"
+            message += f" in {line!r}{_choose_syntax_hint(line)}"
         raise ConfigError(message) from None
 
 
-def _find_wrong_line(text: str, error: Exception) -> str:
+def _find_invalid_line(text: str, error: Exception) -> str:
     # Before Python 3.14 the line number is only in the text. There is none at the file's end.
     position = re.search(r"at line (\d+)", str(error))
     index = int(position[1]) - 1 if position else -1
     return text.split("\n")[index][:_MAX_SHOWN_CHARACTERS].strip(" ")
 
 
-def _choose_hint(line: str) -> str:
+def _choose_syntax_hint(line: str) -> str:
     for pattern, hint in _HINT_BY_PATTERN.items():
         if re.search(pattern, line):
             return f": {hint}"

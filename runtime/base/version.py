@@ -11,5 +11,5 @@ UNSTATED = "0.1.0"
 
 
 def describe_mismatch(other: str, other_version: str, own: str = "this machine") -> str:
-    """Return the words for `other`, such as "job j on node1", whose version is not ours."""
+    """Return the message that `other`, such as "job j on node1", runs another package version."""
     return f"versions differ: {other} has peer-runtime {other_version}, but {own} has {VERSION}"

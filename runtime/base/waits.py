@@ -50,7 +50,7 @@ class Wait:
 
     @property
     def is_open(self) -> bool:
-        """Return whether the wait still lasts."""
+        """Return whether the wait has not ended yet."""
         return self in _open_waits
 
     def warn(self, explanation: str | None = None) -> None:

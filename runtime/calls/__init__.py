@@ -6,7 +6,7 @@ joins the calling side (`Caller`) to the serving side (`Callee`). A call such as
 
     submit.py     `prepare_call` copies the arguments, on the thread that makes the call. The
                   mailbox then runs `start_call` on the peer loop.
-    caller.py     `Caller.call` numbers the call. `_transmit` sends it when its route allows.
+    caller.py     `Caller.call` numbers the call. `_transmit_call` sends it when it may leave.
     endpoint.py   In the other process, `Endpoint.on_record` decodes what arrives.
     callee.py     `Callee.on_call` looks the method up.
     execution.py  `HandlerExecutor.submit` runs the handler, on a thread or on the user loop.

@@ -20,7 +20,9 @@ from runtime.job import ActorInfo
 
 
 def raise_missing_attribute(self: object, name: str) -> NoReturn:
-    """Serve as a `__getattr__` that gives a hint to users who write `group.hello()`, as in Ray."""
+    """Raise the `AttributeError` for `group.hello()`, as Ray's users write it, with a hint on how
+    to call a remote method. Handles use this function as their `__getattr__`.
+    """
     text = f"{type(self).__name__} has no attribute {name!r}"
     if not name.startswith("_"):
         text += f'; to call a remote method, write call("{name}", ...)'
@@ -107,7 +109,9 @@ class RoleActor:
         return CallStream(buffer)
 
     def ping(self) -> Future[float]:
-        """Measure the seconds that a call takes there and back, with any wait for the start."""
+        """Measure the round-trip time of a call in seconds, including any wait for the member to
+        start.
+        """
         started_at = time.monotonic()
         return self.call(PING).then(lambda _: time.monotonic() - started_at)
 

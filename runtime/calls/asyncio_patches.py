@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 
 class SharedLoop(Protocol):
-    """The methods of `user_loop.UserLoop` that the wrappers need."""
+    """The methods of `user_loop.UserLoop` that this module's asyncio wrappers need."""
 
     def is_shared(self) -> bool:
         """Return whether the loop may be running on a thread other than the calling one."""
@@ -25,11 +25,11 @@ class SharedLoop(Protocol):
         """Run `work(*args)` on the loop."""
 
     def borrow(self) -> AbstractContextManager[None]:
-        """Keep the loop's own thread from running it."""
+        """Pause the loop's own thread for a `with` block, so that the caller may use the loop."""
 
 
 class _ThreadLoopState(threading.local):
-    """The relation of one thread to the user loops."""
+    """The per-thread state that says whether, and on which loop, sync code may create tasks."""
 
     loop: SharedLoop | None = None
     """The loop that sync code on this thread creates its tasks on."""
@@ -44,19 +44,21 @@ shared_loops: list[SharedLoop] = []
 
 @functools.cache
 def install() -> None:
-    """Put the wrappers in place, once."""
-    _patch(asyncio.Event, "set", _wrap_event_set)
-    _patch(asyncio.Queue, "put_nowait", _wrap_queue_method)
-    _patch(asyncio.Queue, "get_nowait", _wrap_queue_method)
-    _patch(asyncio, "gather", _wrap_gather)
+    """Replace asyncio's functions with this module's thread-safe wrappers, unless that is done."""
+    _replace_with_wrapper(asyncio.Event, "set", _wrap_event_set)
+    _replace_with_wrapper(asyncio.Queue, "put_nowait", _wrap_queue_method)
+    _replace_with_wrapper(asyncio.Queue, "get_nowait", _wrap_queue_method)
+    _replace_with_wrapper(asyncio, "gather", _wrap_gather)
     # `asyncio.create_task` looks this name up at each call. `asyncio.get_running_loop` is left as
     # it is: libraries ask it whether they may block, and `asyncio.run` has to keep working.
-    _patch(asyncio.events, "get_running_loop", _wrap_get_running_loop)
+    _replace_with_wrapper(asyncio.events, "get_running_loop", _wrap_get_running_loop)
     if hasattr(asyncio.events, "get_child_watcher"):  # Python 3.14 has removed it.
-        _patch(asyncio.events, "get_child_watcher", _wrap_get_child_watcher)
+        _replace_with_wrapper(asyncio.events, "get_child_watcher", _wrap_get_child_watcher)
 
 
-def _patch(owner: object, name: str, wrap: Callable[[Any], Callable[..., Any]]) -> None:
+def _replace_with_wrapper(
+    owner: object, name: str, wrap: Callable[[Any], Callable[..., Any]]
+) -> None:
     original = getattr(owner, name)
     setattr(owner, name, functools.update_wrapper(wrap(original), original))
 
@@ -123,12 +125,12 @@ def _wrap_event_set(original: Callable[[Any], None]) -> Callable[[Any], None]:
         elif not event.is_set():
             event._value = True
             for loop in loops:
-                loop.post(_wake_event, event, tuple(event._waiters))
+                loop.post(_wake_event_waiters, event, tuple(event._waiters))
 
     return set_event
 
 
-def _wake_event(event: Any, earlier_waiters: Sequence[asyncio.Future[bool]]) -> None:
+def _wake_event_waiters(event: Any, earlier_waiters: Sequence[asyncio.Future[bool]]) -> None:
     """Wake the waiters of an event that another thread has set, if it belongs to this loop."""
     if event._loop is not asyncio.get_running_loop():
         return
@@ -147,13 +149,13 @@ def _wrap_queue_method(original: Callable[..., Any]) -> Callable[..., Any]:
     def use_queue(queue: Any, *args: Any, **kwargs: Any) -> Any:
         result = original(queue, *args, **kwargs)
         for loop in _find_loops_on_other_threads(queue):
-            loop.post(_wake_queue, queue)
+            loop.post(_wake_queue_waiters, queue)
         return result
 
     return use_queue
 
 
-def _wake_queue(queue: Any) -> None:
+def _wake_queue_waiters(queue: Any) -> None:
     """Wake the waiters of a queue that another thread has changed, if it belongs to this loop."""
     if queue._loop is not asyncio.get_running_loop():
         return

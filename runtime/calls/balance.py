@@ -28,10 +28,13 @@ class BalancedCall:
         future: Future[Any],
         calls: list[OutgoingCall],
     ) -> None:
-        """Prefer the earlier of `targets` among equals, and keep the current try in `calls`."""
+        """Prepare a call to one of `targets`. Of equally busy targets, the earlier one is chosen.
+
+        The list `calls` is kept up to date with the current attempt.
+        """
         self._endpoint = endpoint
-        self._untried = list(targets)
-        self._prepared = prepared
+        self._untried_targets = list(targets)
+        self._prepared_call = prepared
         self._future = future
         self._calls = calls
         self._clock = endpoint.mailbox.loop.time
@@ -39,14 +42,14 @@ class BalancedCall:
 
     def start(self) -> None:
         """Call the least busy of the members that have not been tried yet."""
-        target = min(self._untried, key=self._endpoint.caller.get_load)
-        self._untried.remove(target)
+        target = min(self._untried_targets, key=self._endpoint.caller.get_load)
+        self._untried_targets.remove(target)
 
-        method, payload, options = self._prepared
+        method, payload, options = self._prepared_call
         if options.timeout is not None:
             seconds_left = options.timeout - (self._clock() - self._started_at)
             options = options._replace(timeout=max(0.0, seconds_left))
-        if self._untried:
+        if self._untried_targets:
             # If this member dies, another one can answer sooner than its next process.
             options = options._replace(retry=0)
         prepared = submit.PreparedCall(method, payload, options)
@@ -57,8 +60,8 @@ class BalancedCall:
     def _on_answer(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
         """Settle the future, or try another member if this one was lost."""
         was_lost = error is not None and is_callee_lost(error)
-        may_repeat = self._prepared.options.idempotent or call.link is None
-        if was_lost and may_repeat and self._untried and not self._future.done():
+        may_repeat = self._prepared_call.options.idempotent or call.link is None
+        if was_lost and may_repeat and self._untried_targets and not self._future.done():
             self.start()
         else:
             self._future.settle(value, error)

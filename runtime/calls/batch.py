@@ -34,7 +34,7 @@ class BatchPiece(NamedTuple):
 
 
 def count_items(value: Any) -> int | None:
-    """Return the number of items that `value` can be split into, or None if it goes whole."""
+    """Return the number of items in a batch argument, or None if it cannot be split."""
     if isinstance(value, str | bytes | bytearray | memoryview | Whole):
         return None
     size = getattr(value, "size", None)
@@ -49,7 +49,7 @@ def count_items(value: Any) -> int | None:
 
 
 def get_slice(value: Any, start: int, stop: int) -> Any:
-    """Return the items `start` to `stop` of a value that has items."""
+    """Return the items `start` to `stop` of a batch argument that can be split."""
     slice_method = getattr(value, "slice", None)
     if slice_method is None:
         return value[start:stop]
@@ -57,7 +57,7 @@ def get_slice(value: Any, start: int, stop: int) -> Any:
 
 
 def get_item(value: Any, index: int) -> Any:
-    """Return one item of a value that has items."""
+    """Return one item of a batch argument that can be split."""
     slice_method = getattr(value, "slice", None)
     if slice_method is None:
         return value[index]

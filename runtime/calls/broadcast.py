@@ -25,9 +25,9 @@ from runtime.wire import codec
 MIN_RELAYED_BYTES = 1024**2
 """A smaller payload goes to each member directly."""
 
-_NO_ARGUMENTS = codec.encode_arguments(())
+_ENCODED_EMPTY_ARGUMENTS = codec.encode_arguments(())
 
-_HostMembers = dict[int, ActorInfo]
+_HostMembersByIndex = dict[int, ActorInfo]
 """The members on one host, by their index in the group."""
 
 
@@ -43,15 +43,15 @@ class Broadcast:
     ) -> None:
         self._endpoint = endpoint
         self._answers = answers
-        self._prepared = prepared
+        self._prepared_call = prepared
         self._calls = calls
-        self._holds: list[OutgoingCall] = []
+        self._hold_placeholders: list[OutgoingCall] = []
         """The placeholders that hold back later calls to members that are behind a relay."""
         self._started_at = endpoint.mailbox.loop.time()
 
     def start(self, infos: Sequence[ActorInfo]) -> None:
-        """Call the members `infos`, through a relay on each host where that pays."""
-        members_by_host = defaultdict[str, _HostMembers](dict)
+        """Call the members `infos`. Where it saves transfers, one relays within its host."""
+        members_by_host = defaultdict[str, _HostMembersByIndex](dict)
         for index, info in enumerate(infos):
             members_by_host[info.host][index] = info
         for host, members in members_by_host.items():
@@ -59,17 +59,20 @@ class Broadcast:
                 self._relay_after_earlier_calls(members)
             else:
                 for index, info in members.items():
-                    self._call_directly(index, info)
+                    self._call_member_directly(index, info)
 
     def on_done(self, future: Future[Any]) -> None:
-        """Release all holds, since nobody waits for the broadcast now. This runs on any thread."""
-        with contextlib.suppress(Closed):
-            self._endpoint.mailbox.run(self._release_holds, self._holds, {})
+        """Let the later calls leave that this broadcast has held back, since nobody awaits it now.
 
-    def _should_relay(self, host: str, members: _HostMembers) -> bool:
+        This runs on any thread.
+        """
+        with contextlib.suppress(Closed):
+            self._endpoint.mailbox.run(self._release_held_back_calls, self._hold_placeholders, {})
+
+    def _should_relay(self, host: str, members: _HostMembersByIndex) -> bool:
         """Return whether the members on `host` are to get the call through one of them."""
         endpoint = self._endpoint
-        is_small = measure_size(*self._prepared.payload) < MIN_RELAYED_BYTES
+        is_small = measure_size(*self._prepared_call.payload) < MIN_RELAYED_BYTES
         if len(members) == 1 or is_small or not endpoint.directory:
             return False
         own_role = endpoint.directory.roles().get(endpoint.role, [])
@@ -78,31 +81,32 @@ class Broadcast:
         # A ping can follow only calls that have left: see `_relay_after_earlier_calls`.
         return own_host != host and all(route.is_clear() for route in routes)
 
-    def _compute_options(self) -> CallOptions:
+    def _build_options_with_time_left(self) -> CallOptions:
         """Return the options for a call that is made now, with what is left of the timeout."""
-        options = self._prepared.options
+        options = self._prepared_call.options
         if options.timeout is None:
             return options
         elapsed_s = self._endpoint.mailbox.loop.time() - self._started_at
         return options._replace(timeout=max(0.0, options.timeout - elapsed_s))
 
-    def _call_directly(self, index: int, info: ActorInfo) -> None:
-        prepared = self._prepared._replace(options=self._compute_options())
+    def _call_member_directly(self, index: int, info: ActorInfo) -> None:
+        prepared = self._prepared_call._replace(options=self._build_options_with_time_left())
         callback = self._answers.make_callback(index)
         submit.start_call(self._endpoint, info.name, prepared, callback, self._calls)
 
-    def _relay_after_earlier_calls(self, members: _HostMembers) -> None:
-        """Start the relay of a host once the earlier calls to its members have arrived.
+    def _relay_after_earlier_calls(self, members: _HostMembersByIndex) -> None:
+        """Send the broadcast to a host's relay once all earlier calls to that host have arrived.
 
-        Those take another way, and must not be overtaken. The answer to a ping that follows them
-        shows that they have arrived, while their handlers may go on for long.
+        The earlier calls go to each member directly, so the relayed call could overtake them. The
+        answer to a ping that follows them shows that they have arrived, even if their handlers
+        still run.
         """
         caller = self._endpoint.caller
-        parent = self._prepared.options.parent
+        parent = self._prepared_call.options.parent
         relay_name, *other_names = [info.name for info in members.values()]
         busy_names = {name for name in other_names if caller.get_load(name)}
         holds = [caller.hold_later_calls(name, parent) for name in other_names]
-        self._holds += holds
+        self._hold_placeholders += holds
         if not busy_names:
             self._call_relay(members, holds)
             return
@@ -110,7 +114,7 @@ class Broadcast:
         # Until the relay is called, later calls must not reach that member either.
         relay_hold = caller.hold_later_calls(relay_name, parent)
         holds.append(relay_hold)
-        self._holds.append(relay_hold)
+        self._hold_placeholders.append(relay_hold)
 
         def on_ping_answer(ping: OutgoingCall, value: Any, error: Exception | None) -> None:
             # An error can be ignored here, since the broadcast will meet it too.
@@ -119,15 +123,18 @@ class Broadcast:
                 self._call_relay(members, holds)
 
         # A ping waits for the send window, so a member that is behind holds the broadcast back.
-        options = CallOptions(self._compute_options().timeout, parent=parent)
-        ping = submit.PreparedCall(PING, _NO_ARGUMENTS, options)
+        options = CallOptions(self._build_options_with_time_left().timeout, parent=parent)
+        ping = submit.PreparedCall(PING, _ENCODED_EMPTY_ARGUMENTS, options)
         for name in list(busy_names):
             submit.start_call(self._endpoint, name, ping, on_ping_answer, self._calls)
 
-    def _call_relay(self, members: _HostMembers, holds: list[OutgoingCall]) -> None:
-        """Have the first member of a host call all of them. Release `holds` when it answers."""
-        method, payload, _ = self._prepared
-        options = self._compute_options()
+    def _call_relay(self, members: _HostMembersByIndex, holds: list[OutgoingCall]) -> None:
+        """Have the first member on a host pass the call on to all members there.
+
+        The later calls that `holds` keep back may leave when that member answers.
+        """
+        method, payload, _ = self._prepared_call
+        options = self._build_options_with_time_left()
         infos = list(members.values())
         names = [info.name for info in infos]
 
@@ -139,7 +146,7 @@ class Broadcast:
 
     def _on_relay_answer(
         self,
-        members: _HostMembers,
+        members: _HostMembersByIndex,
         holds: list[OutgoingCall],
         _relay_call: OutgoingCall,
         outcomes: Any,
@@ -153,20 +160,23 @@ class Broadcast:
         elif is_callee_lost(error):
             to_call = list(members.items())
             # Without `retry`, the lost relay's own part of the broadcast has failed for good.
-            if not self._prepared.options.retry:
+            if not self._prepared_call.options.retry:
                 relay_index, _ = to_call.pop(0)
                 self._answers.record(relay_index, None, error)
             for index, info in to_call:
-                self._call_directly(index, info)
+                self._call_member_directly(index, info)
             replacements = {call.target: call for call in self._calls}
         else:
             for index in members:
                 self._answers.record(index, None, error)
-        self._release_holds(holds, replacements)
+        self._release_held_back_calls(holds, replacements)
 
-    def _release_holds(
+    def _release_held_back_calls(
         self, holds: Sequence[OutgoingCall], replacements: dict[str, OutgoingCall]
     ) -> None:
-        """Let the calls leave that `holds` have kept back, behind their target's replacement."""
+        """Let the later calls leave that were waiting for the relayed broadcast.
+
+        If `replacements` has a direct call that repeats the broadcast to a member, it leaves first.
+        """
         for hold in holds:
             hold.route.end_broadcast(hold, replacements.get(hold.route.name))

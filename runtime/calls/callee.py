@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from runtime.calls.caller import Caller
-from runtime.calls.cycles import PROBE, CycleDetector
+from runtime.calls.cycles import PROBE_METHOD, CycleDetector
 from runtime.calls.directory import CAUSE_UNKNOWN
 from runtime.calls.execution import CallRefused, ExecutionSettings, HandlerExecutor
 from runtime.calls.fence import Fence
@@ -27,7 +27,7 @@ from runtime.calls.incoming import CLOSED, IncomingCall
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method_table import MethodTable
 from runtime.calls.outgoing import measure_size
-from runtime.calls.stream_producer import NEXT_ITEMS, StreamProducer
+from runtime.calls.stream_producer import NEXT_ITEMS_METHOD, StreamProducer
 from runtime.calls.timers import Timers
 from runtime.errors import MisuseError, NotExposedError, PeerLostError, RuntimeFault
 from runtime.transport.base import Link
@@ -59,28 +59,28 @@ class Callee:
         self._loop = mailbox.loop
         self._timers = Timers(mailbox.loop, self.abandon)
         self._executor = HandlerExecutor(methods.owner, mailbox, settings, stage, self)
-        self._cycles = CycleDetector(
-            methods.owner, self._executor.sync_limit, caller, mailbox, self._fail_queued
+        self._cycle_detector = CycleDetector(
+            methods.owner, self._executor.sync_limit, caller, mailbox, self._fail_queued_call
         )
         self._calls: dict[Link, dict[int, IncomingCall]] = {}
         """The open calls that expect an answer, by link and id."""
         self._casts: dict[IncomingCall, None] = {}
         """The casts that run or are queued. They outlive their links."""
         self._recent_large_calls: list[IncomingCall] = []
-        self._answered_from_thread: deque[IncomingCall] = deque()
+        self._calls_answered_from_thread: deque[IncomingCall] = deque()
         """Calls that are answered but not yet closed. Waking the loop for that would cost time."""
         self._is_closed = False
         self.calls_received = 0
         self.calls_failed = 0
-        methods.add(NEXT_ITEMS, self._serve_next_items, raw=True)
-        methods.add(PROBE, self._serve_probe)
+        methods.add(NEXT_ITEMS_METHOD, self._serve_next_items, raw=True)
+        methods.add(PROBE_METHOD, self._serve_deadlock_probe)
 
     # -- receiving calls ------------------------------------------------------------------------
 
     def on_call(self, link: Link, record: messages.CallRecord) -> None:
         """Submit a call that has arrived to its handler, or refuse it."""
-        while self._answered_from_thread:
-            self._close_call(self._answered_from_thread.popleft())
+        while self._calls_answered_from_thread:
+            self._close_call(self._calls_answered_from_thread.popleft())
         if self._is_closed:
             return  # The end of the link will tell the caller.
         call_id, name, seconds_left, kind, origin, body, buffers = record
@@ -100,9 +100,11 @@ class Callee:
                     "its items are taken with `stream`, not `call`"
                 )
         except (NotExposedError, MisuseError) as error:
-            self._refuse(link, call_id, kind, error)
+            self._refuse_call(link, call_id, kind, error)
             return
-        call = IncomingCall(link, call_id, method, kind, (body, buffers), self._cycles.on_wait)
+        call = IncomingCall(
+            link, call_id, method, kind, (body, buffers), self._cycle_detector.on_wait
+        )
         call.origin = origin
 
         # A cast runs even if its caller is gone by then, so it is not filed under its link.
@@ -118,14 +120,14 @@ class Callee:
         calls_of_link[call_id] = call
         if kind == messages.STREAM:
             call.stream = StreamProducer()
-            call.stream.request_items(partial(self._reply, call))
+            call.stream.request_items(partial(self._send_answer, call))
         if seconds_left is not None:
             call.deadline = self._loop.time() + seconds_left
             call.has_timer = True
             self._timers.add(call)
         if measure_size(body, buffers) >= LARGE_CALL_BYTES:
             if not self._recent_large_calls:
-                self._loop.call_later(LARGE_CALL_DELAY_S, self._report_slow_large_calls)
+                self._loop.call_later(LARGE_CALL_DELAY_S, self._report_start_of_large_calls)
             self._recent_large_calls.append(call)
         self._executor.submit(call)
 
@@ -140,16 +142,19 @@ class Callee:
         return self._calls.get(link, {}).get(call_id)
 
     def _refuse_if_fenced(self, link: Link, record: messages.CallRecord) -> bool:
-        """Refuse a call if it comes from a lost process. Return whether it was refused."""
+        """Refuse a call from a process that the job has declared lost. Return whether it did."""
         lost_peer = self._fence.find_lost(link.peer, record.origin)
         if lost_peer is None:
             return False
         logger.info("a call of %s() is refused: %s was declared lost", record.method, lost_peer)
-        self._refuse(link, record.id, record.how, _build_fenced_error(lost_peer))
+        self._refuse_call(link, record.id, record.how, _build_fenced_error(lost_peer))
         return True
 
-    def _report_slow_large_calls(self) -> None:
-        """Report the start of the recent large calls: now if they run, else when they begin."""
+    def _report_start_of_large_calls(self) -> None:
+        """Have the callers of recent large calls notified when their handlers start.
+
+        The notice frees the caller's send window. It is sent at once if the handler runs already.
+        """
         large_calls = self._recent_large_calls
         self._recent_large_calls = []
         for call in large_calls:
@@ -166,7 +171,7 @@ class Callee:
     def on_handler_ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """Answer `call` with the encoded `value` that its handler returned, or with its `error`."""
         if call.stream is None:
-            self._reply(call, value, error)
+            self._send_answer(call, value, error)
         elif call.state != CLOSED:
             call.stream.end(error)
 
@@ -179,10 +184,10 @@ class Callee:
             return False
         was_sent = call.link.send_now(messages.encode(messages.ResultRecord(call.id, *value)))
         if was_sent:
-            self._answered_from_thread.append(call)
+            self._calls_answered_from_thread.append(call)
         return was_sent
 
-    def _reply(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+    def _send_answer(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """Send the result or the error of `call`. For a stream, that is its first items."""
         if call.state == CLOSED:
             return
@@ -215,7 +220,7 @@ class Callee:
             text = f"{name}() raised {type(fault).__name__}, which cannot be sent: {refusal}"
             _send_error(call.link, call.id, codec.encode_error(RuntimeFault(text), own=True))
 
-    def _refuse(self, link: Link, call_id: int, kind: int, error: RuntimeFault) -> None:
+    def _refuse_call(self, link: Link, call_id: int, kind: int, error: RuntimeFault) -> None:
         """Answer a call with an error of the runtime's own, instead of its handler's answer."""
         self.calls_failed += 1
         if kind == messages.CAST:
@@ -244,7 +249,10 @@ class Callee:
             self.on_link_lost(link)
 
     def drop_fenced_calls(self) -> None:
-        """Refuse the open calls of all lost processes, including casts and relayed calls."""
+        """Refuse the open calls of all processes that the job has declared lost.
+
+        This includes their one-way calls, and calls that were relayed for them.
+        """
         open_calls: list[IncomingCall] = []
         for calls_of_link in self._calls.values():
             open_calls += calls_of_link.values()
@@ -254,12 +262,12 @@ class Callee:
             lost_peer = self._fence.find_lost(call.peer, call.origin)
             if lost_peer is not None and call.state != CLOSED:
                 self.abandon(call)
-                self._refuse(call.link, call.id, call.kind, _build_fenced_error(lost_peer))
+                self._refuse_call(call.link, call.id, call.kind, _build_fenced_error(lost_peer))
 
     async def close(self) -> None:
         """Abandon all calls, and return once the async handlers have ended."""
         self._is_closed = True
-        self._cycles.close()
+        self._cycle_detector.close()
         self._timers.close()
         for link in list(self._calls):
             self.on_link_lost(link)
@@ -293,7 +301,7 @@ class Callee:
     # -- the handler for further items of a stream ----------------------------------------------
 
     async def _serve_next_items(self, request: codec.Encoded) -> codec.Encoded:
-        """Return the next items of a stream that the same caller has opened."""
+        """Return the next items of a streaming call that the same caller has made earlier."""
         [call_id], _ = codec.decode_arguments(*request, pickle=False)
         call = self._find_call(get_current_call().link, call_id)
         if call is None or call.stream is None:
@@ -326,17 +334,20 @@ class Callee:
 
     # -- the handler that finds deadlocks among sync handlers -----------------------------------
 
-    async def _serve_probe(self, initiator: str, path: list[str], call_id: int) -> None:
-        """Follow another process's probe through its call `call_id`. See `cycles`."""
+    async def _serve_deadlock_probe(self, initiator: str, path: list[str], call_id: int) -> None:
+        """Pass a deadlock probe to the cycle detector, if the caller's call `call_id` is open.
+
+        The module `cycles` explains probes.
+        """
         call = self._find_call(get_current_call().link, call_id)
         if call is not None:
-            self._cycles.on_probe(call, initiator, path)
+            self._cycle_detector.on_probe(call, initiator, path)
 
-    def _fail_queued(self, call: IncomingCall, error: MisuseError) -> None:
+    def _fail_queued_call(self, call: IncomingCall, error: MisuseError) -> None:
         """Refuse a call that can never start, unless it has left its queue meanwhile."""
         if call.limit is not None and call.limit.claim(call):
             self._close_call(call)
-            self._refuse(call.link, call.id, call.kind, error)
+            self._refuse_call(call.link, call.id, call.kind, error)
 
 
 def _send_error(link: Link, call_id: int, payload: codec.Encoded) -> None:

@@ -1,7 +1,7 @@
 """Send this process's calls, and settle each of them exactly once.
 
 `Caller.call` hands a call to the `Route` of its target, which decides when it may leave (see
-`routes`). `Caller._transmit` then writes it to the link, and `Caller.on_answer` gets the answer.
+`routes`). `Caller._transmit_call` writes it to the link, and `Caller.on_answer` gets the answer.
 
 A call is settled by the first of four events: its answer, its deadline, its cancellation, or the
 end of its link. When a link ends, the directory is asked for the callee's exit cause, so that the
@@ -31,7 +31,7 @@ from runtime.calls.locator import EXIT_CAUSE_TIMEOUT_S, PING, Locator
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import is_internal
 from runtime.calls.outgoing import DEFAULT_OPTIONS, AnswerCallback, CallOptions, OutgoingCall
-from runtime.calls.routes import Connect, Route, RouteTable, Spawn, Target
+from runtime.calls.routes import ConnectFunction, Route, RouteTable, SpawnFunction, Target
 from runtime.calls.timers import Timers
 from runtime.errors import Closed, Full, MisuseError, PeerLostError, RuntimeFault, Timeout
 from runtime.transport.base import CONNECTION_LOST, Link, TrafficClass
@@ -69,7 +69,10 @@ class CallFuture(asyncio.Future[Any]):
 
 
 def _log_undelivered_cast(call: OutgoingCall, value: Any, error: Exception | None) -> None:
-    """Log the failure of a cast. This is the callback of every cast, and so identifies one."""
+    """Log that a cast (a one-way call) could not be delivered.
+
+    Every cast has this function as its callback, which is how casts are recognized.
+    """
     if error is not None:
         logger.warning("one-way call %r was not delivered: %s", call, error)
 
@@ -79,10 +82,10 @@ class Caller:
 
     def __init__(
         self,
-        connect: Connect,
+        connect: ConnectFunction,
         mailbox: Mailbox,
         locator: Locator,
-        spawn: Spawn,
+        spawn: SpawnFunction,
         *,
         control_only: bool,
         decoder: AnswerDecoder | None = None,
@@ -93,19 +96,19 @@ class Caller:
         self._loop = mailbox.loop
         self._locator = locator
         self._fence = locator.fence
-        self._spawn = spawn
+        self._spawn_task = spawn
         self._timers = Timers[OutgoingCall](mailbox.loop, self._on_deadline)
         self.routes = RouteTable(
-            connect, locator, spawn, self._transmit, self._fail, control_only=control_only
+            connect, locator, spawn, self._transmit_call, self._fail_call, control_only=control_only
         )
         self._calls: dict[int, OutgoingCall] = {}
         """The calls that are not sent yet, or that the callee may still answer, by id."""
-        self._decoding: dict[OutgoingCall, None] = {}
+        self._calls_being_decoded: dict[OutgoingCall, None] = {}
         """The calls whose answers are with the decoder."""
-        self._awaiting_verdict: set[OutgoingCall] = set()
+        self._calls_awaiting_liveness: set[OutgoingCall] = set()
         """The calls whose link has ended, while it is unknown whether their callee lives."""
-        self._load_by_target: defaultdict[str, int] = defaultdict(int)
-        self._ids = count(1)
+        self._open_call_count_by_target: defaultdict[str, int] = defaultdict(int)
+        self._call_ids = count(1)
         self._is_closed = False
         self.calls_made = 0
         self.calls_failed = 0
@@ -134,7 +137,7 @@ class Caller:
             if handler is not None:
                 options = options._replace(parent=handler)
 
-        call = OutgoingCall(next(self._ids), route.name, method, payload, options)
+        call = OutgoingCall(next(self._call_ids), route.name, method, payload, options)
         call.callback = callback
         call.route = route
         call.started_at = self._loop.time()
@@ -142,14 +145,14 @@ class Caller:
             call.deadline = call.started_at + options.timeout
             self._timers.add(call)
         self._calls[call.id] = call
-        self._load_by_target[route.name] += 1
+        self._open_call_count_by_target[route.name] += 1
         self.calls_made += 1
 
         if route.link is None and route.task is None:
             self._connect_route(route)
         route.send(call)
         if call.staging is not None:
-            call.staging.add_done_callback(partial(self._on_staged, route))
+            call.staging.add_done_callback(partial(self._on_gpu_tensors_staged, route))
         return call
 
     def call_async(
@@ -162,7 +165,7 @@ class Caller:
         return future
 
     def cast(self, target: Target, method: str, payload: Encoded, parent: Any = None) -> None:
-        """Send a call that has no answer. See `CallOptions` for `parent`.
+        """Send a one-way call, which gets no answer. See `CallOptions` for `parent`.
 
         Raise what `call` raises, and `Full` if the send window is full.
         """
@@ -193,20 +196,20 @@ class Caller:
         return self.routes.get_or_create(target)
 
     def _connect_route(self, route: Route) -> None:
-        """Get `route` a link, or fail its calls if it leads to a process that is dead."""
+        """Start to connect `route`, or fail its calls if its process is known to be dead."""
         address = route.address
         if address is not None and route.is_fixed and self.is_dead(address.peer):
             failing = self._recover_from_lost_link(address.peer, [route], [], "")
-            route.task = self._spawn(failing, f"calls of {address.peer}")
+            route.task = self._spawn_task(failing, f"calls of {address.peer}")
         else:
             self.routes.connect(route)
 
-    def _on_staged(self, route: Route, _staging: gpu_staging.Staging) -> None:
-        """Let the calls leave whose GPU tensors have been copied. This runs on any thread."""
+    def _on_gpu_tensors_staged(self, route: Route, _staging: gpu_staging.Staging) -> None:
+        """Send the calls whose GPU tensors have now been copied. This runs on any thread."""
         with suppress(Closed):
             self._mailbox.post(route.send_staged)
 
-    def _transmit(self, call: OutgoingCall, link: Link) -> None:
+    def _transmit_call(self, call: OutgoingCall, link: Link) -> None:
         """Write `call` to `link`. Its route calls this when the call may leave."""
         payload = call.payload
         assert payload is not None
@@ -214,7 +217,7 @@ class Caller:
         if call.deadline is not None:
             seconds_left = max(0.0, call.deadline - self._loop.time())
         if call.route.losses_sent != self._fence.count:
-            self._send_losses(call.route, link)
+            self._send_lost_peers(call.route, link)
 
         options = call.options
         try:
@@ -227,12 +230,15 @@ class Caller:
             link.send(messages.encode(record))
         except MisuseError as error:
             # The call is larger than any peer would accept, or the GPU has failed.
-            self._loop.call_soon(self._fail, call, error)
+            self._loop.call_soon(self._fail_call, call, error)
         else:
             call.link = link
 
-    def _send_losses(self, route: Route, link: Link) -> None:
-        """Name the lost processes that the callee may not have heard of yet. See `fence`."""
+    def _send_lost_peers(self, route: Route, link: Link) -> None:
+        """Tell the callee which processes were declared lost, so that it refuses their calls.
+
+        Each is named only once on a link. See `fence`.
+        """
         # Agents need not be told: the control plane has a fence of its own.
         if link.traffic_class is not TrafficClass.CONTROL:
             for peer in self._fence.list_since(route.losses_sent):
@@ -256,7 +262,7 @@ class Caller:
             if callback is None:
                 del self._calls[call.id]
             elif callback is _log_undelivered_cast:
-                self._remove(call)
+                self._remove_call(call)
             return
 
         del self._calls[call.id]
@@ -272,30 +278,30 @@ class Caller:
         decoder = self.decoder
         has_parts = call.options.unpack is not None
         if decoder is None or (is_internal(call.method) and not has_parts):
-            self._deliver(call, decode_answer(call, record, peer, route.address))
+            self._deliver_answer(call, decode_answer(call, record, peer, route.address))
             return
 
         # Most results need no import. But none may overtake an answer that is with the decoder.
         if type(record) is messages.ResultRecord and not has_parts and not decoder.is_busy(route):
             outcome = decode_answer(call, record, peer, route.address, may_import=False)
             if outcome is not None:
-                self._deliver(call, outcome)
+                self._deliver_answer(call, outcome)
                 return
 
         self._timers.forget(call)  # The answer has come in time.
-        self._decoding[call] = None
+        self._calls_being_decoded[call] = None
         decode = partial(decode_answer, call, record, peer, route.address)
-        decoder.submit(route, decode, partial(self._deliver, call))
+        decoder.submit(route, decode, partial(self._deliver_answer, call))
 
-    def _deliver(self, call: OutgoingCall, outcome: Outcome | None) -> None:
-        """Settle `call`, and pass its decoded answer to its callback."""
+    def _deliver_answer(self, call: OutgoingCall, outcome: Outcome | None) -> None:
+        """Mark `call` as finished, and pass its decoded answer to its callback."""
         assert outcome is not None
-        self._decoding.pop(call, None)
+        self._calls_being_decoded.pop(call, None)
         callback = call.callback
         if callback is None:
             return  # The call was abandoned while its answer was decoded.
         error, value = outcome
-        self._settle(call)
+        self._mark_call_settled(call)
         if error is not None:
             self.calls_failed += 1
         callback(call, value, error)
@@ -303,10 +309,10 @@ class Caller:
     # -- ending calls without an answer ---------------------------------------------------------
 
     def abandon(self, call: OutgoingCall) -> None:
-        """Stop waiting for `call`, and cancel it at its callee. Do nothing if it is settled."""
+        """Stop waiting for `call`, and cancel it at its callee. Do nothing if it has finished."""
         if call.callback is None:
             return
-        self._settle(call)
+        self._mark_call_settled(call)
         if call.link is None:
             del self._calls[call.id]
             call.route.withdraw(call)
@@ -335,26 +341,26 @@ class Caller:
         if callback is not None:
             callback(call, None, Timeout(reason, self._loop.time() - call.started_at))
 
-    def _fail(self, call: OutgoingCall, error: Exception) -> None:
+    def _fail_call(self, call: OutgoingCall, error: Exception) -> None:
         """End `call` with `error`, which goes to its callback unless it was abandoned."""
         callback = call.callback
         if callback is None:
             self._calls.pop(call.id, None)
             return
-        self._remove(call)
+        self._remove_call(call)
         self.calls_failed += 1
         callback(call, None, error)
 
-    def _remove(self, call: OutgoingCall) -> None:
-        """Settle and forget a call about which its callee will send nothing more."""
+    def _remove_call(self, call: OutgoingCall) -> None:
+        """Mark `call` as finished and forget it, since its callee will send no more about it."""
         del self._calls[call.id]
         call.route.release(call)
-        self._settle(call)
+        self._mark_call_settled(call)
 
-    def _settle(self, call: OutgoingCall) -> None:
+    def _mark_call_settled(self, call: OutgoingCall) -> None:
         """Mark `call` as no longer awaited, and drop its references, which may hold large data."""
         self._timers.forget(call)
-        self._load_by_target[call.target] -= 1
+        self._open_call_count_by_target[call.target] -= 1
         call.callback = None
         call.payload = None
         call.staging = None
@@ -371,16 +377,16 @@ class Caller:
             if route.link is not None:
                 for cast in route.list_waiting_casts():
                     route.withdraw(cast)
-                    self._transmit(cast, route.link)
+                    self._transmit_call(cast, route.link)
         self._is_closed = True
         self._timers.close()
 
         for call in list(self._calls.values()):
             is_sent_cast = call.callback is _log_undelivered_cast and call.link is not None
             if not is_sent_cast:
-                self._fail(call, _build_closed_error(call))
-        for call in list(self._decoding):
-            self._deliver(call, (_build_closed_error(call), None))
+                self._fail_call(call, _build_closed_error(call))
+        for call in list(self._calls_being_decoded):
+            self._deliver_answer(call, (_build_closed_error(call), None))
         for link in links:
             link.close()
 
@@ -396,7 +402,7 @@ class Caller:
         for call in calls:
             call.is_in_flight = False
         recovery = self._recover_from_lost_link(link.peer, routes, calls, reason)
-        task = self._spawn(recovery, f"exit cause of {link.peer}")
+        task = self._spawn_task(recovery, f"exit cause of {link.peer}")
         for route in routes:
             route.close()
             route.task = task
@@ -415,16 +421,16 @@ class Caller:
     ) -> None:
         """Fail or resend the `calls` whose link has ended, and let their `routes` go on."""
         cause = await self._locator.fetch_exit_cause(peer)
-        undecided = [call for call in calls if cause is None and _depends_on_verdict(call)]
+        undecided = [call for call in calls if cause is None and _depends_on_callee_liveness(call)]
         if not undecided:
             self._resume_routes(peer, routes, calls, cause, reason)
             return
 
         # A route that may have to resend calls stays closed, or later calls would overtake them.
-        self._awaiting_verdict.update(undecided)
+        self._calls_awaiting_liveness.update(undecided)
         held_routes = {call.route for call in undecided if not call.route.is_fixed}
         free_routes = [route for route in routes if route not in held_routes]
-        other_calls = [call for call in calls if call not in self._awaiting_verdict]
+        other_calls = [call for call in calls if call not in self._calls_awaiting_liveness]
         address = undecided[0].route.address
         self._resume_routes(peer, free_routes, other_calls, None, reason)
 
@@ -433,7 +439,7 @@ class Caller:
             ping=partial(self._ping, address),
             is_needed=lambda: any(call.callback is not None for call in undecided),
         )
-        self._awaiting_verdict.difference_update(undecided)
+        self._calls_awaiting_liveness.difference_update(undecided)
         self._resume_routes(peer, held_routes, undecided, cause, reason)
 
     async def _ping(self, address: PeerAddress) -> bool:
@@ -477,12 +483,12 @@ class Caller:
             elif route.is_fixed:
                 self.routes.remove(route)
         for call in failed:
-            self._fail(call, _build_lost_error(call, peer, cause, reason))
+            self._fail_call(call, _build_peer_lost_error(call, peer, cause, reason))
 
     def _prepare_retry(self, call: OutgoingCall) -> None:
-        """Spend one retry of `call`, which gets a new id and counts as not sent."""
+        """Reset `call` to be sent again under a new id, and use up one of its retries."""
         del self._calls[call.id]
-        call.id = next(self._ids)
+        call.id = next(self._call_ids)
         call.link = None
         call.retries_left -= 1
         self._calls[call.id] = call
@@ -491,11 +497,11 @@ class Caller:
 
     def explain_delay(self, call: OutgoingCall) -> str:
         """Explain why `call` has no answer yet."""
-        if call in self._decoding:
+        if call in self._calls_being_decoded:
             return (
                 "its answer, or an earlier one, is being unpickled here, which may import modules"
             )
-        if call in self._awaiting_verdict:
+        if call in self._calls_awaiting_liveness:
             return (
                 f"the connection to {call.target} has ended, and it is not known yet whether "
                 "that process lives"
@@ -512,26 +518,26 @@ class Caller:
         return self._locator.is_dead(peer)
 
     def get_load(self, target: str) -> int:
-        """Return the number of unsettled calls to `target`."""
-        return self._load_by_target.get(target, 0)
+        """Return the number of calls to `target` that have not finished yet."""
+        return self._open_call_count_by_target.get(target, 0)
 
     def count_awaited_calls(self) -> int:
-        """Count the open calls that are not casts."""
+        """Count the open calls that expect an answer, which one-way calls do not."""
         return sum(call.callback is not _log_undelivered_cast for call in self.list_open_calls())
 
     def list_open_calls(self) -> list[OutgoingCall]:
         """Return the calls that are neither answered nor abandoned."""
-        calls = [*self._calls.copy().values(), *self._decoding.copy()]
+        calls = [*self._calls.copy().values(), *self._calls_being_decoded.copy()]
         return [call for call in calls if call.callback is not None]
 
 
 def _may_retry(call: OutgoingCall) -> bool:
-    """Return whether `call` goes to the actor's next process if its callee has died."""
+    """Return whether `call` may be sent again to the restarted actor if its callee has died."""
     return call.retries_left > 0 and call.callback is not None and not call.route.is_fixed
 
 
-def _depends_on_verdict(call: OutgoingCall) -> bool:
-    """Return whether `call` cannot be settled before it is known if its callee lives."""
+def _depends_on_callee_liveness(call: OutgoingCall) -> bool:
+    """Return whether `call`, whose link broke, must wait to learn if its callee has died."""
     return _may_retry(call) or (call.options.awaits_verdict and call.callback is not None)
 
 
@@ -539,7 +545,7 @@ def _build_closed_error(call: OutgoingCall) -> Closed:
     return Closed(f"{call!r}: this process closed its endpoint")
 
 
-def _build_lost_error(
+def _build_peer_lost_error(
     call: OutgoingCall, peer: str, cause: str | None, reason: str
 ) -> PeerLostError:
     """Build the error of a call whose link has ended for `reason`.

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
     from runtime.calls.endpoint import Endpoint
 
-_NOT_IN_A_JOB = (
+_NOT_IN_A_JOB_MESSAGE = (
     "this process is not part of a job: start it with `python -m runtime.launch script.py`, "
     "or use runtime.start(job)"
 )
@@ -29,7 +29,7 @@ _NOT_IN_A_JOB = (
 
 @dataclass
 class Context:
-    """The parts of the running node of this process."""
+    """The event loop, endpoint and clients through which this process takes part in its job."""
 
     loop: asyncio.AbstractEventLoop
     """The peer loop."""
@@ -42,16 +42,16 @@ class Context:
 
 
 class _ProcessContext:
-    """The values that the functions of this module set and get. There is one for the process."""
+    """The process-wide state of this module: the current context, and how to start a node."""
 
     context: Context | None = None
     start_node: Callable[[], None] | None = None
-    no_node_message: str = _NOT_IN_A_JOB
+    no_node_message: str = _NOT_IN_A_JOB_MESSAGE
     unclaimed_spec: Any = None
     identity: Any = None
 
 
-_process = _ProcessContext()
+_process_context = _ProcessContext()
 
 
 def install(context: Context | None) -> None:
@@ -60,7 +60,7 @@ def install(context: Context | None) -> None:
     Its endpoint exposes the functions that are declared with `@rpc(export=True)`, including those
     of modules that are imported later.
     """
-    _process.context = context
+    _process_context.context = context
     if context is None:
         set_export_listener(None)
     else:
@@ -69,7 +69,7 @@ def install(context: Context | None) -> None:
 
 def get_installed() -> Context | None:
     """Return the context of the running node, or None. This never starts a node."""
-    return _process.context
+    return _process_context.context
 
 
 def get_current() -> Context:
@@ -77,40 +77,45 @@ def get_current() -> Context:
 
     Raise `MisuseError` outside of a job.
     """
-    if _process.context is None and _process.start_node is not None:
-        _process.start_node()
-    if _process.context is None:
-        raise MisuseError(_process.no_node_message)
-    return _process.context
+    if _process_context.context is None and _process_context.start_node is not None:
+        _process_context.start_node()
+    if _process_context.context is None:
+        raise MisuseError(_process_context.no_node_message)
+    return _process_context.context
 
 
-def start_on_first_use(starter: Callable[[], None] | None, absent: str = _NOT_IN_A_JOB) -> None:
+def start_on_first_use(
+    starter: Callable[[], None] | None, absent: str = _NOT_IN_A_JOB_MESSAGE
+) -> None:
     """Have `get_current` call `starter` if no node runs. It must start one and install its context.
 
     If `starter` is None, `get_current` raises an error with the message `absent` instead.
     """
-    _process.start_node = starter
-    _process.no_node_message = absent
+    _process_context.start_node = starter
+    _process_context.no_node_message = absent
 
 
 def set_unclaimed_spec(spec: Any) -> None:
-    """Keep the `WorkerSpec` from which the program may create its own node. None forbids that."""
-    _process.unclaimed_spec = spec
+    """Store the `WorkerSpec` from which the user's program may start this process's node itself.
+
+    Passing None forbids the program to do that.
+    """
+    _process_context.unclaimed_spec = spec
 
 
 def get_unclaimed_spec() -> Any:
     """Return the `WorkerSpec` from which the program may create its own node, or None."""
-    return _process.unclaimed_spec
+    return _process_context.unclaimed_spec
 
 
 def set_identity(spec: Any) -> None:
     """Keep the `WorkerSpec` that says which actor this process is, whether or not its node runs."""
-    _process.identity = spec
+    _process_context.identity = spec
 
 
 def get_identity() -> Any:
     """Return the `WorkerSpec` of this process, or None outside of a job."""
-    return _process.identity
+    return _process_context.identity
 
 
 def fetch_roles(needed_role: str) -> Mapping[str, list[ActorInfo]]:

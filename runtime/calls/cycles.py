@@ -22,7 +22,7 @@ from runtime.calls.method import RESERVED_PREFIX
 from runtime.errors import MisuseError
 from runtime.wire.codec import encode_arguments
 
-PROBE = RESERVED_PREFIX + "waits"
+PROBE_METHOD = RESERVED_PREFIX + "waits"
 """The method that receives probes."""
 
 FIRST_PROBE_DELAY_S = 0.1
@@ -31,15 +31,18 @@ FIRST_PROBE_DELAY_S = 0.1
 MAX_PROBE_DELAY_S = 2.0
 """The longest delay between two probes."""
 
-MAX_PATH_LENGTH = 50
+MAX_PROBE_PATH_LENGTH = 50
 """A probe is dropped after it has passed this many handlers."""
 
-_MAX_NAME_LENGTH = 200
+_MAX_HANDLER_NAME_LENGTH = 200
 """The name of a handler in a probe's path is cut to this many characters."""
 
 
 class CycleDetector:
-    """Sends and forwards the probes of one process. It runs on the peer loop."""
+    """Finds deadlocks among sync handlers, by sending probes along the calls that they wait for.
+
+    Each process has one. It runs on the peer loop.
+    """
 
     def __init__(
         self,
@@ -49,11 +52,11 @@ class CycleDetector:
         mailbox: Mailbox,
         fail: Callable[[IncomingCall, MisuseError], None],
     ) -> None:
-        """Watch the handlers of `sync_limit`, and pass a call that can never start to `fail`."""
-        self._owner = owner
+        """Watch the handlers that run under `sync_limit`, and call `fail` for a deadlocked call."""
+        self._actor_name = owner
         self._sync_limit = sync_limit
         self._caller = caller
-        self._fail = fail
+        self._fail_call = fail
         self._mailbox = mailbox
         self._loop = mailbox.loop
         self._timer: asyncio.TimerHandle | None = None
@@ -61,12 +64,13 @@ class CycleDetector:
     def on_wait(self, call: IncomingCall) -> None:
         """Start to watch a handler that has begun to wait. Any thread may call this."""
         if call.limit is self._sync_limit:
-            self._mailbox.run(self._start_watching, call)
+            self._mailbox.run(self._start_watching_handler, call)
 
     def on_probe(self, call: IncomingCall, initiator: str, path: list[str]) -> None:
-        """Fail `call` if it queues behind `initiator`, or else forward the probe.
+        """Handle a deadlock probe that has reached `call`: fail the call, or forward the probe.
 
-        `path` names the handlers that the probe has passed.
+        The call is deadlocked if it queues behind `initiator`, the handler that first sent the
+        probe. `path` names the handlers that the probe has passed.
         """
         # A running call depends on its own handler, and a queued one on the handler ahead of it.
         blocker = None
@@ -74,10 +78,10 @@ class CycleDetector:
             blocker = call
         elif call.limit is not None and len(call.limit):
             blocker = call.limit.holder
-        if blocker is None or call.state == CLOSED or len(path) > MAX_PATH_LENGTH:
+        if blocker is None or call.state == CLOSED or len(path) > MAX_PROBE_PATH_LENGTH:
             return
 
-        name = self._name_handler(call)
+        name = self._format_handler_name(call)
         is_queued = blocker is not call
         if is_queued and _make_global_call_id(blocker) == initiator and call in self._sync_limit:
             cycle = " -> ".join([*path, name])
@@ -86,48 +90,48 @@ class CycleDetector:
                 "one at a time, so none of these can go on. Make one of them `async def`, or let "
                 "it return before it calls"
             )
-            self._fail(call, MisuseError(reason))
+            self._fail_call(call, MisuseError(reason))
             return
         if is_queued:
-            name += f" (queued behind {self._name_handler(blocker)})"
+            name += f" (queued behind {self._format_handler_name(blocker)})"
         self._send_probes(blocker, initiator, [*path, name])
 
     def close(self) -> None:
-        """Stop sending probes."""
+        """Stop sending deadlock probes."""
         if self._timer is not None:
             self._timer.cancel()
 
-    def _start_watching(self, call: IncomingCall) -> None:
+    def _start_watching_handler(self, call: IncomingCall) -> None:
         if self._sync_limit.holder is call and self._timer is None:
-            self._schedule_check(call, FIRST_PROBE_DELAY_S)
+            self._schedule_probe(call, FIRST_PROBE_DELAY_S)
 
-    def _schedule_check(self, call: IncomingCall, delay_s: float) -> None:
-        self._timer = self._loop.call_later(delay_s, self._check, call, delay_s)
+    def _schedule_probe(self, call: IncomingCall, delay_s: float) -> None:
+        self._timer = self._loop.call_later(delay_s, self._probe_if_still_waiting, call, delay_s)
 
-    def _check(self, call: IncomingCall, last_delay_s: float) -> None:
-        """Send probes if the handler of `call` still waits while others queue behind it."""
+    def _probe_if_still_waiting(self, call: IncomingCall, last_delay_s: float) -> None:
+        """Send deadlock probes if the handler of `call` still waits while calls queue behind it."""
         self._timer = None
         holder = self._sync_limit.holder
         if holder is None or not holder.list_waits():
             return
         if holder is not call:
             # Another handler runs by now, and it has not waited for long.
-            self._schedule_check(holder, FIRST_PROBE_DELAY_S)
+            self._schedule_probe(holder, FIRST_PROBE_DELAY_S)
             return
         if len(self._sync_limit):
-            self._send_probes(call, _make_global_call_id(call), [self._name_handler(call)])
-        self._schedule_check(call, min(2 * last_delay_s, MAX_PROBE_DELAY_S))
+            self._send_probes(call, _make_global_call_id(call), [self._format_handler_name(call)])
+        self._schedule_probe(call, min(2 * last_delay_s, MAX_PROBE_DELAY_S))
 
     def _send_probes(self, handler: IncomingCall, initiator: str, path: list[str]) -> None:
-        """Send a probe along each unanswered call that `handler` waits for."""
+        """Send a deadlock probe along each unanswered call that `handler` waits for."""
         for calls in handler.list_waits():
             for awaited in list(calls):
                 if awaited.link is not None and awaited.callback is not None:
                     probe = encode_arguments([initiator, path, awaited.id])
-                    self._caller.cast(awaited.target, PROBE, probe, parent=handler)
+                    self._caller.cast(awaited.target, PROBE_METHOD, probe, parent=handler)
 
-    def _name_handler(self, call: IncomingCall) -> str:
-        return f"{self._owner}.{call.method.name}"[:_MAX_NAME_LENGTH]
+    def _format_handler_name(self, call: IncomingCall) -> str:
+        return f"{self._actor_name}.{call.method.name}"[:_MAX_HANDLER_NAME_LENGTH]
 
 
 def _make_global_call_id(call: IncomingCall) -> str:

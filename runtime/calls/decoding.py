@@ -73,26 +73,26 @@ class AnswerDecoder:
     def __init__(self, mailbox: Mailbox) -> None:
         self._mailbox = mailbox
         self._threads = ElasticThreadPool("runtime-decode")
-        self._backlogs: dict[Hashable, deque[tuple[Decode, Deliver]]] = {}
+        self._backlog_by_source: dict[Hashable, deque[tuple[Decode, Deliver]]] = {}
         """For each source that a thread works for, the answers that have come since it began."""
 
     def is_busy(self, source: Hashable) -> bool:
         """Return whether an answer of `source` is being decoded."""
-        return source in self._backlogs
+        return source in self._backlog_by_source
 
     def submit(self, source: Hashable, decode: Decode, deliver: Deliver) -> None:
         """Call `decode` on a thread, and then `deliver` with its result on the loop.
 
         `decode` must not raise.
         """
-        if source in self._backlogs:
-            self._backlogs[source].append((decode, deliver))
+        if source in self._backlog_by_source:
+            self._backlog_by_source[source].append((decode, deliver))
         else:
             self._start_batch(source, deque([(decode, deliver)]))
 
     def _start_batch(self, source: Hashable, batch: deque[tuple[Decode, Deliver]]) -> None:
         """Give a batch of answers to a thread, or decode it here if no thread can be started."""
-        self._backlogs[source] = deque()
+        self._backlog_by_source[source] = deque()
         try:
             self._threads.submit(partial(self._decode_batch, source, batch))
         except RuntimeError:
@@ -111,7 +111,7 @@ class AnswerDecoder:
             self._mailbox.post(self._finish_batch, source, deliver, decode())
 
     def _finish_batch(self, source: Hashable, deliver: Deliver, last_decoded: Any) -> None:
-        backlog = self._backlogs.pop(source)
+        backlog = self._backlog_by_source.pop(source)
         if backlog:
             self._start_batch(source, backlog)
         deliver(last_decoded)

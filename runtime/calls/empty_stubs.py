@@ -15,32 +15,35 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import FunctionType, ModuleType
 from typing import Any
 
-_STUB_MODULE = "remote_call"
+_STUB_MODULE_NAME = "remote_call"
 """The name of the modules in which programs keep their stubs."""
 
-_PLACEHOLDER = "the message"
-"""The constant in the code of `_refuse` that `guard` replaces with the real message."""
+_MESSAGE_PLACEHOLDER = "the message"
+"""The constant in the code of `_raise_stub_error` that `guard` replaces with the real message."""
 
 _EMPTY_BODY_OPCODES = ("RESUME", "NOP", "RETURN_GENERATOR", "POP_TOP", "RETURN_VALUE")
 """The instructions that an empty function may have, besides loading None."""
 
 
 def guard(stub: object) -> None:
-    """Make `stub` raise `MisuseError`, if it is a top-level function with an empty body."""
+    """Make an empty stub function raise `MisuseError` when it is called, instead of returning None.
+
+    Only a top-level function with an empty body is changed.
+    """
     if not isinstance(stub, FunctionType) or not stub.__qualname__.isidentifier():
         return
-    if hasattr(stub, "__rpc__") or not _is_empty(stub):
+    if hasattr(stub, "__rpc__") or not _has_empty_body(stub):
         return
     name = stub.__name__
     message = (
         f"{stub.__module__}.{name} is a stub that names no role, so calling it reaches nobody. Put "
         f'@runtime.remote("role") above it, or write RoleGroup("role").call({name}, ...)'
     )
-    template = _refuse.__code__
+    template = _raise_stub_error.__code__
     if inspect.iscoroutinefunction(stub):
-        template = _refuse_async.__code__
+        template = _raise_stub_error_async.__code__
     constants = list(template.co_consts)
-    constants[constants.index(_PLACEHOLDER)] = message
+    constants[constants.index(_MESSAGE_PLACEHOLDER)] = message
 
     # The new code takes any arguments, so keep the signature for those who inspect the stub.
     vars(stub)["__signature__"] = inspect.signature(stub)
@@ -49,27 +52,30 @@ def guard(stub: object) -> None:
 
 
 def watch_imports(enabled: bool) -> None:
-    """Guard the stubs of the modules called `remote_call`: those imported now, and later ones."""
-    if _FINDER in sys.meta_path:
-        sys.meta_path.remove(_FINDER)
+    """Make the empty stubs in all modules named `remote_call` raise when they are called.
+
+    This covers the modules that are imported already, and those that are imported later.
+    """
+    if _STUB_MODULE_FINDER in sys.meta_path:
+        sys.meta_path.remove(_STUB_MODULE_FINDER)
     if not enabled:
         return
     # Ours goes directly before the finder that it stands in for, so all others keep their turn.
     finders: list[Any] = sys.meta_path
     position = finders.index(PathFinder) if PathFinder in finders else len(finders)
-    finders.insert(position, _FINDER)
+    finders.insert(position, _STUB_MODULE_FINDER)
     for name, module in sys.modules.copy().items():
-        if name.rpartition(".")[2] == _STUB_MODULE and module is not None:
-            _guard_module(module)
+        if name.rpartition(".")[2] == _STUB_MODULE_NAME and module is not None:
+            _guard_stubs_in_module(module)
 
 
-def _guard_module(module: ModuleType) -> None:
+def _guard_stubs_in_module(module: ModuleType) -> None:
     for value in list(vars(module).values()):
         if isinstance(value, FunctionType) and value.__module__ == module.__name__:
             guard(value)
 
 
-def _is_empty(function: FunctionType) -> bool:
+def _has_empty_body(function: FunctionType) -> bool:
     """Return whether the body of `function` is only `...`, `pass` or a docstring."""
     for instruction in dis.get_instructions(function):
         name = instruction.opname
@@ -84,24 +90,24 @@ def _is_empty(function: FunctionType) -> bool:
 # The code of these two runs with a stub's globals, so it imports what it needs.
 
 
-def _refuse(*args: Any, **kwargs: Any) -> None:
+def _raise_stub_error(*args: Any, **kwargs: Any) -> None:
     from runtime.errors import MisuseError
 
     raise MisuseError("the message")
 
 
-async def _refuse_async(*args: Any, **kwargs: Any) -> None:
+async def _raise_stub_error_async(*args: Any, **kwargs: Any) -> None:
     from runtime.errors import MisuseError
 
     raise MisuseError("the message")
 
 
 class _StubModuleLoader(SourceFileLoader):
-    """Imports a module as usual, and then guards its stubs."""
+    """A loader that imports a module as usual, and then makes its empty stubs raise if called."""
 
     def exec_module(self, module: ModuleType) -> None:
         super().exec_module(module)
-        _guard_module(module)
+        _guard_stubs_in_module(module)
 
 
 class _StubModuleFinder:
@@ -111,7 +117,7 @@ class _StubModuleFinder:
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return the spec of a stub module, or None to leave a module to the other finders."""
-        if name.rpartition(".")[2] != _STUB_MODULE:
+        if name.rpartition(".")[2] != _STUB_MODULE_NAME:
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is not None and type(spec.loader) is SourceFileLoader:
@@ -119,4 +125,4 @@ class _StubModuleFinder:
         return spec
 
 
-_FINDER = _StubModuleFinder()
+_STUB_MODULE_FINDER = _StubModuleFinder()

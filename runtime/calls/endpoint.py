@@ -114,9 +114,9 @@ class Endpoint(Service):
             self._own_runner = ThreadRunner("rpc-handlers")
             runner = self._own_runner
         self._sync_runner = runner
-        self._prepare = prepare
+        self._prepare_handler_thread = prepare
         self._fence = Fence()
-        self._rejected_links: Counter[str] = Counter()
+        self._rejected_link_counts: Counter[str] = Counter()
         self._death_callbacks: list[Callable[[str, str], None]] = []
 
         # These need the running loop, so `_on_start` creates them.
@@ -143,7 +143,7 @@ class Endpoint(Service):
 
     @property
     def caller(self) -> Caller:
-        """Return the calling side, for code that needs more control than `call` gives."""
+        """Return the `Caller` of this endpoint, for more control than `call` gives."""
         if self._mailbox is None:
             raise MisuseError(f"{self._name} has not been started")
         return self._caller
@@ -161,7 +161,7 @@ class Endpoint(Service):
             late_answers=caller.late_answers,
             errors_out=caller.calls_failed,
             errors_in=callee.calls_failed,
-            rejected=dict(self._rejected_links),
+            rejected=dict(self._rejected_link_counts),
             unsent_bytes=caller.routes.count_unsent_bytes() + callee.count_unsent_bytes(),
         )
 
@@ -179,7 +179,9 @@ class Endpoint(Service):
             control_only=self.peer.startswith("@"),
             decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,
         )
-        settings = ExecutionSettings(self._sync_runner, self._prepare, self.has_user_loop)
+        settings = ExecutionSettings(
+            self._sync_runner, self._prepare_handler_thread, self.has_user_loop
+        )
         self._callee = Callee(
             self._methods, self._mailbox, self._caller, settings, self.stage, self._fence
         )
@@ -220,7 +222,7 @@ class Endpoint(Service):
             self._caller.on_answer(link, message)
 
     def is_relayed(self, header: bytes) -> bool:
-        """Return whether `header` begins a broadcast that this process passes on in its host."""
+        """Return whether `header` begins a broadcast that this process forwards within its host."""
         return messages.is_call_of(header, RELAY)
 
     def on_link_lost(self, link: Link, reason: str) -> None:
@@ -231,7 +233,7 @@ class Endpoint(Service):
             self._callee.on_link_lost(link)
 
     def _reject_link(self, link: Link, error: WireError) -> None:
-        self._rejected_links[error.reason] += 1
+        self._rejected_link_counts[error.reason] += 1
         logger.warning("the link to %s is ended: %s", link.peer, error)
         link.close()
         self.on_link_lost(link, f"it sent what is not our protocol: {error}")
@@ -268,9 +270,10 @@ class Endpoint(Service):
         self.caller.cast(target, method, payload)
 
     def stage(self, payload: codec.Encoded, broadcast: bool = False) -> codec.Encoded:
-        """Return a copy of `payload`, whose originals may then change. Any thread may call this.
+        """Copy `payload` for sending, so that the caller may change the original buffers.
 
-        Raise `MisuseError` if no peer would accept it. For `broadcast`, see `Transport.stage`.
+        Any thread may call this. Raise `MisuseError` if no peer would accept the payload. For
+        `broadcast`, see `Transport.stage`.
         """
         body, buffers = payload
         if not buffers:
@@ -333,7 +336,7 @@ class Endpoint(Service):
     # -- membership updates from the control plane ----------------------------------------------
 
     def mark_dead(self, peer: str, cause: str) -> None:
-        """Fail the calls to the dead process `peer` with `PeerLostError`, and cancel its own."""
+        """Fail calls to the dead process `peer` with `PeerLostError`, and cancel calls from it."""
         self.caller.mark_dead(peer, cause)
         self._callee.drop_calls_from(peer)
         for callback in self._death_callbacks:

@@ -1,6 +1,6 @@
 """Run the handlers of incoming calls: async ones on an event loop, and sync ones on a thread.
 
-    submit ─┬─ async ── its limit, if it has one ── `_run_async`, a task on the user loop
+    submit ─┬─ async ── its limit, if it has one ── `_run_async_handler`, a task on the user loop
             └─ sync ─── the limit of one ────────── `_run_on_thread`, on the handler thread
 
 Both ways lead to `_invoke_handler`, which decodes the arguments and calls the user's function. The
@@ -35,13 +35,13 @@ from runtime.wire import codec
 
 logger = logging.getLogger(__name__)
 
-_BLOCKED_S = 10.0
+_BLOCKED_LOOP_WARNING_S = 10.0
 """A call that has waited this long for the user loop is reported."""
 
 _CLOSE_TIMEOUT_S = 1.0
 """How long `close` waits for the cancelled handlers on the user loop."""
 
-_Tasks = dict[asyncio.Task[None], None]
+_HandlerTasks = dict[asyncio.Task[None], None]
 """An ordered set of the tasks that run handlers on one loop."""
 
 
@@ -68,7 +68,7 @@ class ExecutionListener(Protocol):
     """Receives the progress of handlers from a `HandlerExecutor`. `callee.Callee` implements it."""
 
     def on_handler_started(self, call: IncomingCall) -> None:
-        """Handle the start of a call that has `reports_start` set."""
+        """Handle the start of a handler whose caller is to be notified of it (`reports_start`)."""
 
     def on_handler_ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """Handle the encoded `value` that a handler has returned, or the `error` that it raised."""
@@ -95,27 +95,27 @@ class HandlerExecutor:
         stage: Callable[[codec.Encoded], codec.Encoded],
         listener: ExecutionListener,
     ) -> None:
-        self._owner = owner
+        self._actor_name = owner
         self._mailbox = mailbox
         self._loop = mailbox.loop
         self._runner = settings.runner
-        self._prepare = settings.prepare
+        self._prepare_handler_thread = settings.prepare
         self._has_user_loop = settings.has_user_loop
         self._stage = stage
         self._listener = listener
         self.sync_limit = ConcurrencyLimit(1)
         """The limit that all sync handlers share, unless they have a `concurrency` of their own."""
-        self._limits: dict[str, ConcurrencyLimit] = {}
+        self._limit_by_method: dict[str, ConcurrencyLimit] = {}
         """The limits of the methods that have a `concurrency`, by name."""
-        self._thread_pools: dict[str, ThreadRunner] = {}
+        self._thread_pool_by_method: dict[str, ThreadRunner] = {}
         """The threads of the sync methods that have a `concurrency`, by name."""
         self._user_loop: user_loop.UserLoop | None = None
         """None until the first call for the user loop has come."""
-        self._posted_at: dict[IncomingCall, float] = {}
+        self._post_time_by_call: dict[IncomingCall, float] = {}
         """The calls that the user loop has not begun yet, and the times when they were posted."""
-        self._blocked_timer: asyncio.TimerHandle | None = None
-        self._peer_loop_tasks: _Tasks = {}
-        self._user_loop_tasks: _Tasks = {}
+        self._blocked_loop_timer: asyncio.TimerHandle | None = None
+        self._peer_loop_tasks: _HandlerTasks = {}
+        self._user_loop_tasks: _HandlerTasks = {}
         self._is_closed = False
 
     def submit(self, call: IncomingCall) -> None:
@@ -126,12 +126,12 @@ class HandlerExecutor:
         elif method.concurrency is None:
             self._dispatch_to_loop(call)
         else:
-            limit = self._limits.get(method.name)
+            limit = self._limit_by_method.get(method.name)
             if limit is None:
                 limit = ConcurrencyLimit(method.concurrency)
-                self._limits[method.name] = limit
+                self._limit_by_method[method.name] = limit
             limit.enqueue(call)
-            self._dispatch_queued(limit)
+            self._start_queued_calls(limit)
 
     def cancel(self, call: IncomingCall) -> None:
         """Stop the work for a closed call, as far as that is possible.
@@ -145,9 +145,9 @@ class HandlerExecutor:
                 self._close_generator(call)
         elif has_left_queue and self._runs_on_user_loop(call.method):
             if self._user_loop is not None:
-                self._user_loop.post(_cancel_task, call)
+                self._user_loop.post(_cancel_handler_task, call)
         elif has_left_queue:
-            _cancel_task(call)
+            _cancel_handler_task(call)
 
     def resume_stream(self, call: IncomingCall) -> None:
         """Let a paused sync generator go on, if its consumer has taken enough items."""
@@ -157,21 +157,21 @@ class HandlerExecutor:
 
     def has_started(self, call: IncomingCall) -> bool:
         """Return whether the handler of `call` is running."""
-        return call.state == RUNNING and call not in self._posted_at
+        return call.state == RUNNING and call not in self._post_time_by_call
 
     def count_queued(self) -> int:
-        """Count the calls that wait for their limit or for the user loop."""
-        queued_at_limits = len(self.sync_limit) + sum(map(len, self._limits.values()))
-        return queued_at_limits + len(self._posted_at)
+        """Count the calls that wait for a free concurrency slot or for the user loop."""
+        queued_at_limits = len(self.sync_limit) + sum(map(len, self._limit_by_method.values()))
+        return queued_at_limits + len(self._post_time_by_call)
 
     def name_handler(self, call: IncomingCall) -> str:
         """Return the name by which messages refer to the handler, such as "actor-0.step"."""
-        return f"{self._owner}.{call.method.name}"
+        return f"{self._actor_name}.{call.method.name}"
 
     async def close(self) -> None:
         """Stop the thread pools, cancel the async handlers, and wait until these have ended."""
         self._is_closed = True
-        for pool in self._thread_pools.values():
+        for pool in self._thread_pool_by_method.values():
             pool.stop()
         tasks = list(self._peer_loop_tasks)
         for task in tasks:
@@ -179,15 +179,15 @@ class HandlerExecutor:
         if tasks:
             await asyncio.wait(tasks)
 
-        if self._blocked_timer is not None:
-            self._blocked_timer.cancel()
+        if self._blocked_loop_timer is not None:
+            self._blocked_loop_timer.cancel()
         if self._user_loop is not None:
             # The wait has a limit, since a handler may be blocking that loop.
             tasks_ended = asyncio.wrap_future(self._user_loop.cancel_handler_tasks())
             await asyncio.wait([tasks_ended], timeout=_CLOSE_TIMEOUT_S)
             tasks_ended.cancel()
 
-    def _fail_to_start(self, call: IncomingCall, error: Exception) -> None:
+    def _report_start_failure(self, call: IncomingCall, error: Exception) -> None:
         fault = RuntimeFault(f"{self.name_handler(call)}() cannot begin: {limits.explain(error)}")
         self._listener.on_handler_ended(call, None, CallRefused(fault))
 
@@ -195,8 +195,8 @@ class HandlerExecutor:
 
     def _prepare_thread(self, call: IncomingCall) -> None:
         """Prepare the calling thread for the user's code of `call`."""
-        if self._prepare is not None and not call.method.on_peer_loop:
-            self._prepare()
+        if self._prepare_handler_thread is not None and not call.method.on_peer_loop:
+            self._prepare_handler_thread()
 
     def _invoke_handler(self, call: IncomingCall) -> Any:
         """Decode the arguments of `call`, call its handler, and return what that returns."""
@@ -219,7 +219,7 @@ class HandlerExecutor:
             # every call. If none of the function has run, the traceback ends in this frame.
             if error.__traceback__ is not None and error.__traceback__.tb_next is not None:
                 raise
-            argument_error = find_argument_error(self._owner, method, args, kwargs)
+            argument_error = find_argument_error(self._actor_name, method, args, kwargs)
             if argument_error is None:
                 raise
             raise CallRefused(argument_error) from None
@@ -243,7 +243,7 @@ class HandlerExecutor:
             )
             return self._stage(payload)
         except MisuseError as error:
-            raise self._build_result_refusal(call, error) from error
+            raise self._build_unsendable_result_error(call, error) from error
 
     async def _encode_result_async(self, call: IncomingCall, value: Any) -> codec.Encoded:
         """Encode `value` as it is now, and let the loop go on until its GPU tensors are copied."""
@@ -254,10 +254,10 @@ class HandlerExecutor:
         try:
             await asyncio.wrap_future(staging)
         except MisuseError as error:
-            raise self._build_result_refusal(call, error) from error
+            raise self._build_unsendable_result_error(call, error) from error
         return gpu_staging.complete_payload(payload)
 
-    def _build_result_refusal(self, call: IncomingCall, error: MisuseError) -> CallRefused:
+    def _build_unsendable_result_error(self, call: IncomingCall, error: MisuseError) -> CallRefused:
         return CallRefused(MisuseError(f"{self.name_handler(call)}(): {error}"))
 
     # -- dispatching to an event loop -----------------------------------------------------------
@@ -266,8 +266,8 @@ class HandlerExecutor:
         runs_on_a_loop = method.is_async or not method.thread
         return self._has_user_loop and runs_on_a_loop and not method.on_peer_loop
 
-    def _dispatch_queued(self, limit: ConcurrencyLimit) -> None:
-        """Start as many of the calls that queue for `limit` as it allows."""
+    def _start_queued_calls(self, limit: ConcurrencyLimit) -> None:
+        """Start as many queued calls as the concurrency limit `limit` allows."""
         while not self._is_closed:
             call = limit.find_startable()
             if call is None:
@@ -285,43 +285,47 @@ class HandlerExecutor:
             self._post_to_user_loop(call)
         except (OSError, RuntimeError) as error:
             # The first call creates the user loop and its thread, which a limit may forbid.
-            self._posted_at.pop(call, None)
+            self._post_time_by_call.pop(call, None)
             if call.limit is not None:
                 call.limit.finish(call)
-            self._fail_to_start(call, error)
+            self._report_start_failure(call, error)
 
     def _post_to_user_loop(self, call: IncomingCall) -> None:
         if self._user_loop is None:
             self._user_loop = user_loop.get()
-        if self._blocked_timer is None:
-            self._blocked_timer = self._loop.call_later(_BLOCKED_S, self._warn_if_blocked)
-        self._posted_at[call] = self._loop.time()
+        if self._blocked_loop_timer is None:
+            self._blocked_loop_timer = self._loop.call_later(
+                _BLOCKED_LOOP_WARNING_S, self._warn_if_user_loop_blocked
+            )
+        self._post_time_by_call[call] = self._loop.time()
         self._user_loop.post(self._start_on_user_loop, call)
 
-    def _warn_if_blocked(self) -> None:
-        """Log once which code keeps the user loop from beginning calls, if there is any."""
+    def _warn_if_user_loop_blocked(self) -> None:
+        """Warn once if some code blocks the user loop so that calls cannot start, and name it."""
         assert self._user_loop is not None
-        oldest = next(iter(self._posted_at.copy().items()), None)
+        oldest = next(iter(self._post_time_by_call.copy().items()), None)
         if oldest is None:
-            self._blocked_timer = None
+            self._blocked_loop_timer = None
             return
         call, posted_at = oldest
-        seconds_left = posted_at + _BLOCKED_S - self._loop.time()
+        seconds_left = posted_at + _BLOCKED_LOOP_WARNING_S - self._loop.time()
         if seconds_left > 0:
-            self._blocked_timer = self._loop.call_later(seconds_left, self._warn_if_blocked)
+            self._blocked_loop_timer = self._loop.call_later(
+                seconds_left, self._warn_if_user_loop_blocked
+            )
             return
         # The expired timer stays in place, so that no later call sets another one.
         logger.warning(
             "%s() has waited for %g s to begin, since other async code of this process does not "
             "await. Move what blocks into asyncio.to_thread() or a plain method. It is in:\n%s",
             self.name_handler(call),
-            _BLOCKED_S,
+            _BLOCKED_LOOP_WARNING_S,
             self._user_loop.format_stack().rstrip(),
         )
 
-    def _release_limit(self, call: IncomingCall, limit: ConcurrencyLimit) -> None:
+    def _release_concurrency_slot(self, call: IncomingCall, limit: ConcurrencyLimit) -> None:
         limit.finish(call)
-        self._dispatch_queued(limit)
+        self._start_queued_calls(limit)
 
     # -- on the handler's event loop ------------------------------------------------------------
 
@@ -336,36 +340,36 @@ class HandlerExecutor:
             # An async `run` may have set a device, and the handler's `to_thread` has to follow.
             gpu.adopt_main_threads_choice()
         if call.state == CLOSED:
-            self._clean_up(call)
+            self._clean_up_ended_call(call)
         else:
             self._start_on_loop(call, self._user_loop, self._user_loop_tasks)
 
     def _start_on_loop(
-        self, call: IncomingCall, loop: asyncio.AbstractEventLoop, tasks: _Tasks
+        self, call: IncomingCall, loop: asyncio.AbstractEventLoop, tasks: _HandlerTasks
     ) -> None:
         """Create the task of an async handler, or run a sync one with `thread=False` at once."""
         # Each call has a context of its own: what a handler sets must not leak into the next.
         context = copy_context()
         if not call.method.is_async and call.stream is None:
-            context.run(self._run_inline, call)
+            context.run(self._run_sync_handler_on_loop, call)
             return
         name = f"rpc {call.method.name}"
-        task = asyncio.Task(self._run_async(call), loop=loop, name=name, context=context)
+        task = asyncio.Task(self._run_async_handler(call), loop=loop, name=name, context=context)
         call.task = task
         tasks[task] = None
         task.add_done_callback(partial(self._on_task_done, call, tasks))
 
-    def _mark_started(self, call: IncomingCall) -> None:
-        self._posted_at.pop(call, None)
+    def _mark_handler_started(self, call: IncomingCall) -> None:
+        self._post_time_by_call.pop(call, None)
         current_handler.set(call)
         if call.reports_start:
             self._run_on_peer_loop(self._listener.on_handler_started, call)
 
-    async def _run_async(self, call: IncomingCall) -> None:
+    async def _run_async_handler(self, call: IncomingCall) -> None:
         """Run an async handler to its end, and report its result or its error."""
         value: Any = None
         error: BaseException | None = None
-        self._mark_started(call)
+        self._mark_handler_started(call)
         try:
             self._prepare_thread(call)
             work = self._invoke_handler(call)
@@ -382,9 +386,9 @@ class HandlerExecutor:
         self._report_outcome(call, value, error)
         del error  # Its traceback holds this frame, and with it the arguments, in a cycle.
 
-    def _run_inline(self, call: IncomingCall) -> None:
+    def _run_sync_handler_on_loop(self, call: IncomingCall) -> None:
         """Run a sync handler on an event loop, and report its result or its error."""
-        self._mark_started(call)
+        self._mark_handler_started(call)
         value: Any = None
         error: BaseException | None = None
         try:
@@ -395,8 +399,8 @@ class HandlerExecutor:
                 raise
             error = raised
         self._report_outcome(call, value, error)
-        del error  # See `_run_async`.
-        self._clean_up(call)
+        del error  # See `_run_async_handler`.
+        self._clean_up_ended_call(call)
 
     def _report_outcome(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """Pass the outcome of a handler to the listener, by the quickest way from this loop."""
@@ -406,26 +410,28 @@ class HandlerExecutor:
         # A lone answer is quicker without the peer loop. Many are quicker in one message of it.
         is_alone = (
             len(self._user_loop_tasks) <= 1
-            and not self._posted_at
+            and not self._post_time_by_call
             and not self._mailbox.count_pending()
         )
         if value is not None and is_alone and self._listener.reply_from_thread(call, value):
             return
         self._run_on_peer_loop(self._listener.on_handler_ended, call, value, error)
 
-    def _on_task_done(self, call: IncomingCall, tasks: _Tasks, task: asyncio.Task[None]) -> None:
+    def _on_task_done(
+        self, call: IncomingCall, tasks: _HandlerTasks, task: asyncio.Task[None]
+    ) -> None:
         del tasks[task]
         if not task.cancelled():
             # Keep asyncio from logging it. It can only be a signal, which was raised already.
             task.exception()
-        self._clean_up(call)
+        self._clean_up_ended_call(call)
 
-    def _clean_up(self, call: IncomingCall) -> None:
-        """Forget a call whose handler has ended, and let the next one of its limit begin."""
+    def _clean_up_ended_call(self, call: IncomingCall) -> None:
+        """Forget a call whose handler has ended, and give its concurrency slot to the next call."""
         call.task = None
-        self._posted_at.pop(call, None)  # It may have been closed before it began.
+        self._post_time_by_call.pop(call, None)  # It may have been closed before it began.
         if call.limit is not None:
-            self._run_on_peer_loop(self._release_limit, call, call.limit)
+            self._run_on_peer_loop(self._release_concurrency_slot, call, call.limit)
 
     # -- sync handlers, which run on threads ----------------------------------------------------
 
@@ -440,18 +446,21 @@ class HandlerExecutor:
             runner.submit(partial(self._run_on_thread, limit, call))
         except limits.ThreadLimitError as error:
             limit.claim(call)
-            self._fail_to_start(call, error)
+            self._report_start_failure(call, error)
 
     def _get_limit_and_runner(self, method: ExportedMethod) -> tuple[ConcurrencyLimit, SyncRunner]:
-        """Return the limit and the threads of a sync method. Its first call may create them."""
+        """Return the concurrency limit and the thread runner of a sync method.
+
+        The method's first call may create them.
+        """
         name = method.name
         concurrency = method.concurrency
         if concurrency is None or concurrency == 1:
             return self.sync_limit, self._runner
-        if name not in self._thread_pools:
-            self._limits[name] = ConcurrencyLimit(concurrency)
-            self._thread_pools[name] = ThreadRunner(f"rpc-{name}", threads=concurrency)
-        return self._limits[name], self._thread_pools[name]
+        if name not in self._thread_pool_by_method:
+            self._limit_by_method[name] = ConcurrencyLimit(concurrency)
+            self._thread_pool_by_method[name] = ThreadRunner(f"rpc-{name}", threads=concurrency)
+        return self._limit_by_method[name], self._thread_pool_by_method[name]
 
     def _run_on_thread(self, limit: ConcurrencyLimit, call: IncomingCall) -> None:
         """Run one call, or one step of a generator, and report its outcome.
@@ -470,10 +479,10 @@ class HandlerExecutor:
                 if call.reports_start:
                     self._mailbox.post(self._listener.on_handler_started, call)
                 context = copy_context() if call.stream is None else call.stream.context
-                value = context.run(self._run_sync, call)
+                value = context.run(self._run_sync_handler, call)
             else:
                 # The peer loop has had no time to take the expired call out of the queue.
-                report = self._on_expired
+                report = self._on_deadline_expired
         except BaseException as raised:  # noqa: BLE001 - what a handler raises is for its caller
             error = raised
         limit.finish(call)
@@ -490,9 +499,9 @@ class HandlerExecutor:
             if isinstance(error, (SystemExit, KeyboardInterrupt)):
                 raise error
         finally:
-            del error  # See `_run_async`.
+            del error  # See `_run_async_handler`.
 
-    def _run_sync(self, call: IncomingCall) -> Any:
+    def _run_sync_handler(self, call: IncomingCall) -> Any:
         """Return the encoded result of a sync handler, or the next item of a sync generator."""
         current_handler.set(call)
         # This is done for each item of a generator, since any thread of a pool may make the next.
@@ -518,7 +527,9 @@ class HandlerExecutor:
             else:
                 stream.is_paused = True
 
-    def _on_expired(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
+    def _on_deadline_expired(
+        self, call: IncomingCall, value: Any, error: BaseException | None
+    ) -> None:
         self._listener.abandon(call)
 
     def _close_generator(self, call: IncomingCall) -> None:
@@ -535,7 +546,7 @@ class HandlerExecutor:
             logger.exception("closing the generator of %s failed", self.name_handler(call))
 
 
-def _cancel_task(call: IncomingCall) -> None:
+def _cancel_handler_task(call: IncomingCall) -> None:
     if call.task is not None:
         call.task.cancel()
 

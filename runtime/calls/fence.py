@@ -12,34 +12,35 @@ from __future__ import annotations
 
 
 class Fence:
-    """The lost processes that one process knows of. It never forgets one.
+    """The set of processes that the job has declared lost, and whose calls are therefore refused.
 
-    `count` is their number. A caller remembers it for each link, to send each loss only once.
+    A process is never removed. `count` is the size of the set. A caller remembers it for each link,
+    to tell the callee of each lost process only once.
     """
 
     def __init__(self) -> None:
-        self._lost: dict[str, None] = {}
+        self._lost_peers: dict[str, None] = {}
         self.count = 0
 
     def add(self, peer: str) -> bool:
-        """Refuse the calls of `peer` from now on. Return False if it was fenced already."""
-        if peer in self._lost:
+        """Refuse the calls of `peer` from now on. Return False if they were refused already."""
+        if peer in self._lost_peers:
             return False
-        self._lost[peer] = None
+        self._lost_peers[peer] = None
         self.count += 1
         return True
 
     def find_lost(self, sender: str, origin: str = "") -> str | None:
-        """Return the lost process behind a call, or None if the call may be carried out.
+        """Return a call's sender or origin if that was declared lost, or None if the call may run.
 
         `origin` is the process for which `sender` only passes the call on.
         """
-        if sender in self._lost:
+        if sender in self._lost_peers:
             return sender
-        if origin in self._lost:
+        if origin in self._lost_peers:
             return origin
         return None
 
     def list_since(self, count: int) -> list[str]:
         """Return the processes that were added after the first `count`."""
-        return list(self._lost)[count:]
+        return list(self._lost_peers)[count:]

@@ -31,7 +31,7 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 U = TypeVar("U")
 
-_MAX_NAMED_CALLS = 4
+_MAX_CALLS_IN_MESSAGE = 4
 """The subject of a wait names at most this many calls."""
 
 
@@ -181,7 +181,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
     def __await__(self) -> Generator[Any, None, T]:
         if not self.done():
             try:
-                yield from self._create_wakeup()
+                yield from self._create_wakeup_future()
             except asyncio.CancelledError:
                 self.cancel()
                 raise
@@ -231,7 +231,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             report = weakref.WeakMethod(done._unread.report)
             loop = done._mailbox.loop
             with contextlib.suppress(RuntimeError):  # The loop is closed.
-                loop.call_soon_threadsafe(loop.call_later, seconds, _call_if_alive, report)
+                loop.call_soon_threadsafe(loop.call_later, seconds, _call_weak_method, report)
 
         self.add_done_callback(start_timer)
 
@@ -256,7 +256,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
 
     def _call_back(self, callback: Callable[[Any], object]) -> None:
         if self._mailbox.is_loop_thread():
-            super()._call_back(partial(_call_on_own_gpu, callback))
+            super()._call_back(partial(_call_on_process_gpu, callback))
         else:
             super()._call_back(callback)
 
@@ -274,7 +274,9 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             if timeout is not None and timeout <= waits.WARN_AFTER_S:
                 is_done = self._done_within(timeout)
             else:
-                is_done = self._done_within(waits.WARN_AFTER_S) or self._warn_and_wait_on(timeout)
+                is_done = self._done_within(waits.WARN_AFTER_S) or self._warn_and_keep_waiting(
+                    timeout
+                )
         finally:
             if handler is not None:
                 handler.end_wait(self._calls)
@@ -282,17 +284,18 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             waited_s = time.monotonic() - started_at
             raise Timeout(f"no result within {timeout:g} s: {self._describe()}", waited_s)
 
-    def _warn_and_wait_on(self, timeout: float | None) -> bool:
-        """Register a wait that has become long, and sit out the rest of `timeout`.
+    def _warn_and_keep_waiting(self, timeout: float | None) -> bool:
+        """Warn that a blocking wait has become long, and wait for the rest of `timeout`.
 
-        Return whether the future is done. Short waits are never registered, and so cost nothing.
+        Return whether the future is done. Only long waits enter the registry of waits, so short
+        ones cost nothing.
         """
         seconds_left = None if timeout is None else timeout - waits.WARN_AFTER_S
-        with waits.Wait(self._describe_subject) as wait:
+        with waits.Wait(self._describe_awaited_calls) as wait:
             wait.warn(self._describe())
             return self._done_within(seconds_left)
 
-    def _create_wakeup(self) -> asyncio.Future[None]:
+    def _create_wakeup_future(self) -> asyncio.Future[None]:
         """Return a future of the running loop that is done when this one is."""
         loop = asyncio.get_running_loop()
         wakeup: asyncio.Future[None] = loop.create_future()
@@ -321,17 +324,17 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         return wakeup
 
     def _warn_of_long_await(self) -> None:
-        """Register an `await` that has become long. It lasts until the future is done."""
-        wait = waits.Wait(self._describe_subject)
+        """Warn that an `await` has become long, and register the wait until the future is done."""
+        wait = waits.Wait(self._describe_awaited_calls)
         wait.warn(self._describe())
         self.add_done_callback(lambda _: wait.end())
 
-    def _describe_subject(self) -> str:
-        """Describe what is awaited, without the progress, so that equal waits have equal words."""
+    def _describe_awaited_calls(self) -> str:
+        """Describe the awaited calls without their progress, so equal waits get the same text."""
         names = sorted({repr(call) for call in list(self._calls)})
         if not names:
             return self._describe()
-        return f"the result of {join_names(names, _MAX_NAMED_CALLS)}"
+        return f"the result of {join_names(names, _MAX_CALLS_IN_MESSAGE)}"
 
 
 def exit_if_orphaned() -> None:
@@ -340,12 +343,12 @@ def exit_if_orphaned() -> None:
         raise SystemExit from None
 
 
-def _call_if_alive(reference: weakref.WeakMethod[Callable[[], None]]) -> None:
+def _call_weak_method(reference: weakref.WeakMethod[Callable[[], None]]) -> None:
     method = reference()
     if method is not None:
         method()
 
 
-def _call_on_own_gpu(callback: Callable[[Future[T]], object], done: Future[T]) -> None:
+def _call_on_process_gpu(callback: Callable[[Future[T]], object], done: Future[T]) -> None:
     gpu.apply_to_thread()
     callback(done)

@@ -17,7 +17,10 @@ _MAX_DESCRIBED_FAILURES = 8
 
 
 class GroupAnswers:
-    """Settles a future once all `members` have answered or failed. It runs on the peer loop."""
+    """Collects the answers to a group call, and completes its future when all `members` are done.
+
+    A member is done when it has answered or failed. This runs on the peer loop.
+    """
 
     def __init__(
         self,
@@ -32,7 +35,7 @@ class GroupAnswers:
         self._return_exceptions = return_exceptions
         self._results: list[Any] = [None] * len(members)
         self._errors: dict[int, Exception] = {}
-        self._unanswered = len(members)
+        self._unanswered_count = len(members)
         if not members:
             self._settle_future()
 
@@ -48,8 +51,8 @@ class GroupAnswers:
             self._results[index] = error
         else:
             self._errors[index] = error
-        self._unanswered -= 1
-        if not self._unanswered:
+        self._unanswered_count -= 1
+        if not self._unanswered_count:
             self._settle_future()
 
     def _settle_future(self) -> None:

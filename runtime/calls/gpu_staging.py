@@ -33,7 +33,10 @@ def is_in_event_loop() -> bool:
 
 
 class PendingBuffer:
-    """A placeholder for the buffer at `index` in the future result of `staging`."""
+    """A placeholder for the buffer of a GPU tensor that is still being copied.
+
+    The real buffer will be at `index` in the result of the future `staging`.
+    """
 
     def __init__(self, staging: Staging, index: int, size: int) -> None:
         self.staging = staging
@@ -45,7 +48,10 @@ class PendingBuffer:
 
 
 class PayloadStager:
-    """Stages buffers with `stage`: those in host memory at once, and GPU tensors once copied."""
+    """Copies a payload's buffers for sending, with the function `stage`.
+
+    Buffers in host memory are copied at once, and GPU tensors when their GPU copy has finished.
+    """
 
     def __init__(self, stage: Stage) -> None:
         self._stage = stage
@@ -74,7 +80,7 @@ class PayloadStager:
     def _stage_gpu_copies(
         self, copies: Sequence[GpuCopy], staging: Staging, broadcast: bool
     ) -> None:
-        """Wait for `copies` on a thread, and settle `staging` with their staged buffers."""
+        """Wait on a thread for the GPU `copies`, and resolve `staging` with the buffers to send."""
         try:
             for copy in copies:
                 copy.wait()
@@ -90,7 +96,7 @@ class PayloadStager:
 
 
 def find_staging(buffers: Sequence[Any]) -> Staging | None:
-    """Return the future that the placeholders among `buffers` wait for, or None without any."""
+    """Return the future of the GPU copies that `buffers` still wait for, if there are any."""
     if PendingBuffer not in map(type, buffers):
         return None
     return next(buffer.staging for buffer in buffers if type(buffer) is PendingBuffer)

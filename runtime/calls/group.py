@@ -28,7 +28,7 @@ from runtime.calls.submit import MethodRef, PreparedCall
 from runtime.errors import CallGroupError, MisuseError, RuntimeFault, Timeout, suggest_name
 from runtime.job import ActorInfo
 
-_READY_RETRIES = 5
+_WAIT_READY_RETRIES = 5
 """How many restarts of one member `wait_ready` sits out."""
 
 _CallToStart = tuple[str, PreparedCall, AnswerCallback, list[OutgoingCall]]
@@ -200,7 +200,7 @@ class RoleGroup(Sequence[RoleActor]):
         return future
 
     def cast(self, method: MethodRef, /, *args: Any, **kwargs: Any) -> None:
-        """Call `method` of every member one way."""
+        """Call `method` of every member one way, without getting results or errors."""
         name, payload, options = self._prepare_call(self._actors, method, args, kwargs)
         self._endpoint.check_window_for_cast([actor.name for actor in self._actors], name)
 
@@ -308,22 +308,22 @@ class RoleGroup(Sequence[RoleActor]):
         loop = self._endpoint.mailbox.loop
         refuse_blocking(loop, "wait_ready()", "`await group.wait_ready_async()`")
         try:
-            self._ping_all(timeout).result()
+            self._ping_all_members(timeout).result()
         except CallGroupError as error:
-            raise self._explain_not_ready(error, timeout) from error
+            raise self._build_not_ready_error(error, timeout) from error
 
     async def wait_ready_async(self, timeout: float | None = None) -> None:
         """Wait as `wait_ready` does, without blocking the event loop."""
         try:
-            await self._ping_all(timeout)
+            await self._ping_all_members(timeout)
         except CallGroupError as error:
-            raise self._explain_not_ready(error, timeout) from error
+            raise self._build_not_ready_error(error, timeout) from error
 
-    def _ping_all(self, timeout: float | None) -> Future[list[Any]]:
-        return self.options(timeout=timeout, retry=_READY_RETRIES, idempotent=True).call(PING)
+    def _ping_all_members(self, timeout: float | None) -> Future[list[Any]]:
+        return self.options(timeout=timeout, retry=_WAIT_READY_RETRIES, idempotent=True).call(PING)
 
-    def _explain_not_ready(self, error: CallGroupError, timeout: float | None) -> RuntimeFault:
-        """Return the error that `wait_ready` raises, given that of its pings."""
+    def _build_not_ready_error(self, error: CallGroupError, timeout: float | None) -> RuntimeFault:
+        """Build the error that `wait_ready` raises from the error of pinging the members."""
         other_errors = [cause for cause in error.exceptions if not isinstance(cause, Timeout)]
         if len(other_errors) == 1 and isinstance(other_errors[0], RuntimeFault):
             return other_errors[0]

@@ -97,7 +97,7 @@ class IncomingCall:
         self._on_wait(self)
 
     def end_wait(self, calls: Sequence[OutgoingCall]) -> None:
-        """Undo one `begin_wait`."""
+        """Record that a wait of the handler, which `begin_wait` has recorded, is over."""
         entries = self._waits.get(id(calls), [])
         del entries[-1:]
         if not entries:
@@ -125,7 +125,7 @@ class ConcurrencyLimit:
 
     @property
     def holder(self) -> IncomingCall | None:
-        """Return the call that runs now, for a limit of one."""
+        """Return the call that runs now. This is meant for a limit of one call at a time."""
         return next(iter(self.running.copy()), None)
 
     def enqueue(self, call: IncomingCall) -> None:

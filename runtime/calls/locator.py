@@ -48,7 +48,7 @@ class Locator:
         self._verdict_timeout_s = verdict_timeout_s
         self._on_death = on_death
         self._exit_causes: dict[str, str] = {}
-        self._lookups: dict[str, asyncio.Event] = {}
+        self._exit_cause_lookups: dict[str, asyncio.Event] = {}
         """The processes whose exit cause is being fetched. The event is set when that ends."""
 
     def mark_dead(self, peer: str, cause: str) -> None:
@@ -57,23 +57,23 @@ class Locator:
         if len(self._exit_causes) > _MAX_REMEMBERED_DEATHS:
             earliest = next(iter(self._exit_causes))
             del self._exit_causes[earliest]
-        if peer in self._lookups:
-            self._lookups[peer].set()
+        if peer in self._exit_cause_lookups:
+            self._exit_cause_lookups[peer].set()
 
     def is_dead(self, peer: str) -> bool:
         """Return whether the process `peer` is known to be dead."""
         return peer in self._exit_causes
 
     async def resolve_living(self, name: str) -> PeerAddress:
-        """Return the address of the actor `name`. If its process is dead, wait for the next one.
+        """Return the address of the actor `name`. If its process is dead, wait for its restart.
 
         Raise what `Directory.resolve` raises.
         """
         assert self.directory is not None
         while True:
             address = await self.directory.resolve(name)
-            if address.peer in self._lookups:
-                await self._lookups[address.peer].wait()
+            if address.peer in self._exit_cause_lookups:
+                await self._exit_cause_lookups[address.peer].wait()
             if address.peer not in self._exit_causes:
                 return address
             await asyncio.sleep(_POLL_INTERVAL_S)
@@ -82,22 +82,22 @@ class Locator:
         """Return the exit cause of a process whose link broke, or None if it seems to live."""
         if peer in self._exit_causes or self.directory is None:
             return self._exit_causes.get(peer)
-        if peer in self._lookups:
-            await self._lookups[peer].wait()
+        if peer in self._exit_cause_lookups:
+            await self._exit_cause_lookups[peer].wait()
             return self._exit_causes.get(peer)
 
         # The directory's answer ends the wait, and so does `mark_dead` if that comes sooner.
         lookup_ended = asyncio.Event()
-        self._lookups[peer] = lookup_ended
+        self._exit_cause_lookups[peer] = lookup_ended
         try:
             async with asyncio.timeout(EXIT_CAUSE_TIMEOUT_S), asyncio.TaskGroup() as group:
-                query = group.create_task(self._query_directory(peer), name=f"ask for {peer}")
+                query = group.create_task(self._query_exit_cause(peer), name=f"ask for {peer}")
                 await lookup_ended.wait()
                 query.cancel()
         except TimeoutError:
             logger.debug("the exit cause of %s is not known", peer)
         finally:
-            del self._lookups[peer]
+            del self._exit_cause_lookups[peer]
             lookup_ended.set()
         return self._exit_causes.get(peer)
 
@@ -118,8 +118,8 @@ class Locator:
                 await asyncio.sleep(_POLL_INTERVAL_S)  # Both may have failed without any wait.
         return self._exit_causes.get(peer)
 
-    async def _query_directory(self, peer: str) -> None:
-        """Ask the directory for the exit cause of `peer`, and end the lookup whatever comes."""
+    async def _query_exit_cause(self, peer: str) -> None:
+        """Ask the directory why `peer` has exited, and end the lookup even if that fails."""
         assert self.directory is not None
         try:
             cause = await self.directory.fetch_exit_cause(peer)
@@ -127,5 +127,5 @@ class Locator:
                 self._on_death(peer, cause)
         except Exception as error:  # noqa: BLE001 - calls must end even if the directory fails
             logger.debug("the exit cause of %s is not known: %r", peer, error)
-        if peer in self._lookups:
-            self._lookups[peer].set()
+        if peer in self._exit_cause_lookups:
+            self._exit_cause_lookups[peer].set()

@@ -53,7 +53,7 @@ class Loopback:
         except MemoryError as error:
             raise MisuseError(f"too large to be sent: {limits.explain(error)}") from None
         if not self._queue:
-            self._loop.call_soon(self._deliver)
+            self._loop.call_soon(self._deliver_queued_records)
         self._queue.append(Record(header, private_buffers))
 
     def send_now(self, record: Record) -> bool:
@@ -68,7 +68,7 @@ class Loopback:
         """Drop the queued records. The link stays usable."""
         self._queue.clear()
 
-    def _deliver(self) -> None:
+    def _deliver_queued_records(self) -> None:
         """Pass the queued records to the receiver, as having arrived at the other end."""
         records = self._queue
         self._queue = deque()

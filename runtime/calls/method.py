@@ -50,7 +50,7 @@ class StubBase:
 
 
 class _AutoExports:
-    """The functions that are exported without a call to do so, and the listener for new ones.
+    """The registry of the `@rpc` functions that are exported automatically, and its listener.
 
     These are the functions with `@rpc(export=True)`, and the `@rpc` functions at the top level of
     the script that this process runs. They are declared at import, and a node that starts later
@@ -111,7 +111,11 @@ def rpc(
     stub = name if isinstance(name, StubBase) else None
     # A bare `@rpc` gets a function that its module does not have yet. `@rpc(stub)` gets one that
     # it has. A class is passed on only to be refused.
-    if callable(name) and stub is None and (inspect.isclass(name) or _look_up(name) is not name):
+    if (
+        callable(name)
+        and stub is None
+        and (inspect.isclass(name) or _look_up_in_own_module(name) is not name)
+    ):
         return _mark_as_rpc(name, RpcOptions(_get_function_name(name)))
 
     if not callable(name) and name is not None and (not isinstance(name, str) or not name):
@@ -125,10 +129,10 @@ def rpc(
 
     def decorate(function: F) -> F:
         if stub is not None:
-            _check_against_stub(stub, function)
+            _check_signature_against_stub(stub, function)
         empty_stubs.guard(name)
         if not thread:
-            _check_fit_for_loop(function, concurrency)
+            _check_can_run_on_loop(function, concurrency)
         rpc_name = _get_function_name(function) if name is None else get_rpc_name(name)
         return _mark_as_rpc(function, RpcOptions(rpc_name, export, concurrency, pickle, thread))
 
@@ -154,7 +158,7 @@ def set_export_listener(listener: Callable[[Callable[..., Any]], None] | None) -
         return
     for function in _auto_exports.functions:
         # Prefer what the module has under that name, which includes the decorators above `@rpc`.
-        decorated = _look_up(function)
+        decorated = _look_up_in_own_module(function)
         if get_rpc_options(decorated) is get_rpc_options(function):
             listener(decorated)
         else:
@@ -280,8 +284,11 @@ def _get_function_name(function: Any) -> str:
     return name
 
 
-def _look_up(function: Any) -> Any:
-    """Return what the module of `function` has under its name, or None during its definition."""
+def _look_up_in_own_module(function: Any) -> Any:
+    """Return the object that the module of `function` binds to the function's name.
+
+    Return None if there is none, as while the function is still being defined.
+    """
     try:
         return attrgetter(function.__qualname__)(sys.modules[function.__module__])
     except (AttributeError, KeyError):
@@ -301,7 +308,7 @@ def _is_top_level_of_script(function: Any) -> bool:
 # -- checking the options -----------------------------------------------------------------------
 
 
-def _check_fit_for_loop(function: Any, concurrency: int | None) -> None:
+def _check_can_run_on_loop(function: Any, concurrency: int | None) -> None:
     """Raise `MisuseError` if `function` cannot have `thread=False`."""
     inner = _unwrap_method(function)
     if concurrency is not None:
@@ -313,8 +320,11 @@ def _check_fit_for_loop(function: Any, concurrency: int | None) -> None:
         )
 
 
-def _check_against_stub(stub: StubBase, function: Any) -> None:
-    """Raise `MisuseError` unless each call that fits `stub` fits `function`, and means the same."""
+def _check_signature_against_stub(stub: StubBase, function: Any) -> None:
+    """Raise `MisuseError` unless `function` accepts every call that the signature of `stub` allows.
+
+    Each argument must also reach the parameter of the same name.
+    """
     inner = _unwrap_method(function)
     promised = inspect.signature(stub.function)
     provided = inspect.signature(inner)
@@ -329,7 +339,7 @@ def _check_against_stub(stub: StubBase, function: Any) -> None:
 
 
 def _accepts_all_calls(provided: inspect.Signature, promised: list[inspect.Parameter]) -> bool:
-    """Return whether `provided` accepts every call that a function with `promised` accepts."""
+    """Return whether signature `provided` accepts every call that fits parameters `promised`."""
     variadic_kinds = {inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD}
     promised_kinds = {parameter.kind for parameter in promised}
     provided_kinds = {parameter.kind for parameter in provided.parameters.values()}

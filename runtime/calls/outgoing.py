@@ -100,7 +100,7 @@ class OutgoingCall:
 
 
 def measure_size(body: Buffer, buffers: Sequence[Buffer]) -> int:
-    """Return the bytes that a payload counts against a send window."""
+    """Return how many bytes of the send window a call with this payload takes up."""
     size = CALL_OVERHEAD_BYTES + len(body)
     if buffers:
         size += sum(map(len, buffers))

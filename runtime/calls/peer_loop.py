@@ -45,7 +45,7 @@ def run_blocking(
     if asyncio._get_running_loop() is loop:
         work.close()
         raise build_refusal(what, instead)
-    _check_open(loop, work)
+    _check_loop_open(loop, work)
     try:
         return futures.run(work, loop)
     except concurrent.futures.CancelledError:
@@ -59,7 +59,7 @@ async def run_async(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoo
     """
     if asyncio.get_running_loop() is loop:
         return await work
-    _check_open(loop, work)
+    _check_loop_open(loop, work)
     try:
         return await asyncio.wrap_future(futures.submit(work, loop))
     except asyncio.CancelledError:
@@ -85,7 +85,7 @@ def wait_or_cancel(future: concurrent.futures.Future[T], timeout: float | None =
         del future
 
 
-def _check_open(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> None:
+def _check_loop_open(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any]) -> None:
     """Discard `work` and raise `Closed` if `loop` can no longer run it."""
     if loop.is_closed():
         work.close()

@@ -43,7 +43,7 @@ class UserRpcProxy:
         # They go into the instance's dict, so that a user's method named like one of ours wins.
         for attribute, options in methods.items():
             name = f"{namespace}.{options.name}" if namespace else options.name
-            self.__dict__[attribute] = self._make_forwarder(getattr(cls, attribute), name)
+            self.__dict__[attribute] = self._make_remote_method(getattr(cls, attribute), name)
 
     def options(
         self, *, timeout: float | None = None, retry: int = 0, idempotent: bool = False
@@ -52,7 +52,7 @@ class UserRpcProxy:
         actor = self._actor.options(timeout=timeout, retry=retry, idempotent=idempotent)
         return UserRpcProxy(actor, self._namespace, self._cls, self._endpoint)
 
-    def _make_forwarder(self, function: Any, name: str) -> Callable[..., Any]:
+    def _make_remote_method(self, function: Any, name: str) -> Callable[..., Any]:
         """Return a function that calls the remote method `name`, and is used as `function` is."""
         actor = self._actor
         mailbox = self._endpoint.mailbox

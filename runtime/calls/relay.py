@@ -28,7 +28,10 @@ RELAY = RESERVED_PREFIX + "relay"
 
 
 class RelayRequest(Payload):
-    """The calls that a relay is to make. Their arguments travel beside it, as one payload."""
+    """A request that one process pass a broadcast call on to the `targets` on its host.
+
+    The call's arguments travel beside the request, as one payload.
+    """
 
     method: str
     targets: list[str]
@@ -73,7 +76,10 @@ def unpack_answers(
 
 
 class Relay:
-    """Serves the method `RELAY`. `stage` makes a copy that the processes of this host can share."""
+    """Passes a broadcast call on to the members on this host, as the handler of the method `RELAY`.
+
+    `stage` makes a copy of the arguments that the processes of this host can share.
+    """
 
     def __init__(self, caller: Caller, stage: Callable[[Encoded, bool], Encoded]) -> None:
         self._caller = caller
@@ -110,17 +116,19 @@ class Relay:
         return codec.join_payloads(encode(RelayAnswer(failed_peers)), payloads)
 
     async def _move_to_shared_memory(self, payload: Encoded) -> Encoded:
-        """Move the buffers into shared memory that were too small to be received there."""
-        private_buffers = [buffer for buffer in payload.buffers if not _is_shared(buffer)]
+        """Copy into shared memory those buffers that arrived outside it because they are small."""
+        private_buffers = [buffer for buffer in payload.buffers if not _is_in_shared_memory(buffer)]
         if sum(map(len, private_buffers)) < shared_memory.MIN_SHARED_BYTES:
             return payload
         staged = await asyncio.to_thread(self._stage, Encoded(b"", private_buffers), True)
         moved = iter(staged.buffers)
-        buffers = [buffer if _is_shared(buffer) else next(moved) for buffer in payload.buffers]
+        buffers = [
+            buffer if _is_in_shared_memory(buffer) else next(moved) for buffer in payload.buffers
+        ]
         return Encoded(payload.body, buffers)
 
 
-def _is_shared(buffer: Any) -> bool:
+def _is_in_shared_memory(buffer: Any) -> bool:
     return shared_memory.find_segment_use(buffer) is not None
 
 

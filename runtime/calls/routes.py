@@ -30,9 +30,9 @@ logger = logging.getLogger(__name__)
 Target = str | PeerAddress
 """A callee: the name of an actor, whose process may change, or the address of one process."""
 
-Connect = Callable[[PeerAddress, TrafficClass], Link]
-Spawn = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
-Transmit = Callable[[OutgoingCall, Link], None]
+ConnectFunction = Callable[[PeerAddress, TrafficClass], Link]
+SpawnFunction = Callable[[Coroutine[Any, Any, None], str], "asyncio.Task[None]"]
+TransmitFunction = Callable[[OutgoingCall, Link], None]
 
 SEND_WINDOW_BYTES = 16 * 1024**2
 """No call leaves while this many bytes are in flight to its callee.
@@ -48,7 +48,9 @@ class Route:
     Its methods run on the peer loop, except for `is_full`.
     """
 
-    def __init__(self, name: str, transmit: Transmit, address: PeerAddress | None = None) -> None:
+    def __init__(
+        self, name: str, transmit: TransmitFunction, address: PeerAddress | None = None
+    ) -> None:
         """Create a route to the actor `name` or, with an `address`, to that one process."""
         self.name = name
         self.address = address
@@ -71,9 +73,9 @@ class Route:
         self._queue: dict[OutgoingCall, None] = {}
         """The calls that wait for a link or for the send window."""
         self._open_broadcasts: dict[OutgoingCall, None] = {}
-        self._behind_broadcast: dict[OutgoingCall, None] = {}
+        self._calls_behind_broadcast: dict[OutgoingCall, None] = {}
         """The calls that wait until the open broadcasts are answered."""
-        self._behind_gpu: dict[OutgoingCall, None] = {}
+        self._calls_behind_gpu_copy: dict[OutgoingCall, None] = {}
         """The first call whose GPU tensors are not copied yet, and all that were made after it."""
 
     def __str__(self) -> str:
@@ -89,7 +91,7 @@ class Route:
         for call in list(self._queue):
             if call.options.parent is not None and self.link is link and call in self._queue:
                 self.withdraw(call)
-                self._put_in_flight(call, link)
+                self._transmit_and_count_bytes(call, link)
 
     def close(self) -> None:
         """Forget the link, which has ended, and what was in flight on it."""
@@ -100,16 +102,16 @@ class Route:
 
     def send(self, call: OutgoingCall) -> None:
         """Send `call` now if nothing holds it back, else as soon as it may leave."""
-        if self._behind_gpu or call.staging is not None:
-            self._behind_gpu[call] = None
+        if self._calls_behind_gpu_copy or call.staging is not None:
+            self._calls_behind_gpu_copy[call] = None
             self.bytes_waiting += call.size
         else:
             self._send_or_queue(call)
 
     def send_staged(self) -> None:
-        """Send the calls that no longer wait for a GPU, in order."""
-        while self._behind_gpu:
-            call = next(iter(self._behind_gpu))
+        """Send, in order, the waiting calls whose GPU tensors have now been copied."""
+        while self._calls_behind_gpu_copy:
+            call = next(iter(self._calls_behind_gpu_copy))
             if call.staging is not None and not call.staging.done():
                 return
             self.withdraw(call)
@@ -122,13 +124,13 @@ class Route:
             self.bytes_in_flight -= call.size
         if self._queue or self._window_callbacks:
             self._flush_queue()
-        if self._behind_gpu:
+        if self._calls_behind_gpu_copy:
             self.send_staged()
 
     def _send_or_queue(self, call: OutgoingCall) -> None:
         """Send a call whose payload is complete, unless a broadcast or the window holds it back."""
         if self._is_behind_broadcast(call):
-            self._behind_broadcast[call] = None
+            self._calls_behind_broadcast[call] = None
             self.bytes_waiting += call.size
             return
         if call.options.is_broadcast:
@@ -136,7 +138,7 @@ class Route:
 
         ignores_window = call.options.parent is not None
         if self.link and (ignores_window or (not self._queue and self._is_window_open())):
-            self._put_in_flight(call, self.link)
+            self._transmit_and_count_bytes(call, self.link)
         else:
             self._queue[call] = None
             self.bytes_waiting += call.size
@@ -144,7 +146,7 @@ class Route:
     def _is_window_open(self) -> bool:
         return self.bytes_in_flight < self._window_bytes
 
-    def _put_in_flight(self, call: OutgoingCall, link: Link) -> None:
+    def _transmit_and_count_bytes(self, call: OutgoingCall, link: Link) -> None:
         call.is_in_flight = True
         self.bytes_in_flight += call.size
         self._transmit(call, link)
@@ -156,7 +158,7 @@ class Route:
                 return
             call = next(iter(self._queue))
             self.withdraw(call)
-            self._put_in_flight(call, self.link)
+            self._transmit_and_count_bytes(call, self.link)
         # Blocked threads wake only at half the window, so that each gets more than one call done.
         if self._window_callbacks and self.bytes_in_flight * 2 <= self._window_bytes:
             self._run_window_callbacks()
@@ -168,20 +170,25 @@ class Route:
         self._open_broadcasts[placeholder] = None
 
     def end_broadcast(self, call: OutgoingCall, replacement: OutgoingCall | None = None) -> None:
-        """Let the calls go on that `call` has held back. Do nothing if it is no open broadcast.
+        """Send the calls that were held back behind the broadcast `call`.
 
-        `replacement` is the direct call that repeats a failed relay. It leaves first.
+        Do nothing if `call` is not an unanswered broadcast. `replacement` is the direct call that
+        repeats a broadcast whose relay has failed. It leaves first.
         """
         if call not in self._open_broadcasts:
             return
         del self._open_broadcasts[call]
-        held_calls = self._behind_broadcast
-        self._behind_broadcast = {}
+        held_calls = self._calls_behind_broadcast
+        self._calls_behind_broadcast = {}
 
-        if replacement is not None and replacement in self._behind_gpu:
+        if replacement is not None and replacement in self._calls_behind_gpu_copy:
             # The replacement still waits for the GPU, so the held calls now wait in that queue,
             # behind it. They stay counted as waiting.
-            self._behind_gpu = {replacement: None, **held_calls, **self._behind_gpu}
+            self._calls_behind_gpu_copy = {
+                replacement: None,
+                **held_calls,
+                **self._calls_behind_gpu_copy,
+            }
             self.send_staged()
             return
         if replacement in held_calls:
@@ -208,17 +215,17 @@ class Route:
 
     def withdraw(self, call: OutgoingCall) -> None:
         """Remove `call` from this route, if it waits here."""
-        for calls in (self._queue, self._behind_broadcast, self._behind_gpu):
+        for calls in (self._queue, self._calls_behind_broadcast, self._calls_behind_gpu_copy):
             if call in calls:
                 del calls[call]
                 self.bytes_waiting -= call.size
 
     def withdraw_all(self) -> list[OutgoingCall]:
         """Remove all calls that wait here, and return them in order."""
-        calls = self._list_waiting()
+        calls = self._list_waiting_calls()
         self._queue = {}
-        self._behind_broadcast = {}
-        self._behind_gpu = {}
+        self._calls_behind_broadcast = {}
+        self._calls_behind_gpu_copy = {}
         self.bytes_waiting = 0
         self._run_window_callbacks()
         return calls
@@ -231,9 +238,9 @@ class Route:
 
     def explain_delay(self, call: OutgoingCall) -> str:
         """Explain why `call`, which waits here, has not been sent."""
-        if call in self._behind_gpu:
+        if call in self._calls_behind_gpu_copy:
             return "its tensors, or those of an earlier call, wait for work on this process's GPU"
-        if call in self._behind_broadcast:
+        if call in self._calls_behind_broadcast:
             return f"{self.name} has not answered the broadcast before it"
         if self.link is None:
             return f"{self.name} is starting, restarting or not known yet"
@@ -241,19 +248,19 @@ class Route:
 
     def list_waiting_casts(self) -> list[OutgoingCall]:
         """Return the casts among the calls that wait here."""
-        return [call for call in self._list_waiting() if call.options.kind == messages.CAST]
+        return [call for call in self._list_waiting_calls() if call.options.kind == messages.CAST]
 
-    def _list_waiting(self) -> list[OutgoingCall]:
-        return [*self._queue, *self._behind_broadcast, *self._behind_gpu]
+    def _list_waiting_calls(self) -> list[OutgoingCall]:
+        return [*self._queue, *self._calls_behind_broadcast, *self._calls_behind_gpu_copy]
 
     # -- the send window ------------------------------------------------------------------------
 
     def is_full(self) -> bool:
         """Return whether another call would have to wait for the window. Any thread may ask."""
         bytes_ahead = self.bytes_in_flight + self.bytes_waiting
-        if self._behind_gpu:
+        if self._calls_behind_gpu_copy:
             # These calls wait for our own GPU, which says nothing about the callee.
-            bytes_ahead -= sum(call.size for call in self._behind_gpu.copy())
+            bytes_ahead -= sum(call.size for call in self._calls_behind_gpu_copy.copy())
         return bytes_ahead >= self._window_bytes
 
     def add_window_callback(self, callback: Callable[[], None]) -> None:
@@ -275,10 +282,10 @@ class RouteTable:
 
     def __init__(
         self,
-        connect: Connect,
+        connect: ConnectFunction,
         locator: Locator,
-        spawn: Spawn,
-        transmit: Transmit,
+        spawn: SpawnFunction,
+        transmit: TransmitFunction,
         fail: Callable[[OutgoingCall, Exception], None],
         *,
         control_only: bool,
@@ -286,9 +293,9 @@ class RouteTable:
         """Send calls with `transmit`, and pass those that cannot reach their callee to `fail`."""
         self._connect = connect
         self._locator = locator
-        self._spawn = spawn
+        self._spawn_task = spawn
         self._transmit = transmit
-        self._fail = fail
+        self._fail_call = fail
         self._control_only = control_only
         self._loop = asyncio.get_running_loop()
         self._routes: dict[str, Route] = {}
@@ -318,7 +325,7 @@ class RouteTable:
         return route
 
     def remove(self, route: Route) -> None:
-        """Forget the fixed route to a process that is no longer called."""
+        """Forget the route to one particular process, which is no longer called."""
         assert route.address is not None
         self._routes.pop(route.address.peer, None)
 
@@ -329,9 +336,11 @@ class RouteTable:
         if route.is_fixed:
             self._open_link(route)
         else:
-            route.task = self._spawn(self._resolve_and_open(route), f"find {route.name}")
+            route.task = self._spawn_task(
+                self._resolve_actor_and_open_link(route), f"find {route.name}"
+            )
 
-    async def _resolve_and_open(self, route: Route) -> None:
+    async def _resolve_actor_and_open_link(self, route: Route) -> None:
         """Look up the actor of `route` and open a link to it, or fail the calls that wait."""
         error: RuntimeFault | None = None
         try:
@@ -346,7 +355,7 @@ class RouteTable:
         if error is None:
             self._open_link(route)
         else:
-            self._fail_waiting(route, error)
+            self._fail_waiting_calls(route, error)
 
     def _open_link(self, route: Route) -> None:
         """Connect to the address of `route`, and send the calls that wait."""
@@ -359,13 +368,13 @@ class RouteTable:
             link = self._connect(address, traffic_class)
         except RuntimeFault as error:
             # The call that needs this link is not on the route yet, so fail it one turn later.
-            self._loop.call_soon(self._fail_waiting, route, error)
+            self._loop.call_soon(self._fail_waiting_calls, route, error)
         else:
             route.open(link, has_window=not is_control)
 
-    def _fail_waiting(self, route: Route, error: Exception) -> None:
+    def _fail_waiting_calls(self, route: Route, error: Exception) -> None:
         for call in route.withdraw_all():
-            self._fail(call, error)
+            self._fail_call(call, error)
 
     def list_full(self, names: Sequence[str]) -> list[str]:
         """Return those of the named actors whose send window is full. Any thread may ask."""

@@ -80,7 +80,7 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
         piece = self._pieces[position // self._piece_size]
         self._wait_for_pieces([piece], None)
         if self._return_exceptions:
-            error = _get_error(piece)
+            error = _get_piece_error(piece)
             if error is not None:
                 return cast(T, error)
         try:
@@ -115,7 +115,7 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
             self._method,
             "a batch",
             source_count=len(self._pieces),
-            combine_errors=self._build_error,
+            combine_errors=self._build_group_error,
             calls=self._calls,
         )
         for piece_index, piece in enumerate(self._pieces):
@@ -140,7 +140,7 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
     ) -> None:
         """Put the items of a piece that is done into `buffer`, or report its error there."""
         piece = self._pieces[piece_index]
-        error = _get_error(piece)
+        error = _get_piece_error(piece)
         if error is not None and not self._return_exceptions:
             buffer.end(piece_index, error)
             return
@@ -188,10 +188,10 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
 
     def _collect_items(self, indices: range, piece_indices: Sequence[int]) -> list[T]:
         """Return the items at `indices`. They lie in the pieces `piece_indices`, which are done."""
-        errors = self._collect_errors(piece_indices)
+        errors = self._collect_piece_errors(piece_indices)
         if errors and not self._return_exceptions:
             try:
-                raise self._build_error(errors)
+                raise self._build_group_error(errors)
             finally:
                 # The error's traceback holds this frame, so the name would close a cycle.
                 del errors
@@ -210,26 +210,26 @@ class FutureSequence(SharedAwaitable[list[T]], Sequence[T]):
                 items.append(batch.get_item(results[piece_index], offset))
         return items
 
-    def _collect_errors(self, piece_indices: Iterable[int]) -> dict[int, Exception]:
+    def _collect_piece_errors(self, piece_indices: Iterable[int]) -> dict[int, Exception]:
         errors = {}
         for piece_index in piece_indices:
-            error = _get_error(self._pieces[piece_index])
+            error = _get_piece_error(self._pieces[piece_index])
             if error is not None:
                 errors[piece_index] = error
         return errors
 
-    def _build_error(self, errors: dict[int, Exception]) -> CallGroupError:
+    def _build_group_error(self, errors: dict[int, Exception]) -> CallGroupError:
         """Combine the errors of pieces with the results of those that have arrived so far."""
         partial_results = {
             piece_index: piece.future.result()
             for piece_index, piece in enumerate(self._pieces)
-            if piece.future.done() and _get_error(piece) is None
+            if piece.future.done() and _get_piece_error(piece) is None
         }
         members = [piece.member for piece in self._pieces]
         return build_group_error(self._method, members, errors, partial_results)
 
 
-def _get_error(piece: PieceResult) -> Exception | None:
+def _get_piece_error(piece: PieceResult) -> Exception | None:
     """Return the error or cancellation of one member's finished call, or None if it succeeded."""
     try:
         error = piece.future.exception()

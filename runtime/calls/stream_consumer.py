@@ -23,7 +23,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future, exit_if_orphaned
 from runtime.calls.outgoing import OutgoingCall, measure_size
 from runtime.calls.peer_loop import refuse_blocking
-from runtime.calls.stream_producer import AHEAD_BYTES, NEXT_ITEMS
+from runtime.calls.stream_producer import MAX_UNFETCHED_BYTES, NEXT_ITEMS_METHOD
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout, WireError
 from runtime.wire import codec, messages
 
@@ -34,7 +34,7 @@ MAX_BUFFERED_ITEMS = 8
 
 
 class StreamOffset(NamedTuple):
-    """The items and bytes that a source has received, up to and including one item."""
+    """A position in a stream: the counts of items and bytes up to and including one item."""
 
     items: int
     bytes: int
@@ -44,7 +44,7 @@ _START_OFFSET = StreamOffset(0, 0)
 
 
 class _BufferedItem(NamedTuple):
-    """An item that waits to be taken. It is still encoded if it has a `source`."""
+    """A stream item that waits for its consumer. It is still encoded if it has a `source`."""
 
     item: Any
     source: StreamSource | None
@@ -76,11 +76,11 @@ class StreamBuffer(Generic[T]):
         """The calls that a consumer of this buffer waits for."""
         self.sources: list[StreamSource] = []
         """The sources to stop when the buffer is closed."""
-        self._open_indices = set(range(source_count))
+        self._open_source_indices = set(range(source_count))
         self._combine_errors = combine_errors
         self._errors: dict[int, Exception] = {}
         self._items: deque[_BufferedItem] = deque()
-        self._wakeups: set[Future[None]] = set()
+        self._wakeup_futures: set[Future[None]] = set()
         """The futures that consumers wait for while the buffer is empty."""
         self._is_closed = False
         self.describe = partial(submit.describe_wait, endpoint.caller, method, target, self.calls)
@@ -99,14 +99,14 @@ class StreamBuffer(Generic[T]):
         """Record that the source `index` has no more items, or has failed with `error`."""
         if error is not None:
             self._errors[index] = error
-        self._open_indices.discard(index)
-        if not self._open_indices:
+        self._open_source_indices.discard(index)
+        if not self._open_source_indices:
             self._wake_consumers()
 
     def _wake_consumers(self) -> None:
-        for wakeup in self._wakeups.copy():
+        for wakeup in self._wakeup_futures.copy():
             wakeup.settle()
-            self._wakeups.discard(wakeup)
+            self._wakeup_futures.discard(wakeup)
 
     # -- on the thread of the consumer ----------------------------------------------------------
 
@@ -117,13 +117,13 @@ class StreamBuffer(Generic[T]):
         """
         while not self._is_closed:
             # Read this first, since a source ends only after it has put its last item.
-            has_ended = not self._open_indices
+            has_ended = not self._open_source_indices
             try:
-                entry = self._pop()
+                entry = self._pop_first_item()
             except IndexError:
                 if has_ended:
-                    self._raise_end()
-                return self._create_wakeup()
+                    self._raise_error_or_stop()
+                return self._create_wakeup_future()
             if entry.source is None:
                 return (entry.item,)
             try:
@@ -140,31 +140,31 @@ class StreamBuffer(Generic[T]):
         self._is_closed = True
         self._items.clear()
         self._wake_consumers()
-        if self._open_indices and self.sources:
+        if self._open_source_indices and self.sources:
             # This is posted even on the loop's thread. The garbage collector may have called us in
             # the midst of anything, and calls that another thread has posted must come first.
             with contextlib.suppress(Closed):  # The calls have ended with their endpoint.
                 self.endpoint.mailbox.post(self._stop_sources)
 
-    def _pop(self) -> _BufferedItem:
+    def _pop_first_item(self) -> _BufferedItem:
         """Remove the first entry and return it. Raise `IndexError` if there is none."""
         first = self._items[0]
         # Tell its source first, or a signal in between would keep it from ever fetching again.
-        self._acknowledge(first)
+        self._acknowledge_taken_item(first)
         taken = self._items.popleft()
         if taken is not first:  # Another consumer was quicker.
-            self._acknowledge(taken)
+            self._acknowledge_taken_item(taken)
         return taken
 
-    def _acknowledge(self, entry: _BufferedItem) -> None:
+    def _acknowledge_taken_item(self, entry: _BufferedItem) -> None:
         """Tell the source of `entry` that it has been taken, and let it fetch more if it may."""
         _, source, offset = entry
         if source is not None and source.note_taken(offset):
             with contextlib.suppress(Closed):  # What has arrived can still be taken.
                 self.endpoint.mailbox.run(source.fetch_more)
 
-    def _raise_end(self) -> NoReturn:
-        """Raise the error of the sources, the first time only, and else `StopIteration`."""
+    def _raise_error_or_stop(self) -> NoReturn:
+        """Raise the stream's error if it has not been raised yet, and else `StopIteration`."""
         errors = self._errors
         self._errors = {}
         if not errors:
@@ -175,16 +175,16 @@ class StreamBuffer(Generic[T]):
             # The error's traceback holds this frame, so the name would close a cycle.
             del errors
 
-    def _create_wakeup(self) -> Future[None]:
+    def _create_wakeup_future(self) -> Future[None]:
         """Return a future that is done when an item has arrived or the stream has ended."""
-        cancelled_wakeups = [wakeup for wakeup in self._wakeups.copy() if wakeup.done()]
-        self._wakeups.difference_update(cancelled_wakeups)
+        cancelled_wakeups = [wakeup for wakeup in self._wakeup_futures.copy() if wakeup.done()]
+        self._wakeup_futures.difference_update(cancelled_wakeups)
         wakeup: Future[None] = Future(
             self.endpoint.mailbox, self.calls, self.describe, lambda _: None
         )
-        self._wakeups.add(wakeup)
+        self._wakeup_futures.add(wakeup)
         # The event may have happened before the peer loop could see this future.
-        if self._items or self._is_closed or not self._open_indices:
+        if self._items or self._is_closed or not self._open_source_indices:
             wakeup.settle()
         return wakeup
 
@@ -213,17 +213,17 @@ class StreamSource:
         self._buffer = buffer
         self._index = index
         self.role = ""
-        self._wrap = wrap
+        self._wrap_item = wrap
         self._return_exceptions = return_exceptions
         self._caller = buffer.endpoint.caller
         self._clock = buffer.endpoint.mailbox.loop.time
-        self._received = _START_OFFSET
-        self._taken = _START_OFFSET
+        self._received_offset = _START_OFFSET
+        self._taken_offset = _START_OFFSET
         self._opening_call: OutgoingCall | None = None
         self._pending_call: OutgoingCall | None = None
-        """The call for items that has no answer yet: the opening one, or one of `NEXT_ITEMS`."""
+        """The unanswered call for items: the opening one, or a call of `NEXT_ITEMS_METHOD`."""
         self._has_ended = False
-        self._is_unreadable = False
+        self._has_unreadable_item = False
         """True once an item could not be decoded, which ends the stream at that item."""
         buffer.sources.append(self)
 
@@ -244,14 +244,14 @@ class StreamSource:
             opening_options = self._options._replace(kind=messages.STREAM)
             call = self._caller.call(target, method, payload, self._on_answer, opening_options)
             self._opening_call = call
-            self._set_pending(call)
+            self._set_pending_call(call)
         except RuntimeFault as error:
-            self._end(error)
+            self._end_source(error)
 
     def fetch_more(self) -> None:
         """Ask for more items, unless a request is under way or enough of them are buffered."""
         opening_call = self._opening_call
-        if self._has_ended or self._is_unreadable or opening_call is None:
+        if self._has_ended or self._has_unreadable_item or opening_call is None:
             return
         if self._pending_call is not None or self._has_enough_buffered():
             return
@@ -265,11 +265,11 @@ class StreamSource:
             options = self._options._replace(timeout=seconds_left)
             request = codec.encode_arguments([opening_call.id])
             target = opening_call.target
-            call = self._caller.call(target, NEXT_ITEMS, request, self._on_answer, options)
-            self._set_pending(call)
+            call = self._caller.call(target, NEXT_ITEMS_METHOD, request, self._on_answer, options)
+            self._set_pending_call(call)
         except RuntimeFault as error:
             self.stop()
-            self._end(error)
+            self._end_source(error)
 
     def stop(self) -> None:
         """Abandon the pending request, and have the callee close its generator."""
@@ -280,8 +280,8 @@ class StreamSource:
 
     def note_taken(self, offset: StreamOffset) -> bool:
         """Record that the consumer has reached `offset`. Return whether to call `fetch_more`."""
-        if offset.items > self._taken.items:
-            self._taken = offset
+        if offset.items > self._taken_offset.items:
+            self._taken_offset = offset
         is_idle = self._pending_call is None and not self._has_ended
         return is_idle and not self._has_enough_buffered()
 
@@ -291,19 +291,19 @@ class StreamSource:
         This runs on the consumer's thread, since it may import a large library. An item that cannot
         be read ends the source with an error. Return None for it, and for all items behind it.
         """
-        if self._is_unreadable:
+        if self._has_unreadable_item:
             return None
         try:
-            return (self._wrap(codec.decode(*item)),)
+            return (self._wrap_item(codec.decode(*item)),)
         except WireError as error:
-            self._is_unreadable = True
+            self._has_unreadable_item = True
             with contextlib.suppress(Closed):
                 self._buffer.endpoint.mailbox.post(self.stop)
-            self._report_end(self._build_unreadable_error(error))
+            self._report_end_to_buffer(self._build_unreadable_item_error(error))
             return None
 
-    def _set_pending(self, call: OutgoingCall) -> None:
-        """Make `call` the one that this source, and with it the buffer's consumer, waits for."""
+    def _set_pending_call(self, call: OutgoingCall) -> None:
+        """Record `call` as the request for items that the stream's consumer now waits for."""
         calls = self._buffer.calls
         other_calls = [other for other in calls if other is not self._pending_call]
         calls[:] = [*other_calls, call]
@@ -314,42 +314,44 @@ class StreamSource:
         self._pending_call = None
         if error is not None:
             self.stop()
-            self._end(error)
+            self._end_source(error)
             return
         try:
             [is_last], items = codec.split_payloads(value)
             for item in items:
-                received_bytes = self._received.bytes + measure_size(*item)
-                self._received = StreamOffset(self._received.items + 1, received_bytes)
-                self._buffer.put(item, self, self._received)
+                received_bytes = self._received_offset.bytes + measure_size(*item)
+                self._received_offset = StreamOffset(
+                    self._received_offset.items + 1, received_bytes
+                )
+                self._buffer.put(item, self, self._received_offset)
         except WireError as wire_error:
             self.stop()
-            self._end(self._build_unreadable_error(wire_error))
+            self._end_source(self._build_unreadable_item_error(wire_error))
             return
         if is_last:
-            self._end(None)
+            self._end_source(None)
         else:
             self.fetch_more()
 
     def _has_enough_buffered(self) -> bool:
         # Two threads change these, so read each only once.
-        received = self._received
-        taken = self._taken
+        received = self._received_offset
+        taken = self._taken_offset
         buffered_items = received.items - taken.items
         buffered_bytes = received.bytes - taken.bytes
-        return buffered_items >= MAX_BUFFERED_ITEMS or buffered_bytes >= AHEAD_BYTES
+        return buffered_items >= MAX_BUFFERED_ITEMS or buffered_bytes >= MAX_UNFETCHED_BYTES
 
-    def _build_unreadable_error(self, error: WireError) -> MisuseError:
+    def _build_unreadable_item_error(self, error: WireError) -> MisuseError:
         return MisuseError(f"an item of {self._opening_call!r} cannot be read here: {error}")
 
-    def _end(self, error: Exception | None) -> None:
+    def _end_source(self, error: Exception | None) -> None:
         self._has_ended = True
-        if not self._is_unreadable:  # Otherwise `decode_item` has reported the end already.
-            self._report_end(error)
+        if not self._has_unreadable_item:  # Otherwise `decode_item` has reported the end already.
+            self._report_end_to_buffer(error)
 
-    def _report_end(self, error: Exception | None) -> None:
+    def _report_end_to_buffer(self, error: Exception | None) -> None:
         if error is not None and self._return_exceptions:
-            self._buffer.put(self._wrap(error))
+            self._buffer.put(self._wrap_item(error))
             error = None
         self._buffer.end(self._index, error)
 

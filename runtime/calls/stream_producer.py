@@ -1,7 +1,7 @@
 """Run the generator of a streaming call, a few items ahead of what its consumer has asked for.
 
 The call itself is answered with the first items. The consumer (see `stream_consumer`) fetches more
-by calling `NEXT_ITEMS`. When it wants no more, the generator is closed where it runs.
+by calling `NEXT_ITEMS_METHOD`. When it wants no more, the generator is closed where it runs.
 
 An async generator runs on the user loop, as one handler. A sync generator runs on the thread of the
 sync handlers, one item at a time, so that other handlers get their turn between two items.
@@ -19,13 +19,13 @@ from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import measure_size
 from runtime.wire.codec import Encoded, join_payloads
 
-NEXT_ITEMS = RESERVED_PREFIX + "next"
+NEXT_ITEMS_METHOD = RESERVED_PREFIX + "next"
 """The method that returns further items of a stream. Its argument is the id of the opening call."""
 
-AHEAD_ITEMS = 16
+MAX_UNFETCHED_ITEMS = 16
 """A generator pauses while this many of its items wait to be fetched."""
 
-AHEAD_BYTES = 8 * 1024**2
+MAX_UNFETCHED_BYTES = 8 * 1024**2
 """A generator pauses while this many bytes wait to be fetched. One item may be larger."""
 
 END_OF_STREAM = object()
@@ -56,16 +56,16 @@ class StreamProducer:
         self._bytes_fetched = 0
         self._has_ended = False
         self._error: BaseException | None = None
-        self._callback: ItemsCallback | None = None
-        self._fetched: asyncio.Future[None] | None = None
+        self._items_callback: ItemsCallback | None = None
+        self._items_fetched_future: asyncio.Future[None] | None = None
         """The future that an async generator awaits while it is too far ahead."""
 
     @property
     def may_produce(self) -> bool:
-        """Return whether the generator may make another item without getting too far ahead."""
+        """Return whether so few items wait to be fetched that the generator may produce another."""
         items_ahead = self._items_produced - self._items_fetched
         bytes_ahead = self._bytes_produced - self._bytes_fetched
-        return items_ahead < AHEAD_ITEMS and bytes_ahead < AHEAD_BYTES
+        return items_ahead < MAX_UNFETCHED_ITEMS and bytes_ahead < MAX_UNFETCHED_BYTES
 
     @property
     def is_exhausted(self) -> bool:
@@ -74,34 +74,34 @@ class StreamProducer:
 
     def put(self, item: Encoded) -> None:
         """Add the next item of a sync generator."""
-        self._count_item(item)
+        self._count_produced_item(item)
         self._store_item(item)
 
     def end(self, error: BaseException | None = None) -> None:
         """Record that the generator has returned, or has raised `error`."""
         self._has_ended = True
         self._error = error
-        self._serve_request()
+        self._answer_items_request()
 
     def request_items(self, callback: ItemsCallback) -> None:
         """Call `callback` once, as soon as there are items or the generator has ended."""
-        self._callback = callback
-        self._serve_request()
+        self._items_callback = callback
+        self._answer_items_request()
 
-    def _count_item(self, item: Encoded) -> None:
+    def _count_produced_item(self, item: Encoded) -> None:
         self._items_produced += 1
         self._bytes_produced += measure_size(*item)
 
     def _store_item(self, item: Encoded) -> None:
         self._items.append(item)
-        self._serve_request()
+        self._answer_items_request()
 
-    def _serve_request(self) -> None:
-        """Answer the open request, if there is one and there is something to answer it with."""
-        callback = self._callback
+    def _answer_items_request(self) -> None:
+        """Answer the consumer's pending request, if there are items or the generator has ended."""
+        callback = self._items_callback
         if callback is None or not (self._items or self._has_ended):
             return
-        self._callback = None
+        self._items_callback = None
 
         # An error is delivered only after all items that came before it.
         if not self._items and self._error is not None:
@@ -114,9 +114,9 @@ class StreamProducer:
         self._items.clear()
         self._items_fetched += len(items)
         self._bytes_fetched += sum(measure_size(*item) for item in items)
-        fetched = self._fetched
+        fetched = self._items_fetched_future
         if fetched is not None and not fetched.done():
-            fetched.get_loop().call_soon_threadsafe(_resolve, fetched)
+            fetched.get_loop().call_soon_threadsafe(_resolve_if_pending, fetched)
         # The head of the payload tells the consumer whether these items are the last.
         callback(join_payloads([self.is_exhausted], items), None)
 
@@ -133,7 +133,7 @@ class StreamProducer:
 
         async def put(value: Any) -> None:
             item = await encode(value)
-            self._count_item(item)
+            self._count_produced_item(item)
             run_on_peer_loop(self._store_item, item)
 
         if not isinstance(work, AsyncGenerator):
@@ -148,10 +148,10 @@ class StreamProducer:
 
     async def _wait_for_consumer(self) -> None:
         while not self.may_produce:
-            self._fetched = asyncio.get_running_loop().create_future()
+            self._items_fetched_future = asyncio.get_running_loop().create_future()
             # Look again: the peer loop may have fetched items before it could see that future.
             if not self.may_produce:
-                await self._fetched
+                await self._items_fetched_future
 
     def produce_next(self, invoke: Callable[[], Any], encode: Callable[[Any], Encoded]) -> Any:
         """Return the next item of a sync generator, encoded, or `END_OF_STREAM`.
@@ -171,7 +171,7 @@ class StreamProducer:
         return encode(item)
 
 
-def _resolve(future: asyncio.Future[None]) -> None:
+def _resolve_if_pending(future: asyncio.Future[None]) -> None:
     if not future.done():
         future.set_result(None)
 

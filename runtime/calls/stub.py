@@ -33,7 +33,7 @@ _CALL_MODES = ("call", "rank0", "batch", "any")
 
 
 class Stub(StubBase, Generic[P, ValueT, FutureT]):
-    """A function that calls a role. `remote` makes it.
+    """A local function that stands for a remote method of a role. The decorator `remote` makes it.
 
     Calling it returns the result, or for an `async def` stub an awaitable. `future(...)` returns
     the `Future` instead, or the `FutureSequence` for how="batch".

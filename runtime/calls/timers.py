@@ -8,7 +8,7 @@ from collections.abc import Callable
 from itertools import count
 from typing import Generic, Protocol, TypeVar
 
-_MIN_STALE_ENTRIES = 64
+_HEAP_REBUILD_MIN_STALE_ENTRIES = 64
 """The heap is never rebuilt to drop this many stale entries or fewer."""
 
 
@@ -30,29 +30,32 @@ class Timers(Generic[T]):
         self._on_expired = on_expired
         self._heap: list[tuple[float, int, T]] = []
         self._tie_breaker = count()
-        self._stale_count = 0
+        self._stale_entry_count = 0
         """The number of heap entries whose items have been forgotten."""
         self._timer: asyncio.TimerHandle | None = None
 
     def add(self, item: T) -> None:
-        """Watch `item`, whose `deadline` must be set."""
+        """Start to watch for the `deadline` of `item`, which must be set."""
         assert item.deadline is not None
         heapq.heappush(self._heap, (item.deadline, next(self._tie_breaker), item))
         if self._timer is None or item.deadline < self._timer.when():
             self._reset_timer()
 
     def forget(self, item: T) -> None:
-        """Stop watching `item`, if it is watched."""
+        """Stop watching the deadline of `item`, if it is watched."""
         if item.deadline is None:
             return
         # The timer is left as it is, since firing early costs less than setting it anew.
         item.deadline = None
-        self._stale_count += 1
+        self._stale_entry_count += 1
         # Rebuild the heap when half of it is stale, or quick calls with long limits would fill it.
-        if self._stale_count > _MIN_STALE_ENTRIES and self._stale_count * 2 > len(self._heap):
+        if (
+            self._stale_entry_count > _HEAP_REBUILD_MIN_STALE_ENTRIES
+            and self._stale_entry_count * 2 > len(self._heap)
+        ):
             self._heap = [entry for entry in self._heap if entry[2].deadline is not None]
             heapq.heapify(self._heap)
-            self._stale_count = 0
+            self._stale_entry_count = 0
 
     def close(self) -> None:
         """Cancel the timer, so that no item expires any more."""
@@ -69,7 +72,7 @@ class Timers(Generic[T]):
                 self._timer = self._loop.call_at(deadline, self._expire_items)
                 return
             heapq.heappop(self._heap)
-            self._stale_count -= 1
+            self._stale_entry_count -= 1
 
     def _expire_items(self) -> None:
         """Report the items whose deadline has passed, and set the timer for the next one."""
@@ -77,7 +80,7 @@ class Timers(Generic[T]):
         while self._heap and self._heap[0][0] <= now:
             _, _, item = heapq.heappop(self._heap)
             if item.deadline is None:
-                self._stale_count -= 1
+                self._stale_entry_count -= 1
                 continue
             item.deadline = None
             self._on_expired(item)

@@ -19,10 +19,10 @@ logger = logging.getLogger(__name__)
 _POLL_INTERVAL_S = 0.01
 """How often the open calls are counted."""
 
-_NOTICE_S = 3.0
+_WARN_AFTER_S = 3.0
 """After this long, a warning says which calls are waited for."""
 
-_MAX_NAMED_CALLS = 4
+_MAX_CALLS_IN_MESSAGE = 4
 """A message names at most this many calls."""
 
 
@@ -43,10 +43,11 @@ async def finish_calls(
     *,
     at_exit: bool = False,
 ) -> list[OutgoingCall]:
-    """Wait for the calls of `list_calls`, on the endpoint's loop, and return those that are late.
+    """Wait for this process's open calls to `roles`, and return those that do not end in time.
 
-    Calls that are open after `timeout_s` seconds fail with `cause`. With `at_exit`, nobody is left
-    to read a result, so a call that fails meanwhile fails the program.
+    This runs on the endpoint's loop. Calls that are open after `timeout_s` seconds fail with
+    `cause`. With `at_exit`, nobody is left to read a result, so a call that fails meanwhile fails
+    the program.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
@@ -58,7 +59,7 @@ async def finish_calls(
     if at_exit:
         for call in list_calls(endpoint, roles):
             _fail_program_on_error(call, expected_cause=cause)
-    notice = loop.call_later(_NOTICE_S, _announce_wait, endpoint, roles, timeout_s)
+    notice = loop.call_later(_WARN_AFTER_S, _warn_of_unfinished_calls, endpoint, roles, timeout_s)
     try:
         # This polls, because no event tells when a call is settled.
         while list_calls(endpoint, roles) and loop.time() < deadline:  # noqa: ASYNC110
@@ -80,10 +81,10 @@ async def finish_calls(
 
 def describe_calls(calls: Collection[OutgoingCall]) -> str:
     """Name the first few of these calls, for a message."""
-    return join_names(sorted({repr(call) for call in calls}), _MAX_NAMED_CALLS)
+    return join_names(sorted({repr(call) for call in calls}), _MAX_CALLS_IN_MESSAGE)
 
 
-def _announce_wait(endpoint: Endpoint, roles: Collection[str], timeout_s: float) -> None:
+def _warn_of_unfinished_calls(endpoint: Endpoint, roles: Collection[str], timeout_s: float) -> None:
     calls = list_calls(endpoint, roles)
     if calls:
         logger.warning(

@@ -45,15 +45,18 @@ THREAD_NAME = "runtime-user-loop"
 _EXECUTOR_THREADS = 32
 """The most threads that `asyncio.to_thread` uses at once."""
 
-_UNASKED_S = 1.0
+_UNREAD_ERROR_LOG_DELAY_S = 1.0
 """How long the error of a task may wait for somebody to ask for it before it is logged."""
 
-_Base = asyncio.SelectorEventLoop
+_BaseEventLoop = asyncio.SelectorEventLoop
 """The base class of a user loop. Its methods are called directly to bypass the overrides."""
 
 
-class UserLoop(_Base):
-    """An event loop that any thread may schedule work on, and that the main thread can borrow."""
+class UserLoop(_BaseEventLoop):
+    """The event loop for the user's async code. Any thread may schedule work on it.
+
+    It has a thread of its own, but the main thread can borrow it and run it instead.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -79,7 +82,7 @@ class UserLoop(_Base):
         """The events of the threads that block in `run_forever` until the user calls `stop`."""
 
         self._is_creating_task = False
-        self._held_starts: list[Callable[[], object]] = []
+        self._deferred_task_starts: list[Callable[[], object]] = []
         """The functions that start the tasks which sync code has created. See `create_task`."""
         self._program_tasks = weakref.WeakSet[asyncio.Task[Any]]()
         """The tasks that do not stem from a handler."""
@@ -114,7 +117,10 @@ class UserLoop(_Base):
 
     @contextmanager
     def adopt_thread(self) -> Iterator[None]:
-        """Adopt the calling thread for the block. Tasks that it creates begin after the block."""
+        """Make this the event loop of the calling thread's sync code, for a `with` block.
+
+        Tasks that the thread creates begin after the block.
+        """
         adopted_before = asyncio_patches.this_thread.loop
         could_create_tasks = asyncio_patches.this_thread.may_create_tasks
         loop_before = None
@@ -135,14 +141,17 @@ class UserLoop(_Base):
     def shut_down(self) -> None:
         """Cancel all tasks, wait for them, and end the loop. Only a service's loop is ended."""
         with self.borrow():
-            self._cancel_and_wait(list(asyncio.all_tasks(self)))
+            self._cancel_tasks_and_wait(list(asyncio.all_tasks(self)))
             self.run_until_complete(self.shutdown_asyncgens())
             self._is_shut_down = True
             asyncio_patches.shared_loops.remove(self)
-            _Base.close(self)
+            _BaseEventLoop.close(self)
 
     def run_stage(self, stage: Coroutine[Any, Any, T]) -> T:
-        """Run `stage` to its end on the main thread. All stages share one context."""
+        """Run `stage`, the coroutine of a worker's lifecycle method, to its end on the main thread.
+
+        All stages share one `contextvars` context.
+        """
         asyncio.set_event_loop(self)  # An earlier `asyncio.run` may have removed it.
         with self.borrow():
             try:
@@ -152,20 +161,20 @@ class UserLoop(_Base):
                 self.call_soon(self._mailbox._deliver)
                 # The stage must not go on beside `teardown`.
                 tasks = asyncio.all_tasks(self)
-                self._cancel_and_wait([task for task in tasks if task.get_coro() is stage])
+                self._cancel_tasks_and_wait([task for task in tasks if task.get_coro() is stage])
                 raise
             finally:
                 gpu.adopt_main_threads_choice()
 
     def start_tasks(self) -> None:
         """Let the tasks run that sync code on the main thread has created or left behind."""
-        if self._held_starts or self._was_borrowed:
+        if self._deferred_task_starts or self._was_borrowed:
             self._was_borrowed = False
-            self._release_held_starts()
+            self._start_deferred_tasks()
             self._start_thread()
 
     def follow_gpu(self) -> None:
-        """Move the tasks that run already to the GPU that the process has selected."""
+        """Switch the loop's own thread, and so its tasks, to the process's selected GPU."""
         if self._own_thread is not None:
             self.post(gpu.apply_to_thread)
 
@@ -176,13 +185,13 @@ class UserLoop(_Base):
         # A handler may be blocking the loop, so it is borrowed only if there is a reason.
         if self._was_borrowed or any(not task.done() for task in self._list_program_tasks()):
             with self.borrow():
-                self._cancel_and_wait(self._list_program_tasks())
+                self._cancel_tasks_and_wait(self._list_program_tasks())
                 if not asyncio.all_tasks(self):
                     self.run_until_complete(self.shutdown_asyncgens())
         self._executor.wait_for_program()
 
     def cancel_handler_tasks(self) -> Future[None]:
-        """Cancel the tasks that stem from handlers. The future is done when they have ended."""
+        """Cancel the tasks that stem from RPC handlers, and return a future of their end."""
 
         async def cancel() -> None:
             spared = {asyncio.current_task(), *self._list_program_tasks()}
@@ -211,7 +220,7 @@ class UserLoop(_Base):
             except RuntimeError:
                 continue  # Another thread has just created one.
 
-    def _cancel_and_wait(self, tasks: list[asyncio.Task[Any]]) -> None:
+    def _cancel_tasks_and_wait(self, tasks: list[asyncio.Task[Any]]) -> None:
         cancelled = [task for task in tasks if task.cancel()]
         if cancelled:
             self.run_until_complete(asyncio.wait(cancelled))
@@ -220,7 +229,10 @@ class UserLoop(_Base):
 
     @contextmanager
     def borrow(self) -> Iterator[None]:
-        """Keep the loop's own thread from running it. Only one thread may borrow it."""
+        """Pause the loop's own thread for a `with` block, so that the caller may run the loop.
+
+        Only one thread may borrow the loop.
+        """
         if self.is_inherited:
             raise MisuseError(
                 "this event loop belongs to the process that this one was forked from: "
@@ -232,8 +244,8 @@ class UserLoop(_Base):
         try:
             self._loop_returned.clear()
             self.is_lent = True
-            _Base.call_soon_threadsafe(self, self._stop_for_borrower)
-            with self._take_turn():
+            _BaseEventLoop.call_soon_threadsafe(self, self._stop_for_borrower)
+            with self._hold_right_to_run_loop():
                 yield
         finally:
             self._was_borrowed = True
@@ -241,7 +253,7 @@ class UserLoop(_Base):
             self._loop_returned.set()
 
     @contextmanager
-    def _take_turn(self) -> Iterator[None]:
+    def _hold_right_to_run_loop(self) -> Iterator[None]:
         with self._turn_lock:
             try:
                 self._running_thread_id = threading.get_ident()
@@ -270,16 +282,16 @@ class UserLoop(_Base):
             raise
 
     def _run_own_thread(self) -> None:
-        """Run the loop whenever it is not lent, until it is shut down."""
+        """Run the loop whenever no other thread has borrowed it, until it is shut down."""
         asyncio.set_event_loop(self)
         while not self._is_shut_down:
             self._loop_returned.wait()
-            with self._take_turn():
+            with self._hold_right_to_run_loop():
                 if not self.is_lent and not self._is_shut_down:
-                    self._run_one_turn()
+                    self._run_until_stopped()
 
-    def _run_one_turn(self) -> None:
-        """Run the loop until a borrower or the user stops it."""
+    def _run_until_stopped(self) -> None:
+        """Run the loop until the user stops it, or another thread stops it to borrow it."""
         self._has_stopped_for_borrower = False
         try:
             gpu.apply_to_thread()
@@ -294,28 +306,28 @@ class UserLoop(_Base):
     # -- asyncio's interface ------------------------------------------------------------------
 
     def _run_until_complete(self, future: Any) -> Any:
-        """Wait for `future`. An adopted thread runs the loop meanwhile, and any other blocks."""
+        """Wait for `future`. A thread in `adopt_thread` runs the loop meanwhile; others block."""
         if self.is_current() or self._is_adopted_thread():
             with self.borrow():
-                self._release_held_starts()
+                self._start_deferred_tasks()
                 return type(self).run_until_complete(self, future)
 
         async def finish() -> Any:
             return await future
 
-        self._release_held_starts()
+        self._start_deferred_tasks()
         return futures.run(finish(), self)
 
     def _run_forever(self) -> None:
-        """Wait for `stop`. An adopted thread runs the loop meanwhile, and any other blocks."""
+        """Wait for `stop`. A thread in `adopt_thread` runs the loop meanwhile; others block."""
         if self.is_current() or self._is_adopted_thread():
             with self.borrow():
-                self._release_held_starts()
+                self._start_deferred_tasks()
                 type(self).run_forever(self)
             return
         stopped = threading.Event()
         self._stop_waiters.append(stopped)
-        self._release_held_starts()
+        self._start_deferred_tasks()
         self._start_thread()
         stopped.wait()
 
@@ -340,15 +352,15 @@ class UserLoop(_Base):
                 task = super().create_task(coro, **options)
             finally:
                 self._is_creating_task = False
-            task.add_done_callback(_watch_for_unasked_error)
+            task.add_done_callback(_watch_for_unread_error)
         # A held task belongs to the program even in a handler: a group's constructor runs in one.
         if is_held or current_handler.get() is None:
             self._program_tasks.add(task)
         return task
 
-    def _release_held_starts(self) -> None:
+    def _start_deferred_tasks(self) -> None:
         """Schedule the tasks that `create_task` has held back."""
-        starts = self._held_starts
+        starts = self._deferred_task_starts
         while starts:
             try:
                 start = starts.pop(0)
@@ -361,10 +373,12 @@ class UserLoop(_Base):
     ) -> asyncio.Handle:
         """Schedule a callback from any thread, as a future does when sync code resolves it."""
         if threading.get_ident() == self._running_thread_id:
-            return _Base.call_soon(self, callback, *args, context=context)
-        schedule = partial(_Base.call_soon_threadsafe, self, callback, *args, context=context)
+            return _BaseEventLoop.call_soon(self, callback, *args, context=context)
+        schedule = partial(
+            _BaseEventLoop.call_soon_threadsafe, self, callback, *args, context=context
+        )
         if self._is_creating_task and self._is_adopted_thread():
-            self._held_starts.append(schedule)
+            self._deferred_task_starts.append(schedule)
             return asyncio.Handle(callback, args, self, context)  # A task does not use its handle.
         handle = schedule()
         self._start_thread()
@@ -374,8 +388,8 @@ class UserLoop(_Base):
         self, callback: Callable[..., object], *args: Any, context: Context | None = None
     ) -> asyncio.Handle:
         """Schedule a callback from any thread, and make sure that the loop runs."""
-        if self._held_starts and self._is_adopted_thread():
-            self._release_held_starts()  # The caller may be about to wait for these tasks.
+        if self._deferred_task_starts and self._is_adopted_thread():
+            self._start_deferred_tasks()  # The caller may be about to wait for these tasks.
         if self._is_shut_down:
             raise RuntimeError("Event loop is closed")
         # asyncio would make a system call for each. The mailbox makes one for a whole burst.
@@ -394,7 +408,7 @@ class UserLoop(_Base):
     ) -> asyncio.TimerHandle:
         """Set a timer from any thread."""
         if threading.get_ident() == self._running_thread_id:
-            return _Base.call_at(self, when, callback, *args, context=context)
+            return _BaseEventLoop.call_at(self, when, callback, *args, context=context)
         # Only the loop's thread may touch the heap of timers, so the caller gets a stand-in.
         timer = asyncio.TimerHandle(when, callback, args, self, context)
 
@@ -406,25 +420,25 @@ class UserLoop(_Base):
         return timer
 
 
-def _watch_for_unasked_error(task: asyncio.Task[Any]) -> None:
+def _watch_for_unread_error(task: asyncio.Task[Any]) -> None:
     """Have the error of a task that has ended logged soon, unless somebody asks for it.
 
     asyncio logs it only when the task is collected. A serving loop is kept in an attribute, so
     the calls that depend on it would hang without a word.
     """
-    if _has_unasked_error(task):
-        task.get_loop().call_later(_UNASKED_S, _log_unasked_error, weakref.ref(task))
+    if _has_unread_error(task):
+        task.get_loop().call_later(_UNREAD_ERROR_LOG_DELAY_S, _log_unread_error, weakref.ref(task))
 
 
-def _has_unasked_error(task: asyncio.Task[Any]) -> bool:
+def _has_unread_error(task: asyncio.Task[Any]) -> bool:
     # asyncio has no public way to tell whether an error has been retrieved.
     return task._log_traceback
 
 
-def _log_unasked_error(reference: weakref.ref[asyncio.Task[Any]]) -> None:
+def _log_unread_error(reference: weakref.ref[asyncio.Task[Any]]) -> None:
     """Log the error of a task, if the task still exists and nobody has asked for its error."""
     task = reference()
-    if task is not None and _has_unasked_error(task):
+    if task is not None and _has_unread_error(task):
         name = getattr(task.get_coro(), "__qualname__", task.get_name())
         logger.warning(
             "the task %s has failed, and nobody has asked for its error",
@@ -439,7 +453,7 @@ def _run_unless_cancelled(handle: asyncio.Handle) -> None:
 
 
 class _UserLoopExecutor(DaemonExecutor):
-    """The executor of a user loop. It knows which work the program's end has to wait for."""
+    """The thread pool of a user loop. It tracks the work that must end before the program does."""
 
     def __init__(self) -> None:
         super().__init__(ElasticThreadPool("asyncio", limit=_EXECUTOR_THREADS).submit)
@@ -453,7 +467,7 @@ class _UserLoopExecutor(DaemonExecutor):
         return future
 
     def wait_for_program(self) -> None:
-        """Wait for the work that does not stem from a handler."""
+        """Wait for the work that the program itself has submitted, not that of its RPC handlers."""
         wait(self._program_work.copy())
 
 
@@ -464,15 +478,15 @@ class _UserLoopSlot:
     lock = threading.Lock()
 
 
-_slot = _UserLoopSlot()
+_user_loop_slot = _UserLoopSlot()
 
 
 def get() -> UserLoop:
     """Return the user loop of this process, which is made at the first use."""
-    with _slot.lock:
-        if _slot.loop is None:
-            _slot.loop = UserLoop()
-        return _slot.loop
+    with _user_loop_slot.lock:
+        if _user_loop_slot.loop is None:
+            _user_loop_slot.loop = UserLoop()
+        return _user_loop_slot.loop
 
 
 def restore_on_main_thread() -> None:
@@ -510,8 +524,8 @@ def refuse_tasks() -> Iterator[None]:
 
 def _reset_after_fork() -> None:
     """Disown the parent's loops in a forked child, which gets a new one at its first use."""
-    _slot.lock = threading.Lock()
-    _slot.loop = None
+    _user_loop_slot.lock = threading.Lock()
+    _user_loop_slot.loop = None
     # The parent's loops stay listed, so that no destructor touches the parent's selector.
     for loop in asyncio_patches.shared_loops:
         cast(UserLoop, loop).is_inherited = True

@@ -46,11 +46,11 @@ _FIND_OWNER_TIMEOUT_S = 2.0
 """How long a request with a timeout of 0 may still take to find the owner."""
 _LOOKUP_INTERVAL_S = 0.05
 """The pause between look-ups while the directory still names an owner that is dead."""
-_FLUSH_INTERVAL_S = 0.001
+_FLUSH_POLL_INTERVAL_S = 0.001
 """The pause between checks of whether a confirmation has reached the kernel."""
-_MAX_UNIX_BREAKS = 3
+_MAX_UNIX_SOCKET_BREAKS = 3
 """A request fails when its unix socket has broken so many times."""
-_AWAITED_BY_REQUEST: dict[type, str] = {PutItems: "room", GetItems: "items"}
+_WAIT_DESCRIPTION_BY_REQUEST: dict[type, str] = {PutItems: "room", GetItems: "items"}
 """What a request of each class waits for at the owner, in words."""
 
 _PUT_OPTIONS = CallOptions(raw=True, awaits_verdict=True)
@@ -137,7 +137,7 @@ class QueueClient:
         self._dead_owner = ""
         """The last owner that is known to be dead."""
         self._lookup_task: asyncio.Task[None] | None = None
-        self._waiting_for_owner: dict[PendingRequest[Any], None] = {}
+        self._requests_waiting_for_owner: dict[PendingRequest[Any], None] = {}
 
     def ask(
         self,
@@ -145,34 +145,34 @@ class QueueClient:
         items: Sequence[Encoded] = (),
         timeout: float | None = None,
     ) -> PendingRequest[AnswerT]:
-        """Create a request and start it."""
+        """Create a request to the queue's owner, start it, and return it."""
         request = PendingRequest(self, message, items, timeout)
         self.start(request)
         return request
 
     def start(self, request: PendingRequest[Any]) -> None:
-        """Start a request that the caller holds already, and so can cancel whatever happens."""
-        self.endpoint.mailbox.run(self._send_or_wait, request)
+        """Start a request that the caller has created first, so that it can always cancel it."""
+        self.endpoint.mailbox.run(self._send_or_wait_for_owner, request)
 
     def describe_wait(self, message_class: type) -> str:
         """Describe what a request of this class waits for."""
         if self._owner is None:
             return f"queue {self._name!r}: it has no owner (is_master=True) yet, or none any more"
-        awaited = _AWAITED_BY_REQUEST.get(message_class, "an answer")
+        awaited = _WAIT_DESCRIPTION_BY_REQUEST.get(message_class, "an answer")
         return f"queue {self._name!r} of {self._owner.peer}: waiting for {awaited}"
 
     # -- sending ----------------------------------------------------------------------------------
 
-    def _send_or_wait(self, request: PendingRequest[Any]) -> None:
+    def _send_or_wait_for_owner(self, request: PendingRequest[Any]) -> None:
         """Send a request to the owner, or keep it until one is found."""
         now = self._loop.time()
         if request.timeout is not None and not request.deadline:
             request.deadline = now + request.timeout
         if self._owner is not None:
-            self._send(request)
+            self._send_request(request)
             return
 
-        self._waiting_for_owner[request] = None
+        self._requests_waiting_for_owner[request] = None
         if self._lookup_task is None:
             lookup = self._find_owner_and_send()
             self._lookup_task = self.endpoint.spawn(lookup, f"owner of queue {self._name}")
@@ -182,9 +182,9 @@ class QueueClient:
             self._loop.call_later(max(0.0, left_s), self._time_out_if_waiting, request)
 
     def _time_out_if_waiting(self, request: PendingRequest[Any]) -> None:
-        if request not in self._waiting_for_owner:
+        if request not in self._requests_waiting_for_owner:
             return
-        del self._waiting_for_owner[request]
+        del self._requests_waiting_for_owner[request]
         waited_s = request.timeout or _FIND_OWNER_TIMEOUT_S
         text = f"nothing within {waited_s:g} s: {self.describe_wait(type(request.message))}"
         request.future.settle(error=Timeout(text, waited_s))
@@ -203,15 +203,15 @@ class QueueClient:
             failure = error
 
         self._lookup_task = None
-        requests = self._waiting_for_owner
-        self._waiting_for_owner = {}
+        requests = self._requests_waiting_for_owner
+        self._requests_waiting_for_owner = {}
         for request in requests:
             if failure is None:
-                self._send(request)
+                self._send_request(request)
             else:
                 request.future.settle(error=failure)
 
-    def _send(self, request: PendingRequest[Any]) -> None:
+    def _send_request(self, request: PendingRequest[Any]) -> None:
         """Call the owner with a request, and tell it how much of the timeout is left."""
         assert self._owner is not None
         message = request.message
@@ -226,7 +226,7 @@ class QueueClient:
         except RuntimeFault as error:
             request.future.settle(error=error)
 
-    def _notify(
+    def _notify_owner(
         self,
         owner: PeerAddress,
         message: ConfirmDelivery | GiveBack | ReturnItems,
@@ -240,7 +240,7 @@ class QueueClient:
             is_alive = not self.endpoint.caller.is_dead(owner.peer)
             # Sending items a second time could put them into the queue twice.
             if is_cut_off and is_alive and not isinstance(message, ReturnItems):
-                self._notify(owner, message, on_done=on_done)
+                self._notify_owner(owner, message, on_done=on_done)
             else:
                 on_done()
 
@@ -256,7 +256,10 @@ class QueueClient:
     def handle_answer(
         self, request: PendingRequest[Any], call: OutgoingCall, value: Encoded
     ) -> None:
-        """Settle a request with the owner's answer. For a plain get, confirm the delivery first."""
+        """Complete a request with the answer of the queue's owner.
+
+        For a get without a lease, first confirm to the owner that the items have arrived.
+        """
         request.call = None
         request.answered_call_id = call.id
         request.items = ()
@@ -266,26 +269,26 @@ class QueueClient:
 
         # Leased items need no confirmation, because they come back by themselves.
         if not (isinstance(message, GetItems) and items and not message.lease):
-            self._settle(request, reply)
+            self._settle_request(request, reply)
         elif call.link is not None and call.link.delivers_after_death:
-            self._notify(call.route.address, ConfirmDelivery(call.id))
+            self._notify_owner(call.route.address, ConfirmDelivery(call.id))
             self._settle_when_flushed(call.link, request, reply, 0.0)
         else:
-            settle = partial(self._settle, request, reply)
-            self._notify(call.route.address, ConfirmDelivery(call.id), on_done=settle)
+            settle = partial(self._settle_request, request, reply)
+            self._notify_owner(call.route.address, ConfirmDelivery(call.id), on_done=settle)
 
     def _settle_when_flushed(
         self, link: Link, request: PendingRequest[Any], reply: Any, delay_s: float
     ) -> None:
-        """Settle a request as soon as the kernel has all that was sent over `link`."""
+        """Complete a request once all data sent over `link` has been handed to the kernel."""
         if link.count_queued_bytes():
             self._loop.call_later(
-                delay_s, self._settle_when_flushed, link, request, reply, _FLUSH_INTERVAL_S
+                delay_s, self._settle_when_flushed, link, request, reply, _FLUSH_POLL_INTERVAL_S
             )
         else:
-            self._settle(request, reply)
+            self._settle_request(request, reply)
 
-    def _settle(self, request: PendingRequest[Any], reply: Any) -> None:
+    def _settle_request(self, request: PendingRequest[Any], reply: Any) -> None:
         is_accepted = request.future.settle(reply)
         if not is_accepted:
             self.return_unused(request, reply)
@@ -298,21 +301,21 @@ class QueueClient:
         if not isinstance(request.message, GetItems) or not items or self._owner is None:
             return
         if request.message.lease:
-            self._notify(self._owner, GiveBack(request.answered_call_id))
+            self._notify_owner(self._owner, GiveBack(request.answered_call_id))
         else:
-            self._notify(self._owner, ReturnItems(result.groups), items)
+            self._notify_owner(self._owner, ReturnItems(result.groups), items)
 
     def withdraw(self, request: PendingRequest[Any] | None) -> None:
         """Stop a request whose caller has given up."""
         if request is None:
             return
-        self._waiting_for_owner.pop(request, None)
+        self._requests_waiting_for_owner.pop(request, None)
         call = request.call
         if call is not None:
             self.endpoint.caller.abandon(call)
             if isinstance(request.message, GetItems):
                 # The owner may have served it meanwhile.
-                self._notify(call.route.address, GiveBack(call.id))
+                self._notify_owner(call.route.address, GiveBack(call.id))
 
     def handle_failure(
         self, request: PendingRequest[Any], call: OutgoingCall, error: Exception
@@ -323,7 +326,7 @@ class QueueClient:
         if not isinstance(error, PeerLostError) or request.future.done():
             if isinstance(message, GetItems):
                 # The owner may have taken items for it that it then could not send.
-                self._notify(owner, GiveBack(call.id))
+                self._notify_owner(owner, GiveBack(call.id))
             request.future.settle(error=error)
             return
 
@@ -341,13 +344,13 @@ class QueueClient:
             request.future.settle(error=error)
             return
         elif isinstance(message, GetItems):
-            self._notify(owner, GiveBack(call.id))
+            self._notify_owner(owner, GiveBack(call.id))
 
         # A network may heal. A unix socket that breaks again and again has met a limit of Linux.
         is_unix = call.link is not None and call.link.delivers_after_death
         if is_unix and self._dead_owner != owner.peer:
             request.unix_breaks += 1
-        if request.unix_breaks == _MAX_UNIX_BREAKS:
+        if request.unix_breaks == _MAX_UNIX_SOCKET_BREAKS:
             request.future.settle(error=error)
         else:
-            self._send_or_wait(request)
+            self._send_or_wait_for_owner(request)

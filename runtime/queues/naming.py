@@ -27,7 +27,7 @@ class QueueName:
 
     async def find_owner(self) -> PeerAddress:
         """Wait until the queue has an owner, and return it. Raise `Closed` if it has returned."""
-        record = await self._get_client().ask(LookUpName(self._directory_name))
+        record = await self._get_control_client().ask(LookUpName(self._directory_name))
         if record.value is None:
             text = f"queue {self._name!r} is closed and empty, and its owner has returned"
             raise build_drained_error(text)
@@ -37,14 +37,16 @@ class QueueName:
         """Make this process the owner. Raise `MisuseError` if another living process is."""
         endpoint = self._context.endpoint
         try:
-            await self._get_client().ask(RegisterName(self._directory_name, list(endpoint.address)))
+            await self._get_control_client().ask(
+                RegisterName(self._directory_name, list(endpoint.address))
+            )
         except MisuseError:
             # Free the method, so that this process can try again when the other owner is dead.
             endpoint.unexport(self._method)
             raise
 
     async def drain_and_release(self, server: QueueServer) -> None:
-        """Close the queue, wait until consumers have taken what is left, and give the name up.
+        """Close the queue, wait until consumers have taken what is left, and release its name.
 
         This runs when the owner's program has returned. Later look-ups learn of the queue's end.
         """
@@ -52,7 +54,9 @@ class QueueName:
         owner.close("is closed: the program that owned it has returned")
         try:
             await owner.drained.wait()
-            await self._get_client().ask(RegisterName(self._directory_name, None, last=True))
+            await self._get_control_client().ask(
+                RegisterName(self._directory_name, None, last=True)
+            )
         except asyncio.CancelledError:
             lost_count = owner.compute_statistics().depth
             # An owner that reads from its own queue has chosen to leave the rest.
@@ -62,7 +66,7 @@ class QueueName:
                 )
             raise
 
-    def _get_client(self) -> ControlClient:
+    def _get_control_client(self) -> ControlClient:
         client: ControlClient | None = self._context.control
         if client is None:
             raise MisuseError(

@@ -27,7 +27,7 @@ from runtime.wire.frames import LIMITS
 
 _RATE_WINDOW_S = 10.0
 """The time over which rates are averaged."""
-_MAX_REMEMBERED = 4096
+_MAX_REMEMBERED_IDS = 4096
 """How many dead consumers, and how many settled leases, an owner remembers."""
 
 _GetId = tuple[str, int]
@@ -44,11 +44,11 @@ class ItemGroup:
         """The place of the first item among all items that were ever put into the queue."""
         self.items = items
         self.version = version
-        self.size = sum(map(_count_bytes, items))
+        self.size = sum(map(_count_item_bytes, items))
 
 
 class _WaitingPut:
-    """A put, with those of its groups that have not gone in yet."""
+    """A put request that waits for room, with the item groups that are not in the queue yet."""
 
     __slots__ = ("done", "groups", "taken")
 
@@ -60,7 +60,7 @@ class _WaitingPut:
 
 
 class _WaitingGet:
-    """A get that has not been served yet."""
+    """A get request that waits for items."""
 
     __slots__ = ("call_id", "done", "peer", "request")
 
@@ -72,7 +72,7 @@ class _WaitingGet:
 
 
 class _Delivery:
-    """The items that a get was given and that may still come back."""
+    """The items that were handed to one get request, and may still return to the queue."""
 
     __slots__ = ("expiry", "groups", "leased")
 
@@ -83,7 +83,7 @@ class _Delivery:
         self.expiry: asyncio.TimerHandle | None = None
 
     def list_unsettled(self) -> list[ItemGroup]:
-        """Return what comes back if the consumer gives up or dies now."""
+        """Return the item groups that return to the queue if the consumer gives up or dies now."""
         if self.leased is None:
             return self.groups
         return list(self.leased.values())
@@ -100,18 +100,18 @@ class _RateMeter:
         """Record the count, at most once a second. Call this before the count grows."""
         now = asyncio.get_running_loop().time()
         if not self._samples or now - self._samples[-1][0] >= 1.0:
-            self._samples = [*self._list_recent(now), (now, count)]
+            self._samples = [*self._list_recent_samples(now), (now, count)]
 
     def compute_rate(self, count: int) -> float:
         """Return the growth per second from the oldest recent sample to `count`."""
         now = asyncio.get_running_loop().time()
-        recent = self._list_recent(now)
+        recent = self._list_recent_samples(now)
         if not recent:
             return 0.0
         oldest_time, oldest_count = recent[0]
         return (count - oldest_count) / max(1.0, now - oldest_time)
 
-    def _list_recent(self, now: float) -> list[tuple[float, int]]:
+    def _list_recent_samples(self, now: float) -> list[tuple[float, int]]:
         return [(time, count) for time, count in self._samples if now - time <= _RATE_WINDOW_S]
 
 
@@ -141,23 +141,23 @@ class QueueOwner:
         self._deliveries: dict[_GetId, _Delivery] = {}
 
         # These four dicts serve as ordered sets.
-        self._puts: dict[_WaitingPut, None] = {}
-        self._gets: dict[_WaitingGet, None] = {}
+        self._waiting_puts: dict[_WaitingPut, None] = {}
+        self._waiting_gets: dict[_WaitingGet, None] = {}
         self._dead_peers: dict[str, None] = {}
-        self._settlements: dict[tuple[str, int, int, bool], None] = {}
+        self._recent_lease_settlements: dict[tuple[str, int, int, bool], None] = {}
         """The latest calls of `settle_lease`, so that a repeated one is recognized."""
 
         self._put_total = 0
         self._got_total = 0
         self._dropped_total = 0
-        self._came_back_total = 0
+        self._requeued_total = 0
         self._put_rate = _RateMeter()
         self._get_rate = _RateMeter()
 
     # -- putting ----------------------------------------------------------------------------------
 
     async def put(self, request: PutItems, items: list[Encoded]) -> PutResult:
-        """Let items in as there is room, until all are in or the request's time is up.
+        """Add items to the queue as there is room, until all are in or the request times out.
 
         Raise `Closed`, or `MisuseError` for what can never fit.
         """
@@ -169,19 +169,19 @@ class QueueOwner:
         self._check_can_fit(put, request.is_group)
 
         self._put_rate.sample(self._put_total)
-        self._puts[put] = None
-        self._move_items()
+        self._waiting_puts[put] = None
+        self._serve_waiting_requests()
         try:
             if not put.done.done():
                 await asyncio.wait([put.done], timeout=request.timeout)
         finally:
-            if put in self._puts:
+            if put in self._waiting_puts:
                 # It has timed out or was cancelled. A smaller put behind it may fit.
-                del self._puts[put]
-                self._move_items()
+                del self._waiting_puts[put]
+                self._serve_waiting_requests()
 
         if not put.done.done():
-            why = f"{self._describe_fullness()}; {put.taken} of {len(items)} went in"
+            why = f"{self._describe_full_queue()}; {put.taken} of {len(items)} went in"
             return PutResult(put.taken, why)
         put.done.result()  # This raises if the queue was closed meanwhile.
         return PutResult(put.taken, None)
@@ -202,7 +202,7 @@ class QueueOwner:
                 f"is {self._max_bytes}"
             )
 
-    def _describe_fullness(self) -> str:
+    def _describe_full_queue(self) -> str:
         text = f"queue {self._name!r} has no room: {self._depth} of {self._size} items"
         if self._max_bytes is not None:
             text += f", {self._bytes} of {self._max_bytes} bytes"
@@ -227,8 +227,8 @@ class QueueOwner:
 
         get = _WaitingGet(request, peer, call_id)
         self._get_rate.sample(self._got_total)
-        self._gets[get] = None
-        self._move_items()
+        self._waiting_gets[get] = None
+        self._serve_waiting_requests()
         try:
             if not get.done.done():
                 await asyncio.wait([get.done], timeout=request.timeout)
@@ -236,12 +236,12 @@ class QueueOwner:
                 raise asyncio.CancelledError
         except asyncio.CancelledError:
             # The get may have been served just before.
-            self._gets.pop(get, None)
+            self._waiting_gets.pop(get, None)
             self.give_back(peer, call_id)
             raise
 
-        if get in self._gets:
-            del self._gets[get]
+        if get in self._waiting_gets:
+            del self._waiting_gets[get]
             return GetResult([], self._describe_wait(request)), []
         headers: list[GroupHeader] = []
         items: list[Encoded] = []
@@ -256,7 +256,7 @@ class QueueOwner:
         if request.min_version is not None:
             awaited += f" of version {request.min_version} or newer"
         text = f"queue {self._name!r}: waiting for {awaited}; {self._depth} there"
-        leased_count = self._count_leased()
+        leased_count = self._count_leased_items()
         if leased_count:
             text += f", {leased_count} on lease"
         return text
@@ -264,13 +264,13 @@ class QueueOwner:
     def confirm_delivery(self, peer: str, call_id: int) -> None:
         """Forget the items of a get, because its consumer has them."""
         self._deliveries.pop((peer, call_id), None)
-        self._move_items()
+        self._serve_waiting_requests()
 
     def give_back(self, peer: str, call_id: int) -> None:
-        """Requeue the items of a get that have reached nobody, or whose lease is over."""
+        """Requeue the items of a get that no consumer has used, or whose lease has expired."""
         delivery = self._deliveries.pop((peer, call_id), None)
         if delivery is not None:
-            self._requeue(delivery.list_unsettled())
+            self._requeue_groups(delivery.list_unsettled())
 
     def return_items(self, headers: list[GroupHeader], items: list[Encoded]) -> None:
         """Requeue items that a consumer has sent back after it had confirmed their delivery."""
@@ -280,12 +280,15 @@ class QueueOwner:
             end = start + header.count
             groups.append(ItemGroup(header.number, items[start:end], header.version))
             start = end
-        self._requeue(groups)
+        self._requeue_groups(groups)
 
     def settle_lease(self, peer: str, call_id: int, place: int, is_acknowledged: bool) -> None:
-        """Forget or requeue one leased item. Raise `LeaseLost` if it has come back already."""
+        """Drop a leased item that is acknowledged, or requeue one that is given back.
+
+        Raise `LeaseLost` if the item has been requeued already.
+        """
         settlement = (peer, call_id, place, is_acknowledged)
-        if settlement in self._settlements:
+        if settlement in self._recent_lease_settlements:
             return  # The answer to the first request may have been lost.
         delivery = self._deliveries.get((peer, call_id))
         if delivery is None or delivery.leased is None or place not in delivery.leased:
@@ -294,29 +297,29 @@ class QueueOwner:
                 "(or went) to another consumer"
             )
         group = delivery.leased.pop(place)
-        _add_to_bounded_set(self._settlements, settlement)
+        _add_to_bounded_set(self._recent_lease_settlements, settlement)
         if not delivery.leased:
             del self._deliveries[peer, call_id]
             if delivery.expiry is not None:
                 delivery.expiry.cancel()
         if is_acknowledged:
-            self._move_items()
+            self._serve_waiting_requests()
         else:
-            self._requeue([group])
+            self._requeue_groups([group])
 
     # -- the queue as a whole ---------------------------------------------------------------------
 
     def close(self, why: str = "was closed") -> None:
         """Refuse all puts from now on, including the waiting ones. Gets take what is left."""
         self.closed = True
-        for put in self._puts:
+        for put in self._waiting_puts:
             text = f"queue {self._name!r} {why}"
             if put.taken:
                 total = put.taken + sum(len(group.items) for group in put.groups)
                 text += f"; {put.taken} of {total} items went in"
             put.done.set_exception(Closed(text))
-        self._puts.clear()
-        self._move_items()
+        self._waiting_puts.clear()
+        self._serve_waiting_requests()
 
     def handle_loss(self, peer: str, cause: str) -> None:
         """Requeue what a dead process was given and has not confirmed or acknowledged."""
@@ -330,58 +333,61 @@ class QueueOwner:
         return QueueStatistics(
             depth=self._depth,
             bytes=self._bytes,
-            leased=self._count_leased(),
-            waiting_producers=len(self._puts),
-            waiting_consumers=len(self._gets),
+            leased=self._count_leased_items(),
+            waiting_producers=len(self._waiting_puts),
+            waiting_consumers=len(self._waiting_gets),
             put_rate=self._put_rate.compute_rate(self._put_total),
             get_rate=self._get_rate.compute_rate(self._got_total),
             put_total=self._put_total,
             got_total=self._got_total,
             dropped=self._dropped_total,
-            came_back=self._came_back_total,
+            came_back=self._requeued_total,
             closed=self.closed,
         )
 
-    def _count_leased(self) -> int:
+    def _count_leased_items(self) -> int:
         return sum(len(delivery.leased or ()) for delivery in self._deliveries.values())
 
     # -- moving items -----------------------------------------------------------------------------
 
-    def _move_items(self) -> None:
-        """Serve gets and admit puts until neither can go on. Every change ends with this."""
+    def _serve_waiting_requests(self) -> None:
+        """Serve the waiting gets and puts until none can proceed.
+
+        Every change to the queue ends with a call of this method.
+        """
         while self._serve_gets() or self._admit_puts():
             pass
         if self.closed and not self._groups:
-            self._fail_hopeless_gets()
-        if self._groups or self._deliveries or self._puts:
+            self._fail_gets_if_drained()
+        if self._groups or self._deliveries or self._waiting_puts:
             self.drained.clear()
         else:
             self.drained.set()
 
-    def _fail_hopeless_gets(self) -> None:
-        """Fail the gets at a closed and empty queue, unless items may come back to them."""
+    def _fail_gets_if_drained(self) -> None:
+        """Fail the gets of a closed, empty queue, unless other consumers may return items."""
         holders = {peer for peer, _ in self._deliveries}
         # A consumer does not wait for the items that it holds itself.
-        hopeless = [get for get in self._gets if holders <= {get.peer}]
+        hopeless = [get for get in self._waiting_gets if holders <= {get.peer}]
         for get in hopeless:
-            del self._gets[get]
+            del self._waiting_gets[get]
             if not get.done.done():
                 error = build_drained_error(f"queue {self._name!r} is closed and empty")
                 get.done.set_exception(error)
 
     def _admit_puts(self) -> bool:
-        """Let groups in, in order of arrival, while there is room. Return whether any went in."""
+        """Add items of waiting puts, in order, while there is room. Return whether any fitted."""
         total_before = self._put_total
-        for put in list(self._puts):
+        for put in list(self._waiting_puts):
             while put.groups and self._has_room_for(put.groups[0]):
                 group = put.groups.popleft()
                 group.number = self._put_total
                 self._put_total += len(group.items)
                 put.taken += len(group.items)
-                self._append(group)
+                self._append_group(group)
             if put.groups:
                 break
-            del self._puts[put]
+            del self._waiting_puts[put]
             if not put.done.done():
                 put.done.set_result(None)
         return self._put_total > total_before
@@ -399,13 +405,13 @@ class QueueOwner:
         if not self._groups:
             return False
         is_any_served = False
-        for get in list(self._gets):
+        for get in list(self._waiting_gets):
             request = get.request
             if request.min_version is not None:
-                self._drop_older_than(request.min_version)
+                self._drop_items_older_than(request.min_version)
             has_enough = self._depth >= request.min_size or self.closed
             if self._groups and has_enough and not get.done.done():
-                del self._gets[get]
+                del self._waiting_gets[get]
                 groups = self._take_groups(request.min_size, request.max_size)
                 self._record_delivery(get, groups)
                 get.done.set_result(groups)
@@ -451,7 +457,7 @@ class QueueOwner:
             loop = asyncio.get_running_loop()
             delivery.expiry = loop.call_later(self._lease_s, self.give_back, get.peer, get.call_id)
 
-    def _drop_older_than(self, version: int) -> None:
+    def _drop_items_older_than(self, version: int) -> None:
         """Drop the items of older versions. Items without a version stay."""
         if all(group.version is None or group.version >= version for group in self._groups):
             return
@@ -462,29 +468,29 @@ class QueueOwner:
         self._bytes = 0
         for group in old_groups:
             if group.version is None or group.version >= version:
-                self._append(group)
+                self._append_group(group)
         self._dropped_total += old_depth - self._depth
 
-    def _append(self, group: ItemGroup) -> None:
+    def _append_group(self, group: ItemGroup) -> None:
         self._groups.append(group)
         self._depth += len(group.items)
         self._bytes += group.size
 
-    def _requeue(self, groups: list[ItemGroup]) -> None:
+    def _requeue_groups(self, groups: list[ItemGroup]) -> None:
         """Put groups back in their original order, ahead of all that were never given out."""
         for group in groups:
-            self._append(group)
-            self._came_back_total += len(group.items)
+            self._append_group(group)
+            self._requeued_total += len(group.items)
         self._groups = deque(sorted(self._groups, key=lambda group: group.number))
-        self._move_items()
+        self._serve_waiting_requests()
 
 
 def _add_to_bounded_set(recent: dict[Any, None], key: object) -> None:
     """Add a key to an ordered set of bounded size, and drop the oldest if it is full."""
     recent[key] = None
-    if len(recent) > _MAX_REMEMBERED:
+    if len(recent) > _MAX_REMEMBERED_IDS:
         del recent[next(iter(recent))]
 
 
-def _count_bytes(item: Encoded) -> int:
+def _count_item_bytes(item: Encoded) -> int:
     return len(item.body) + sum(map(len, item.buffers))

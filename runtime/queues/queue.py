@@ -56,21 +56,23 @@ class Leased(Generic[T]):
 
         Raise `LeaseLost` if the lease has expired, or the queue has lost its owner.
         """
-        self._queue._ask_sync(self._build_settlement(True), timeout, "ack_async")
+        self._queue._request_and_wait(self._build_settle_lease_request(True), timeout, "ack_async")
 
     async def ack_async(self) -> None:
         """Acknowledge the item as `ack` does, in async code."""
-        await self._queue._client.ask(self._build_settlement(True)).future
+        await self._queue._client.ask(self._build_settle_lease_request(True)).future
 
     def nack(self, timeout: float | None = None) -> None:
         """Give the item back now, so that the next get has it first. Raise as `ack` does."""
-        self._queue._ask_sync(self._build_settlement(False), timeout, "nack_async")
+        self._queue._request_and_wait(
+            self._build_settle_lease_request(False), timeout, "nack_async"
+        )
 
     async def nack_async(self) -> None:
         """Give the item back as `nack` does, in async code."""
-        await self._queue._client.ask(self._build_settlement(False)).future
+        await self._queue._client.ask(self._build_settle_lease_request(False)).future
 
-    def _build_settlement(self, is_acknowledged: bool) -> SettleLease:
+    def _build_settle_lease_request(self, is_acknowledged: bool) -> SettleLease:
         return SettleLease(self._call_id, self._place, is_acknowledged)
 
     def __repr__(self) -> str:
@@ -115,7 +117,7 @@ class DataQueue(Generic[T]):
         lease_s: float | None = None,
     ) -> None:
         """Raise `MisuseError` if `is_master` is set and a living process owns the name already."""
-        _check_name(name)
+        _check_queue_name(name)
         size = check_int("size", size, 1)
         if max_bytes is not None:
             max_bytes = check_int("max_bytes", max_bytes, 1)
@@ -164,7 +166,7 @@ class DataQueue(Generic[T]):
         self._refuse_on_peer_loop("put_async")
         if objs:
             reply = peer_loop.wait_or_cancel(self._start_put(objs, timeout, version, group))
-            _raise_unless_all_taken(timeout, reply)
+            _raise_unless_all_items_put(timeout, reply)
 
     def put_async(
         self,
@@ -179,7 +181,7 @@ class DataQueue(Generic[T]):
         """
         if not objs:
             raise MisuseError("put_async() needs at least one item")
-        check_reply = partial(_raise_unless_all_taken, timeout)
+        check_reply = partial(_raise_unless_all_items_put, timeout)
         return self._start_put(objs, timeout, version, group).then(check_reply)
 
     def put_nowait(self, *objs: T, version: int | None = None, group: object = None) -> None:
@@ -187,7 +189,7 @@ class DataQueue(Generic[T]):
         self._refuse_on_peer_loop("put_async")
         if objs:
             reply = peer_loop.wait_or_cancel(self._start_put(objs, 0, version, group))
-            _raise_unless_all_taken(0, reply)
+            _raise_unless_all_items_put(0, reply)
 
     def _start_put(
         self, objs: tuple[T, ...], timeout: float | None, version: int | None, group: object
@@ -203,7 +205,9 @@ class DataQueue(Generic[T]):
         ]
         if any(item.buffers for item in items):
             items = self._stage_buffers(items)
-        return self._ask(PutItems(version, is_group=group is not None), items, timeout).future
+        return self._start_request(
+            PutItems(version, is_group=group is not None), items, timeout
+        ).future
 
     def _stage_buffers(self, items: list[Encoded]) -> list[Encoded]:
         """Copy the buffers of all items in one step, so the caller may change the originals."""
@@ -241,7 +245,9 @@ class DataQueue(Generic[T]):
         is left even if that is less than `min_size`.
         """
         self._refuse_on_peer_loop("get_async")
-        return self._run_get(self._build_get(batch_size, timeout, min_size, lease, min_version))
+        return self._run_get(
+            self._build_get_request(batch_size, timeout, min_size, lease, min_version)
+        )
 
     async def get_async(
         self,
@@ -253,12 +259,12 @@ class DataQueue(Generic[T]):
         min_version: int | None = None,
     ) -> list[Any]:
         """Take items as `get` does, in async code."""
-        request = self._build_get(batch_size, timeout, min_size, lease, min_version)
+        request = self._build_get_request(batch_size, timeout, min_size, lease, min_version)
         try:
             self._client.start(request)
             return self._decode_items(request, await request.future)
         except asyncio.CancelledError:
-            self._give_back(request)
+            self._give_back_items(request)
             raise
         finally:
             # An error's traceback holds this frame, so the name would close a reference cycle.
@@ -272,7 +278,9 @@ class DataQueue(Generic[T]):
         self._refuse_on_peer_loop("get_async(timeout=0)")
         try:
             return self._run_get(
-                self._build_get(max_size, timeout=0, min_size=1, lease=False, min_version=None)
+                self._build_get_request(
+                    max_size, timeout=0, min_size=1, lease=False, min_version=None
+                )
             )
         except TimeoutError:
             return []
@@ -305,7 +313,7 @@ class DataQueue(Generic[T]):
             for item in items:
                 yield item
 
-    def _build_get(
+    def _build_get_request(
         self,
         batch_size: int,
         timeout: float | None,
@@ -335,7 +343,7 @@ class DataQueue(Generic[T]):
         except BaseException as error:
             is_answer_refused = isinstance(error, RuntimeFault)
             if not request.future.cancel() and not is_answer_refused:
-                self._give_back(request)
+                self._give_back_items(request)
             raise
         finally:
             # An error's traceback holds this frame, so the name would close a reference cycle.
@@ -375,7 +383,7 @@ class DataQueue(Generic[T]):
             logger.error(text)
         return values
 
-    def _give_back(self, request: PendingRequest[GetResult]) -> None:
+    def _give_back_items(self, request: PendingRequest[GetResult]) -> None:
         """Send the items of an interrupted get back, if it has been answered."""
         future = request.future
         if future.done() and not future.cancelled() and future.exception() is None:
@@ -389,15 +397,15 @@ class DataQueue(Generic[T]):
 
         Puts raise `Closed` at once. Gets take what is left, and then raise `Closed`.
         """
-        self._ask_sync(CloseQueue(), timeout, "close_async")
+        self._request_and_wait(CloseQueue(), timeout, "close_async")
 
     async def close_async(self) -> None:
         """Close the queue as `close` does, in async code."""
-        await self._ask(CloseQueue()).future
+        await self._start_request(CloseQueue()).future
 
     def qsize(self, timeout: float | None = None) -> int:
         """Return the number of items that a get could take now."""
-        return self._ask_sync(GetQueueStatistics(), timeout, "qsize_async").depth
+        return self._request_and_wait(GetQueueStatistics(), timeout, "qsize_async").depth
 
     async def qsize_async(self) -> int:
         """Return the number of items as `qsize` does, in async code."""
@@ -406,11 +414,11 @@ class DataQueue(Generic[T]):
 
     def statistics(self, timeout: float | None = None) -> QueueStatistics:
         """Return what the queue holds, who waits, and how fast items pass."""
-        return self._ask_sync(GetQueueStatistics(), timeout, "statistics_async")
+        return self._request_and_wait(GetQueueStatistics(), timeout, "statistics_async")
 
     async def statistics_async(self) -> QueueStatistics:
         """Return the statistics as `statistics` does, in async code."""
-        statistics, _ = await self._ask(GetQueueStatistics()).future
+        statistics, _ = await self._start_request(GetQueueStatistics()).future
         return statistics
 
     def __repr__(self) -> str:
@@ -422,7 +430,7 @@ class DataQueue(Generic[T]):
 
     # -- requests ---------------------------------------------------------------------------------
 
-    def _ask(
+    def _start_request(
         self,
         message: QueueRequest[AnswerT],
         items: Sequence[Encoded] = (),
@@ -432,11 +440,11 @@ class DataQueue(Generic[T]):
             raise self._registration_error
         return self._client.ask(message, items, timeout)
 
-    def _ask_sync(
+    def _request_and_wait(
         self, message: QueueRequest[AnswerT], timeout: float | None, async_name: str
     ) -> AnswerT:
         self._refuse_on_peer_loop(async_name)
-        answer, _ = peer_loop.wait_or_cancel(self._ask(message).future, timeout)
+        answer, _ = peer_loop.wait_or_cancel(self._start_request(message).future, timeout)
         return answer
 
     def _refuse_on_peer_loop(self, async_name: str) -> None:
@@ -470,14 +478,16 @@ def _join_queue(queue_class: type[DataQueue[T]], name: str, lease_s: float | Non
     return queue_class(name, lease_s=lease_s)
 
 
-def _check_name(name: object) -> None:
+def _check_queue_name(name: object) -> None:
     if not isinstance(name, str) or not 1 <= len(name) <= _MAX_NAME_LENGTH:
         raise MisuseError(
             f"a queue's name is a text of 1 to {_MAX_NAME_LENGTH} characters, not {name!r:.300}"
         )
 
 
-def _raise_unless_all_taken(timeout: float | None, reply: tuple[PutResult, list[Encoded]]) -> None:
+def _raise_unless_all_items_put(
+    timeout: float | None, reply: tuple[PutResult, list[Encoded]]
+) -> None:
     """Raise `Full` or `Timeout` if not all items of a put went in."""
     result, _ = reply
     if result.why is None:

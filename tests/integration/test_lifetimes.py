@@ -209,8 +209,8 @@ GROUP = "group = WorkerGroup(VirtualCluster([1]), Saver)\n"
 SAVE = "group.run_rank_0_async('save', 'saved')\n"
 # The call goes on only when the program has begun to wait for it, and then raises.
 FAIL_AT_EXIT = """\
-lifetimes.unfinished._NOTICE_S = 0
-lifetimes.unfinished._announce_wait = lambda *_: os.mkdir("go")
+lifetimes.unfinished._WARN_AFTER_S = 0
+lifetimes.unfinished._warn_of_unfinished_calls = lambda *_: os.mkdir("go")
 group.run_rank_0_async("fail_after", "go")
 """
 HANG = "lifetimes.TIMEOUT_S = 0.2; group.run_rank_0_async('hang')\n"

@@ -218,7 +218,7 @@ def test_a_script_that_blocks_its_async_handlers_is_told_where(run):
     import logging
     from runtime.calls import execution
 
-    execution._BLOCKED_S = 0.1
+    execution._BLOCKED_LOOP_WARNING_S = 0.1
     warned = threading.Event()
     logging.getLogger(execution.__name__).addFilter(lambda record: warned.set() or True)
 

@@ -13,7 +13,7 @@ def refuse_to_start(thread):
 
 
 async def test_answers_arrive_in_order_while_no_thread_can_start_and_afterwards(monkeypatch):
-    monkeypatch.setattr(threads, "_IDLE_S", 0.01)
+    monkeypatch.setattr(threads, "_IDLE_THREAD_TIMEOUT_S", 0.01)
     mailbox = Mailbox(asyncio.get_running_loop())
     decoder = AnswerDecoder(mailbox)
     answers = asyncio.Queue()

@@ -48,7 +48,7 @@ async def slow_pair(job: World) -> tuple[Endpoint, Endpoint, Slow]:
 
 def queued_at(callee: Endpoint) -> int:
     """Bytes of calls that have come in and not begun."""
-    lanes = callee._callee._executor._limits.values()
+    lanes = callee._callee._executor._limit_by_method.values()
     return sum(len(call.payload[1][0]) for lane in lanes for call in lane._queue)
 
 

@@ -14,8 +14,8 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.handler_context import get_current_call
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.stream_consumer import CallStream, StreamBuffer
-from runtime.calls.stream_producer import AHEAD_BYTES as ITEM_BYTES
-from runtime.calls.stream_producer import AHEAD_ITEMS as ITEMS
+from runtime.calls.stream_producer import MAX_UNFETCHED_BYTES as ITEM_BYTES
+from runtime.calls.stream_producer import MAX_UNFETCHED_ITEMS as ITEMS
 from runtime.calls.submit import PreparedCall
 from runtime.errors import (
     ArgumentError,

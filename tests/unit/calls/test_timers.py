@@ -27,7 +27,7 @@ async def test_each_is_due_at_its_time_and_what_is_forgotten_never() -> None:
         timers.add(item)
     timers.forget(items[4])
     timers.forget(items[4])
-    assert len(timers._heap) - timers._stale_count == 4
+    assert len(timers._heap) - timers._stale_entry_count == 4
     await asyncio.sleep(5)
     assert [round(when - start, 2) for _, when in due] == [1.0, 2.0, 3.0]
     assert [name for name, _ in due] == [items[n].name for n in (1, 2, 0)]

@@ -50,7 +50,7 @@ def test_tasks_of_plain_code_begin_when_it_has_returned(loop):
 
 
 def test_the_error_of_a_kept_task_is_logged_unless_it_is_asked_for(loop, caplog, monkeypatch):
-    monkeypatch.setattr(user_loop, "_UNASKED_S", 0)
+    monkeypatch.setattr(user_loop, "_UNREAD_ERROR_LOG_DELAY_S", 0)
 
     async def serve(what):
         raise ValueError(what)

@@ -16,7 +16,7 @@ _TENSOR_BYTES_BY_DEVICE = {
     "cpu": (_MIB, 4 * _MIB, 16 * _MIB),
 }
 _TIMED_ROUNDS = 5
-_LONG_ENOUGH_S = 0.05
+_SLOW_ALL_REDUCE_S = 0.05
 """When one all-reduce takes this long, no larger one is tried: a slow network must not time out."""
 _VALUE_PERIOD = 1021
 """The values repeat after a prime number of elements, so that a misplaced chunk shows."""
@@ -35,7 +35,7 @@ def measure_all_reduce() -> dict[str, Any]:
         seconds = _time_all_reduce(tensor)
         measured_bytes = tensor.nbytes
         del tensor
-        if seconds > _LONG_ENOUGH_S:
+        if seconds > _SLOW_ALL_REDUCE_S:
             break
 
     # Jobs all-reduce flags and metrics on the CPU. In a group of GPUs, gloo carries those.
@@ -52,17 +52,17 @@ def _check_all_reduce(tensor: torch.Tensor) -> None:
     """Sum small whole numbers, which is exact in any order, and check every element."""
     ranks = dist.get_world_size()
     pattern = torch.arange(_VALUE_PERIOD, dtype=torch.float32).to(tensor.device)
-    tensor.copy_(pattern + _compute_contribution(dist.get_rank()))
+    tensor.copy_(pattern + _compute_rank_addend(dist.get_rank()))
     dist.all_reduce(tensor)
 
-    expected = pattern * ranks + sum(_compute_contribution(rank) for rank in range(ranks))
+    expected = pattern * ranks + sum(_compute_rank_addend(rank) for rank in range(ranks))
     if not bool((tensor == expected).all()):
         raise RuntimeFault(
             f"an all-reduce of {tensor.nbytes} bytes on {tensor.device} gave a wrong sum"
         )
 
 
-def _compute_contribution(rank: int) -> int:
+def _compute_rank_addend(rank: int) -> int:
     return rank % 16 + 1
 
 

@@ -15,9 +15,9 @@ import psutil
 from runtime.check.records import HostLimits
 from runtime.transport.arena import read_memory_limit
 
-_NVIDIA_VENDOR = "0x10de"
-_DISPLAY_CLASS = "0x03"
-_RELEVANT_PREFIXES = (
+_NVIDIA_PCI_VENDOR_ID = "0x10de"
+_PCI_DISPLAY_CLASS = "0x03"
+_RELEVANT_VARIABLE_PREFIXES = (
     "NCCL_",
     "CUDA_",
     "NVIDIA_VISIBLE_DEVICES",
@@ -29,7 +29,7 @@ _RELEVANT_PREFIXES = (
     "FI_",
     "OMP_NUM_THREADS",
 )
-_SECRET_NAME = re.compile("KEY|TOKEN|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
+_SECRET_VARIABLE_PATTERN = re.compile("KEY|TOKEN|SECRET|PASS|CREDENTIAL|AUTH", re.IGNORECASE)
 
 
 def read_limits() -> HostLimits:
@@ -54,14 +54,16 @@ def select_relevant_variables(env: Mapping[str, str]) -> dict[str, str]:
     """Pick the variables that steer CUDA and the collectives, and hide what may be a secret."""
     relevant = {}
     for name, value in sorted(env.items()):
-        if name.startswith(_RELEVANT_PREFIXES):
-            relevant[name] = "(hidden)" if _SECRET_NAME.search(name) else value
+        if name.startswith(_RELEVANT_VARIABLE_PREFIXES):
+            relevant[name] = "(hidden)" if _SECRET_VARIABLE_PATTERN.search(name) else value
     return relevant
 
 
 def read_driver_version() -> str:
     """Return the version of NVIDIA's kernel module, or "" if none is loaded."""
-    match = re.search(r"\s(\d{3,}(\.\d+)+)\s", _read(Path("/proc/driver/nvidia/version")))
+    match = re.search(
+        r"\s(\d{3,}(\.\d+)+)\s", _read_text_or_empty(Path("/proc/driver/nvidia/version"))
+    )
     return match[1] if match else ""
 
 
@@ -69,8 +71,8 @@ def count_pci_gpus() -> int:
     """Count the NVIDIA GPUs on the PCI bus. They are listed there without a driver, too."""
     count = 0
     for device in Path("/sys/bus/pci/devices").glob("*"):
-        is_nvidia = _read(device / "vendor").startswith(_NVIDIA_VENDOR)
-        if is_nvidia and _read(device / "class").startswith(_DISPLAY_CLASS):
+        is_nvidia = _read_text_or_empty(device / "vendor").startswith(_NVIDIA_PCI_VENDOR_ID)
+        if is_nvidia and _read_text_or_empty(device / "class").startswith(_PCI_DISPLAY_CLASS):
             count += 1
     return count
 
@@ -82,7 +84,7 @@ def _measure_free_bytes(folder: str) -> int:
         return 0
 
 
-def _read(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     try:
         return path.read_text()
     except OSError:

@@ -22,11 +22,11 @@ from runtime.plan.plan import Facts, Host
 from runtime.status import report
 
 _ROLE = "check"
-_KEPT_LINES = 100
-_SHUTDOWN_S = 2.0
+_MAX_KEPT_OUTPUT_LINES = 100
+_SHUTDOWN_TIMEOUT_S = 2.0
 _NCCL_WARNING = "NCCL WARN"
-_GROUP_STEP_TIMEOUTS = 3
-"""The number of step timeouts that a process group has to form. NCCL connects slowly."""
+_GROUP_TIMEOUT_FACTOR = 3
+"""A process group may take this many times the step timeout to form. NCCL connects slowly."""
 
 
 @dataclass(frozen=True)
@@ -63,7 +63,7 @@ def make_job_options(
     env = {
         # Without this, NCCL's errors only say to set it.
         "NCCL_DEBUG": os.environ.get("NCCL_DEBUG", "WARN"),
-        GROUP_LIMIT_VARIABLE: str(_compute_group_limit(step_timeout_s)),
+        GROUP_LIMIT_VARIABLE: str(_compute_process_group_timeout(step_timeout_s)),
     }
     job = JobSpec(_ROLE, {_ROLE: role}, config=pickle.dumps({}), global_env=env)
     return replace(
@@ -71,14 +71,14 @@ def make_job_options(
         job_file=_ROLE,
         job=job,
         traceless=True,
-        shutdown_timeout=_SHUTDOWN_S,
-        drain_timeout=_SHUTDOWN_S,
+        shutdown_timeout=_SHUTDOWN_TIMEOUT_S,
+        drain_timeout=_SHUTDOWN_TIMEOUT_S,
     )
 
 
-def _compute_group_limit(step_timeout_s: float) -> int:
+def _compute_process_group_timeout(step_timeout_s: float) -> int:
     """Return the whole seconds after which a process group gives up forming."""
-    return math.ceil(_GROUP_STEP_TIMEOUTS * step_timeout_s)
+    return math.ceil(_GROUP_TIMEOUT_FACTOR * step_timeout_s)
 
 
 def _describe_failure(outcome: report.Outcome) -> str:
@@ -107,21 +107,21 @@ class CheckJob:
         self._options = replace(options, chosen_hosts=tuple(hosts))
         facts = replace(facts, job_id=f"{facts.job_id}-{os.urandom(3).hex()}")
         self._step_timeout_s = step_timeout_s
-        self._first_result_s = step_timeout_s
+        self._first_result_timeout_s = step_timeout_s
         if task.needs_group:
             # CUDA starts within one step timeout, and then the group's own limit begins. The group
             # must give up before the check does, since only it knows in which step it hangs.
-            self._first_result_s += _compute_group_limit(step_timeout_s)
-        self._run = Launcher(self._options, facts)
-        self._alarm: asyncio.TimerHandle | None = None
+            self._first_result_timeout_s += _compute_process_group_timeout(step_timeout_s)
+        self._launcher = Launcher(self._options, facts)
+        self._timeout_timer: asyncio.TimerHandle | None = None
 
     async def run(self) -> None:
         """Run the job to its end. What goes wrong is recorded, not raised."""
         # Logins and the import of torch come before the first step.
         start_s = self._options.connect_timeout + self._step_timeout_s
-        self._set_alarm(start_s, f"the workers did not start within {start_s:g} s")
+        self._start_timeout(start_s, f"the workers did not start within {start_s:g} s")
         try:
-            outcome = await self._run.run(self._handle_event)
+            outcome = await self._launcher.run(self._handle_event)
         except HostsFailed as error:
             self.record.refused = {failure.host: failure.reason for failure in error.failures}
             self.record.failure = str(error)
@@ -131,13 +131,13 @@ class CheckJob:
             assert outcome is not None  # it is not detached
             self._record_outcome(outcome)
         finally:
-            self._cancel_alarm()
+            self._cancel_timeout()
         self.record.ended = True
 
     async def _handle_event(self, event: LaunchEvent) -> None:
         """Record the results and the output in an event, and allow time for the next result."""
         if event.kind == "started":
-            self._expect_result(self._first_result_s)
+            self._restart_result_timeout(self._first_result_timeout_s)
         elif event.kind == "message":
             self._record_output(event.text)
         for line in event.data.decode(errors="replace").splitlines():
@@ -146,7 +146,7 @@ class CheckJob:
                 self._record_output(line)
             else:
                 self.record.results.append(result)
-                self._expect_result(self._step_timeout_s)
+                self._restart_result_timeout(self._step_timeout_s)
 
     def _record_outcome(self, outcome: report.Outcome) -> None:
         """Record why the job has failed, unless the check itself has stopped it."""
@@ -165,21 +165,23 @@ class CheckJob:
         if _NCCL_WARNING in line and not self.record.nccl_warning:
             self.record.nccl_warning = line[line.index(_NCCL_WARNING) :]
         self.record.output.append(line)
-        del self.record.output[:-_KEPT_LINES]
+        del self.record.output[:-_MAX_KEPT_OUTPUT_LINES]
 
-    def _expect_result(self, seconds: float) -> None:
+    def _restart_result_timeout(self, seconds: float) -> None:
         if not self.record.timed_out:
-            self._set_alarm(seconds, f"no result within {seconds:g} s")
+            self._start_timeout(seconds, f"no result within {seconds:g} s")
 
-    def _set_alarm(self, seconds: float, failure: str) -> None:
-        self._cancel_alarm()
-        self._alarm = asyncio.get_running_loop().call_later(seconds, self._give_up, failure)
+    def _start_timeout(self, seconds: float, failure: str) -> None:
+        self._cancel_timeout()
+        self._timeout_timer = asyncio.get_running_loop().call_later(
+            seconds, self._stop_on_timeout, failure
+        )
 
-    def _cancel_alarm(self) -> None:
-        if self._alarm is not None:
-            self._alarm.cancel()
+    def _cancel_timeout(self) -> None:
+        if self._timeout_timer is not None:
+            self._timeout_timer.cancel()
 
-    def _give_up(self, failure: str) -> None:
+    def _stop_on_timeout(self, failure: str) -> None:
         self.record.timed_out = True
         self.record.failure = failure
-        self._run.stop(failure, force=True)
+        self._launcher.stop(failure, force=True)

@@ -13,9 +13,10 @@ from runtime.plan.devices import parse_mask
 T = TypeVar("T")
 
 _GIB = 1 << 30
-_ENOUGH_SHM = _GIB // 2
-"""Half of the `--shm-size=1g` that NVIDIA gives its containers: some of that may be in use."""
-_ENOUGH_DESCRIPTORS = 4096
+_MIN_FREE_SHM_BYTES = _GIB // 2
+"""The free /dev/shm below which the check warns: half of NVIDIA's `--shm-size=1g` for
+containers."""
+_MIN_FILE_DESCRIPTOR_LIMIT = 4096
 
 _LOGIN_ADVICE = {
     "local": "This machine cannot start an agent. Look at its load and at `ulimit -a`.",
@@ -25,20 +26,20 @@ _LOGIN_ADVICE = {
     ),
     "srun": "`srun --overlap --nodes=1 --nodelist=HOST true` must work in this allocation.",
 }
-_SAME_ENVIRONMENT = (
+_SAME_ENVIRONMENT_ADVICE = (
     "Every host needs the working directory, and the same Python, torch and peer-runtime as this "
     "machine. Install them there, or name another interpreter with --python."
 )
-_CPU_BUILD = "Install a build of torch with CUDA; pytorch.org/get-started has the command."
+_CPU_BUILD_ADVICE = "Install a build of torch with CUDA; pytorch.org/get-started has the command."
 _GPU_DRIVER_ADVICE = (
     "Run `nvidia-smi` there. The CUDA version that it shows must have at least the major number of "
     "torch's: update the driver, or install a torch for an older CUDA. Reboot after an update."
 )
-_NO_ACCESS = (
+_NO_GPU_ACCESS_ADVICE = (
     "Run `nvidia-smi` there. Load the driver, give the container GPUs (`docker run --gpus all`), "
     "or ask Slurm for them (--gpus-per-node). To check without GPUs, add -x CUDA_VISIBLE_DEVICES=."
 )
-_MISSING_GPU = (
+_MISSING_GPU_ADVICE = (
     "Compare `nvidia-smi -L` and CUDA_VISIBLE_DEVICES there, and look for Xid errors in `dmesg`."
 )
 
@@ -62,7 +63,7 @@ def judge_hosts(hosts: Sequence[HostRecord]) -> Iterator[Finding]:
             yield _judge_shm(host.name, limits)
             yield _judge_memory(host.name, limits, software.gpu_memory if software else 0)
             yield _judge_locked_memory(host.name, limits)
-            yield _judge_descriptors(host.name, limits)
+            yield _judge_file_descriptor_limit(host.name, limits)
 
 
 def _judge_login(host: HostRecord) -> Finding:
@@ -78,7 +79,7 @@ def _judge_versions(host: HostRecord) -> Finding:
     """Judge whether a host has Python, torch and this package as a job needs them."""
     finding = partial(Finding, Check.VERSIONS, host.name)
     if host.refusal or host.versions is None:
-        return finding(Status.FAILED, host.refusal, _SAME_ENVIRONMENT)
+        return finding(Status.FAILED, host.refusal, _SAME_ENVIRONMENT_ADVICE)
     if not host.versions.torch:
         return finding(Status.FAILED, "torch is not installed", "Run `pip install torch` there.")
     # The workers know better: with --python, this machine's agent has another interpreter.
@@ -119,10 +120,10 @@ def _judge_gpus(host: HostRecord, software: Software, with_gpus: Sequence[Softwa
     text = _describe_gpus(software.gpus)
     if count < software.launcher_gpus:
         text += f", but the driver has {software.launcher_gpus}"
-        return finding(Status.FAILED, text, _MISSING_GPU)
+        return finding(Status.FAILED, text, _MISSING_GPU_ADVICE)
     if host.slots is not None and count < host.slots:
         text += f", but the host is given {host.slots} slots"
-        advice = f"NCCL needs a GPU for each rank, so give fewer slots. {_MISSING_GPU}"
+        advice = f"NCCL needs a GPU for each rank, so give fewer slots. {_MISSING_GPU_ADVICE}"
         return finding(Status.FAILED, text, advice)
     if count > software.launcher_gpus and host.slots is None:
         text += f", but the launcher counts {software.launcher_gpus}"
@@ -133,7 +134,9 @@ def _judge_gpus(host: HostRecord, software: Software, with_gpus: Sequence[Softwa
     )
     if text != usual[1]:
         text += f"; other hosts have {usual[1]}"
-        return finding(Status.WARNING, text, f"Jobs run on unequal hosts, too. {_MISSING_GPU}")
+        return finding(
+            Status.WARNING, text, f"Jobs run on unequal hosts, too. {_MISSING_GPU_ADVICE}"
+        )
     return finding(Status.OK, text)
 
 
@@ -144,10 +147,12 @@ def _judge_no_gpus(host: str, software: Software, others_have_gpus: bool) -> Fin
         text = (
             f"the host has {software.launcher_gpus}, but torch can use none: {software.cuda_error}"
         )
-        return finding(Status.FAILED, text, _GPU_DRIVER_ADVICE if software.cuda else _CPU_BUILD)
+        return finding(
+            Status.FAILED, text, _GPU_DRIVER_ADVICE if software.cuda else _CPU_BUILD_ADVICE
+        )
     if software.pci_gpus and software.mask is None:
         text = f"the host has {software.pci_gpus}, but no driver gives this job access to them"
-        return finding(Status.FAILED, text, _NO_ACCESS)
+        return finding(Status.FAILED, text, _NO_GPU_ACCESS_ADVICE)
 
     text = "none"
     if software.mask is not None:
@@ -157,7 +162,7 @@ def _judge_no_gpus(host: str, software: Software, others_have_gpus: bool) -> Fin
         advice = "Unset CUDA_VISIBLE_DEVICES, or name GPUs that exist. They are numbered from 0."
         return finding(Status.FAILED, f"{text}, but the host has {software.installed_gpus}", advice)
     if others_have_gpus:
-        return finding(Status.WARNING, f"{text}, but other hosts have some", _MISSING_GPU)
+        return finding(Status.WARNING, f"{text}, but other hosts have some", _MISSING_GPU_ADVICE)
     return finding(Status.OK, f"{text}, so the check uses the CPU and gloo")
 
 
@@ -173,7 +178,7 @@ def _find_most_common(values: Sequence[T]) -> T:
 
 def _judge_shm(host: str, limits: HostLimits) -> Finding:
     finding = partial(Finding, Check.SHM, host, value=limits.shm_free / _GIB, unit="GiB free")
-    if limits.shm_free >= _ENOUGH_SHM:
+    if limits.shm_free >= _MIN_FREE_SHM_BYTES:
         return finding(Status.OK, "")
     advice = (
         "NCCL and the workers of a DataLoader need room there. Give it 1 GiB or more: `docker run "
@@ -214,9 +219,9 @@ def _judge_locked_memory(host: str, limits: HostLimits) -> Finding:
     return finding(Status.WARNING, "limited, and the host has RDMA devices", advice)
 
 
-def _judge_descriptors(host: str, limits: HostLimits) -> Finding:
+def _judge_file_descriptor_limit(host: str, limits: HostLimits) -> Finding:
     finding = partial(Finding, Check.DESCRIPTORS, host, value=limits.descriptors, unit="a process")
-    if limits.descriptors >= _ENOUGH_DESCRIPTORS:
+    if limits.descriptors >= _MIN_FILE_DESCRIPTOR_LIMIT:
         return finding(Status.OK, "")
     advice = (
         "A large job needs one for each connection and each shared buffer. Run `ulimit -n 65536` "

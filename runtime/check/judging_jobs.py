@@ -19,10 +19,10 @@ from runtime.check.records import (
     Survey,
 )
 
-_SLOW_SHARE = 0.5
+_SLOW_BANDWIDTH_RATIO = 0.5
 """A host whose all-reduce has less than this share of the median bandwidth is pointed out."""
 
-_INSPECTION_CHECKS = {
+_CHECK_BY_INSPECTION_STEP = {
     CheckStep.LIMITS: Check.OTHERS,
     CheckStep.CALL: Check.CALL,
     CheckStep.SOFTWARE: Check.CUDA,
@@ -30,8 +30,8 @@ _INSPECTION_CHECKS = {
     CheckStep.TENSOR_CALL: Check.TENSOR_CALL,
     CheckStep.CHECKPOINT: Check.CHECKPOINT,
 }
-_REPORT_IT = "this is a bug of peer-runtime: report it with the output of --json."
-_ADVICE = {
+_REPORT_BUG_ADVICE = "this is a bug of peer-runtime: report it with the output of --json."
+_ADVICE_BY_CHECK = {
     Check.OTHERS: (
         'A job cannot run there. Try `python -c "import torch"` on that host; --json has the '
         "job's last lines."
@@ -42,11 +42,11 @@ _ADVICE = {
         "and in `dmesg` for Xid errors. "
         '"No kernel image" means that this build of torch does not support the GPU.'
     ),
-    Check.CALL: f"Try --transport zmq. If the host's limits are in order, {_REPORT_IT}",
-    Check.TENSOR_CALL: f"If the matmul and the call have passed, {_REPORT_IT}",
+    Check.CALL: f"Try --transport zmq. If the host's limits are in order, {_REPORT_BUG_ADVICE}",
+    Check.TENSOR_CALL: f"If the matmul and the call have passed, {_REPORT_BUG_ADVICE}",
     Check.CHECKPOINT: (
         "The check writes 9 MiB a rank into $XDG_RUNTIME_DIR or /tmp. If there is room and the "
-        f"matmul has passed, {_REPORT_IT}"
+        f"matmul has passed, {_REPORT_BUG_ADVICE}"
     ),
     Check.ALL_REDUCE: (
         "Run again with -x NCCL_DEBUG=INFO --log-dir DIR, and read the logs. If it passes with "
@@ -67,7 +67,7 @@ _GLOO_ADVICE = (
     "Gloo connects by TCP, on any port. Name the network with --iface or -x "
     "GLOO_SOCKET_IFNAME=NAME, and open the firewall between the hosts."
 )
-_STORE_ADVICE = (
+_TCP_STORE_ADVICE = (
     "The ranks meet by TCP at a port of the first host. Name the network with --iface, and open "
     "the firewall between the hosts."
 )
@@ -75,12 +75,14 @@ _UNKNOWN_STEP_ADVICE = (
     "No rank has said where it hangs, so starting CUDA may have used up the time. Try "
     "`nvidia-smi` on the hosts, and run again with --log-dir DIR."
 )
-_SLOW_ADVICE = (
+_SLOW_ALL_REDUCE_ADVICE = (
     "Compare `nvidia-smi topo -m` and `nvidia-smi nvlink --status` with another host's, and look "
     "for other processes on the GPUs."
 )
-_WARNED_ADVICE = "The result was right, but jobs will meet the same. --json has all warnings."
-_MAYBE_SLOW = " If the hosts are only slow, raise --step-timeout."
+_PASSED_WITH_WARNINGS_ADVICE = (
+    "The result was right, but jobs will meet the same. --json has all warnings."
+)
+_RAISE_TIMEOUT_ADVICE = " If the hosts are only slow, raise --step-timeout."
 
 
 def judge_jobs(survey: Survey) -> Iterator[Finding]:
@@ -94,11 +96,13 @@ def judge_jobs(survey: Survey) -> Iterator[Finding]:
         within = _judge_all_reduce(Check.ALL_REDUCE, host.all_reduce, host.name, on_gpus)
         if within.status is Status.OK and host.name in slow_hosts:
             text = f"{within.text}, less than half as fast as other hosts"
-            within = replace(within, status=Status.WARNING, text=text, advice=_SLOW_ADVICE)
+            within = replace(
+                within, status=Status.WARNING, text=text, advice=_SLOW_ALL_REDUCE_ADVICE
+            )
         yield within
 
         if len(survey.hosts) > 1:
-            yield _judge_call_between(survey.calls_between, host.name)
+            yield _judge_call_between_hosts(survey.calls_between, host.name)
             between = survey.all_reduce_between
             yield _judge_all_reduce(Check.ALL_REDUCE_BETWEEN, between, host.name, on_gpus)
 
@@ -112,33 +116,37 @@ def compute_bus_bandwidth(size: int, seconds: float, ranks: int) -> float:
 def _judge_inspection(job: CheckJobRecord, host: str) -> Iterator[Finding]:
     """Judge the steps of the job that inspected one host, up to where it ended."""
     for step in job.steps:
-        check = _INSPECTION_CHECKS[step]
+        check = _CHECK_BY_INSPECTION_STEP[step]
         results = job.list_results(step, host)
         errors = [result for result in results if result.error]
         if errors:
             text = f"rank {errors[0].rank}: {errors[0].error}"
-            yield Finding(check, host, Status.FAILED, text, _ADVICE[check])
+            yield Finding(check, host, Status.FAILED, text, _ADVICE_BY_CHECK[check])
         if len(results) < job.ranks[host]:
             # The job got no further. Later steps are not to blame.
             if not errors:
-                yield _judge_unfinished(check, job, host)
-            yield from _skip_after(step, job, host)
+                yield _judge_unfinished_step(check, job, host)
+            yield from _report_later_steps_skipped(step, job, host)
             return
         is_judged_with_hosts = step in (CheckStep.LIMITS, CheckStep.SOFTWARE)
         if not errors and not is_judged_with_hosts:
-            yield _describe_passed(check, results)
+            yield _make_passed_finding(check, results)
     if job.failure:
         text = f"the job did not end in order: {job.failure}"
-        advice = f"Unless something killed it, {_REPORT_IT}"
+        advice = f"Unless something killed it, {_REPORT_BUG_ADVICE}"
         yield Finding(Check.OTHERS, host, Status.FAILED, text, advice)
 
 
-def _skip_after(last: CheckStep, job: CheckJobRecord, host: str) -> Iterator[Finding]:
+def _report_later_steps_skipped(
+    last: CheckStep, job: CheckJobRecord, host: str
+) -> Iterator[Finding]:
     for step in job.steps[job.steps.index(last) + 1 :]:
-        yield Finding(_INSPECTION_CHECKS[step], host, Status.SKIPPED, "the job ended before it")
+        yield Finding(
+            _CHECK_BY_INSPECTION_STEP[step], host, Status.SKIPPED, "the job ended before it"
+        )
 
 
-def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
+def _make_passed_finding(check: Check, results: Sequence[StepResult]) -> Finding:
     """Make the finding of a step that all workers of a host have passed."""
     finding = partial(Finding, check, results[0].host, Status.OK)
     if check in (Check.CALL, Check.CALL_BETWEEN):
@@ -149,7 +157,9 @@ def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
     for result in results:
         warnings += result.values.get("warnings", [])
     if warnings:
-        return Finding(check, results[0].host, Status.WARNING, warnings[0], _WARNED_ADVICE)
+        return Finding(
+            check, results[0].host, Status.WARNING, warnings[0], _PASSED_WITH_WARNINGS_ADVICE
+        )
 
     devices = sorted({result.values["device"] for result in results})
     where = devices[0] if len(devices) == 1 else f"each of {len(devices)} GPUs"
@@ -161,22 +171,22 @@ def _describe_passed(check: Check, results: Sequence[StepResult]) -> Finding:
     return finding(texts[check])
 
 
-def _judge_call_between(job: CheckJobRecord | None, host: str) -> Finding:
+def _judge_call_between_hosts(job: CheckJobRecord | None, host: str) -> Finding:
     """Judge one host's part in the ring of calls between hosts."""
     finding = partial(Finding, Check.CALL_BETWEEN, host)
     if job is not None and host in job.refused:
-        return finding(Status.FAILED, job.refused[host], _ADVICE[Check.CALL_BETWEEN])
+        return finding(Status.FAILED, job.refused[host], _ADVICE_BY_CHECK[Check.CALL_BETWEEN])
     if job is None or job.refused.keys() & job.ranks.keys():
         return finding(Status.SKIPPED, "no other host to call")
 
     results = job.list_results(CheckStep.CALL, host)
     if results and results[0].error:
-        return finding(Status.FAILED, results[0].error, _ADVICE[Check.CALL_BETWEEN])
+        return finding(Status.FAILED, results[0].error, _ADVICE_BY_CHECK[Check.CALL_BETWEEN])
     # If only some hosts lack a result, the job's failure is theirs.
     failed_at_the_end = job.failure and len(job.results) == len(job.ranks)
     if not results or failed_at_the_end:
-        return _judge_unfinished(Check.CALL_BETWEEN, job, host)
-    return _describe_passed(Check.CALL_BETWEEN, results)
+        return _judge_unfinished_step(Check.CALL_BETWEEN, job, host)
+    return _make_passed_finding(Check.CALL_BETWEEN, results)
 
 
 def _judge_all_reduce(
@@ -194,7 +204,7 @@ def _judge_all_reduce(
     values = job.find_values(CheckStep.ALL_REDUCE, host)
     if values is None or job.failure:
         advice = _choose_all_reduce_advice(check, job, on_gpus)
-        return _judge_unfinished(check, job, host, advice)
+        return _judge_unfinished_step(check, job, host, advice)
 
     ranks = sum(job.ranks.values())
     backend = "gloo" if values["device"] == "cpu" else "NCCL"
@@ -206,25 +216,27 @@ def _judge_all_reduce(
 
 
 def _choose_all_reduce_advice(check: Check, job: CheckJobRecord, on_gpus: bool) -> str:
-    """Advise on the part that has failed. The ranks meet, and gloo connects, before NCCL does."""
+    """Return the advice for a failed all-reduce, by the stage that failed: store, gloo or NCCL."""
     if job.group_stage == "store":
-        return _STORE_ADVICE
+        return _TCP_STORE_ADVICE
     if job.group_stage == "gloo" or not on_gpus:
         return _GLOO_ADVICE
     if job.timed_out and not job.results:
         return _UNKNOWN_STEP_ADVICE
-    return _ADVICE[check]
+    return _ADVICE_BY_CHECK[check]
 
 
-def _judge_unfinished(check: Check, job: CheckJobRecord, host: str, advice: str = "") -> Finding:
+def _judge_unfinished_step(
+    check: Check, job: CheckJobRecord, host: str, advice: str = ""
+) -> Finding:
     """Judge a step that the job did not bring to its end."""
     if not job.ended and not job.failure:
         return Finding(check, host, Status.SKIPPED, "interrupted")
 
     text = job.failure or "the workers ended without a result"
-    advice = advice or _ADVICE[check]
+    advice = advice or _ADVICE_BY_CHECK[check]
     if job.timed_out or job.group_timed_out:
-        advice += _MAYBE_SLOW
+        advice += _RAISE_TIMEOUT_ADVICE
     if job.timed_out and CheckStep.GROUP in job.steps:
         text += f": {_describe_hang(job)}"
     if job.nccl_warning:
@@ -258,5 +270,7 @@ def _find_slow_hosts(hosts: Sequence[HostRecord]) -> set[str]:
     slow = set()
     for alike in bandwidths.values():
         usual = statistics.median_high(alike.values())
-        slow |= {name for name, bandwidth in alike.items() if bandwidth < _SLOW_SHARE * usual}
+        slow |= {
+            name for name, bandwidth in alike.items() if bandwidth < _SLOW_BANDWIDTH_RATIO * usual
+        }
     return slow

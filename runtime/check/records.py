@@ -74,11 +74,11 @@ class Software:
     gpus: list[str]
     """The name and size of each GPU that torch can use."""
     gpu_memory: int
-    """The bytes of all those together."""
+    """The total memory, in bytes, of the GPUs that torch can use."""
     launcher_gpus: int
     """How many GPUs the launcher counts, from the driver's device files."""
     installed_gpus: int
-    """How many it would count without a mask."""
+    """How many GPUs the launcher would count without `CUDA_VISIBLE_DEVICES`."""
     pci_gpus: int
     """How many NVIDIA GPUs are plugged in, whether or not a driver serves them."""
     mask: str | None
@@ -88,7 +88,7 @@ class Software:
 
 @dataclass
 class CheckJobRecord:
-    """One job of the check."""
+    """The results, the failure and the output of one job that `peer-runtime check` has run."""
 
     steps: tuple[CheckStep, ...]
     ranks: dict[str, int]
@@ -171,7 +171,7 @@ class HostRecord:
 
 @dataclass
 class Survey:
-    """The observations of a check so far."""
+    """All that `peer-runtime check` has observed so far, on each host and between hosts."""
 
     hosts: list[HostRecord]
     calls_between: CheckJobRecord | None = None

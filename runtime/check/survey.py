@@ -19,9 +19,9 @@ from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_dial_settings
 from runtime.plan.plan import Facts, Host
 
-_FEWEST_RANKS = 2
+_MIN_RANKS_PER_HOST = 2
 """A call needs two workers, and so does an all-reduce over gloo."""
-_JOBS_AT_ONCE = 2
+_CONCURRENT_JOBS_PER_HOST = 2
 
 
 class Surveyor:
@@ -47,14 +47,14 @@ class Surveyor:
         # A host file may keep hosts for roles of the user's job. Here, all are tested alike.
         hosts = [replace(host, role=None) for host in choose_hosts(with_job, facts)]
         self._hosts = {host.name: host for host in hosts}
-        self._dialling = build_dial_settings(
+        self._dial_settings = build_dial_settings(
             with_job, hosts, facts, read_config(options.config_file)
         )
         self._gpu_count_by_host: dict[str, int] = {}
 
         self.survey = Survey([])
         for host in hosts:
-            way = "local" if host.local else self._dialling.carrier
+            way = "local" if host.local else self._dial_settings.carrier
             self.survey.hosts.append(HostRecord(host.name, way, host.slots))
 
     async def run(self) -> None:
@@ -66,20 +66,20 @@ class Surveyor:
             return
 
         self._log_progress("testing GPUs, calls, checkpoints and an all-reduce on each host")
-        raise_fd_limit(_JOBS_AT_ONCE * len(usable))
+        raise_fd_limit(_CONCURRENT_JOBS_PER_HOST * len(usable))
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._call_between(usable))
+            group.create_task(self._test_calls_between_hosts(usable))
             for host in usable:
-                group.create_task(self._test_alone(host))
+                group.create_task(self._test_single_host(host))
 
-        fit = self._select_for_all_reduce()
+        fit = self._select_hosts_for_all_reduce()
         if len(fit) > 1:
             self._log_progress(f"testing an all-reduce between {len(fit)} hosts")
-            await self._all_reduce_between(fit)
+            await self._test_all_reduce_between_hosts(fit)
 
     async def _ask_for_versions(self) -> None:
         """Log in to each host, and record its versions or why it cannot be used."""
-        hellos, failures = await survey_hosts(list(self._hosts.values()), self._dialling)
+        hellos, failures = await survey_hosts(list(self._hosts.values()), self._dial_settings)
         failures_by_host = {failure.host: failure for failure in failures}
         for host in self.survey.hosts:
             host.reached = True
@@ -91,9 +91,9 @@ class Surveyor:
                 host.versions = Versions(hello.python, hello.torch or "", hello.runtime)
                 self._gpu_count_by_host[host.name] = hello.gpu_count
 
-    async def _test_alone(self, host: HostRecord) -> None:
+    async def _test_single_host(self, host: HostRecord) -> None:
         """Inspect one host, and then run an all-reduce within it."""
-        ranks = max(_FEWEST_RANKS, _limit_to_slots(host, self._gpu_count_by_host[host.name]))
+        ranks = max(_MIN_RANKS_PER_HOST, _limit_to_slots(host, self._gpu_count_by_host[host.name]))
         inspection = self._make_job(jobs.INSPECT, {host.name: ranks})
         host.inspection = inspection.record
         await inspection.run()
@@ -101,13 +101,13 @@ class Surveyor:
             return  # torch cannot be imported, or CUDA hangs: another job would only wait again
 
         all_reduce = self._make_job(
-            jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or _FEWEST_RANKS}
+            jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or _MIN_RANKS_PER_HOST}
         )
         host.all_reduce = all_reduce.record
         await all_reduce.run()
 
-    async def _call_between(self, hosts: Sequence[HostRecord]) -> None:
-        """Call between as many hosts as can reach each other."""
+    async def _test_calls_between_hosts(self, hosts: Sequence[HostRecord]) -> None:
+        """Test remote calls between the hosts, and retry without those that cannot be reached."""
         names = [host.name for host in hosts]
         refused: dict[str, str] = {}
         while len(names) > 1:
@@ -121,7 +121,7 @@ class Surveyor:
                 return
             names = [name for name in names if name not in cut_off]
 
-    def _select_for_all_reduce(self) -> list[HostRecord]:
+    def _select_hosts_for_all_reduce(self) -> list[HostRecord]:
         """Return the hosts that have passed so far and can form one process group."""
         calls = self.survey.calls_between
         cut_off = calls.refused if calls else {}
@@ -133,7 +133,7 @@ class Surveyor:
         with_gpus = [host for host in fit if _count_gpu_ranks(host)]
         return with_gpus or fit
 
-    async def _all_reduce_between(self, hosts: Sequence[HostRecord]) -> None:
+    async def _test_all_reduce_between_hosts(self, hosts: Sequence[HostRecord]) -> None:
         job = self._make_job(
             jobs.ALL_REDUCE, {host.name: _count_gpu_ranks(host) or 1 for host in hosts}
         )
@@ -156,7 +156,11 @@ def _limit_to_slots(host: HostRecord, gpus: int) -> int:
 
 
 def _choose_hosts_to_drop(names: Sequence[str], refused: dict[str, str]) -> dict[str, str]:
-    """Choose the hosts to go on without. The launcher names those that cannot reach the first."""
+    """Return the hosts to leave out of the next attempt, each with its reason.
+
+    The launcher refuses those that cannot reach the first host. If several others all fail, the
+    first is to blame.
+    """
     first, *others = names
     if len(others) > 1 and refused.keys() == set(others):
         return {first: f"no other host can reach it ({others[0]}: {refused[others[0]]})"}

@@ -11,13 +11,13 @@ from typing import NamedTuple
 
 from runtime.check.records import Check, Finding, Status
 
-_MAX_ROWS = 4
+_MAX_ROWS_PER_STATUS = 4
 """The most rows for one check and status. Further hosts share one last row."""
-_HOSTS_WIDTH = 20
+_HOSTS_COLUMN_WIDTH = 20
 _MAX_HOST_LINES = 4
-_NARROWEST_DETAILS = 30
+_MIN_DETAILS_WIDTH = 30
 _LONGEST_TEXT = 400
-_GAP = "  "
+_COLUMN_GAP = "  "
 
 
 class _Row(NamedTuple):
@@ -37,7 +37,7 @@ def render(findings: Sequence[Finding], width: int) -> str:
         for status in Status:
             alike = [item for item in findings if item.check is check and item.status is status]
             rows += _make_rows(alike, len(all_hosts))
-    lines = _lay_out(rows, width) + _format_advice(findings, width)
+    lines = _lay_out_table(rows, width) + _format_advice(findings, width)
     return "\n".join(lines) + "\n"
 
 
@@ -56,7 +56,7 @@ def compress_hosts(names: Sequence[str]) -> str:
     """Write host names as `--hosts` takes them: gpu01, gpu02 and gpu03 become gpu[01-03]."""
     runs: list[list[str]] = []
     for name in names:
-        if runs and name == _increment_name(runs[-1][-1]):
+        if runs and name == _increment_host_name(runs[-1][-1]):
             runs[-1].append(name)
         else:
             runs.append([name])
@@ -79,7 +79,7 @@ def _split_at_number(name: str) -> tuple[str, str, str]:
     return match[1], match[2], match[3]
 
 
-def _increment_name(name: str) -> str | None:
+def _increment_host_name(name: str) -> str | None:
     prefix, number, suffix = _split_at_number(name)
     if not number:
         return None
@@ -94,9 +94,9 @@ def _make_rows(findings: Sequence[Finding], host_count: int) -> list[_Row]:
     groups = sorted(by_text.values(), key=len, reverse=True)
 
     rows = []
-    for group in groups[:_MAX_ROWS]:
+    for group in groups[:_MAX_ROWS_PER_STATUS]:
         rows.append(_make_row(group, _describe_findings(group), host_count))
-    rest = list(chain.from_iterable(groups[_MAX_ROWS:]))
+    rest = list(chain.from_iterable(groups[_MAX_ROWS_PER_STATUS:]))
     if rest:
         rows.append(_make_row(rest, f"{len(rest)} more; --json has the details", host_count))
     return rows
@@ -131,7 +131,7 @@ def _format_number(value: float) -> str:
     return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
 
 
-def _lay_out(rows: Sequence[_Row], width: int) -> list[str]:
+def _lay_out_table(rows: Sequence[_Row], width: int) -> list[str]:
     """Align the columns, and wrap hosts and details within theirs."""
     host_cells = [_wrap_hosts(row.hosts) for row in rows]
     widths = [
@@ -139,22 +139,22 @@ def _lay_out(rows: Sequence[_Row], width: int) -> list[str]:
         max(len(row.status) for row in rows),
         max(map(len, chain.from_iterable(host_cells))),
     ]
-    details_width = max(_NARROWEST_DETAILS, width - sum(widths) - len(widths) * len(_GAP))
+    details_width = max(_MIN_DETAILS_WIDTH, width - sum(widths) - len(widths) * len(_COLUMN_GAP))
 
     lines = []
     previous_check = ""
     for row, hosts in zip(rows, host_cells, strict=True):
         check = "" if row.check == previous_check else row.check
         previous_check = row.check
-        details = _wrap(row.details, details_width)
+        details = _wrap_text(row.details, details_width)
         for *cells, last in zip_longest([check], [row.status], hosts, details, fillvalue=""):
             padded = [cell.ljust(size) for cell, size in zip(cells, widths, strict=True)]
-            lines.append(_GAP.join([*padded, last]).rstrip())
+            lines.append(_COLUMN_GAP.join([*padded, last]).rstrip())
     return lines
 
 
 def _wrap_hosts(hosts: str) -> list[str]:
-    lines = _wrap(hosts, _HOSTS_WIDTH)
+    lines = _wrap_text(hosts, _HOSTS_COLUMN_WIDTH)
     if len(lines) > _MAX_HOST_LINES:
         return [*lines[: _MAX_HOST_LINES - 1], "and more"]
     return lines
@@ -170,13 +170,13 @@ def _format_advice(findings: Sequence[Finding], width: int) -> list[str]:
 
     lines = ["", "What to do"]
     for paragraph in paragraphs:
-        first, *others = _wrap(paragraph, width - 2)
+        first, *others = _wrap_text(paragraph, width - 2)
         lines.append(f"- {first}")
         lines += [f"  {line}" for line in others]
     return lines
 
 
-def _wrap(text: str, width: int) -> list[str]:
+def _wrap_text(text: str, width: int) -> list[str]:
     """Wrap at spaces only, so that names, paths and flags can be copied."""
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
 

@@ -23,9 +23,9 @@ from runtime.plan.hostinfo import count_gpus
 from runtime.worker import rank_setup
 from runtime.worker.identity import current_worker
 
-_MATRIX_SIDE = 1024
+_MATRIX_DIMENSION = 1024
 _QUEUED_MATMULS = 512
-"""These should keep a fast GPU busy for tens of milliseconds, longer than a handover takes."""
+"""Enough matmuls to keep a fast GPU busy for tens of milliseconds, longer than starting a call."""
 
 Tensors = dict[str, torch.Tensor]
 
@@ -78,31 +78,36 @@ def send_tensors(call_echo: Callable[[Any], Any]) -> dict[str, Any]:
     `call_echo` starts the call and returns its future.
     """
     device = _use_own_device()
-    expected = _draw_tensors(seed=0)
-    returned = call_echo(_copy_to(expected, device)).result()
-    _check_bits(returned, expected, torch.device("cpu"), "after a call")
+    expected = _make_random_tensors(seed=0)
+    returned = call_echo(_copy_to_device(expected, device)).result()
+    _check_bitwise_equal(returned, expected, torch.device("cpu"), "after a call")
 
     if device.type == "cuda":
         # The first round allocates pinned memory, which may wait for the GPU and so hide a race.
         for seed in (1, 2):
-            expected = _draw_tensors(seed)
-            returned = asyncio.run(_send_from_busy_gpu(_copy_to(expected, device), call_echo))
-            _check_bits(returned, expected, torch.device("cpu"), "after a call from async code")
+            expected = _make_random_tensors(seed)
+            returned = asyncio.run(
+                _send_from_busy_gpu(_copy_to_device(expected, device), call_echo)
+            )
+            _check_bitwise_equal(
+                returned, expected, torch.device("cpu"), "after a call from async code"
+            )
     return {"device": str(device)}
 
 
 async def _send_from_busy_gpu(values: Tensors, call_echo: Callable[[Any], Any]) -> Any:
-    """Send tensors that hold `values` only at the handover's place in a busy stream.
+    """Send tensors while the GPU is busy, to test that the runtime copies them at the right moment.
 
-    On an event loop, the runtime only queues its copy (`wire.gpu_copies`). If that copy comes too
-    early, too late or on another stream, or is not waited for, other bits arrive.
+    They hold `values` only at the point of the stream where the call is made. On an event loop, the
+    runtime only queues its copy (`wire.gpu_copies`). If that copy comes too early, too late or on
+    another stream, or is not waited for, other bits arrive.
     """
     tensors = {name: torch.zeros_like(value) for name, value in values.items()}
     torch.cuda.synchronize()  # the new stream does not wait for the default one
 
     stream = torch.cuda.Stream()  # type: ignore[no-untyped-call]
     with torch.cuda.stream(stream):
-        _keep_busy(stream)
+        _keep_gpu_busy(stream)
         for name, tensor in tensors.items():
             tensor.copy_(values[name])
         answer = call_echo(tensors)
@@ -114,9 +119,9 @@ async def _send_from_busy_gpu(values: Tensors, call_echo: Callable[[Any], Any]) 
         stream.synchronize()  # the tensors must not be freed while the stream writes to them
 
 
-def _keep_busy(stream: torch.cuda.Stream) -> None:
+def _keep_gpu_busy(stream: torch.cuda.Stream) -> None:
     """Queue matmuls on `stream`, which is the current one."""
-    matrix = torch.ones(_MATRIX_SIDE, _MATRIX_SIDE, device=stream.device)
+    matrix = torch.ones(_MATRIX_DIMENSION, _MATRIX_DIMENSION, device=stream.device)
     for _ in range(_QUEUED_MATMULS):
         torch.mm(matrix, matrix)
         if stream.query():
@@ -138,9 +143,9 @@ def _save_twice_and_compare(device: torch.device) -> None:
     checkpoints = CheckpointManager(_locate_checkpoint_folder(), "local", keep_last_n=None)
     steps = (1, 2)
 
-    holder = _TensorHolder(_copy_to(_draw_tensors(seed=0), device))
+    holder = _TensorHolder(_copy_to_device(_make_random_tensors(seed=0), device))
     for step in steps:
-        for name, tensor in _copy_to(_draw_tensors(seed=step), device).items():
+        for name, tensor in _copy_to_device(_make_random_tensors(seed=step), device).items():
             holder.tensors[name].copy_(tensor)
         checkpoints.save({"holder": holder}, step)
 
@@ -151,7 +156,9 @@ def _save_twice_and_compare(device: torch.device) -> None:
 
     for step in steps:
         checkpoints.restore({"holder": holder}, step)
-        _check_bits(holder.tensors, _draw_tensors(seed=step), device, f"after save {step}")
+        _check_bitwise_equal(
+            holder.tensors, _make_random_tensors(seed=step), device, f"after save {step}"
+        )
 
 
 class _WarningCollector(logging.Handler):
@@ -191,22 +198,22 @@ def _locate_checkpoint_folder() -> str:
     return os.path.join(job_folder, "checkpoints")
 
 
-def _draw_tensors(seed: int) -> Tensors:
+def _make_random_tensors(seed: int) -> Tensors:
     """Draw tensors on the CPU that differ from seed to seed and from rank to rank."""
     me = current_worker().actor_info
     generator = torch.Generator().manual_seed(seed * me.world_size + me.rank)
     return {
-        "float32": torch.randn(_MATRIX_SIDE, _MATRIX_SIDE, generator=generator),
-        "bfloat16": torch.randn(_MATRIX_SIDE, generator=generator).bfloat16(),
-        "transposed": torch.randn(_MATRIX_SIDE, 8, generator=generator).t(),
+        "float32": torch.randn(_MATRIX_DIMENSION, _MATRIX_DIMENSION, generator=generator),
+        "bfloat16": torch.randn(_MATRIX_DIMENSION, generator=generator).bfloat16(),
+        "transposed": torch.randn(_MATRIX_DIMENSION, 8, generator=generator).t(),
     }
 
 
-def _copy_to(tensors: Tensors, device: torch.device) -> Tensors:
+def _copy_to_device(tensors: Tensors, device: torch.device) -> Tensors:
     return {name: tensor.to(device, copy=True) for name, tensor in tensors.items()}
 
 
-def _check_bits(
+def _check_bitwise_equal(
     actual: Mapping[str, torch.Tensor], expected: Tensors, device: torch.device, when: str
 ) -> None:
     """Raise `RuntimeFault` unless all tensors are on `device` and have the expected bits."""

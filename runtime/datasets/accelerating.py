@@ -21,10 +21,13 @@ _ACCELERATE_LOADER_MODULE = "accelerate.data_loader"
 
 
 def wrap_accelerate() -> None:
-    """Wrap accelerate's functions now, or when the program imports them. It is never imported
-    for this, since that takes seconds."""
+    """Wrap accelerate's loader functions so that they do not shard our datasets a second time.
+
+    This happens now, or when the program imports accelerate. It is never imported for this, since
+    that takes seconds.
+    """
     if _ACCELERATE_LOADER_MODULE in sys.modules:
-        _wrap_functions(sys.modules[_ACCELERATE_LOADER_MODULE])
+        _wrap_accelerate_functions(sys.modules[_ACCELERATE_LOADER_MODULE])
     else:
         sys.meta_path.insert(0, _WrappingFinder())
 
@@ -44,20 +47,20 @@ class _WrappingFinder:
 
         def run_and_wrap(module: ModuleType) -> None:
             run(module)
-            _wrap_functions(module)
+            _wrap_accelerate_functions(module)
 
         # Each file has a loader of its own, so no other import is affected.
         spec.loader.exec_module = run_and_wrap  # type: ignore[method-assign]
         return spec
 
 
-def _wrap_functions(module: ModuleType) -> None:
-    _wrap_everywhere(module.prepare_data_loader, prepared.prepare_data_loader)
-    _wrap_everywhere(module.skip_first_batches, prepared.skip_first_batches)
-    _wrap_everywhere(sys.modules["accelerate.utils"].gather, gathering.gather)
+def _wrap_accelerate_functions(module: ModuleType) -> None:
+    _wrap_in_all_modules(module.prepare_data_loader, prepared.prepare_data_loader)
+    _wrap_in_all_modules(module.skip_first_batches, prepared.skip_first_batches)
+    _wrap_in_all_modules(sys.modules["accelerate.utils"].gather, gathering.gather)
 
 
-def _wrap_everywhere(original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+def _wrap_in_all_modules(original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
     """Wrap a function in accelerate, and in each module that has imported it by name."""
     name = original.__name__
     wrapper = update_wrapper(partial(replacement, original), original)

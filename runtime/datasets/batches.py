@@ -23,7 +23,10 @@ Collate = Callable[[list[Any]], Any]
 
 
 class BatchDataset(Dataset[Any]):
-    """Maps a task to its batch. It has no position, so any process can do any task."""
+    """A map-style dataset whose keys are `ReadTask`s and whose values are their collated batches.
+
+    It keeps no read position, so any process can make any batch.
+    """
 
     def __init__(
         self, source: SampleSource, stages: Sequence[Stage], collate: Collate, seed: int
@@ -36,7 +39,7 @@ class BatchDataset(Dataset[Any]):
 
     def __getitem__(self, task: ReadTask) -> tuple[ReadTask, Any]:
         if get_worker_info() is not None:
-            self._seed_generators(task)
+            self._seed_random_generators(task)
 
         items = self._source.read(task.epoch, range(task.start, task.end))
         is_batched = False
@@ -53,11 +56,11 @@ class BatchDataset(Dataset[Any]):
             return task, []
         # Only the very first batch is looked at, or each worker of each rank would warn.
         if self._collate is collate_as_torch and (task.epoch, task.start) == (0, 0):
-            _warn_of_transposing(items[0])
+            _warn_of_transposed_lists(items[0])
         return task, self._collate(items[0] if is_batched else items)
 
-    def _seed_generators(self, task: ReadTask) -> None:
-        """Make what is drawn by chance depend on the step, so that a resume draws it again."""
+    def _seed_random_generators(self, task: ReadTask) -> None:
+        """Seed torch, numpy and `random` from the task, so that a resume repeats their numbers."""
         seed = stable_hash(f"{self._seed} {task.epoch} {task.start}") % 2**32
         torch.default_generator.manual_seed(seed)
         random.seed(seed)
@@ -80,7 +83,7 @@ def keep_unchanged(value: Any) -> Any:
     return value
 
 
-def _warn_of_transposing(sample: Any) -> None:
+def _warn_of_transposed_lists(sample: Any) -> None:
     """Warn if a sample has lists of integers, which torch's default would transpose."""
     values = sample.values() if isinstance(sample, Mapping) else [sample]
     lists = [value for value in values if isinstance(value, list) and len(value) > 1]

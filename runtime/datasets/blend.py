@@ -16,7 +16,7 @@ from typing import Any
 
 from runtime.base import ranks
 from runtime.base.checks import check_int
-from runtime.datasets.blend_order import TOTAL_PARTS, BlendOrder
+from runtime.datasets.blend_order import WEIGHT_RESOLUTION, BlendOrder
 from runtime.datasets.dataset import ShardedDataset
 from runtime.datasets.opening import choose_seed, open_source
 from runtime.datasets.registry import announce
@@ -52,7 +52,7 @@ def blend(
         if checked_weights[number] > 0:
             # With one seed for all, datasets of equal length would have the same order.
             own_seed = None if seed is None else seed + number
-            sources.append(_open_member(dataset, own_seed))
+            sources.append(_open_blended_source(dataset, own_seed))
     blended = Blend(sources, [weight for weight in checked_weights if weight > 0], epoch_size)
     if ranks.get_rank() == 0:
         announce(blended.summarize())
@@ -80,7 +80,7 @@ class Blend(SampleSource):
         contents = [own_facts.pop("content", None) for own_facts in facts]
         return {
             "samples": self._length,
-            "weights": [parts / TOTAL_PARTS for parts in self._order.parts],
+            "weights": [parts / WEIGHT_RESOLUTION for parts in self._order.parts],
             # These are texts, since torch's checkpoints refuse a state with other nested keys
             # before `find_differences` can say why.
             "sources": json.dumps(facts),
@@ -192,7 +192,7 @@ def _check_weights(weights: Any, count: int) -> list[float]:
     return [float(value) for value in values]
 
 
-def _open_member(dataset: Any, seed: int | None) -> SampleSource:
+def _open_blended_source(dataset: Any, seed: int | None) -> SampleSource:
     """Return the source of one dataset of a blend. With a `seed` it must come out shuffled."""
     if isinstance(dataset, ShardedDataset):
         source = _unwrap_dataset(dataset)

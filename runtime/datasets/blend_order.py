@@ -18,18 +18,22 @@ from collections.abc import Sequence
 from fractions import Fraction
 from typing import NamedTuple
 
-TOTAL_PARTS = 10**12
-"""The number of parts in which shares are counted, so that 70 : 30 and 0.7 : 0.3 are the same."""
+WEIGHT_RESOLUTION = 10**12
+"""The total to which weights are scaled as integers, so that 70 : 30 and 0.7 : 0.3 are the same."""
 
 
 class _BlendNode(NamedTuple):
-    """A source, or a fork with two `sides`. Nodes are ordered by weight, then by number."""
+    """A node of the binary tree that assigns positions to sources: a leaf, or a fork with two
+    `sides`.
+
+    Each leaf is one source. Nodes are ordered by weight, then by number.
+    """
 
     parts: int
     number: int
     sides: tuple[_BlendNode, _BlendNode] | None = None
 
-    def count_left(self, dealt: int) -> int:
+    def count_left_positions(self, dealt: int) -> int:
         """Count how many of the first `dealt` positions of this fork go to its left side."""
         assert self.sides is not None
         left_parts = self.sides[0].parts
@@ -37,11 +41,16 @@ class _BlendNode(NamedTuple):
 
 
 class BlendOrder:
-    """Deals positions to sources by `weights`, which are above 0. Sources count from 0."""
+    """The order in which a blend takes samples from its sources, in proportion to `weights`.
+
+    The weights are above 0. Sources are numbered from 0.
+    """
 
     def __init__(self, weights: Sequence[float]) -> None:
         total = sum(map(Fraction, weights))
-        self.parts = [max(1, round(Fraction(weight) / total * TOTAL_PARTS)) for weight in weights]
+        self.parts = [
+            max(1, round(Fraction(weight) / total * WEIGHT_RESOLUTION)) for weight in weights
+        ]
         nodes = sorted(_BlendNode(parts, source) for source, parts in enumerate(self.parts))
         for number in range(len(weights), 2 * len(weights) - 1):
             lighter = heapq.heappop(nodes)
@@ -55,8 +64,8 @@ class BlendOrder:
         node = self._root
         while node.sides is not None:
             left, right = node.sides
-            went_left = node.count_left(position)
-            if node.count_left(position + 1) > went_left:
+            went_left = node.count_left_positions(position)
+            if node.count_left_positions(position + 1) > went_left:
                 node = left
                 position = went_left
             else:
@@ -73,7 +82,7 @@ class BlendOrder:
             if node.sides is None:
                 counts[node.number] = dealt
             else:
-                went_left = node.count_left(dealt)
+                went_left = node.count_left_positions(dealt)
                 pending.append((node.sides[0], went_left))
                 pending.append((node.sides[1], dealt - went_left))
         return counts
@@ -92,9 +101,9 @@ class BlendOrder:
         return low
 
     def find_first_exhausted(self, sizes: Sequence[int]) -> int:
-        """Find the greatest length within which no source gives more samples than it has."""
+        """Return the longest epoch length at which no source has to repeat a sample."""
         return min(self.find_position(source, size) for source, size in enumerate(sizes))
 
     def find_all_exhausted(self, sizes: Sequence[int]) -> int:
-        """Find the least length within which every source gives all of its samples."""
+        """Return the shortest epoch length at which every source has given all of its samples."""
         return 1 + max(self.find_position(source, size - 1) for source, size in enumerate(sizes))

@@ -14,11 +14,11 @@ from runtime.errors import MisuseError
 
 _SHARDING_CLASS_NAME = "IterableDatasetShard"
 _DISPATCHING_CLASS_NAME = "DataLoaderDispatcher"
-_READING_AHEAD = "DataLoaderShard"
+_READ_AHEAD_CLASS_NAME = "DataLoaderShard"
 
 
 def refuse_second_sharding(cursor: Cursor) -> None:
-    """Refuse a caller that would keep only a part of what is this rank's part already."""
+    """Raise `MisuseError` if accelerate would lose samples by sharding this rank's share."""
     if "accelerate" not in sys.modules:
         return
     classes = _list_calling_classes()
@@ -42,7 +42,7 @@ def is_called_by_accelerate() -> bool:
     """Return whether the caller runs for a loader of accelerate, which reads one batch ahead."""
     if "accelerate" not in sys.modules:
         return False
-    return bool(_list_calling_classes() & {_DISPATCHING_CLASS_NAME, _READING_AHEAD})
+    return bool(_list_calling_classes() & {_DISPATCHING_CLASS_NAME, _READ_AHEAD_CLASS_NAME})
 
 
 def list_callers() -> list[str]:

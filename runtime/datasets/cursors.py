@@ -21,9 +21,9 @@ _STATE_FORMAT = 1
 
 
 class ReadTask(NamedTuple):
-    """The positions from `start` to `end`, for one rank.
+    """A range of an epoch's positions, from `start` up to `end`, that one rank is to read.
 
-    They lie between `first` and `last`, which enclose a step's global batch or a leased shard.
+    It lies between `first` and `last`, which enclose a step's global batch or a leased shard.
     """
 
     epoch: int
@@ -43,7 +43,7 @@ class ReaderGroup(NamedTuple):
 
 
 class Cursor:
-    """The place of one rank in a source. Ordered and dynamic mode each have a subclass."""
+    """Tracks how far one rank has read a dataset. Ordered and dynamic mode each have a subclass."""
 
     mode = ""
 
@@ -63,7 +63,10 @@ class Cursor:
         """The task that the loop is in, and the position before which all is consumed."""
 
     def deal_tasks(self, size: int | None) -> Iterator[ReadTask]:
-        """Yield the rest of the epoch in batches of `size`, as far as it can be had now."""
+        """Yield the ranges that this rank reads in the rest of the epoch, for batches of `size`.
+
+        In dynamic mode they end as soon as no shard is free to lease.
+        """
         raise NotImplementedError
 
     def is_spent(self) -> bool:
@@ -71,7 +74,9 @@ class Cursor:
         return False
 
     def finish(self) -> bool:
-        """Go to the next epoch, as all tasks are consumed. Return False if there are new ones."""
+        """Go to the next epoch after the last task. Return False instead if more work has turned
+        up.
+        """
         self.go_to_next_epoch()
         return True
 
@@ -86,10 +91,12 @@ class Cursor:
         self.jump_count += 1
 
     def acknowledge(self, *, partly: bool = False) -> None:
-        """Tell the master of the shards up to the mark; with `partly` also of an unfinished one."""
+        """Report the consumed shards to the master; with `partly` also the progress in the current
+        one.
+        """
 
     def release(self) -> None:
-        """Give all leases back."""
+        """Give all leased shards back to the master, so that other ranks can read them."""
 
     def reset(self) -> None:
         """Go to the beginning of epoch 0."""
@@ -112,7 +119,7 @@ class Cursor:
         self.resumed_epoch = self.epoch
 
     def _check_state(self, state: Mapping[str, Any]) -> None:
-        """Refuse a state that is no position in this source."""
+        """Raise `MisuseError` unless `state` was saved from the same dataset in the same mode."""
         if "format" not in state:
             raise MisuseError(f"{state!r:.60} is not what a dataset's state_dict() gives")
         differences = [
@@ -230,7 +237,7 @@ class OrderedCursor(Cursor):
         self.begin = (firsts[step] if step < len(firsts) else end, 0)
 
     def regroup(self, rank: int, world: int) -> None:
-        """Share the rest of the source among other ranks."""
+        """Continue from the current position as rank `rank` of `world` ranks."""
         if (rank, world) == (self.rank, self.world):
             return
         if not self._is_position_valid_for_all_ranks():
@@ -264,14 +271,14 @@ class OrderedCursor(Cursor):
                 "Between the steps of runtime.data.loader() it holds for any number"
             )
         if RANKS_DIFFERED in state:
-            self._check_other_ranks(state[RANKS_DIFFERED])
+            self._check_saved_rank_positions(state[RANKS_DIFFERED])
         super().load(state)
         self.begin = (state["position"], taken)
         self.size = size
         self.in_step = in_step
         self._is_loaded = True
 
-    def _check_other_ranks(self, places: list[list[int]]) -> None:
+    def _check_saved_rank_positions(self, places: list[list[int]]) -> None:
         """Refuse a position if the ranks that saved it had taken different amounts."""
         names = [f"sample {position} of epoch {epoch}" for epoch, position in places]
         message = (

@@ -88,7 +88,7 @@ class FileSource(SampleSource):
     def _find_numbers(
         self, epoch: int, positions: Sequence[int]
     ) -> Iterator[tuple[Window, list[int]]]:
-        """Yield the numbers of the samples, for each run of positions within one window."""
+        """Yield each window (shards shuffled together) of `positions`, with its sample numbers."""
         if self._order is None or self._order.epoch != epoch:
             self._order = self._index.make_order(epoch)
             self._window = None
@@ -105,7 +105,7 @@ class FileSource(SampleSource):
             begin = end
 
     def _enter_window(self, window: Window) -> None:
-        """Go to a new window, and tell the reader which samples will be needed."""
+        """Go to the next shards that are shuffled together, and have the reader expect them."""
         assert self._order is not None
         self._window = window
         places = window.places

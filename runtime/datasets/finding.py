@@ -29,18 +29,20 @@ _EXTENSIONS_BY_FORMAT = {
 }
 _FALLBACK_ENDINGS = {"jsonl": "json"}
 _COMPRESSION_EXTENSIONS = "gz|zst|bz2|xz"
-_FALLBACK_COMPRESSED = "gzip|zstd"
-_SIDE_FILE = re.compile(
+_FALLBACK_COMPRESSION_EXTENSIONS = "gzip|zstd"
+_HF_METADATA_FILE_PATTERN = re.compile(
     r"(config|dataset_dict|dataset_infos?|state)\.json|cache-[0-9a-f]{16}.*\.arrow"
 )
-"""What Hugging Face's `datasets` writes beside the data."""
+"""Matches the metadata and cache files that Hugging Face's `datasets` writes beside the data."""
 _DOCUMENTATION_FILE_PATTERN = re.compile(
     r"(readme|licen[cs]e|copying|notice|changelog|citation|requirements)(\.(txt|md|rst))?",
     re.IGNORECASE,
 )
-_ABOUT_A_FILE = re.compile(r"\.(crc|idx|index|lock|md5|metadata|sha\d+)$", re.IGNORECASE)
-_HUB_NAME = re.compile(r"[\w-]+/[\w-]+")
-_MAX_NAMED_FILES = 4
+_SIDECAR_EXTENSION_PATTERN = re.compile(
+    r"\.(crc|idx|index|lock|md5|metadata|sha\d+)$", re.IGNORECASE
+)
+_HUB_DATASET_NAME_PATTERN = re.compile(r"[\w-]+/[\w-]+")
+_MAX_FILES_IN_MESSAGE = 4
 """The most files that one message names."""
 
 
@@ -50,17 +52,20 @@ class DatasetFiles:
 
     files: dict[str, int] = field(default_factory=dict)
     left_out: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))
-    """The files that were not taken, by a reason that continues "left out 2 files …"."""
+    """The files that were not taken, by reason. A reason is a phrase such as "of another split"."""
     warnings: list[str] = field(default_factory=list)
 
     def summarize(self, samples: int) -> str:
         """Describe in one line what was taken, and what was left out."""
         summary = _format_count(samples, "sample")
         if self.files:
-            summary += f" in {_format_count(len(self.files), 'file')} ({_name_files(self.files)})"
+            summary += (
+                f" in {_format_count(len(self.files), 'file')} ({_format_file_names(self.files)})"
+            )
         for reason, files in self.left_out.items():
             summary += (
-                f"; left out {_format_count(len(files), 'file')} {reason} ({_name_files(files)})"
+                f"; left out {_format_count(len(files), 'file')} {reason} "
+                f"({_format_file_names(files)})"
             )
         return summary
 
@@ -81,33 +86,34 @@ def find_files(
     result = DatasetFiles()
     listings = []
     for path in paths:
-        listings += _list_members(path)
-    candidates = [_find_candidates(listing, format, result) for listing in listings]
+        listings += _list_expanded_paths(path)
+    candidates = [_find_candidate_files(listing, format, result) for listing in listings]
     for listing, files in zip(listings, candidates, strict=True):
         if files:
             continue
         if needed:
-            raise DatasetError(_explain_absence(listing, format), listing.path)
+            raise DatasetError(_explain_missing_files(listing, format), listing.path)
         if any(candidates):
-            result.warnings.append(_explain_absence(listing, format))
+            result.warnings.append(_explain_missing_files(listing, format))
 
     splits = _find_all_splits(listings, candidates)
     if requested_splits is not None and requested_splits != ["all"]:
         _refuse_missing_splits(requested_splits, splits, paths)
         if splits:
             candidates = [
-                _keep_splits(files, splits, requested_splits, result) for files in candidates
+                _keep_requested_splits(files, splits, requested_splits, result)
+                for files in candidates
             ]
 
     times_listed = Counter[str]()
     for listing, files in zip(listings, candidates, strict=True):
         if listing.is_folder:
             files = _prefer_usual_endings(files, format, result)
-            _warn_of_configs(listing, files, splits, result)
+            _warn_of_several_configs(listing, files, splits, result)
         result.files.update({file: listing.sizes[file] for file in files})
         times_listed.update(files)
 
-    _forget_taken(result)
+    _remove_taken_from_left_out(result)
     if requested_splits is None:
         _warn_of_mixed_splits(splits, result)
     _warn_of_files_left_out(format, result)
@@ -118,26 +124,29 @@ def find_files(
 # -- which files have the format --------------------------------------------------------------
 
 
-def _list_members(path: str) -> list[Listing]:
-    """List a path, once for each member of a brace pattern. Refuse a pattern with gaps."""
+def _list_expanded_paths(path: str) -> list[Listing]:
+    """List the files of a path, with one listing for each path that its braces expand to.
+
+    Raise `DatasetError` if only some of those paths exist.
+    """
     listings = storage.list_files(path)
     missing = [listing.path for listing in listings if not listing.sizes]
     if 0 < len(missing) < len(listings):
         raise DatasetError(
             f"{path} lacks {len(missing)} of its {len(listings)} members: "
-            f"{join_names(missing, _MAX_NAMED_FILES)}",
+            f"{join_names(missing, _MAX_FILES_IN_MESSAGE)}",
             missing[0],
         )
     return listings
 
 
-def _find_candidates(listing: Listing, format: str, result: DatasetFiles) -> list[str]:
-    """Find the files that may be data, in natural order. Those of a pattern all count."""
-    files = sorted(listing.sizes, key=_pad_numbers)
+def _find_candidate_files(listing: Listing, format: str, result: DatasetFiles) -> list[str]:
+    """Return the listed files that may be data, in natural order. Only a folder's are filtered."""
+    files = sorted(listing.sizes, key=_make_natural_sort_key)
     if not listing.is_folder:
         return files
-    ending = _compile_ending(format, fallbacks=True)
-    saved = _read_saved_files(listing) if format == "arrow" else {}
+    ending = _compile_extension_pattern(format, fallbacks=True)
+    saved = _read_save_to_disk_file_names(listing) if format == "arrow" else {}
     candidates = []
     for file in files:
         folder, name = os.path.split(file)
@@ -147,7 +156,7 @@ def _find_candidates(listing: Listing, format: str, result: DatasetFiles) -> lis
         if any(part.startswith(("_", "~$")) for part in parts):
             # Spark's `_temporary` and Excel's lock files are such.
             result.left_out["with a hidden name"].append(file)
-        elif _SIDE_FILE.fullmatch(name):
+        elif _HF_METADATA_FILE_PATTERN.fullmatch(name):
             result.left_out["of metadata or caches"].append(file)
         elif not ending.search(name):
             result.left_out["with another ending"].append(file)
@@ -158,22 +167,22 @@ def _find_candidates(listing: Listing, format: str, result: DatasetFiles) -> lis
     return candidates
 
 
-def _pad_numbers(name: str) -> tuple[str, str]:
+def _make_natural_sort_key(name: str) -> tuple[str, str]:
     """Make the key by which `part-9` comes before `part-10`."""
     return re.sub(r"\d+", lambda digits: digits[0].zfill(20), name), name
 
 
-def _compile_ending(format: str, *, fallbacks: bool) -> re.Pattern[str]:
+def _compile_extension_pattern(format: str, *, fallbacks: bool) -> re.Pattern[str]:
     endings = _EXTENSIONS_BY_FORMAT[format]
     compressed = _COMPRESSION_EXTENSIONS
     if fallbacks:
         endings += "|" + _FALLBACK_ENDINGS.get(format, endings)
-        compressed += "|" + _FALLBACK_COMPRESSED
+        compressed += "|" + _FALLBACK_COMPRESSION_EXTENSIONS
     return re.compile(rf"\.({endings})(-\d+-of-\d+)?(\.({compressed}))?$", re.IGNORECASE)
 
 
-def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
-    """Read which files `save_to_disk` wrote last, by folder. It leaves earlier ones lying."""
+def _read_save_to_disk_file_names(listing: Listing) -> dict[str, set[str]]:
+    """Return, by folder, the files that the last `save_to_disk` wrote. Older ones may remain."""
     saved = {}
     for path, size in listing.sizes.items():
         folder, name = os.path.split(path)
@@ -195,7 +204,7 @@ def _read_saved_files(listing: Listing) -> dict[str, set[str]]:
 
 
 def _prefer_usual_endings(files: list[str], format: str, result: DatasetFiles) -> list[str]:
-    ending = _compile_ending(format, fallbacks=False)
+    ending = _compile_extension_pattern(format, fallbacks=False)
     usual = [file for file in files if ending.search(file)]
     if not usual:
         return files
@@ -203,26 +212,28 @@ def _prefer_usual_endings(files: list[str], format: str, result: DatasetFiles) -
     return usual
 
 
-def _explain_absence(listing: Listing, format: str) -> str:
+def _explain_missing_files(listing: Listing, format: str) -> str:
     """Explain why a path has no file of the format, and guess what the user meant."""
     message = f"{listing.path}: there is no {format} file"
-    if _HUB_NAME.fullmatch(listing.path) and not os.path.exists(listing.path.partition("/")[0]):
+    if _HUB_DATASET_NAME_PATTERN.fullmatch(listing.path) and not os.path.exists(
+        listing.path.partition("/")[0]
+    ):
         return (
             f"{message}, and no such folder. If that is a name on Hugging Face's hub, give "
             "datasets.load_dataset(name, split=...) to runtime.data.loader"
         )
     if not listing.sizes:
         return message
-    others = _name_files(sorted(listing.sizes))
+    others = _format_file_names(sorted(listing.sizes))
     for other in _EXTENSIONS_BY_FORMAT:
-        ending = _compile_ending(other, fallbacks=False)
+        ending = _compile_extension_pattern(other, fallbacks=False)
         if other not in (format, "text") and any(map(ending.search, listing.sizes)):
             return f"{message}, but {others}; is the format {other!r}?"
     return f"{message}, but {others}; a pattern such as '*.data' takes files with any ending"
 
 
-def _forget_taken(result: DatasetFiles) -> None:
-    """Keep as left out only what no other path has brought in."""
+def _remove_taken_from_left_out(result: DatasetFiles) -> None:
+    """Remove from `result.left_out` the files that were taken through another path."""
     for reason, files in list(result.left_out.items()):
         result.left_out[reason] = [
             file for file in dict.fromkeys(files) if file not in result.files
@@ -293,14 +304,14 @@ def _refuse_missing_splits(
         hint = "no name of a file tells of a split"
         if splits:
             hint = f"there are {join_names(present)}"
-        subject = join_names(list(paths), _MAX_NAMED_FILES)
+        subject = join_names(list(paths), _MAX_FILES_IN_MESSAGE)
         raise DatasetError(
             f"{subject} has no split {name!r}{suggest_name(name, present)}: {hint}",
             paths[0],
         )
 
 
-def _keep_splits(
+def _keep_requested_splits(
     files: list[str],
     splits: dict[str, DatasetSplit],
     requested_splits: list[str],
@@ -328,7 +339,7 @@ def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], result: DatasetFiles)
         files_by_split[splits[file].name if file in splits else "no split"].append(file)
     if len(files_by_split) < 2 or set(files_by_split) == {"train", "no split"}:
         return
-    parts = [f"{name} ({_name_files(files, 2)})" for name, files in files_by_split.items()]
+    parts = [f"{name} ({_format_file_names(files, 2)})" for name, files in files_by_split.items()]
     names = sorted(set(files_by_split) - {"no split"})
     example = "train" if "train" in names else names[0]
     result.warnings.append(
@@ -337,7 +348,7 @@ def _warn_of_mixed_splits(splits: dict[str, DatasetSplit], result: DatasetFiles)
     )
 
 
-def _warn_of_configs(
+def _warn_of_several_configs(
     listing: Listing, files: list[str], splits: dict[str, DatasetSplit], result: DatasetFiles
 ) -> None:
     """Warn if a folder of the hub has several configs, all of which are taken."""
@@ -357,17 +368,18 @@ def _warn_of_files_left_out(format: str, result: DatasetFiles) -> None:
     near = [
         file
         for file in result.left_out.get("with another ending", ())
-        if near_ending.search(os.path.basename(file)) and not _ABOUT_A_FILE.search(file)
+        if near_ending.search(os.path.basename(file))
+        and not _SIDECAR_EXTENSION_PATTERN.search(file)
     ]
     if near:
         result.warnings.append(
-            f"files that look like data are left out for their ending: {_name_files(near)}. "
+            f"files that look like data are left out for their ending: {_format_file_names(near)}. "
             "A pattern or a list takes exactly the files that it names"
         )
     unnamed = result.left_out.get("of no split")
     if unnamed:
         result.warnings.append(
-            f"files whose names tell of no split are left out: {_name_files(unnamed)}. "
+            f"files whose names tell of no split are left out: {_format_file_names(unnamed)}. "
             "To take them, name the files that you mean, without split="
         )
 
@@ -377,16 +389,18 @@ def _warn_of_doubtful_files(times_listed: Counter[str], result: DatasetFiles) ->
     repeated = [file for file, times in times_listed.items() if times > 1]
     if repeated:
         result.warnings.append(
-            f"files that are listed more than once count once: {_name_files(repeated)}. "
+            f"files that are listed more than once count once: {_format_file_names(repeated)}. "
             "runtime.data.blend gives some data more weight"
         )
-    no_data = [file for file in result.files if _is_no_data(os.path.basename(file))]
+    no_data = [
+        file for file in result.files if _is_documentation_or_metadata(os.path.basename(file))
+    ]
     if no_data:
         result.warnings.append(
-            f"files that seem to be no data are read as samples: {_name_files(no_data)}. "
+            f"files that seem to be no data are read as samples: {_format_file_names(no_data)}. "
             "Give a pattern that leaves them out"
         )
-    doubles = [_name_files(pair) for pair in _find_doubles(result.files)]
+    doubles = [_format_file_names(pair) for pair in _find_duplicate_files(result.files)]
     if doubles:
         result.warnings.append(
             "some data seems to be taken twice, through a link or a compressed copy: "
@@ -395,19 +409,23 @@ def _warn_of_doubtful_files(times_listed: Counter[str], result: DatasetFiles) ->
         )
 
 
-def _is_no_data(name: str) -> bool:
-    return bool(_DOCUMENTATION_FILE_PATTERN.fullmatch(name) or _SIDE_FILE.fullmatch(name))
+def _is_documentation_or_metadata(name: str) -> bool:
+    return bool(
+        _DOCUMENTATION_FILE_PATTERN.fullmatch(name) or _HF_METADATA_FILE_PATTERN.fullmatch(name)
+    )
 
 
-def _find_doubles(files: dict[str, int]) -> Iterable[list[str]]:
-    """Find pairs of names for the same data."""
+def _find_duplicate_files(files: dict[str, int]) -> Iterable[list[str]]:
+    """Yield pairs of files that seem to hold the same data, through a link or a compressed copy."""
     files_of_size = Counter(files.values())
     first_names: dict[str, str] = {}
     for file, size in files.items():
         # Following links is slow on a network's disk, and needless for a size that occurs once.
         may_be_linked = files_of_size[size] > 1 and os.path.isabs(file)
         target = os.path.realpath(file) if may_be_linked else file
-        unpacked = re.sub(rf"\.({_COMPRESSION_EXTENSIONS}|{_FALLBACK_COMPRESSED})$", "", target)
+        unpacked = re.sub(
+            rf"\.({_COMPRESSION_EXTENSIONS}|{_FALLBACK_COMPRESSION_EXTENSIONS})$", "", target
+        )
         first = first_names.setdefault(unpacked, file)
         if first != file:
             yield [first, file]
@@ -425,7 +443,7 @@ def _find_common_folder(files: Iterable[str]) -> str:
     return os.path.commonprefix(list(files)).rpartition("/")[0]  # noqa: RUF071
 
 
-def _name_files(files: Collection[str], limit: int = _MAX_NAMED_FILES) -> str:
+def _format_file_names(files: Collection[str], limit: int = _MAX_FILES_IN_MESSAGE) -> str:
     """Name some of the files, without the folder that they have in common."""
     folder = _find_common_folder(files)
     return join_names([_make_relative(folder, file) for file in files], limit)

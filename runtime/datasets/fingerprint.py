@@ -26,12 +26,12 @@ def compute_fingerprint(dataset: Any) -> str:
     )
     digest = hashlib.sha256()
     for number in numbers:
-        for chunk in _encode(_read_stored(dataset, number)):
+        for chunk in _encode_stable_parts(_read_stored_sample(dataset, number)):
             digest.update(chunk + b"\0")
     return digest.hexdigest()[:16]
 
 
-def _read_stored(dataset: Any, number: int) -> Any:
+def _read_stored_sample(dataset: Any, number: int) -> Any:
     """Return what is stored of a sample, or else its number in the innermost dataset."""
     from torch import Tensor
     from torch.utils.data import ConcatDataset, Subset, TensorDataset
@@ -39,11 +39,11 @@ def _read_stored(dataset: Any, number: int) -> Any:
     if type(dataset) in (list, tuple, range, np.ndarray, np.memmap, Tensor, TensorDataset):
         return dataset[number]
     if type(dataset) is Subset:
-        return _read_stored(dataset.dataset, int(dataset.indices[number]))
+        return _read_stored_sample(dataset.dataset, int(dataset.indices[number]))
     if type(dataset) is ConcatDataset:
         part = bisect_right(dataset.cumulative_sizes, number)
         start = dataset.cumulative_sizes[part - 1] if part else 0
-        return _read_stored(dataset.datasets[part], number - start)
+        return _read_stored_sample(dataset.datasets[part], number - start)
     hugging_face = sys.modules.get("datasets.arrow_dataset")
     if hugging_face is not None and isinstance(dataset, hugging_face.Dataset):
         # The Arrow format leaves out transforms, and decodes no images.
@@ -51,7 +51,7 @@ def _read_stored(dataset: Any, number: int) -> Any:
     return number
 
 
-def _encode(value: Any) -> Iterator[bytes]:
+def _encode_stable_parts(value: Any) -> Iterator[bytes]:
     """Yield the parts of a value that are the same in every process. Other objects are left out."""
     from torch import Tensor, strided
 
@@ -62,10 +62,10 @@ def _encode(value: Any) -> Iterator[bytes]:
     elif isinstance(value, Mapping):
         # Hugging Face stores an image or a sound with its path, which differs between hosts.
         keys = ["bytes"] if value.keys() == {"bytes", "path"} else sorted(value, key=str)
-        yield from _encode([value[key] for key in keys])
+        yield from _encode_stable_parts([value[key] for key in keys])
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _encode(item)
+            yield from _encode_stable_parts(item)
     elif isinstance(value, np.ndarray | np.generic) and not value.dtype.hasobject:
         yield value.tobytes()
     elif type(value) is Tensor and value.layout == strided and not value.is_complex():

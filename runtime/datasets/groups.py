@@ -21,8 +21,8 @@ from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
 
-_MAX_COMPARED = 100
-"""The most sources that are compared. Each is remembered, and a program may make one each step."""
+_MAX_COMPARED_SOURCES = 100
+"""How many datasets are compared across ranks. Each is stored, and a program may make many."""
 
 
 def find_group(link: ControlLink, options: Mapping[str, Any]) -> ReaderGroup:
@@ -44,7 +44,7 @@ def find_torch_group() -> ReaderGroup | None:
 
     Lightning and `torch.multiprocessing.spawn` start ranks without setting `RANK`.
     """
-    distributed = _get_distributed()
+    distributed = _get_torch_distributed()
     if distributed is None or distributed.get_world_size() == 1:
         return None
     if ranks.is_rank_set() or not isinstance(get_link(None), InProcessLink):
@@ -59,13 +59,13 @@ def count_all_ranks() -> int:
 
 
 def check_agreement(cursor: OrderedCursor, number: int) -> None:
-    """Refuse a source whose facts are not those that another rank has for it.
+    """Raise `MisuseError` if another rank has this dataset with another length or seed.
 
-    Such sources have no name by which the ranks could match them. They are matched by `number`,
-    which counts them in the order in which each process has made them. Nobody waits: the ranks
-    that come later compare themselves with one that came earlier.
+    Such datasets have no name by which the ranks could match them. They are matched by `number`,
+    which counts them in the order in which each process has made them. Nobody waits: the ranks that
+    come later compare themselves with one that came earlier.
     """
-    if number >= _MAX_COMPARED:
+    if number >= _MAX_COMPARED_SOURCES:
         return
     facts = cursor.source.describe()
     content = facts.pop("content", "")
@@ -106,7 +106,7 @@ def _differs_from_other_ranks(key: str, value: Any, rank: int) -> bool:
     if not isinstance(link, InProcessLink) and not would_block:
         return _differs_at_master(link, key, digest, rank)
 
-    distributed = _get_distributed()
+    distributed = _get_torch_distributed()
     if distributed is None:
         return False
     store = distributed.distributed_c10d._get_default_store()
@@ -115,7 +115,10 @@ def _differs_from_other_ranks(key: str, value: Any, rank: int) -> bool:
 
 
 def _differs_at_master(link: ControlLink, key: str, digest: str, rank: int) -> bool:
-    """Claim a name as `register` does, since the master refuses ranks whose claims differ."""
+    """Return whether another rank has given the master another digest for this key.
+
+    This claims a name as `register` does, since the master refuses ranks whose claims differ.
+    """
     name = f"{key} of {ranks.get_role()}"
     try:
         turn = link.ask(ClaimDataset(name, facts=digest, rank=rank, round=""))
@@ -127,7 +130,7 @@ def _differs_at_master(link: ControlLink, key: str, digest: str, rank: int) -> b
     return False
 
 
-def _get_distributed() -> Any:
+def _get_torch_distributed() -> Any:
     """Return `torch.distributed` if it has a default process group, else None."""
     distributed = sys.modules.get("torch.distributed")
     if distributed and distributed.is_available() and distributed.is_initialized():

@@ -34,7 +34,7 @@ from runtime.errors import DatasetError, Timeout
 
 log = logging.getLogger(__name__)
 
-_MAX_DEATHS = 3
+_MAX_CONSECUTIVE_DEATHS = 3
 _LOADER_ATTRIBUTES = (
     "dataset",
     "collate_fn",
@@ -55,12 +55,12 @@ class _Helper:
     def __init__(
         self, loader: Any, number: int, count: int, seed: int, pinner: ThreadRunner | None
     ) -> None:
-        self._pinner = pinner
-        self._settings = {name: getattr(loader, name) for name in _LOADER_ATTRIBUTES}
-        self._context = loader.multiprocessing_context or torch.multiprocessing
+        self._pinning_thread = pinner
+        self._loader_attributes = {name: getattr(loader, name) for name in _LOADER_ATTRIBUTES}
+        self._multiprocessing_context = loader.multiprocessing_context or torch.multiprocessing
         self._timeout = loader.timeout or None
-        self._number = number
-        self._count = count
+        self._helper_index = number
+        self._helper_count = count
         self._seed = seed + number
         self.unanswered_requests = deque[Any]()
         """The requests that are not answered yet."""
@@ -70,22 +70,28 @@ class _Helper:
 
     def _start(self) -> None:
         """Start the process, or its successor."""
-        self._pipe, far_end = self._context.Pipe()
+        self._pipe, far_end = self._multiprocessing_context.Pipe()
         # A stream must come again as it was; random changes to single samples should not.
         seed = self._seed
-        if not isinstance(self._settings["dataset"], IterableDataset):
-            seed += self.delivered_count * self._count
+        if not isinstance(self._loader_attributes["dataset"], IterableDataset):
+            seed += self.delivered_count * self._helper_count
         with far_end:
-            self._process = self._context.Process(
+            self._process = self._multiprocessing_context.Process(
                 target=_serve_requests,
-                args=(far_end, self._settings, self._number, self._count, seed),
+                args=(
+                    far_end,
+                    self._loader_attributes,
+                    self._helper_index,
+                    self._helper_count,
+                    seed,
+                ),
                 daemon=True,
             )
             self._process.start()
         # The answer that the pinning thread reads, if any: at most one.
-        self._ahead: list[SafeFuture[Answer | None]] = []
+        self._pinning_futures: list[SafeFuture[Answer | None]] = []
         self.stop = weakref.finalize(
-            self, _stop_helper, self._process, self._pipe, self._ahead, os.getpid()
+            self, _stop_helper, self._process, self._pipe, self._pinning_futures, os.getpid()
         )
 
     def ask(self, indices: Any) -> None:
@@ -98,28 +104,28 @@ class _Helper:
 
     def pin_ahead(self) -> None:
         """Have the pinning thread, if there is one, receive and pin the next answer."""
-        if self._pinner is None or self._ahead:
+        if self._pinning_thread is None or self._pinning_futures:
             return
         future = SafeFuture[Answer | None]()
-        self._ahead.append(future)
-        self._pinner.submit(partial(_receive_pinned, self._pipe, self._process, future))
+        self._pinning_futures.append(future)
+        self._pinning_thread.submit(partial(_receive_pinned, self._pipe, self._process, future))
 
     def _wait_for_answer(self) -> Answer | None:
         """Return the next answer, or None if the process has died."""
-        if self._pinner is None:
+        if self._pinning_thread is None:
             if wait([self._pipe, self._process.sentinel], self._timeout):
                 return _receive_answer(self._pipe, self._process)
         else:
             self.pin_ahead()
-            if wait_for_all(self._ahead, self._timeout):
-                return self._ahead.pop().result()
+            if wait_for_all(self._pinning_futures, self._timeout):
+                return self._pinning_futures.pop().result()
         raise Timeout(
             f"the DataLoader's timeout: no batch within {self._timeout} s", self._timeout or 0.0
         )
 
     def take_answer(self) -> Answer:
-        """Return the next answer. A process that has died is replaced, and asked again."""
-        for _ in range(_MAX_DEATHS):
+        """Return the helper's next batch, error or end. If it has died, ask a new one."""
+        for _ in range(_MAX_CONSECUTIVE_DEATHS):
             answer = self._wait_for_answer()
             if answer is not None:
                 self.unanswered_requests.popleft()
@@ -131,7 +137,7 @@ class _Helper:
             self.unanswered_requests = deque()
             log.warning(
                 "helper %d of a DataLoader has died (exit code %s) and is replaced",
-                self._number,
+                self._helper_index,
                 code,
             )
             self._start()
@@ -140,7 +146,7 @@ class _Helper:
         self.stop()
         batches = [indices for _, indices in self.unanswered_requests]
         raise DatasetError(
-            f"{_MAX_DEATHS} helpers in a row have died (exit code {code}) "
+            f"{_MAX_CONSECUTIVE_DEATHS} helpers in a row have died (exit code {code}) "
             f"at one of the batches {batches!s:.200}"
         )
 
@@ -208,22 +214,22 @@ class Helpers:
     """
 
     def __init__(self, loader: Any, count: int, prefetch: int) -> None:
-        self._is_stream = isinstance(loader.dataset, IterableDataset)
-        self._count = max(1, loader.num_workers) if self._is_stream else count
+        self._is_iterable_dataset = isinstance(loader.dataset, IterableDataset)
+        self._helper_count = max(1, loader.num_workers) if self._is_iterable_dataset else count
         self._prefetch = prefetch
         self._persistent = loader.persistent_workers
         self._helpers: list[_Helper] = []
-        self._pinner: ThreadRunner | None = None
+        self._pinning_thread: ThreadRunner | None = None
         if loader.pin_memory and torch.cuda.is_available():
             prepare = partial(_prepare_pinning, torch.cuda.current_device())
-            self._pinner = ThreadRunner("runtime-pin", prepare=prepare)
-            weakref.finalize(self, self._pinner.finish)
+            self._pinning_thread = ThreadRunner("runtime-pin", prepare=prepare)
+            weakref.finalize(self, self._pinning_thread.finish)
         self._reset(loader)
 
     def _reset(self, loader: Any) -> None:
         """Begin a loop. Helpers that have work left from the last loop are replaced."""
         self._sampler = loader._index_sampler
-        self._indices = repeat(None) if self._is_stream else iter(self._sampler)
+        self._indices = repeat(None) if self._is_iterable_dataset else iter(self._sampler)
         if not self._helpers or any(helper.unanswered_requests for helper in self._helpers):
             # Stopping them frees the pinning thread, which may wait for one of them.
             for helper in self._helpers:
@@ -231,19 +237,19 @@ class Helpers:
             self._helpers.clear()
             seed = int(torch.empty((), dtype=torch.int64).random_(generator=loader.generator))
             self._helpers += [
-                _Helper(loader, number, self._count, seed, self._pinner)
-                for number in range(self._count)
+                _Helper(loader, number, self._helper_count, seed, self._pinning_thread)
+                for number in range(self._helper_count)
             ]
-        self._turns = deque[_Helper]()
+        self._helpers_in_batch_order = deque[_Helper]()
         for helper in self._helpers:
             helper.delivered_count = 0
         for helper in self._helpers * self._prefetch:
-            self._ask(helper)
+            self._request_next_batch(helper)
 
-    def _ask(self, helper: _Helper) -> None:
+    def _request_next_batch(self, helper: _Helper) -> None:
         for indices in islice(self._indices, 1):
             helper.ask(indices)
-            self._turns.append(helper)
+            self._helpers_in_batch_order.append(helper)
 
     def __iter__(self) -> Self:
         return self
@@ -252,15 +258,15 @@ class Helpers:
         return len(self._sampler)
 
     def __next__(self) -> Any:
-        while self._turns:
-            kind, value = self._turns[0].take_answer()
-            helper = self._turns.popleft()
+        while self._helpers_in_batch_order:
+            kind, value = self._helpers_in_batch_order[0].take_answer()
+            helper = self._helpers_in_batch_order.popleft()
             if kind != "end":
-                self._ask(helper)
+                self._request_next_batch(helper)
                 if kind == "error":
                     value.reraise()
-                if self._turns:
-                    self._turns[0].pin_ahead()
+                if self._helpers_in_batch_order:
+                    self._helpers_in_batch_order[0].pin_ahead()
                 return value
         if not self._persistent:
             self._helpers.clear()
@@ -301,10 +307,10 @@ def _serve_requests(
             try:
                 answers.put(ForkingPickler.dumps(maker.make(*request)))
             except Exception:  # noqa: BLE001 - it is raised in the training process
-                answers.put(_pack_failure(number))
+                answers.put(_pickle_current_error(number))
 
 
-def _pack_failure(number: int) -> bytes:
+def _pickle_current_error(number: int) -> bytes:
     error = _wrap_current_error(f"in DataLoader helper {number}")
     if "<locals>" in error.exc_type.__qualname__:
         error.exc_type = RuntimeError
@@ -317,23 +323,23 @@ class _BatchMaker:
     def __init__(self, settings: dict[str, Any], number: int) -> None:
         self._dataset = settings["dataset"]
         self._collate = settings["collate_fn"]
-        self._init = settings["worker_init_fn"]
-        self._size = settings["batch_size"] or 1
+        self._worker_init_fn = settings["worker_init_fn"]
+        self._batch_size = settings["batch_size"] or 1
         self._drop_last = settings["drop_last"]
         self._is_batching = settings["_auto_collation"]
-        self._number = number
+        self._helper_index = number
         self._stream: Iterator[Any] | None = None
 
     def make(self, delivered_count: int, indices: Any) -> Answer:
         """Make a batch. This helper and its predecessors have made `delivered_count` so far."""
-        if self._init is not None:
-            self._init(self._number)
-            self._init = None
+        if self._worker_init_fn is not None:
+            self._worker_init_fn(self._helper_index)
+            self._worker_init_fn = None
         if isinstance(self._dataset, IterableDataset):
             return self._make_batch_from_stream(delivered_count)
-        return "batch", self._collate(self._fetch(indices))
+        return "batch", self._collate(self._fetch_samples(indices))
 
-    def _fetch(self, indices: Any) -> Any:
+    def _fetch_samples(self, indices: Any) -> Any:
         if not self._is_batching:
             return self._dataset[indices]
         read_many = getattr(self._dataset, "__getitems__", None)
@@ -347,11 +353,11 @@ class _BatchMaker:
         A helper process that replaces a dead one first skips the batches that were delivered.
         """
         if self._stream is None or not delivered_count:
-            rest = islice(self._dataset, delivered_count * self._size, None)
+            rest = islice(self._dataset, delivered_count * self._batch_size, None)
             # A generator has ended once it has raised, which `islice` does not promise.
             self._stream = (item for item in rest)
-        items = list(islice(self._stream, self._size))
-        smallest = self._size if self._drop_last else 1
+        items = list(islice(self._stream, self._batch_size))
+        smallest = self._batch_size if self._drop_last else 1
         if len(items) < smallest:
             return "end", None
         return "batch", self._collate(items if self._is_batching else items[0])

@@ -11,14 +11,14 @@ from typing import Any, NamedTuple
 from runtime.datasets import formats, storage
 from runtime.datasets.cache.fetching import close_files, load_parts
 from runtime.datasets.cache.folders import Cache
-from runtime.datasets.cache.parts import FileVersion, WholeFile, read_ends
+from runtime.datasets.cache.parts import FileVersion, WholeFile, read_head_and_tail
 from runtime.datasets.formats import json, parquet
 from runtime.datasets.order import EpochOrder
 from runtime.datasets.shares import MAX_SHARDS
 from runtime.errors import DatasetError
 
-_LEAST_PARQUET_ROWS = 1000
-"""The fewest rows of a block. Smaller row groups share one, to keep the cache's files few."""
+_MIN_PARQUET_BLOCK_ROWS = 1000
+"""The fewest parquet rows in one cache entry. Small row groups share one, to keep the files few."""
 
 
 class _ScanResult(NamedTuple):
@@ -52,11 +52,11 @@ class Index:
     hows: list[dict[str, Any]] = field(default_factory=list)
     """How each file is decoded: the options, and what the scan has found out."""
     blocks: list[list[list[int]]] = field(default_factory=list)
-    """The bounds of each file's blocks, as [samples before, mark]. Converted files have none."""
+    """The bounds of each file's blocks, as [samples before, offset]. Converted files have none."""
     stamps: list[list[int | str]] = field(default_factory=list)
     """The version of each file that was scanned."""
     file_digest: str = ""
-    """Two digests of the count and the ends of every file: of their set, and of their order."""
+    """Two digests of each file's sample count and outer bytes: one ignores file order, one not."""
 
     @property
     def shards(self) -> int:
@@ -84,7 +84,7 @@ class Index:
         return [self.files[file] for file in files if self.firsts[file] < self.firsts[file + 1]]
 
     def list_weights(self) -> list[int]:
-        """Return the samples of each file, or its bytes if they were not counted."""
+        """Return each file's number of samples, or its size in bytes if they were not counted."""
         return [end - first for first, end in pairwise(self.firsts)] or self.sizes
 
     def find_file(self, number: int) -> FileVersion:
@@ -105,7 +105,7 @@ class Index:
         if self.format == "parquet":
             scans = [_scan_parquet(file) for file in files]
         else:
-            scans = _scan_whole(files)
+            scans = _scan_whole_files(files)
         for number in json.find_misjudged_arrays([scan.how for scan in scans]):
             scans[number] = _scan_as_one_sample(files[number])
         hows = [scan.how for scan in scans]
@@ -126,13 +126,13 @@ class Index:
             hows=hows,
             blocks=[scan.blocks for scan in scans],
             stamps=[list(file.stamp) for file in files],
-            file_digest=f"{_digest(sorted(facts))}-{_digest(facts)}",
+            file_digest=f"{_digest_strings(sorted(facts))}-{_digest_strings(facts)}",
         )
         check_shard_count(index.shards)
         return index
 
 
-def _scan_whole(files: list[FileVersion]) -> list[_ScanResult]:
+def _scan_whole_files(files: list[FileVersion]) -> list[_ScanResult]:
     parts = [WholeFile(file) for file in files]
     scans = {}
     try:
@@ -144,7 +144,7 @@ def _scan_whole(files: list[FileVersion]) -> list[_ScanResult]:
 
 
 def _scan_as_one_sample(file: FileVersion) -> _ScanResult:
-    (scan,) = _scan_whole([replace(file, options=file.options | {"lines": True})])
+    (scan,) = _scan_whole_files([replace(file, options=file.options | {"lines": True})])
     doubt = (
         f"{file.path}: is one JSON array, and is taken for one sample, since other files have "
         "lists as samples. lines=True confirms that; with lines=False its items are the samples"
@@ -157,18 +157,18 @@ def _scan_parquet(file: FileVersion) -> _ScanResult:
     how = dict(file.options)
     with file.open() as source:
         samples = parquet.count_rows(source, file.path, how)
-        ends = hashlib.sha256(read_ends(source, file.size)).hexdigest()
+        ends = hashlib.sha256(read_head_and_tail(source, file.size)).hexdigest()
 
     bounds = [0]
     for row in how["ends"]:
-        if row - bounds[-1] >= _LEAST_PARQUET_ROWS:
+        if row - bounds[-1] >= _MIN_PARQUET_BLOCK_ROWS:
             bounds.append(row)
     if bounds[-1] != samples:
         bounds.append(samples)
     return _ScanResult(samples, how, [[row, row] for row in bounds], ends)
 
 
-def _digest(facts: list[str]) -> str:
+def _digest_strings(facts: list[str]) -> str:
     return hashlib.sha256(" ".join(facts).encode()).hexdigest()[:8]
 
 
@@ -188,5 +188,5 @@ def digest_content(files: dict[str, int]) -> str:
         paths = [paths[0], paths[-1]]
     for path in paths:
         with storage.open_file(path, files[path]) as source:
-            digest.update(read_ends(source, files[path]))
+            digest.update(read_head_and_tail(source, files[path]))
     return digest.hexdigest()[:16]

@@ -73,7 +73,7 @@ class ShardIterator:
         """The request for a lease. It outlives a cancelled `async for`, or its shard were lost."""
         self._reader: SampleReader | None = None
         self._read_shard: int | None = None
-        self._skip_committed()
+        self._skip_committed_steps()
 
     @property
     def epoch(self) -> int:
@@ -88,16 +88,16 @@ class ShardIterator:
 
     def __next__(self) -> Shard:
         if isinstance(self._cursor, DynamicCursor):
-            shard = self._lease_next(self._cursor)
+            shard = self._lease_next_shard(self._cursor)
         else:
-            self._slices = self._slices or self._slice_steps()
+            self._slices = self._slices or self._yield_step_slices()
             shard = next(self._slices, None)
         if shard is not None:
             return shard
 
         self._slices = None
         self._cursor.go_to_next_epoch()
-        self._skip_committed()
+        self._skip_committed_steps()
         raise StopIteration
 
     async def __anext__(self) -> Shard:
@@ -192,12 +192,12 @@ class ShardIterator:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Go on from a saved state. In dynamic mode all ranks call it, which voids old leases."""
         self._cursor.load(state)
-        self._rewind()
+        self._discard_iteration_state()
 
     def reset(self) -> None:
         """Go back to the beginning of epoch 0, as `load_state_dict` would."""
         self._cursor.reset()
-        self._rewind()
+        self._discard_iteration_state()
 
     def close(self) -> None:
         """Give back the shards that are not acknowledged, as the end of the process does."""
@@ -209,13 +209,13 @@ class ShardIterator:
                 self._note_lease(lease)
         self._cursor.release()
 
-    def _skip_committed(self) -> None:
+    def _skip_committed_steps(self) -> None:
         """Begin an epoch of ordered mode after the steps that all ranks have committed."""
         if isinstance(self._cursor, OrderedCursor):
             position = self._dataset.ask(GetCommittedPosition, epoch=self.epoch)
             self._cursor.begin = (position, 0)
 
-    def _lease_next(self, cursor: DynamicCursor) -> Shard | None:
+    def _lease_next_shard(self, cursor: DynamicCursor) -> Shard | None:
         """Lease a shard, waiting while others may give one back. Return None at the epoch's end."""
         while True:
             lease = self._dataset.link.ask(cursor.make_lease_request())
@@ -224,13 +224,13 @@ class ShardIterator:
             if not self._dataset.ask(WaitForFreeShard, epoch=self.epoch):
                 return None
 
-    def _rewind(self) -> None:
+    def _discard_iteration_state(self) -> None:
         self._slices = None
         self._leasing = None
         if isinstance(self._cursor, OrderedCursor):
             self._dataset.ask(ClearPositions)
 
-    def _slice_steps(self) -> Iterator[Shard]:
+    def _yield_step_slices(self) -> Iterator[Shard]:
         order = self._index.make_order(self.epoch)
         for task in self._cursor.deal_tasks(self._size):
             for place, start, end in order.split_into_runs(task.start, task.end):

@@ -79,7 +79,9 @@ class DynamicCursor(Cursor):
                 yield task._replace(start=start, end=min(task.end, start + step))
 
     def acknowledge(self, *, partly: bool = False) -> None:
-        """Acknowledge the shards before the mark, and with `partly` also the marked one so far."""
+        """Report the consumed shards to the master; with `partly` also the progress in the current
+        one.
+        """
         if self.mark is None:
             return
         task, position = self.mark
@@ -101,7 +103,7 @@ class DynamicCursor(Cursor):
             self.mark = None
 
     def acknowledge_shard(self, task: ReadTask) -> None:
-        """Acknowledge the whole shard of a task, which ends its lease. Raise `LeaseLost`."""
+        """Report a task's whole shard as consumed. Raise `LeaseLost` if its lease is void."""
         self._send_ack(self.leases.pop(task), consumed=None)
 
     def _send_ack(self, lease: ShardLease, consumed: int | None) -> None:

@@ -121,7 +121,7 @@ class ShardedLoader(DataLoader[Any]):
         def read(cursor: Cursor) -> MarkedItems:
             if self._inner is None:
                 trainer.warn_of_shifted_resume(cursor, self._size.get_global_size(cursor))
-                self._inner = self._make_inner(cursor)
+                self._inner = self._make_inner_loader(cursor)
             for task, batch in self._inner:
                 yield (task, task.end), batch
 
@@ -159,7 +159,7 @@ class ShardedLoader(DataLoader[Any]):
         skipping._skipped = (self._skipped or 0) + check_int("num_batches", steps, 0)
         return skipping
 
-    def _make_inner(self, cursor: Cursor) -> Iterable[tuple[ReadTask, Any]]:
+    def _make_inner_loader(self, cursor: Cursor) -> Iterable[tuple[ReadTask, Any]]:
         """Return what makes the batches: this process, a `DataLoader`, or helper processes."""
         seed = self._choose_seed(cursor)
         batches = BatchDataset(cursor.source, self.dataset._stages, self._collate, seed)
@@ -221,7 +221,7 @@ class _InProcessBatches:
 
 
 class _EpochSampler(Sampler[None]):
-    """Takes the `set_epoch` that Lightning calls before each epoch and each validation."""
+    """A placeholder sampler on which Lightning calls `set_epoch` for each epoch and validation."""
 
     def __init__(self, progress: ReadProgress, size: BatchSize) -> None:
         self._progress = progress
@@ -231,7 +231,7 @@ class _EpochSampler(Sampler[None]):
         return repeat(None)
 
     def set_epoch(self, epoch: int) -> None:
-        """Follow the caller's count of epochs, as far as no sample is lost or repeated by that."""
+        """Go to the caller's epoch, unless training would lose or repeat samples."""
         cursor = self._progress.cursor
         if not isinstance(cursor, OrderedCursor):
             return

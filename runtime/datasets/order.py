@@ -51,7 +51,7 @@ class Window:
 
 
 class EpochOrder:
-    """The shards of an epoch, one after the other. Where a shard stands there is its *place*."""
+    """The order of the shards in one epoch. A shard's index in that order is its *place*."""
 
     def __init__(self, total: int, shard_size: int, seed: int | None, epoch: int) -> None:
         self.epoch = epoch
@@ -64,20 +64,25 @@ class EpochOrder:
         """The place of the dataset's last shard, which is `_missing_samples` samples short."""
 
     def find_start(self, place: int) -> int:
-        """Return the position at which a place begins; past the last one, the epoch's end."""
+        """Return the position of the first sample of the shard at index `place` of this order.
+
+        Past the last shard, return the epoch's end.
+        """
         position = min(place, len(self.shards)) * self._size
         if place > self._short_place:
             position -= self._missing_samples
         return position
 
     def find_place(self, position: int) -> int:
-        """Return the place of the shard that holds a position."""
+        """Return the index, in this order, of the shard that holds a sample position."""
         if position >= self.find_start(self._short_place + 1):
             position += self._missing_samples
         return position // self._size
 
     def split_into_runs(self, start: int, end: int) -> Iterator[tuple[int, int, int]]:
-        """Cut positions at the ends of shards. Yield each place, and the range within it."""
+        """Split a range of positions by shard. Yield each shard's index, and start and end within
+        it.
+        """
         while start < end:
             place = self.find_place(start)
             base = self.find_start(place)
@@ -86,7 +91,7 @@ class EpochOrder:
             start = stop
 
     def make_window(self, position: int, mix: int) -> Window:
-        """Return the window of `mix` shards that a position lies in."""
+        """Return the group of `mix` shards, shuffled together, that contains a position."""
         first = self.find_place(position) // mix * mix
         places = range(first, min(first + mix, len(self.shards)))
         positions = range(self.find_start(places.start), self.find_start(places.stop))

@@ -13,8 +13,8 @@ from numpy.typing import NDArray
 
 from runtime.datasets.ring import stable_hash
 
-_ROUNDS = 8
-_BLOCK = 4096
+_FEISTEL_ROUNDS = 8
+_POSITIONS_PER_BLOCK = 4096
 """The number of positions that are computed at once, since each call of numpy has a fixed cost."""
 _MIN_HALF_BITS = 4
 """A Feistel network with narrower halves prefers some orders to others."""
@@ -32,7 +32,7 @@ class Permutation:
         self._length = length
         bits = (length - 1).bit_length()
         self._half_bits = max(_MIN_HALF_BITS, (bits + 1) // 2)
-        self._keys = [np.uint64(stable_hash(f"{seed} {epoch} {n}")) for n in range(_ROUNDS)]
+        self._keys = [np.uint64(stable_hash(f"{seed} {epoch} {n}")) for n in range(_FEISTEL_ROUNDS)]
         self._block_start = -1
         self._block: list[int] = []
 
@@ -40,7 +40,7 @@ class Permutation:
         """Return the numbers at these positions. Neighbouring positions are the cheapest."""
         numbers = []
         for position in positions:
-            offset = position % _BLOCK
+            offset = position % _POSITIONS_PER_BLOCK
             if position - offset != self._block_start:
                 self._compute_block(position - offset)
             numbers.append(self._block[offset])
@@ -48,7 +48,7 @@ class Permutation:
 
     def _compute_block(self, start: int) -> None:
         """Compute the numbers at the block of positions that begins at `start`."""
-        end = min(start + _BLOCK, self._length)
+        end = min(start + _POSITIONS_PER_BLOCK, self._length)
         numbers = self._encrypt(np.arange(start, end, dtype=np.uint64))
         too_large = np.flatnonzero(numbers >= self._length)
         while too_large.size:
@@ -65,13 +65,13 @@ class Permutation:
         right = numbers & mask
         for key in self._keys:
             # One Feistel round: the halves swap places, and the old right one scrambles the other.
-            scrambled_left = left ^ (_scramble(right + key) & mask)
+            scrambled_left = left ^ (_mix_bits(right + key) & mask)
             left = right
             right = scrambled_left
         return (left << shift) | right
 
 
-def _scramble(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
+def _mix_bits(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Apply the final step of SplitMix64, in which each bit affects all others."""
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

@@ -17,7 +17,7 @@ from runtime.datasets.leases import DynamicCursor
 
 
 def _discard_reader(*_arguments: object) -> None:
-    """Stand in for the pickled reader. The cursor has all that it knew."""
+    """Replace the reader object in a pickle of version 0.1. The cursor holds all of its state."""
 
 
 Reader = _discard_reader

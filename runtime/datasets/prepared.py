@@ -97,7 +97,7 @@ def prepare_data_loader(
 
     settings = inspect.signature(original).bind(dataloader, *args, **kwargs).arguments
     del settings["dataloader"]
-    group, device = _ask_placement(original, settings)
+    group, device = _probe_group_and_device(original, settings)
 
     if isinstance(dataloader, ShardedLoader):
         prepared = PreparedLoader(
@@ -110,15 +110,17 @@ def prepare_data_loader(
     else:
         prepared = _convert_loader(dataloader, bool(settings.get("split_batches")))
 
-    _join_group(dataset, group)
+    _adopt_accelerate_group(dataset, group)
     prepared.device = device
     prepared.non_blocking = bool(settings.get("non_blocking"))
     # DeepSpeed's configuration is filled in from this. `DataLoader` forbids setting it.
-    vars(prepared)["batch_size"] = dataloader.batch_size or _find_rank_size(prepared, settings)
+    vars(prepared)["batch_size"] = dataloader.batch_size or _compute_accelerate_batch_size(
+        prepared, settings
+    )
     return prepared
 
 
-def _ask_placement(
+def _probe_group_and_device(
     original: Callable[..., Any], settings: dict[str, Any]
 ) -> tuple[ReaderGroup, Any]:
     """Return accelerate's data-parallel group and device, as it finds them for an empty dataset."""
@@ -177,7 +179,7 @@ def _convert_loader(dataloader: Any, split_batches: bool) -> PreparedLoader:
     return PreparedLoader(dataset, batch_size, dataloader.collate_fn, options)
 
 
-def _join_group(dataset: ShardedDataset, group: ReaderGroup) -> None:
+def _adopt_accelerate_group(dataset: ShardedDataset, group: ReaderGroup) -> None:
     """Share the dataset among accelerate's data-parallel ranks."""
     cursor = dataset._progress.cursor
     if not isinstance(cursor, OrderedCursor):
@@ -194,7 +196,7 @@ def _join_group(dataset: ShardedDataset, group: ReaderGroup) -> None:
         )
 
 
-def _find_rank_size(loader: PreparedLoader, settings: dict[str, Any]) -> int:
+def _compute_accelerate_batch_size(loader: PreparedLoader, settings: dict[str, Any]) -> int:
     """Return what accelerate takes for a loader's `batch_size`."""
     if settings.get("split_batches"):
         return loader.total_batch_size

@@ -28,10 +28,10 @@ _MAX_WORKERS = 256
 # The slots of the shared memory. The first three hold the cursor's epoch and position.
 _EPOCH_SLOT = 0
 _POSITION_SLOT = 1
-_TAKEN_SLOT = 2
+_TAKEN_IN_STEP_SLOT = 2
 _WORKER_STATUS_SLOT = 3
-_FIRST_FINISHED_SLOT = 4
-"""From this slot on, each worker has one with the epoch that it has finished, plus one."""
+_FIRST_WORKER_EPOCH_SLOT = 4
+"""The first per-worker slot of the shared memory. Each holds the epoch finished there, plus one."""
 
 # The values of `_WORKER_STATUS_SLOT`.
 _WORKERS_UNUSED = 0  # No worker has begun.
@@ -42,10 +42,10 @@ _source_numbers = count()
 
 
 class ReadProgress:
-    """A cursor, and the one loop that reads from it.
+    """The read position that a dataset shares with the datasets and loaders derived from it.
 
-    The workers of a plain `DataLoader` have copies. For them the cursor is mirrored in shared
-    memory.
+    It consists of a cursor and the one loop that reads from it. The workers of a plain `DataLoader`
+    have copies. For them the cursor is mirrored in shared memory.
     """
 
     def __init__(self, cursor: Cursor) -> None:
@@ -54,7 +54,7 @@ class ReadProgress:
         self._stages: object = None
         """The stages of the loop that reads."""
         self._shared = torch.zeros(
-            _FIRST_FINISHED_SLOT + _MAX_WORKERS, dtype=torch.int64, device="cpu"
+            _FIRST_WORKER_EPOCH_SLOT + _MAX_WORKERS, dtype=torch.int64, device="cpu"
         )
         self._shared.share_memory_()  # type: ignore[no-untyped-call]
         self._worker_state: Mapping[str, Any] | None = None
@@ -62,8 +62,10 @@ class ReadProgress:
         """True if the program has read or set the epoch since a state was loaded."""
         self._is_read_ahead = False
         """True if the loop is one of accelerate's, which are one batch ahead of the program."""
-        self._unchecked_source_number = next(_source_numbers) if _needs_agreement(cursor) else None
-        self._mirror_cursor()
+        self._unchecked_source_number = (
+            next(_source_numbers) if _needs_comparison_across_ranks(cursor) else None
+        )
+        self._copy_cursor_to_shared_memory()
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_open_loops": None, "_stages": None}
@@ -91,11 +93,11 @@ class ReadProgress:
             if epoch_of_workers != self._cursor.epoch:
                 self._cursor.go_to_epoch(epoch_of_workers)
         if not self._open_loops:
-            self._leave_spent_epoch()
+            self._leave_exhausted_epoch()
         return self._cursor
 
     def get_epoch(self) -> int:
-        """Return the epoch to a program that asks for it."""
+        """Return the current epoch, and note that the user's program keeps track of epochs."""
         self._is_epoch_followed = True
         return self.cursor.epoch
 
@@ -116,13 +118,13 @@ class ReadProgress:
         self.move(lambda cursor: cursor.go_to_epoch(epoch))
 
     def move(self, change: Callable[[Any], object] = lambda cursor: None) -> None:
-        """End what reads ahead, give the leases back, and let `change` set the cursor."""
+        """Stop prefetching, give the leased shards back, and call `change` to move the cursor."""
         for items in list(self._open_loops):
             items.close()
         self.cursor.release()
         self._cursor.jump_count += 1
         change(self._cursor)
-        self._mirror_cursor()
+        self._copy_cursor_to_shared_memory()
 
     def regroup(self, rank: int, world: int) -> None:
         """Share the samples among these ranks from now on. For ordered mode only."""
@@ -199,8 +201,8 @@ class ReadProgress:
         callers.refuse_second_sharding(self._cursor)
         self._is_read_ahead = callers.is_called_by_accelerate()
         self._stages = stages
-        self._leave_spent_epoch()
-        self._check_agreement()
+        self._leave_exhausted_epoch()
+        self._compare_source_across_ranks()
         while True:
             self.move()
             cursor = self._cursor
@@ -216,7 +218,7 @@ class ReadProgress:
                 continue
             self._warn_of_empty_loop()
             if cursor.finish():
-                self._mirror_cursor()
+                self._copy_cursor_to_shared_memory()
                 return
 
     def read_in_worker(
@@ -247,10 +249,10 @@ class ReadProgress:
 
         epoch = begin[_EPOCH_SLOT]
         cursor.epoch = epoch
-        cursor.begin = (begin[_POSITION_SLOT], begin[_TAKEN_SLOT])
+        cursor.begin = (begin[_POSITION_SLOT], begin[_TAKEN_IN_STEP_SLOT])
         cursor.mark = None
         shared[_WORKER_STATUS_SLOT] = _WORKERS_READING
-        finished = shared[_FIRST_FINISHED_SLOT:][:workers]
+        finished = shared[_FIRST_WORKER_EPOCH_SLOT:][:workers]
         finished[worker] = 0
 
         def read_share() -> Iterator[Any]:
@@ -263,12 +265,12 @@ class ReadProgress:
                 yield item
             finished[worker] = epoch + 1
             if all(finished == epoch + 1):  # the loop may not have consumed it all yet
-                shared[:_FIRST_FINISHED_SLOT] = (epoch + 1, 0, 0, _WORKERS_DONE)
+                shared[:_FIRST_WORKER_EPOCH_SLOT] = (epoch + 1, 0, 0, _WORKERS_DONE)
 
         return read_share()
 
     def _follow_torch_group(self) -> None:
-        """Take over the ranks of a process group, which may be younger than the dataset."""
+        """Adopt rank and world size from torch's process group, which may have formed later."""
         cursor = self._cursor
         if (
             isinstance(cursor, OrderedCursor)
@@ -279,7 +281,7 @@ class ReadProgress:
             if group is not None:
                 cursor.regroup(group.rank, group.world)
 
-    def _check_agreement(self) -> None:
+    def _compare_source_across_ranks(self) -> None:
         """Compare the source with the other ranks', at the first loop. By then they are known."""
         cursor = self.cursor
         if (
@@ -291,10 +293,10 @@ class ReadProgress:
             self._unchecked_source_number = None
 
     def _warn_of_empty_loop(self) -> None:
-        """Warn a program that may have taken the empty rest of an epoch for a whole one.
+        """Warn if a loop was empty because it resumed at the very end of an epoch.
 
-        One that goes on with the epoch that it saved needs just this empty loop, and from here the
-        two look alike.
+        The program may have taken it for a whole epoch. One that goes on with the epoch that it
+        saved needs just this empty loop, and from here the two look alike.
         """
         cursor = self._cursor
         is_empty = isinstance(cursor, OrderedCursor) and cursor.is_at_loaded_position
@@ -308,7 +310,7 @@ class ReadProgress:
                 cursor.epoch + 1,
             )
 
-    def _leave_spent_epoch(self) -> None:
+    def _leave_exhausted_epoch(self) -> None:
         """End the epoch for a loop that stopped at its last item, as `zip` does."""
         in_main_process = get_worker_info() is None
         if (
@@ -317,9 +319,9 @@ class ReadProgress:
             and self._shared[_WORKER_STATUS_SLOT] == _WORKERS_UNUSED
         ):
             self._cursor.go_to_next_epoch()
-            self._mirror_cursor()
+            self._copy_cursor_to_shared_memory()
 
-    def _mirror_cursor(self) -> None:
+    def _copy_cursor_to_shared_memory(self) -> None:
         """Mirror the cursor in the shared memory, and forget what workers have noted there."""
         position = (0, 0)
         if isinstance(self._cursor, OrderedCursor):
@@ -329,7 +331,7 @@ class ReadProgress:
         shared[_WORKER_STATUS_SLOT:] = 0
 
 
-def _needs_agreement(cursor: Cursor) -> bool:
+def _needs_comparison_across_ranks(cursor: Cursor) -> bool:
     """Return whether other ranks may share the source, and `register` has not compared it."""
     if not isinstance(cursor, OrderedCursor) or isinstance(cursor.source, FileSource):
         return False

@@ -32,7 +32,7 @@ from runtime.control.shard_leases.messages import (
 from runtime.control.state_machine import ControlRequest
 from runtime.coordinator.links import ControlLink, JobLink, get_link
 from runtime.datasets import storage
-from runtime.datasets.cache.parts import read_ends
+from runtime.datasets.cache.parts import read_head_and_tail
 from runtime.datasets.finding import DatasetFiles, find_files
 from runtime.datasets.formats import check_options
 from runtime.datasets.index import Index, check_shard_count, digest_content
@@ -45,14 +45,14 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_MAX_COMPARED = 32
-"""The most files of equal size whose ends every rank reads. More would slow each start from S3."""
+_MAX_COMPARED_FILES = 32
+"""How many equally sized files each rank probes to tell them apart. More would slow S3 starts."""
 _urls_by_dataset: dict[str, str | None] = {}
 """The coordinator at which this process has last registered each dataset."""
-_last_facts: dict[str, tuple[str, int]] = {}
-"""For each dataset, the facts that this process gave last, and how often they have changed."""
-_reported: dict[str, tuple[str, list[str]]] = {}
-"""For each dataset, the facts and the warnings that this process has last reported."""
+_last_digest_by_dataset: dict[str, tuple[str, int]] = {}
+"""For each dataset, the digest of this process's last registration, and how often it changed."""
+_last_report_by_dataset: dict[str, tuple[str, list[str]]] = {}
+"""For each dataset, the registration digest and the warnings that this process last printed."""
 
 
 class ShardAssignment(NamedTuple):
@@ -174,12 +174,12 @@ class DatasetRegistry:
 
     def _register_once(self, name: str, index: Index, listed_files: DatasetFiles) -> None:
         """Register a dataset unless another rank does, and report which files were taken."""
-        facts = _digest_facts(index)
-        is_our_turn = self._wait_for_turn(name, facts)
+        facts = _digest_registration(index)
+        is_our_turn = self._wait_for_turn_to_scan(name, facts)
         # A job has one master, and so one rank whose turn it is. Other control planes outlive a
         # job, or belong to a single rank.
         reports = is_our_turn if isinstance(self._link, JobLink) else self._link.rank == 0
-        reports = reports and _reported.get(name) != (facts, listed_files.warnings)
+        reports = reports and _last_report_by_dataset.get(name) != (facts, listed_files.warnings)
 
         # If the scan fails, this request goes without an index, and only ends our turn.
         registration = RegisterDataset(name, facts)
@@ -198,15 +198,15 @@ class DatasetRegistry:
                 self._ask(registration)
 
         if reports:
-            _reported[name] = (facts, listed_files.warnings)
+            _last_report_by_dataset[name] = (facts, listed_files.warnings)
             samples = index.total or self._look_up(name).index.total
             announce(f"dataset {name!r}: {listed_files.summarize(samples)}")
 
-    def _wait_for_turn(self, name: str, facts: str) -> bool:
+    def _wait_for_turn_to_scan(self, name: str, facts: str) -> bool:
         """Wait while another process reads the files. Return whether this one has to read them."""
         # Of the first two ranks one waits at least, so the others need not log a long wait, too.
         quiet = self._link.rank >= 2
-        claim = self._make_scan_claim(name, facts)
+        claim = self._make_scan_turn_request(name, facts)
         turn = self._ask(claim)
         while turn == "taken":
             self._ask(WaitForScan(name), quiet=quiet)
@@ -280,16 +280,17 @@ class DatasetRegistry:
             acked_shards=leases.acked_shards,
         )
 
-    def _make_scan_claim(self, name: str, facts: str) -> ClaimDataset:
-        """Make the request for the turn to scan.
+    def _make_scan_turn_request(self, name: str, facts: str) -> ClaimDataset:
+        """Make the request that asks the master whether this process is to scan the dataset's
+        files.
 
-        Its round counts how often this process has changed the facts. By that the master tells
-        ranks that disagree from ranks that go on to a new version.
+        Its round counts how often this process has registered the name differently. By that the
+        master tells ranks that disagree from ranks that go on to a new version.
         """
-        earlier_facts, change_count = _last_facts.get(name, (facts, 0))
+        earlier_facts, change_count = _last_digest_by_dataset.get(name, (facts, 0))
         if earlier_facts != facts:
             change_count += 1
-        _last_facts[name] = (facts, change_count)
+        _last_digest_by_dataset[name] = (facts, change_count)
         link = get_link(self._url)
         if link.world_size == 1:
             return ClaimDataset(name, facts)
@@ -306,7 +307,10 @@ class DatasetRegistry:
         return RegisteredDataset(name, self._link, description.version, description.epoch, index)
 
     def _list_members(self, worker: int | str, epoch: str) -> WeightChanges:
-        """Return the members as changes: first the ranks, then manual ones, then the absent."""
+        """Return the (worker, weight) changes that define who shares the datasets.
+
+        The ranks come first, then the manual changes, then the absent workers with weight 0.
+        """
         manual_changes = self._ask(ListWeightChanges())
         rank_ids, absent_ids = self._link.list_members(worker, epoch, bool(manual_changes))
         joined = [(rank_id, 1) for rank_id in rank_ids]
@@ -320,13 +324,13 @@ class DatasetRegistry:
 
 
 def announce(line: str) -> None:
-    """Show a line that is no warning wherever warnings are shown. `log.info` would be hidden."""
+    """Print an informational line to stderr if warnings are enabled. `log.info` would be hidden."""
     if log.isEnabledFor(logging.WARNING) and sys.stderr is not None:
         sys.stderr.write(f"runtime: {line}\n")
         sys.stderr.flush()
 
 
-def _digest_facts(index: Index) -> str:
+def _digest_registration(index: Index) -> str:
     """Make the digest by which the master knows a dataset that has not been scanned yet."""
     digest = hashlib.sha256(_encode_index(index))
     if index.total:
@@ -335,9 +339,9 @@ def _digest_facts(index: Index) -> str:
     files_of_size = Counter(index.sizes)
     files = zip(index.files, index.sizes, strict=True)
     alike = [(path, size) for path, size in files if files_of_size[size] > 1]
-    for path, size in alike[:_MAX_COMPARED]:
+    for path, size in alike[:_MAX_COMPARED_FILES]:
         with storage.open_file(path, size) as file:
-            digest.update(read_ends(file, size))
+            digest.update(read_head_and_tail(file, size))
     return digest.hexdigest()
 
 

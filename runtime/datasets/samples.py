@@ -30,13 +30,13 @@ from runtime.errors import DatasetError
 
 log = logging.getLogger(__name__)
 
-_PREPARED_BYTES = 2 << 30
+_MAX_PRECACHED_BYTES = 2 << 30
 """A local dataset up to this size is cached before the first read, a larger one as it is read."""
 _MAX_RETRIES = 3
 
 
 class _PartSpan(NamedTuple):
-    """A part, and the numbers that its samples have in the dataset."""
+    """A part of a data file, and the numbers that its samples have in the dataset."""
 
     part: FilePart
     numbers: range
@@ -52,7 +52,7 @@ class _ReadyPart(NamedTuple):
 
 
 class _OutdatedPart(Exception):
-    """A part's entry is damaged, or its file was edited."""
+    """Raised when a cache entry is damaged, or its data file was edited, so that it is reloaded."""
 
     def __init__(self, ready: _ReadyPart) -> None:
         self.ready = ready
@@ -64,27 +64,31 @@ class _FileLayout:
     def __init__(self, index: Index, number: int, cache: Cache) -> None:
         self.file = index.find_file(number)
         self.decoding = index.hows[number]
-        self._numbers = range(index.firsts[number], index.firsts[number + 1])
+        self._sample_numbers = range(index.firsts[number], index.firsts[number + 1])
         self._spans: dict[int, _PartSpan] = {}
 
         # Byte offsets hold only for the version that was scanned, not for an edit or a copy.
         is_as_scanned = list(self.file.stamp) == index.stamps[number]
-        self._whole = WholeFile(self.file, download=self.file.is_remote and not is_as_scanned)
-        self._bounds = index.blocks[number]
-        if index.format != "parquet" and (not is_as_scanned or self._is_whole_better(cache)):
-            self._bounds = []
+        self._whole_file_part = WholeFile(
+            self.file, download=self.file.is_remote and not is_as_scanned
+        )
+        self._block_bounds = index.blocks[number]
+        if index.format != "parquet" and (
+            not is_as_scanned or self._should_read_as_one_part(cache)
+        ):
+            self._block_bounds = []
 
-    def _is_whole_better(self, cache: Cache) -> bool:
+    def _should_read_as_one_part(self, cache: Cache) -> bool:
         if self.file.is_remote:
             return False
-        has_one_block = len(self._bounds) <= 2
-        return has_one_block or cache.find(self._whole.key) is not None
+        has_one_block = len(self._block_bounds) <= 2
+        return has_one_block or cache.find(self._whole_file_part.key) is not None
 
     def find_span(self, number: int) -> _PartSpan:
         """Return the span of the sample with this number in the dataset."""
         block = 0
-        if self._bounds:
-            block = bisect(self._bounds, [number - self._numbers.start + 1]) - 1
+        if self._block_bounds:
+            block = bisect(self._block_bounds, [number - self._sample_numbers.start + 1]) - 1
         span = self._spans.get(block)
         if span is None:
             span = self._spans[block] = self._make_span(block)
@@ -92,24 +96,24 @@ class _FileLayout:
 
     def list_parts(self, numbers: range) -> Iterator[FilePart]:
         """Yield the parts that hold any of these samples."""
-        number = max(numbers.start, self._numbers.start)
-        while number < min(numbers.stop, self._numbers.stop):
+        number = max(numbers.start, self._sample_numbers.start)
+        while number < min(numbers.stop, self._sample_numbers.stop):
             span = self.find_span(number)
             yield span.part
             number = span.numbers.stop
 
     def _make_span(self, block: int) -> _PartSpan:
         """Return the span of a block, or that of the whole file if it is not read by blocks."""
-        if not self._bounds:
-            return _PartSpan(self._whole, self._numbers)
-        first, start = self._bounds[block]
-        stop, end = self._bounds[block + 1]
+        if not self._block_bounds:
+            return _PartSpan(self._whole_file_part, self._sample_numbers)
+        first, start = self._block_bounds[block]
+        stop, end = self._block_bounds[block + 1]
         part: FilePart
         if self.file.format == "parquet":
             part = ParquetRows(self.file, self.decoding, range(first, stop))
         else:
             part = SampleBlock(self.file, self.decoding, range(start, end), stop - first)
-        return _PartSpan(part, self._numbers[first:stop])
+        return _PartSpan(part, self._sample_numbers[first:stop])
 
 
 class SampleReader:
@@ -123,17 +127,17 @@ class SampleReader:
         self._is_remote = index.files[0].startswith("s3://")
         self._cache = Cache()
         self._layouts: dict[int, _FileLayout] = {}
-        self._ready: list[_ReadyPart] = []
+        self._ready_parts: list[_ReadyPart] = []
         """The parts that were read since `expect`, sorted by their samples."""
-        self._firsts: list[int] = []
+        self._first_sample_numbers: list[int] = []
         """The `first` of each of these, for a quick search."""
-        self._earlier: dict[str, _ReadyPart] = {}
+        self._reusable_parts: dict[str, _ReadyPart] = {}
         """Parts from before `expect` by their keys. They serve again if their file is unchanged."""
-        self._versions: dict[str, tuple[int | str, ...]] = {}
+        self._file_versions_by_path: dict[str, tuple[int | str, ...]] = {}
         """The version of each file that samples were last read from, by its path."""
-        self._next_touch = 0.0
+        self._next_touch_time = 0.0
         self._prefetched_ranges: Sequence[range] = ()
-        self._prefetching = SerialExecutor("dataset-prefetch")
+        self._prefetch_executor = SerialExecutor("dataset-prefetch")
         weakref.finalize(self, fetching.close_files)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -141,27 +145,27 @@ class SampleReader:
 
     def prepare(self) -> None:
         """Cache a local dataset of moderate size now, so that no training step waits for it."""
-        if self._is_remote or sum(self._index.sizes) > _PREPARED_BYTES:
+        if self._is_remote or sum(self._index.sizes) > _MAX_PRECACHED_BYTES:
             return
         fetching.fill_cache(self._cache, self._list_parts([range(self._index.total)]))
 
     def expect(self, soon: Sequence[range], later: Sequence[range] = ()) -> None:
-        """Let go of all but what these samples need, and begin to fetch them from S3."""
-        self._earlier = {
+        """Declare which samples come next: drop other loaded parts, and begin to fetch from S3."""
+        self._reusable_parts = {
             ready.loaded.part.key: ready
-            for ready in (*self._earlier.values(), *self._ready)
+            for ready in (*self._reusable_parts.values(), *self._ready_parts)
             if any(ready.first < numbers.stop and numbers.start < ready.stop for numbers in soon)
         }
         self._forget_loaded_parts()
         if self._is_remote:
             self._prefetched_ranges = [*soon, *later]
-            self._prefetching.submit(self._prefetch, self._prefetched_ranges)
+            self._prefetch_executor.submit(self._prefetch, self._prefetched_ranges)
 
     def read(self, numbers: Sequence[int]) -> list[Any]:
         """Return new samples with these numbers. Raises `DatasetError`."""
         failures = Counter[int]()
         while True:
-            parts = self._find_ready(numbers)
+            parts = self._find_ready_parts(numbers)
             try:
                 return self._read_samples(parts, numbers)
             except _OutdatedPart as outdated:
@@ -174,28 +178,28 @@ class SampleReader:
                 self._forget_loaded_parts()
 
     def _forget_loaded_parts(self) -> None:
-        """Make the next read look which version of each file is there."""
+        """Forget the loaded parts, so that the next read checks each file's current version."""
         self._layouts.clear()
-        self._ready.clear()
-        self._firsts.clear()
+        self._ready_parts.clear()
+        self._first_sample_numbers.clear()
 
-    def _find_ready(self, numbers: Sequence[int]) -> list[_ReadyPart]:
+    def _find_ready_parts(self, numbers: Sequence[int]) -> list[_ReadyPart]:
         """Return the part of each sample, after loading those that are missing."""
         parts = []
         missing = []
         for number in numbers:
-            place = bisect(self._firsts, number) - 1
-            if place >= 0 and number < self._ready[place].stop:
-                parts.append(self._ready[place])
+            place = bisect(self._first_sample_numbers, number) - 1
+            if place >= 0 and number < self._ready_parts[place].stop:
+                parts.append(self._ready_parts[place])
             else:
                 missing.append(number)
         if missing:
             self._load_parts(missing)
-            return self._find_ready(numbers)
+            return self._find_ready_parts(numbers)
 
-        if time.monotonic() >= self._next_touch:
-            self._next_touch = time.monotonic() + folders.IN_USE_S / 4
-            for ready in self._ready:
+        if time.monotonic() >= self._next_touch_time:
+            self._next_touch_time = time.monotonic() + folders.EVICTION_GRACE_S / 4
+            for ready in self._ready_parts:
                 ready.loaded.touch()
         return parts
 
@@ -211,16 +215,16 @@ class SampleReader:
             except DatasetError:
                 raise
             except ValueError as error:
-                self._check_versions([ready])
+                self._check_files_unchanged([ready])
                 path = ready.loaded.path
                 raise DatasetError(
                     f"{path}: sample {number} of the dataset cannot be decoded: {error}", path
                 ) from None
         # Looking after the reads notices an edit during them, too.
-        self._check_versions(parts)
+        self._check_files_unchanged(parts)
         return samples
 
-    def _check_versions(self, parts: Sequence[_ReadyPart]) -> None:
+    def _check_files_unchanged(self, parts: Sequence[_ReadyPart]) -> None:
         """Raise `_OutdatedPart` if a local file was edited. S3 is asked only after `expect`."""
         if self._is_remote:
             return
@@ -237,7 +241,7 @@ class SampleReader:
         return _FileLayout(self._index, file, self._cache)
 
     def _load_parts(self, numbers: Sequence[int]) -> None:
-        """Make the parts of these samples ready."""
+        """Load the cache entries of the file parts that hold these samples."""
         files = list(map(self._index.locate, numbers))
         new_files = sorted(set(files).difference(self._layouts))
         self._layouts.update(zip(new_files, self._make_layouts(new_files), strict=True))
@@ -248,7 +252,7 @@ class SampleReader:
 
         missing = {}
         for span, file in spans.items():
-            earlier = self._earlier.pop(span.part.key, None)
+            earlier = self._reusable_parts.pop(span.part.key, None)
             if earlier is not None and earlier.first == span.numbers.start:
                 self._add_ready_part(earlier)
             else:
@@ -271,18 +275,18 @@ class SampleReader:
         """Warn if a file was written since it was read last. Shuffling its rows keeps its size."""
         # The rest of a local file's stamp also changes with its permissions and its links.
         version = file.stamp[:2]
-        if self._versions.get(file.path, version) != version:
+        if self._file_versions_by_path.get(file.path, version) != version:
             log.warning(
                 "%s was written while it is being read, and the samples now come from the new "
                 "version. If rows have moved, this epoch repeats some and misses others",
                 file.path,
             )
-        self._versions[file.path] = version
+        self._file_versions_by_path[file.path] = version
 
     def _add_ready_part(self, ready: _ReadyPart) -> None:
-        place = bisect(self._firsts, ready.first)
-        self._firsts.insert(place, ready.first)
-        self._ready.insert(place, ready)
+        place = bisect(self._first_sample_numbers, ready.first)
+        self._first_sample_numbers.insert(place, ready.first)
+        self._ready_parts.insert(place, ready)
 
     def _make_decoder(self, file: int, loaded: LoadedEntry) -> Callable[[bytes], Any]:
         # If the file was edited, the entry knows better than the index how to decode it.
@@ -322,4 +326,4 @@ class SampleReader:
 
 
 def _ignore_progress(done: int) -> None:
-    """Take the progress of work in the background, which is not shown."""
+    """Discard a progress report, since prefetching in the background shows no bar."""

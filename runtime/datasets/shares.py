@@ -17,82 +17,91 @@ from runtime.datasets.ring import check_weight
 from runtime.errors import MisuseError, join_names
 
 MAX_SHARDS = 1_000_000
-_MAX_PASSED_GIVERS = 16
-"""About how many others a new worker passes over before it stops, because their smallest item is
-too large for it."""
+_MAX_SKIPPED_DONORS = 16
+"""About how many workers a new one skips, as their items are too large, before it stops taking."""
 WeightChanges = tuple[tuple[str, float], ...]
-"""Workers with their weights in the order of their coming; weight 0 removes one."""
+"""Pairs of a worker and its weight, in the order in which they were set. Weight 0 removes it."""
 
 
 class _Division:
-    """The items of each worker. They are numbered by their sizes, the largest first."""
+    """A balanced assignment of items (shards or files) to workers.
+
+    The items are numbered by their sizes, the largest first.
+    """
 
     def __init__(self, sizes: Sequence[int]) -> None:
-        self._sizes = sizes
+        self._item_sizes = sizes
         self.shares: dict[str, list[int]] = {}
-        self._load: dict[str, int] = {}
-        self._weight: dict[str, float] = {}
-        self._number: dict[str, int] = {}
+        self._load_by_worker: dict[str, int] = {}
+        self._weight_by_worker: dict[str, float] = {}
+        self._join_order_by_worker: dict[str, int] = {}
         """The order in which the workers came. It breaks ties, so that names do not count."""
-        self._givers: list[tuple[float, int, str]] = []
+        self._donor_heap: list[tuple[float, int, str]] = []
         """A heap of those that have more than one item, the fullest first."""
 
     def change(self, worker: str, weight: float) -> None:
         """Add a worker, change its weight, or with weight 0 remove it."""
-        if self._weight.get(worker, 0) == weight:
+        if self._weight_by_worker.get(worker, 0) == weight:
             return
         if worker in self.shares:
-            self._remove(worker)
+            self._remove_worker(worker)
         if weight:
-            self._add(worker, weight)
+            self._add_worker(worker, weight)
 
-    def _add(self, new: str, weight: float) -> None:
-        """Add a worker, which takes the smallest items of the fullest others while that helps."""
-        own = [] if self.shares else list(range(len(self._sizes)))
-        self._number.setdefault(new, len(self._number))
+    def _add_worker(self, new: str, weight: float) -> None:
+        """Add a worker, and move small items to it from the most loaded ones while that evens the
+        load.
+        """
+        own = [] if self.shares else list(range(len(self._item_sizes)))
+        self._join_order_by_worker.setdefault(new, len(self._join_order_by_worker))
         self.shares[new] = own
-        self._weight[new] = weight
-        self._load[new] = sum(self._sizes) if own else 0
+        self._weight_by_worker[new] = weight
+        self._load_by_worker[new] = sum(self._item_sizes) if own else 0
         passed_over = [new]
-        while self._givers and len(passed_over) < _MAX_PASSED_GIVERS:
-            negated_fullness, _, giver = heapq.heappop(self._givers)
-            size = self._sizes[self.shares[giver][-1]]
-            if (self._load[new] + size) / weight >= -negated_fullness:
+        while self._donor_heap and len(passed_over) < _MAX_SKIPPED_DONORS:
+            negated_fullness, _, giver = heapq.heappop(self._donor_heap)
+            size = self._item_sizes[self.shares[giver][-1]]
+            if (self._load_by_worker[new] + size) / weight >= -negated_fullness:
                 passed_over.append(giver)
                 continue
             own.append(self.shares[giver].pop())
-            self._load[new] += size
-            self._load[giver] -= size
-            self._offer_as_giver(giver)
+            self._load_by_worker[new] += size
+            self._load_by_worker[giver] -= size
+            self._offer_as_donor(giver)
         own.sort()
         for worker in passed_over:
-            self._offer_as_giver(worker)
+            self._offer_as_donor(worker)
 
-    def _remove(self, removed_worker: str) -> None:
+    def _remove_worker(self, removed_worker: str) -> None:
         """Remove a worker, and give each of its items to the emptiest of the others."""
         orphaned_items = self.shares.pop(removed_worker)
-        del self._weight[removed_worker]
+        del self._weight_by_worker[removed_worker]
         takers = sorted(
-            (self._measure_fullness(worker), self._number[worker], worker) for worker in self.shares
+            (self._compute_load_per_weight(worker), self._join_order_by_worker[worker], worker)
+            for worker in self.shares
         )
         for item in orphaned_items if takers else ():
             _, number, taker = takers[0]
             self.shares[taker].append(item)
-            self._load[taker] += self._sizes[item]
-            heapq.heapreplace(takers, (self._measure_fullness(taker), number, taker))
-        self._givers = []
+            self._load_by_worker[taker] += self._item_sizes[item]
+            heapq.heapreplace(takers, (self._compute_load_per_weight(taker), number, taker))
+        self._donor_heap = []
         for worker, share in self.shares.items():
             share.sort()
-            self._offer_as_giver(worker)
+            self._offer_as_donor(worker)
 
-    def _offer_as_giver(self, worker: str) -> None:
-        """Put a worker on the heap of givers, if it can spare an item."""
+    def _offer_as_donor(self, worker: str) -> None:
+        """Put a worker on the heap from which new workers take items, if it can spare one."""
         if len(self.shares[worker]) > 1:
-            giver = (-self._measure_fullness(worker), -self._number[worker], worker)
-            heapq.heappush(self._givers, giver)
+            giver = (
+                -self._compute_load_per_weight(worker),
+                -self._join_order_by_worker[worker],
+                worker,
+            )
+            heapq.heappush(self._donor_heap, giver)
 
-    def _measure_fullness(self, worker: str) -> float:
-        return self._load[worker] / self._weight[worker]
+    def _compute_load_per_weight(self, worker: str) -> float:
+        return self._load_by_worker[worker] / self._weight_by_worker[worker]
 
 
 @lru_cache(4)

@@ -24,7 +24,7 @@ _SPLIT_OF_WORD = {
     "eval": "test",
     "evaluation": "test",
 }
-_BETWEEN_WORDS = re.compile(r"[-._ 0-9]")
+_WORD_SEPARATOR_PATTERN = re.compile(r"[-._ 0-9]")
 _SHARD_FILE_PATTERN = re.compile(r"(\w+(?:\.\w+)*)-\d{5}-of-\d{5}.*\..*")
 
 
@@ -35,7 +35,7 @@ class DatasetSplit(NamedTuple):
     config: str
 
 
-_Layout = Callable[[str], DatasetSplit | None]
+_SplitParser = Callable[[str], DatasetSplit | None]
 
 
 def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str, DatasetSplit]:
@@ -50,15 +50,19 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
             return DatasetSplit(folder, config)
         return None
 
-    def count_splits(layout: _Layout) -> int:
+    def count_splits(layout: _SplitParser) -> int:
         return len({split.name for split in map(layout, names) if split})
 
-    layouts: list[_Layout] = [_read_hub_shard_name, _read_folder_name, _read_file_name]
+    layouts: list[_SplitParser] = [
+        _parse_split_from_hub_shard_name,
+        _parse_split_from_folder,
+        _parse_split_from_file_name,
+    ]
     # A word that all files have in common, as that of `training_data/`, tells least.
     layouts.sort(key=lambda layout: count_splits(layout) < 2)
     layouts.insert(0, read_dataset_dict)
-    if count_splits(_read_any_shard_name) > 1:
-        layouts.append(_read_any_shard_name)
+    if count_splits(_parse_split_from_any_shard_name) > 1:
+        layouts.append(_parse_split_from_any_shard_name)
 
     splits = {}
     for name in names:
@@ -69,39 +73,42 @@ def find_splits(names: Sequence[str], beside: Collection[str] = ()) -> dict[str,
     return splits
 
 
-def _read_any_shard_name(name: str) -> DatasetSplit | None:
+def _parse_split_from_any_shard_name(name: str) -> DatasetSplit | None:
     """Read the split from a name such as `math-00000-of-00004.parquet`."""
     shard = _SHARD_FILE_PATTERN.fullmatch(basename(name))
     return DatasetSplit(shard[1], dirname(name)) if shard else None
 
 
-def _read_hub_shard_name(name: str) -> DatasetSplit | None:
-    """Do the same, but only where it is surely a split: `part-00000-of-00004.jsonl` has none."""
-    split = _read_any_shard_name(name)
-    if split and (split.config == "data" or _find_word(split.name)):
+def _parse_split_from_hub_shard_name(name: str) -> DatasetSplit | None:
+    """Read the split from a shard's file name, but only where that surely names a split.
+
+    `part-00000-of-00004.jsonl` names none.
+    """
+    split = _parse_split_from_any_shard_name(name)
+    if split and (split.config == "data" or _find_split_keyword(split.name)):
         return split
     return None
 
 
-def _read_folder_name(name: str) -> DatasetSplit | None:
+def _parse_split_from_folder(name: str) -> DatasetSplit | None:
     """Read the split from the innermost folder that names one, as in `en/train/0.jsonl`."""
     folders = name.split("/")[:-1]
     for depth in reversed(range(len(folders))):
-        split = _find_word(folders[depth])
+        split = _find_split_keyword(folders[depth])
         if split:
             return DatasetSplit(split, "/".join(folders[:depth]))
     return None
 
 
-def _read_file_name(name: str) -> DatasetSplit | None:
+def _parse_split_from_file_name(name: str) -> DatasetSplit | None:
     """Read the split from a name such as `gsm8k_test.jsonl`."""
-    split = _find_word(basename(name))
+    split = _find_split_keyword(basename(name))
     return DatasetSplit(split, dirname(name)) if split else None
 
 
-def _find_word(text: str) -> str | None:
-    """Find the split that the last telling word stands for: `code_eval_train` is for training."""
-    for word in reversed(_BETWEEN_WORDS.split(text.lower())):
+def _find_split_keyword(text: str) -> str | None:
+    """Return the split that the last keyword in `text` names: "train" for `code_eval_train`."""
+    for word in reversed(_WORD_SEPARATOR_PATTERN.split(text.lower())):
         if word in _SPLIT_OF_WORD:
             return _SPLIT_OF_WORD[word]
     return None

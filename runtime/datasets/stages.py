@@ -18,7 +18,7 @@ from runtime.datasets.cursors import ReadTask
 from runtime.datasets.source import SampleSource
 
 MarkedItems = Generator[tuple[tuple[ReadTask, int], Any], None, None]
-"""A generator of items, each with its mark."""
+"""A generator of items, each with its mark: the task that it comes from, and the next position."""
 Stage = tuple[str, Any]
 """The name of a method of `ShardedDataset`, and its argument."""
 
@@ -47,7 +47,7 @@ def read_items(
 
 
 def _batch(items: MarkedItems, size: int, drop_last: bool) -> MarkedItems:
-    """Yield lists of `size` items, each with the mark of its last item."""
+    """Yield lists of `size` items, each with the read position (mark) of its last item."""
     smallest = size if drop_last else 1
     while True:
         taken = list(islice(items, size))

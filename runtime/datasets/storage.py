@@ -19,8 +19,8 @@ from runtime.storage.paths import resolve_address
 from runtime.storage.s3 import S3Store
 from runtime.storage.store import StoreAddress
 
-_FEW_REQUESTS = 8
-"""More members of a brace pattern than this are looked up in one listing of their bucket."""
+_MAX_SEPARATE_S3_LISTINGS = 8
+"""If a brace pattern expands to more S3 paths than this, one listing of the bucket serves all."""
 
 
 class Listing(NamedTuple):
@@ -34,7 +34,7 @@ class Listing(NamedTuple):
 
 def list_files(path: str) -> list[Listing]:
     """List a file, a folder or a pattern. A brace pattern gives a listing for each member."""
-    with _explain_errors(path):
+    with _convert_os_errors(path):
         # A name that has braces in it means itself, if it exists.
         literal = _list_bucket(path) if _is_url(path) else _list_disk(path)
         if literal.sizes:
@@ -46,7 +46,7 @@ def list_files(path: str) -> list[Listing]:
             return [_list_disk(member) for member in members]
         keys = None
         shared = _cut_at_wildcards(path.partition("{")[0])
-        if len(members) > _FEW_REQUESTS and re.match(r"\w+:/+[^/]+/", shared):
+        if len(members) > _MAX_SEPARATE_S3_LISTINGS and re.match(r"\w+:/+[^/]+/", shared):
             bucket, prefix = _split_url(shared)
             keys = bucket.list_sizes(prefix)
         return [_list_bucket(member, keys) for member in members]
@@ -175,8 +175,11 @@ class _BufferedS3File(io.BufferedReader):
 
 @contextmanager
 def open_file(path: str, size: int, ahead: int = 8192) -> Iterator[IO[bytes]]:
-    """Open a file, if it still has that size. S3 is asked for `ahead` bytes at least."""
-    with _explain_errors(path), _open_binary(path, ahead) as file:
+    """Open a file, or raise `DatasetError` if its size is no longer `size`.
+
+    Each request to S3 asks for at least `ahead` bytes.
+    """
+    with _convert_os_errors(path), _open_binary(path, ahead) as file:
         if file.seek(0, os.SEEK_END) != size:
             raise DatasetError(
                 f"{path} has changed since it was registered; register the dataset again", path
@@ -204,7 +207,7 @@ def read_stamp(path: str) -> tuple[int | str, ...]:
 
 
 @contextmanager
-def _explain_errors(path: str) -> Iterator[None]:
+def _convert_os_errors(path: str) -> Iterator[None]:
     """Turn an `OSError` of the block into a `DatasetError`."""
     try:
         yield

@@ -25,9 +25,9 @@ VERSION = 1
 ReadAt = Callable[[int, int], bytes]
 """A function that reads bytes by size and offset, as `os.pread` does."""
 
-_MARK = struct.Struct("<Q")
-_ROW = struct.Struct("<QII")
-_TRAILER = struct.Struct("<QQ")
+_SAMPLE_OFFSET_STRUCT = struct.Struct("<Q")
+_TABLE_ROW_STRUCT = struct.Struct("<QII")
+_TRAILER_STRUCT = struct.Struct("<QQ")
 _CHUNK_BYTES = 1 << 20
 
 
@@ -37,7 +37,7 @@ class DamagedEntry(Exception):
 
 @dataclass(frozen=True)
 class CacheEntry:
-    """The summary of an entry. `table` is the offset of its table."""
+    """The summary of one cache file. `table` is the byte offset of its table of samples."""
 
     count: int
     table: int
@@ -46,10 +46,10 @@ class CacheEntry:
 
     def read_sample(self, number: int, read_entry: ReadAt, read_original: ReadAt) -> bytes:
         """Return the bytes of the entry's sample with this number. Raises `DamagedEntry`."""
-        row = read_entry(_ROW.size, self.table + number * _ROW.size)
-        if len(row) != _ROW.size:
+        row = read_entry(_TABLE_ROW_STRUCT.size, self.table + number * _TABLE_ROW_STRUCT.size)
+        if len(row) != _TABLE_ROW_STRUCT.size:
             raise DamagedEntry
-        start, size, checksum = _ROW.unpack(row)
+        start, size, checksum = _TABLE_ROW_STRUCT.unpack(row)
 
         if not self.has_copy:
             if checksum != _compute_checksum(number, start, size, b""):
@@ -66,10 +66,10 @@ class CacheEntry:
 
 def read_entry(read: ReadAt, size: int) -> CacheEntry:
     """Read the summary of an entry of `size` bytes. Raises `DamagedEntry`."""
-    trailer_start = size - _TRAILER.size
+    trailer_start = size - _TRAILER_STRUCT.size
     if trailer_start < 0:
         raise DamagedEntry
-    summary_size, checksum = _TRAILER.unpack(read(_TRAILER.size, trailer_start))
+    summary_size, checksum = _TRAILER_STRUCT.unpack(read(_TRAILER_STRUCT.size, trailer_start))
     if summary_size > trailer_start:
         raise DamagedEntry
     summary = read(summary_size, trailer_start - summary_size)
@@ -79,7 +79,11 @@ def read_entry(read: ReadAt, size: int) -> CacheEntry:
 
 
 class EntryWriter:
-    """Writes an entry to `file`. The marks wait in `scratch`, since there may be billions."""
+    """Writes a cache entry to `file`.
+
+    The byte offsets of the samples (marks) are collected in the file `scratch`, since there may be
+    billions.
+    """
 
     def __init__(self, file: IO[bytes], scratch: IO[bytes]) -> None:
         self.has_copy = False
@@ -88,16 +92,18 @@ class EntryWriter:
         self._scratch = scratch
 
     def create_copy(self) -> IO[bytes]:
-        """Return the file for the samples' bytes. The marks are then offsets in it."""
+        """Return the file to copy the samples' bytes into. Offsets then refer to that file."""
         self.has_copy = True
         return self._file
 
     def add_mark(self, mark: int) -> None:
-        """Note the offset before the first sample, or the one after the next sample."""
-        self._scratch.write(_MARK.pack(mark))
+        """Record the next sample boundary: first where sample 0 begins, then where each sample
+        ends.
+        """
+        self._scratch.write(_SAMPLE_OFFSET_STRUCT.pack(mark))
 
     def add_samples(self, samples: Iterable[bytes]) -> None:
-        """Make these bytes the entry's samples."""
+        """Copy these encoded samples into the entry, and record their offsets."""
         copy = self.create_copy()
         end = 0
         self.add_mark(end)
@@ -107,33 +113,37 @@ class EntryWriter:
 
     def finish(self) -> None:
         """Append the table, the summary and the trailer."""
-        count = self._scratch.tell() // _MARK.size - 1
+        count = self._scratch.tell() // _SAMPLE_OFFSET_STRUCT.size - 1
         table = self._file.seek(0, os.SEEK_END)
 
         rows = bytearray()
-        for number, (start, end) in enumerate(pairwise(self._read_marks())):
+        for number, (start, end) in enumerate(pairwise(self._read_sample_offsets())):
             size = end - start
             data = b""
             if self.has_copy:
                 self._file.seek(start)
                 data = self._file.read(size)
-            rows += _ROW.pack(start, size, _compute_checksum(number, start, size, data))
+            rows += _TABLE_ROW_STRUCT.pack(
+                start, size, _compute_checksum(number, start, size, data)
+            )
             if len(rows) >= _CHUNK_BYTES:
-                self._append(rows)
+                self._append_to_file(rows)
                 rows.clear()
-        self._append(rows)
+        self._append_to_file(rows)
 
         summary = json.dumps(vars(CacheEntry(count, table, self.has_copy, self.notes))).encode()
-        self._append(summary + _TRAILER.pack(len(summary), xxh3_64_intdigest(summary)))
+        self._append_to_file(
+            summary + _TRAILER_STRUCT.pack(len(summary), xxh3_64_intdigest(summary))
+        )
         self._file.flush()
 
-    def _read_marks(self) -> Iterator[int]:
+    def _read_sample_offsets(self) -> Iterator[int]:
         self._scratch.seek(0)
         while chunk := self._scratch.read(_CHUNK_BYTES):
-            for (mark,) in _MARK.iter_unpack(chunk):
+            for (mark,) in _SAMPLE_OFFSET_STRUCT.iter_unpack(chunk):
                 yield mark
 
-    def _append(self, data: bytes | bytearray) -> None:
+    def _append_to_file(self, data: bytes | bytearray) -> None:
         self._file.seek(0, os.SEEK_END)
         self._file.write(data)
 

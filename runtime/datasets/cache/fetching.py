@@ -36,24 +36,27 @@ class _OpenFile:
             os.close(self.descriptor)
 
 
-_open = lru_cache(_MAX_OPEN_FILES)(_OpenFile)
-"""The files that were read last stay open. A new `owner` opens anew what has that path by then."""
+_open_cached = lru_cache(_MAX_OPEN_FILES)(_OpenFile)
+"""Opens a file, and keeps the most recently used ones open. Another `owner` opens the path anew."""
 
 
 def close_files() -> None:
     """Close the files that are kept open. Readers open again what they need."""
-    _open.cache_clear()
+    _open_cached.cache_clear()
 
 
 class LoadedEntry:
-    """The entry of a part, in the file at a path or in memory. Raises `DamagedEntry`."""
+    """An opened cache entry of a part of a data file, held on disk or in memory.
+
+    The constructor and the reads raise `DamagedEntry` if the entry is damaged.
+    """
 
     def __init__(self, part: FilePart, place: str | bytes) -> None:
         self.part = part
         self.path = part.file.path
         """The path of the dataset's file, not that of the entry."""
-        self._place = place
-        self._owner = object()
+        self._path_or_bytes = place
+        self._open_file_key = object()
         try:
             size = len(place) if isinstance(place, bytes) else os.path.getsize(place)
         except OSError:
@@ -62,31 +65,31 @@ class LoadedEntry:
         self.touch()
 
     def read_sample(self, number: int) -> bytes:
-        return self.entry.read_sample(number, self._read_entry, self._read_original)
+        return self.entry.read_sample(number, self._read_entry, self._read_dataset_file)
 
     def touch(self) -> None:
-        if isinstance(self._place, str):
-            folders.touch(self._place)
+        if isinstance(self._path_or_bytes, str):
+            folders.touch(self._path_or_bytes)
 
     def discard(self) -> None:
-        if isinstance(self._place, str):
-            folders.remove(self._place)
+        if isinstance(self._path_or_bytes, str):
+            folders.remove(self._path_or_bytes)
 
     def _read_entry(self, size: int, offset: int) -> bytes:
         """Read bytes of the entry. Raise `DamagedEntry` if its file is gone."""
-        if isinstance(self._place, bytes):
-            return self._place[offset : offset + size]
+        if isinstance(self._path_or_bytes, bytes):
+            return self._path_or_bytes[offset : offset + size]
         try:
-            file = _open(self._place, self._owner)
+            file = _open_cached(self._path_or_bytes, self._open_file_key)
             return os.pread(file.descriptor, size, offset)
         except OSError as error:
             if error.errno in (errno.EMFILE, errno.ENFILE):
-                raise storage.make_dataset_error(error, self._place) from error
+                raise storage.make_dataset_error(error, self._path_or_bytes) from error
             raise DamagedEntry from None
 
-    def _read_original(self, size: int, offset: int) -> bytes:
+    def _read_dataset_file(self, size: int, offset: int) -> bytes:
         try:
-            file = _open(self.path, self._owner)
+            file = _open_cached(self.path, self._open_file_key)
             return os.pread(file.descriptor, size, offset)
         except OSError as error:
             raise storage.make_dataset_error(error, self.path) from error
@@ -108,7 +111,7 @@ def load_parts(cache: Cache, parts: Sequence[FilePart]) -> Iterator[tuple[FilePa
     if not missing:
         return
 
-    with _show_progress(missing) as bar:
+    with _make_progress_bar(missing) as bar:
 
         def load(part: FilePart) -> LoadedEntry | None:
             with suppress(EntryBusy):
@@ -132,17 +135,17 @@ def load_parts(cache: Cache, parts: Sequence[FilePart]) -> Iterator[tuple[FilePa
 
 
 def fill_cache(cache: Cache, parts: Sequence[FilePart]) -> None:
-    """Make the entries that are missing and that nobody else is making, while there is room."""
+    """Build the missing cache entries of `parts` while there is room, except those in progress."""
     missing = [part for part in parts if cache.find(part.key) is None]
     if not missing:
         return
-    with _show_progress(missing) as bar, suppress(CacheUnwritable):
+    with _make_progress_bar(missing) as bar, suppress(CacheUnwritable):
         for part in missing:
             with suppress(EntryBusy):
                 _store_entry(cache, part, bar, wait=False)
 
 
-def _show_progress(parts: Sequence[FilePart]) -> ProgressBar:
+def _make_progress_bar(parts: Sequence[FilePart]) -> ProgressBar:
     paths = {part.file.path for part in parts}
     subject = f"{len(paths)} files"
     if len(paths) == 1:
@@ -163,12 +166,12 @@ def _find_entry(cache: Cache, part: FilePart) -> LoadedEntry | None:
 
 
 def _store_entry(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -> str:
-    path = cache.make(part.key, _bind_builder(part, bar), wait=wait)
+    path = cache.make(part.key, _make_entry_builder(part, bar), wait=wait)
     bar.report(part, part.size)  # Another process may have made it.
     return path
 
 
-def _bind_builder(part: FilePart, bar: ProgressBar) -> BuildEntry:
+def _make_entry_builder(part: FilePart, bar: ProgressBar) -> BuildEntry:
     return partial(part.build, report=partial(bar.report, part))
 
 
@@ -183,11 +186,11 @@ def _make_entry(cache: Cache, part: FilePart, bar: ProgressBar, *, wait: bool) -
 
     try:
         return LoadedEntry(
-            part, folders.build_in_memory(_bind_builder(part, bar), part.memory_limit)
+            part, folders.build_in_memory(_make_entry_builder(part, bar), part.memory_limit)
         )
     except CacheUnwritable:
         raise DatasetError(
             f"{part.file.path} has to be converted, and is too large to do that in memory. The "
-            f"cache of datasets {reason}: {folders.ADVICE}",
+            f"cache of datasets {reason}: {folders.CACHE_DIR_ADVICE}",
             part.file.path,
         ) from None

@@ -29,17 +29,17 @@ log = logging.getLogger(__name__)
 
 BuildEntry = Callable[[EntryWriter], None]
 
-ADVICE = "set RUNTIME_DATASET_CACHE_DIR to a folder with room"
-IN_USE_S = 120.0
+CACHE_DIR_ADVICE = "set RUNTIME_DATASET_CACHE_DIR to a folder with room"
+EVICTION_GRACE_S = 120.0
 """How long an entry is safe from eviction after a touch. Readers touch theirs more often."""
 
-_ABANDONED_S = 24 * 3600.0
+_ABANDONED_FILE_AGE_S = 24 * 3600.0
 """The age at which an unfinished entry is taken for that of a dead process."""
-_SWEEP_BYTES = 128 << 20
-"""The number of bytes after which a process checks the folder's free space again."""
-_RESERVE_BYTES = 2 << 30
+_BYTES_BETWEEN_SPACE_CHECKS = 128 << 20
+"""How many bytes a process writes at most before it checks the folder's free space again."""
+_DISK_RESERVE_BYTES = 2 << 30
 _BUFFER_BYTES = 256 << 10
-_OUR_FILE = re.compile(r"[0-9a-f]{32}\.(entry|lock|.+\.part)")
+_CACHE_FILE_PATTERN = re.compile(r"[0-9a-f]{32}\.(entry|lock|.+\.part)")
 """The names of the cache's own files. A folder that the user has chosen may hold others."""
 
 
@@ -77,15 +77,16 @@ class Cache:
         return None
 
     def make(self, key: str, build: BuildEntry, *, wait: bool) -> str:
-        """Make an entry, unless another process has meanwhile, and return its path.
+        """Build a cache entry, unless another process has done so meanwhile, and return its path.
 
-        Raises `CacheUnwritable`, and `EntryBusy` unless it may `wait`.
+        Raise `CacheUnwritable` if no folder takes it. Without `wait`, raise `EntryBusy` if another
+        process or thread is building it.
         """
         usual, spare = self._folders
         try:
             return usual.make(key, build, wait=wait)
         except CacheUnwritable as error:
-            _warn_once(f"the cache of datasets {error}. Trying {spare.path}; {ADVICE}")
+            _warn_once(f"the cache of datasets {error}. Trying {spare.path}; {CACHE_DIR_ADVICE}")
         try:
             return spare.make(key, build, wait=wait)
         except CacheUnwritable as error:
@@ -126,8 +127,8 @@ class _CacheFolder:
     def __init__(self, path: str, limit: int, is_public: bool) -> None:
         self.path = path
         self._limit = limit
-        self._is_public = is_public
-        self._bytes_until_sweep = 0
+        self._is_writable_by_others = is_public
+        self._bytes_until_space_check = 0
 
     def find(self, key: str) -> str | None:
         path = f"{self.path}/{key}.entry"
@@ -138,13 +139,13 @@ class _CacheFolder:
     def make(self, key: str, build: BuildEntry, *, wait: bool) -> str:
         """Build an entry under its lock, unless it exists by then, and return its path."""
         path = f"{self.path}/{key}.entry"
-        with self.blame_folder():
+        with self.convert_os_errors():
             os.makedirs(self.path, mode=0o700, exist_ok=True)
             if not self._is_trusted():
                 raise OSError(errno.EPERM, "it belongs to another user")
         self.reserve_space(0)
 
-        with self._lock(key, wait=wait) as is_locked:
+        with self._lock_entry(key, wait=wait) as is_locked:
             if self.find(key):
                 return path
             # The lock's next holder on this host overwrites what a killed one has left. Other hosts
@@ -152,8 +153,8 @@ class _CacheFolder:
             maker = socket.gethostname() if is_locked else secrets.token_hex(8)
             unfinished = f"{self.path}/{key}.{maker}.part"
             try:
-                self._write(unfinished, build)
-                with self.blame_folder():
+                self._write_entry(unfinished, build)
+                with self.convert_os_errors():
                     os.replace(unfinished, path)
             finally:
                 remove(unfinished)
@@ -161,20 +162,20 @@ class _CacheFolder:
 
     def reserve_space(self, size: int) -> None:
         """Prepare for a write of `size` bytes. Raise `CacheUnwritable` if the disk would fill."""
-        self._bytes_until_sweep -= size
-        if self._bytes_until_sweep > 0:
+        self._bytes_until_space_check -= size
+        if self._bytes_until_space_check > 0:
             return
-        with self.blame_folder():
-            self._evict()
+        with self.convert_os_errors():
+            self._evict_old_entries()
             disk = shutil.disk_usage(self.path)
             # Checkpoints and logs may need the same disk.
-            spare_bytes = disk.free - min(_RESERVE_BYTES, disk.total // 20)
+            spare_bytes = disk.free - min(_DISK_RESERVE_BYTES, disk.total // 20)
             if spare_bytes < size:
                 raise OSError(errno.ENOSPC, "its disk is nearly full")
-        self._bytes_until_sweep = min(_SWEEP_BYTES, spare_bytes // 8)
+        self._bytes_until_space_check = min(_BYTES_BETWEEN_SPACE_CHECKS, spare_bytes // 8)
 
     @contextmanager
-    def blame_folder(self) -> Iterator[None]:
+    def convert_os_errors(self) -> Iterator[None]:
         """Turn an `OSError` of the block into `CacheUnwritable`."""
         try:
             yield
@@ -183,18 +184,18 @@ class _CacheFolder:
 
     def _is_trusted(self) -> bool:
         # A stranger could have put false samples there.
-        return not self._is_public or os.lstat(self.path).st_uid == os.geteuid()
+        return not self._is_writable_by_others or os.lstat(self.path).st_uid == os.geteuid()
 
     @contextmanager
-    def _lock(self, key: str, *, wait: bool) -> Iterator[bool]:
+    def _lock_entry(self, key: str, *, wait: bool) -> Iterator[bool]:
         """Hold the lock of an entry. Yield False if the file system has no locks."""
         path = f"{self.path}/{key}.lock"
         while True:
-            with self.blame_folder():
+            with self.convert_os_errors():
                 descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o600)
             try:
                 is_locked = _take_lock(descriptor, wait=wait)
-                if is_locked and not _has_name(descriptor, path):
+                if is_locked and not _is_file_at_path(descriptor, path):
                     continue  # Its last holder has removed this file.
                 try:
                     yield is_locked
@@ -207,22 +208,25 @@ class _CacheFolder:
                     fcntl.flock(descriptor, fcntl.LOCK_UN)
                 os.close(descriptor)
 
-    def _write(self, path: str, build: BuildEntry) -> None:
-        with self.blame_folder():
+    def _write_entry(self, path: str, build: BuildEntry) -> None:
+        with self.convert_os_errors():
             raw = _GuardedFile(self, os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600))
-        with io.BufferedRandom(raw, _BUFFER_BYTES) as file, self._open_scratch() as scratch:
+        with io.BufferedRandom(raw, _BUFFER_BYTES) as file, self._open_scratch_file() as scratch:
             writer = EntryWriter(file, scratch)
             build(writer)
             writer.finish()
 
-    def _open_scratch(self) -> IO[bytes]:
-        with self.blame_folder(), tempfile.TemporaryFile(dir=self.path) as nameless:
+    def _open_scratch_file(self) -> IO[bytes]:
+        with self.convert_os_errors(), tempfile.TemporaryFile(dir=self.path) as nameless:
             return io.BufferedRandom(_GuardedFile(self, os.dup(nameless.fileno())))
 
-    def _evict(self) -> None:
-        """Delete what was used longest ago, down to the limit and to half of the disk's room."""
+    def _evict_old_entries(self) -> None:
+        """Delete the least recently used entries until the rest fit the size limit.
+
+        They may also fill at most half of the space that the disk has for them.
+        """
         files = []
-        for name in filter(_OUR_FILE.fullmatch, os.listdir(self.path)):
+        for name in filter(_CACHE_FILE_PATTERN.fullmatch, os.listdir(self.path)):
             with suppress(FileNotFoundError):
                 status = os.stat(f"{self.path}/{name}")
                 files.append((status.st_mtime, status.st_size, name))
@@ -232,16 +236,17 @@ class _CacheFolder:
         now = time.clock_gettime(time.CLOCK_REALTIME)  # Files have times of the wall clock.
         for touched, size, name in sorted(files):
             if name.endswith(".entry"):
-                is_evicted = used > allowed and now - touched > IN_USE_S
+                is_evicted = used > allowed and now - touched > EVICTION_GRACE_S
             else:
-                is_evicted = now - touched > _ABANDONED_S
+                is_evicted = now - touched > _ABANDONED_FILE_AGE_S
             if is_evicted:
                 remove(f"{self.path}/{name}")
                 used -= size
 
 
 _get_folder = cache(_CacheFolder)
-"""A process has one object for each folder, which counts all that it writes there."""
+"""Returns this process's one `_CacheFolder` for a path, so that all its writes there are
+counted."""
 
 
 class _GuardedFile(io.FileIO):
@@ -253,17 +258,20 @@ class _GuardedFile(io.FileIO):
 
     def write(self, data: Any) -> int:
         self._folder.reserve_space(len(data))
-        with self._folder.blame_folder():
+        with self._folder.convert_os_errors():
             return super().write(data)
 
     def close(self) -> None:
         # NFS reports an exceeded quota only now.
-        with self._folder.blame_folder():
+        with self._folder.convert_os_errors():
             super().close()
 
 
 def _take_lock(descriptor: int, *, wait: bool) -> bool:
-    """Lock a file. Return False if its file system has no locks, or raise `EntryBusy`."""
+    """Lock a file exclusively. Return False if its file system has no locks.
+
+    Without `wait`, raise `EntryBusy` if the lock is held.
+    """
     operation = fcntl.LOCK_EX
     if not wait:
         operation |= fcntl.LOCK_NB
@@ -276,7 +284,7 @@ def _take_lock(descriptor: int, *, wait: bool) -> bool:
     return True
 
 
-def _has_name(descriptor: int, path: str) -> bool:
+def _is_file_at_path(descriptor: int, path: str) -> bool:
     try:
         return os.path.samestat(os.fstat(descriptor), os.stat(path))
     except OSError:

@@ -29,8 +29,8 @@ BLOCK_BYTES = 8 << 20
 ReportProgress = Callable[[int], None]
 """A function that takes the number of a part's bytes that have been read so far."""
 
-_DIGESTED_BYTES = 4096
-_SAMPLES_PER_REPORT = 256
+_HEAD_AND_TAIL_BYTES = 4096
+_SAMPLES_PER_PROGRESS_REPORT = 256
 _CLOCK_REALTIME_COARSE = 5
 """Linux stamps files by this clock, for which Python has no name."""
 _SECOND_NS = 10**9
@@ -48,10 +48,10 @@ class FileVersion:
 
     @classmethod
     def find(cls, format: str, path: str, size: int, options: dict[str, Any]) -> FileVersion:
-        """Return the version that is there now. Raises `DatasetError` if its size is another."""
+        """Return the file's current version. Raise `DatasetError` if its size is not `size`."""
         stamp = storage.read_stamp(path)
         if stamp[0] != size:
-            raise _make_changed_error(path)
+            raise _make_file_changed_error(path)
         return cls(format, path, size, options, stamp)
 
     @property
@@ -65,7 +65,7 @@ class FileVersion:
         return storage.read_stamp(self.path) != self.stamp
 
     def wait_for_next_tick(self) -> None:
-        """Wait until a write would change the stamp, as one in the same clock tick would not."""
+        """Wait until the clock has passed the file's change time, so that a later write shows."""
         if self.is_remote:
             return
         changed_ns = int(self.stamp[-1])
@@ -77,7 +77,10 @@ class FileVersion:
 
 
 class FilePart(ABC):
-    """A run of samples of one file. About `size` bytes are read to make its entry."""
+    """Consecutive samples of one file that share a cache entry.
+
+    About `size` bytes are read to build that entry.
+    """
 
     memory_limit: int | None = None
     """The most bytes that may be converted in memory, if the cache has no room."""
@@ -98,19 +101,19 @@ class FilePart(ABC):
         self.file.wait_for_next_tick()
         self._write(writer, report)
         if self.file.has_changed():
-            raise _make_changed_error(self.file.path)
+            raise _make_file_changed_error(self.file.path)
         report(self.size)
 
     @abstractmethod
     def _write(self, writer: EntryWriter, report: ReportProgress) -> None:
-        """Give the writer the marks of the samples, or the samples themselves."""
+        """Give the writer the byte offsets of the samples, or the samples themselves."""
 
 
 class WholeFile(FilePart):
-    """A file that is indexed, or converted if it has no byte ranges.
+    """A whole data file as one cache entry: its samples' offsets, or a converted copy if needed.
 
-    Its entry notes `how` it is decoded, the bounds of its `blocks`, and the digest of its `ends`.
-    With `download`, the entry holds a copy in any case.
+    The entry notes `how` the file is decoded, the bounds of its `blocks`, and the digest of its
+    `ends`. With `download`, the entry holds a copy in any case.
     """
 
     memory_limit = 512 << 20
@@ -132,11 +135,11 @@ class WholeFile(FilePart):
                 writer.add_mark(mark)
                 if not blocks or mark - blocks[-1][1] >= BLOCK_BYTES:
                     blocks.append([count, mark])
-                if count % _SAMPLES_PER_REPORT == 0:
+                if count % _SAMPLES_PER_PROGRESS_REPORT == 0:
                     report(stream.tell())
             if blocks[-1][0] != count:
                 blocks.append([count, mark])
-            ends = hashlib.sha256(read_ends(stream, self.file.size)).hexdigest()
+            ends = hashlib.sha256(read_head_and_tail(stream, self.file.size)).hexdigest()
             writer.notes = {
                 "how": decoding,
                 "blocks": [] if writer.has_copy else blocks,
@@ -149,7 +152,7 @@ class WholeFile(FilePart):
 
 
 class SampleBlock(FilePart):
-    """A run of `count` samples between two marks of a file. From S3 its bytes are cached too."""
+    """A block of `count` samples in one byte range of a file. From S3 its bytes are cached too."""
 
     def __init__(
         self, file: FileVersion, decoding: dict[str, Any], marks: range, count: int
@@ -204,19 +207,19 @@ class ParquetRows(FilePart):
         records = tables.pack_rows(path, rows, first_row=self._rows.start + 1)
         for count, record in enumerate(records, 1):
             yield record
-            if count % _SAMPLES_PER_REPORT == 0:
+            if count % _SAMPLES_PER_PROGRESS_REPORT == 0:
                 report(self.size * count // len(self._rows))
 
 
-def read_ends(stream: IO[bytes], size: int) -> bytes:
+def read_head_and_tail(stream: IO[bytes], size: int) -> bytes:
     """Return the first and the last bytes of a file, which tell it from most others."""
-    stream.seek(max(0, size - _DIGESTED_BYTES))
-    tail = stream.read(_DIGESTED_BYTES)
+    stream.seek(max(0, size - _HEAD_AND_TAIL_BYTES))
+    tail = stream.read(_HEAD_AND_TAIL_BYTES)
     stream.seek(0)
-    return stream.read(_DIGESTED_BYTES) + tail
+    return stream.read(_HEAD_AND_TAIL_BYTES) + tail
 
 
-def _make_changed_error(path: str) -> DatasetError:
+def _make_file_changed_error(path: str) -> DatasetError:
     return DatasetError(
         f"{path} has changed since it was registered; register the dataset again", path
     )

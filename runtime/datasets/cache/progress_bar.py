@@ -9,7 +9,7 @@ from typing import Self
 
 from tqdm import tqdm
 
-_SILENT_S = 2.0
+_INITIAL_DELAY_S = 2.0
 _TERMINAL_INTERVAL_S = 0.2
 _LOG_INTERVAL_S = 30.0
 
@@ -23,11 +23,11 @@ class ProgressBar:
 
     def __init__(self, title: str, total: int) -> None:
         self._title = title
-        self._total = total
-        self._done = 0
-        self._done_by_task: dict[object, int] = {}
-        self._began = time.monotonic()
-        self._next_show = self._began + _SILENT_S
+        self._total_bytes = total
+        self._done_bytes = 0
+        self._done_bytes_by_task: dict[object, int] = {}
+        self._start_time = time.monotonic()
+        self._next_draw_time = self._start_time + _INITIAL_DELAY_S
         self._is_shown = False
         self._is_terminal = sys.stderr is not None and sys.stderr.isatty()
 
@@ -36,22 +36,22 @@ class ProgressBar:
 
     def __exit__(self, *exception: object) -> None:
         if self._is_shown:
-            self._show(is_last=True)
+            self._draw(is_last=True)
 
     def report(self, task: object, done: int) -> None:
         """Note how many bytes of one task are done. A task that begins again counts only once."""
-        self._done += done - self._done_by_task.get(task, 0)
-        self._done_by_task[task] = done
-        if time.monotonic() >= self._next_show:
-            self._show(is_last=False)
+        self._done_bytes += done - self._done_bytes_by_task.get(task, 0)
+        self._done_bytes_by_task[task] = done
+        if time.monotonic() >= self._next_draw_time:
+            self._draw(is_last=False)
 
-    def _show(self, *, is_last: bool) -> None:
+    def _draw(self, *, is_last: bool) -> None:
         """Draw the bar, and decide when to draw it next."""
         now = time.monotonic()
         line = tqdm.format_meter(
-            self._done,
-            self._total,
-            now - self._began,
+            self._done_bytes,
+            self._total_bytes,
+            now - self._start_time,
             prefix=self._title,
             ascii=True,
             unit="B",
@@ -60,10 +60,10 @@ class ProgressBar:
         if self._is_terminal:
             # Go back to the line's start, and erase what is left of the last drawing.
             text = f"\r{line}\x1b[K" + ("\n" if is_last else "")
-            self._next_show = now + _TERMINAL_INTERVAL_S
+            self._next_draw_time = now + _TERMINAL_INTERVAL_S
         else:
             text = f"{line}\n"
-            self._next_show = now + _LOG_INTERVAL_S
+            self._next_draw_time = now + _LOG_INTERVAL_S
         self._is_shown = True
 
         # A stderr that is missing or closed must not stop the work.

@@ -21,9 +21,9 @@ from runtime.errors import DatasetError, MisuseError, suggest_name
 log = logging.getLogger(__name__)
 
 VERSION = 2
-"""Raise this when marks, copies or notes change, so that cached scans are made anew."""
+"""The version of what a scan produces. Raise it on any change, so that cached scans are redone."""
 
-_MAX_WARNINGS = 5
+_MAX_LOGGED_WARNINGS = 5
 
 
 class Format(NamedTuple):
@@ -51,7 +51,7 @@ _FORMATS = {
     "arrow": Format(arrow.scan, None, tables.make_decoder, ("columns",)),
     "tfrecord": Format(tfrecord.scan, tfrecord.rescan, tfrecord.make_decoder),
 }
-_ALIASES = {
+_FORMAT_ALIASES = {
     "json": "jsonl",
     "ndjson": "jsonl",
     "tsv": "csv",
@@ -65,7 +65,7 @@ _ALIASES = {
 def check_options(format: str, options: Mapping[str, Any]) -> str:
     """Return the format's usual name. Raise `MisuseError` for a wrong format or option."""
     name = str(format).lower().strip(". ")
-    name = _ALIASES.get(name, name)
+    name = _FORMAT_ALIASES.get(name, name)
     if name not in _FORMATS:
         allowed = ", ".join(["json", *_FORMATS])
         raise MisuseError(f"format={format!r}{suggest_name(name, _FORMATS)}: allowed are {allowed}")
@@ -76,7 +76,7 @@ def check_options(format: str, options: Mapping[str, Any]) -> str:
             raise MisuseError(
                 f"{option}: no option of {name}, which has {', '.join(known) or 'none'}"
             )
-        is_valid, expected = _OPTIONS[option]
+        is_valid, expected = _OPTION_VALIDATORS[option]
         if not is_valid(value):
             raise MisuseError(f"{option}={value!r}: write {expected}")
 
@@ -98,16 +98,16 @@ def _is_list_of_names(value: Any) -> bool:
     return isinstance(value, list | tuple) and all(isinstance(name, str | int) for name in value)
 
 
-_BOOLEAN_OPTION = (lambda value: isinstance(value, bool), "True or False")
-_OPTIONS: dict[str, tuple[Callable[[Any], bool], str]] = {
+_BOOLEAN_VALIDATOR = (lambda value: isinstance(value, bool), "True or False")
+_OPTION_VALIDATORS: dict[str, tuple[Callable[[Any], bool], str]] = {
     "columns": (_is_list_of_names, "a list of names"),
     "delimiter": (lambda value: isinstance(value, str) and len(value) == 1, "one character"),
     "encoding": (_is_encoding, "the name of an encoding, such as 'cp1252'"),
     "field": (lambda value: isinstance(value, str), "the key of the rows, such as 'data'"),
-    "lines": _BOOLEAN_OPTION,
+    "lines": _BOOLEAN_VALIDATOR,
     "orient": (lambda value: value in json.ORIENTS, f"one of {json.ORIENTS}"),
-    "quoting": _BOOLEAN_OPTION,
-    "split_at_cr": _BOOLEAN_OPTION,
+    "quoting": _BOOLEAN_VALIDATOR,
+    "split_at_cr": _BOOLEAN_VALIDATOR,
 }
 """For each option, the test of its value, and what to write instead."""
 
@@ -119,7 +119,9 @@ def scan(
     decoding: Decoding,
     create_copy: Callable[[], IO[bytes]],
 ) -> Iterator[int]:
-    """Check a file and yield its marks. Raise `DatasetError` with file, row and cause.
+    """Check a file and yield its marks, the byte offsets of the boundaries of its samples.
+
+    Raise `DatasetError` with file, row and cause.
 
     `decoding` begins as the options of `register`. When the scan has ended, it also holds what the
     decoder needs. If the file must be converted, `create_copy` is called once, before the first
@@ -139,10 +141,10 @@ def scan(
 def rescan(
     format: str, file: IO[bytes], path: str, decoding: Decoding, start: int
 ) -> Iterator[int]:
-    """Yield the marks after the mark `start` again, for a file whose scan made no copy.
+    """Yield the end offset of each sample after byte `start`, in a file that was scanned before.
 
-    `decoding` is what that scan has left. Nothing before `start` is read, and `file` may end at a
-    mark.
+    That scan must have made no copy, and `decoding` is what it has left. Nothing before `start` is
+    read, and `file` may end after any sample.
     """
     find_marks = _FORMATS[format].rescan
     assert find_marks is not None
@@ -167,11 +169,11 @@ def reconcile(paths: Sequence[str], decodings: Sequence[Decoding]) -> None:
     warnings = []
     for decoding in decodings:
         warnings += decoding.get("warnings", ())
-    for warning in warnings[:_MAX_WARNINGS]:
+    for warning in warnings[:_MAX_LOGGED_WARNINGS]:
         log.warning("%s", warning)
-    if len(warnings) > _MAX_WARNINGS:
+    if len(warnings) > _MAX_LOGGED_WARNINGS:
         log.warning(
-            "the files of this dataset have %d more warnings", len(warnings[_MAX_WARNINGS:])
+            "the files of this dataset have %d more warnings", len(warnings[_MAX_LOGGED_WARNINGS:])
         )
 
 

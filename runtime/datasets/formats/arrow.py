@@ -9,17 +9,17 @@ from typing import Any
 from runtime.datasets.formats import compression, tables
 from runtime.datasets.formats.scanning import FileScan, import_package
 
-_FILE_BEGINNING = b"ARROW1"
+_FILE_MAGIC_BYTES = b"ARROW1"
 
 
 def scan(file_scan: FileScan) -> Iterator[int]:
-    """Convert the file to a copy, and yield the marks of its rows."""
+    """Copy the rows of an Arrow file into the cache, and yield their byte offsets in the copy."""
     ipc = import_package("pyarrow.ipc")
     size = file_scan.file.seek(0, os.SEEK_END)
     compression.refuse_compressed_table(file_scan)
 
     with tables.report_damage(file_scan, "it as Arrow (it may be cut off)"):
-        if file_scan.read_head().startswith(_FILE_BEGINNING):
+        if file_scan.read_head().startswith(_FILE_MAGIC_BYTES):
             reader = ipc.open_file(file_scan.file)
             batches = map(reader.get_batch, range(reader.num_record_batches))
             checked = _validate(batches)

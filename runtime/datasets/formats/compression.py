@@ -25,7 +25,7 @@ _ZSTD_WINDOW_BYTES = 1 << 31
 
 
 def detect_codec(head: bytes) -> str | None:
-    """Return the codec of a file that begins so, if it has one."""
+    """Return the compression codec that a file's first bytes indicate, if any."""
     for codec, beginning in _MAGIC_BYTES_BY_CODEC.items():
         if re.match(beginning, head):
             return codec
@@ -42,7 +42,7 @@ def refuse_compressed_table(scan: FileScan) -> None:
 def unpack(scan: FileScan, codec: str) -> None:
     """Unpack all members or frames of the file, and let the scan go on in the copy."""
     copy = scan.open_copy()
-    for chunk in _read_chunks(scan, codec):
+    for chunk in _read_decompressed_chunks(scan, codec):
         copy.write(chunk)
     scan.file = copy
 
@@ -53,7 +53,7 @@ def unpack(scan: FileScan, codec: str) -> None:
         raise scan.make_error("is compressed twice: unpack it once")
 
 
-def _read_chunks(scan: FileScan, codec: str) -> Iterator[bytes]:
+def _read_decompressed_chunks(scan: FileScan, codec: str) -> Iterator[bytes]:
     """Yield the unpacked bytes of a file. Raise `DatasetError` with the row if it is damaged."""
     # bz2 and lzma are imported late, since some builds of Python lack them.
     damage: type[Exception]
@@ -64,10 +64,10 @@ def _read_chunks(scan: FileScan, codec: str) -> Iterator[bytes]:
         chunks = _read_zstd(scan.file)
         damage = import_package("zstandard").ZstdError
     elif codec == "xz":
-        chunks = _read_streams(scan.file, import_module("lzma").LZMADecompressor)
+        chunks = _read_concatenated_streams(scan.file, import_module("lzma").LZMADecompressor)
         damage = import_module("lzma").LZMAError
     else:
-        chunks = _read_streams(scan.file, import_module("bz2").BZ2Decompressor)
+        chunks = _read_concatenated_streams(scan.file, import_module("bz2").BZ2Decompressor)
         damage = OSError
 
     row = 1
@@ -91,7 +91,9 @@ def _read_gzip(file: IO[bytes]) -> Iterator[bytes]:
             yield chunk
 
 
-def _read_streams(file: IO[bytes], make_decompressor: Callable[[], Any]) -> Iterator[bytes]:
+def _read_concatenated_streams(
+    file: IO[bytes], make_decompressor: Callable[[], Any]
+) -> Iterator[bytes]:
     """Unpack stream by stream, since `bz2.open` and `lzma.open` end silently at a damaged one."""
     packed = file.read(_CHUNK_BYTES)
     while packed:

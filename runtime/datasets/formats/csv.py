@@ -17,10 +17,10 @@ from runtime.datasets.formats.lines import BLANK, LONGEST_ROW, LineReader
 from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 from runtime.errors import DatasetError
 
-_HEAD_LINES = 200
-_MAX_TITLES = 20
-_NUMBER = r"-?\d+([.,]\d+)?"
-_NO_NAMES_ADVICE = "register with columns=[...]"
+_INSPECTED_LINE_COUNT = 200
+_MAX_TITLE_ROWS = 20
+_NUMBER_PATTERN = r"-?\d+([.,]\d+)?"
+_MISSING_HEADER_ADVICE = "register with columns=[...]"
 
 
 class _QuoteError(Exception):
@@ -32,9 +32,9 @@ class _QuoteError(Exception):
 
 
 def scan(file_scan: FileScan) -> Iterator[int]:
-    """Yield the marks of the rows, and note delimiter, quoting and columns."""
+    """Yield the byte offsets of the row boundaries, and record delimiter, quoting and columns."""
     quoting = file_scan.decoding.get("quoting")
-    table = _Table(file_scan, quoting=quoting is not False)
+    table = _CsvScanner(file_scan, quoting=quoting is not False)
     may_fall_back = quoting is None and table.delimiter == "\t"
     try:
         # While the file may have to be read again, no mark can be given out.
@@ -53,7 +53,7 @@ def scan(file_scan: FileScan) -> Iterator[int]:
         )
         file_scan.forget_warnings()
         file_scan.warn("quoting", doubt, error.row)
-        table = _Table(file_scan, quoting=False)
+        table = _CsvScanner(file_scan, quoting=False)
         try:
             yield from table.scan()
         except DatasetError:
@@ -64,7 +64,7 @@ def scan(file_scan: FileScan) -> Iterator[int]:
 
 
 def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
-    """Yield the marks after the mark `start`."""
+    """Yield the end offset of each row after byte `start`."""
     lines = LineReader(file_scan, start)
     try:
         for _ in _split_rows(lines, file_scan.decoding["delimiter"], file_scan.decoding["quoting"]):
@@ -100,7 +100,7 @@ def _split_rows(lines: Iterable[str], delimiter: str, quoting: bool) -> Iterator
             yield row
 
 
-def _split_head(head: list[str], delimiter: str, quoting: bool) -> list[list[str]]:
+def _split_first_lines(head: list[str], delimiter: str, quoting: bool) -> list[list[str]]:
     rows: list[list[str]] = []
     with suppress(csv.Error):  # The head may end within quotes.
         rows.extend(_split_rows(head, delimiter, quoting))
@@ -114,7 +114,7 @@ def _detect_delimiter(head: list[str], candidates: str, quoting: bool) -> tuple[
     """
     best = (0.0, 1, candidates[0])
     for delimiter in candidates:
-        rows = _split_head(head, delimiter, quoting)
+        rows = _split_first_lines(head, delimiter, quoting)
         widths = Counter(len(row) for row in rows if len(row) > 1)
         if not widths:
             continue
@@ -128,8 +128,8 @@ def _detect_delimiter(head: list[str], candidates: str, quoting: bool) -> tuple[
     return delimiter, width
 
 
-class _Table:
-    """One reading of a file, with or without quoting."""
+class _CsvScanner:
+    """One attempt to scan a csv file, with quotes either interpreted or taken as text."""
 
     def __init__(self, file_scan: FileScan, *, quoting: bool) -> None:
         self._scan = file_scan
@@ -138,10 +138,10 @@ class _Table:
         self._has_explicit_columns = bool(self.columns)
 
         # Excel reads a first line such as "sep=;" as the delimiter.
-        head = list(islice(LineReader(file_scan), _HEAD_LINES))
+        head = list(islice(LineReader(file_scan), _INSPECTED_LINE_COUNT))
         announced = re.fullmatch(r'"?sep=(.)"?[\r\n]*', "".join(head[:1]), re.IGNORECASE)
-        self._skipped_lines = 1 if announced else 0
-        self._head = head[self._skipped_lines :]
+        self._skipped_line_count = 1 if announced else 0
+        self._first_lines = head[self._skipped_line_count :]
 
         if file_scan.decoding.get("delimiter"):
             candidates = file_scan.decoding["delimiter"]
@@ -149,45 +149,47 @@ class _Table:
             candidates = announced[1]
         else:
             candidates = "\t" if file_scan.has_ending(".tsv") else ",;\t|"
-        self.delimiter, self._width = _detect_delimiter(self._head, candidates, quoting)
+        self.delimiter, self._usual_cell_count = _detect_delimiter(
+            self._first_lines, candidates, quoting
+        )
 
         self._lines = LineReader(file_scan)
         self._row_lines: list[str] = []  # The lines of the row that is being read,
-        self._first_row = 1  # and the number of the first of them.
-        self._previous_row = 0
+        self._row_start_line = 1  # and the number of the first of them.
+        self._previous_row_end_line = 0
 
     def scan(self) -> Iterator[int]:
-        """Find the columns, check each row, and yield the marks."""
+        """Find the columns, check each row, and yield the byte offsets of the row boundaries."""
         lines = iter(self._lines)
-        for _ in range(self._skipped_lines):
+        for _ in range(self._skipped_line_count):
             next(lines)
         rows = _split_rows(self._track_row_lines(lines), self.delimiter, self.quoting)
         try:
-            self.columns = self.columns or self._read_names(rows)
+            self.columns = self.columns or self._read_column_names(rows)
             self._row_lines.clear()
             yield self._lines.end
 
             unnamed = [number for number, name in enumerate(self.columns) if number and not name]
             for number, row in enumerate(rows):
-                self._check_lines()
+                self._warn_of_stray_quote_or_cr()
                 self._check_cells(row, unnamed, is_first=number == 0)
-                self._previous_row = self._lines.row
+                self._previous_row_end_line = self._lines.row
                 self._row_lines.clear()
                 yield self._lines.end
         except csv.Error as error:
-            raise _QuoteError(str(error), self._first_row) from None
+            raise _QuoteError(str(error), self._row_start_line) from None
 
     def _track_row_lines(self, lines: Iterator[str]) -> Iterator[str]:
         for line in lines:
             if not self._row_lines:
-                self._first_row = self._lines.row
+                self._row_start_line = self._lines.row
             if line.strip(BLANK):
                 self._row_lines.append(line)
             yield line
 
-    def _check_lines(self) -> None:
+    def _warn_of_stray_quote_or_cr(self) -> None:
         """Warn if a stray quote may have joined rows, or a stray CR may have split one."""
-        if self._has_stray_return():
+        if self._has_stray_carriage_return():
             doubt = "has a carriage return, which ends a row here; if it is text, put it in quotes"
             self._scan.warn("line ends", doubt, self._lines.row)
 
@@ -199,7 +201,7 @@ class _Table:
                 "look like rows of their own. If quotes mean nothing in this file, register it "
                 "with quoting=False; quoting=True confirms this reading"
             )
-            self._scan.warn("joined rows", doubt, self._first_row)
+            self._scan.warn("joined rows", doubt, self._row_start_line)
 
     def _lines_look_like_rows(self) -> bool:
         """Return whether the lines of the current row could be rows of their own."""
@@ -212,21 +214,21 @@ class _Table:
             return False
         rows = [line.strip(BLANK).split(",") for line in self._row_lines]
         for number, cells in enumerate(zip(*rows, strict=True)):
-            are_numbers = all(re.fullmatch(_NUMBER, cell) for cell in cells)
-            are_labels = all((number, cell) in self._cells_of_head for cell in cells)
+            are_numbers = all(re.fullmatch(_NUMBER_PATTERN, cell) for cell in cells)
+            are_labels = all((number, cell) in self._cells_of_first_rows for cell in cells)
             if are_numbers or are_labels:
                 return True
         return False
 
     @cached_property
-    def _cells_of_head(self) -> set[tuple[int, str]]:
+    def _cells_of_first_rows(self) -> set[tuple[int, str]]:
         """Return the filled cells of the first rows, each with the number of its column."""
-        rows = _split_head(self._head, self.delimiter, self.quoting)
+        rows = _split_first_lines(self._first_lines, self.delimiter, self.quoting)
         return {(number, cell) for row in rows for number, cell in enumerate(row) if cell}
 
-    def _has_stray_return(self) -> bool:
+    def _has_stray_carriage_return(self) -> bool:
         # Some programs end each line with CR CR LF, so the file's first line sets the rule.
-        ends_with_cr = self._lines.ends_with_cr or self._head[0].endswith("\r")
+        ends_with_cr = self._lines.ends_with_cr or self._first_lines[0].endswith("\r")
         return not ends_with_cr and self._row_lines[-1].endswith("\r")
 
     def _check_cells(self, row: list[str], unnamed: list[int], *, is_first: bool) -> None:
@@ -243,10 +245,13 @@ class _Table:
             )
 
         if any(row[len(columns) :]) or any(columns[len(row) :]):
-            if self._has_stray_return() or self._first_row == self._previous_row:
+            if (
+                self._has_stray_carriage_return()
+                or self._row_start_line == self._previous_row_end_line
+            ):
                 advice = "A carriage return splits this row; text with one goes in quotes"
             elif len(self._row_lines) > 1:
-                advice = f"A quote in row {self._first_row} goes on to here; see quoting=False"
+                advice = f"A quote in row {self._row_start_line} goes on to here; see quoting=False"
             else:
                 advice = f"Text with {self.delimiter!r} goes in quotes; delimiter= chooses another"
             raise self._lines.make_error(
@@ -254,12 +259,12 @@ class _Table:
                 + advice
             )
 
-    def _read_names(self, rows: Iterator[list[str]]) -> list[str]:
-        """Skip the titles, and return the names of the columns."""
-        for titles, row in enumerate(islice(rows, _MAX_TITLES + 1)):
+    def _read_column_names(self, rows: Iterator[list[str]]) -> list[str]:
+        """Skip any title rows above the header, and return the names of the columns."""
+        for titles, row in enumerate(islice(rows, _MAX_TITLE_ROWS + 1)):
             names = [cell.strip(BLANK) for cell in row]
-            is_alone = self._width > 1 and not any(names[1:])
-            is_comment = names[0].startswith("#") and len(names) != self._width
+            is_alone = self._usual_cell_count > 1 and not any(names[1:])
+            is_comment = names[0].startswith("#") and len(names) != self._usual_cell_count
             if is_alone or is_comment:
                 doubt = (
                     f"{names[0]!r:.60} is taken for a title, and left out; "
@@ -274,42 +279,44 @@ class _Table:
                     f"{row!s:.80} are no names of columns. "
                     "For one column, or JSON, give delimiter= or another format"
                 )
-            self._check_names(names)
+            self._check_column_names(names)
             return names
 
-        if self._width > 1 or next(rows, None):
-            raise self._lines.make_error(f"no row up to here names the columns; {_NO_NAMES_ADVICE}")
+        if self._usual_cell_count > 1 or next(rows, None):
+            raise self._lines.make_error(
+                f"no row up to here names the columns; {_MISSING_HEADER_ADVICE}"
+            )
         return []
 
-    def _check_names(self, names: list[str]) -> None:
-        """Refuse names that must be a sample, and warn of those that may be one."""
+    def _check_column_names(self, names: list[str]) -> None:
+        """Refuse a header row that is clearly data, and warn of one that may be data."""
         named = [name for name in names if name]
-        has_numbers = any(re.fullmatch(_NUMBER, name) for name in named)
+        has_numbers = any(re.fullmatch(_NUMBER_PATTERN, name) for name in named)
         is_counted = named == [str(number) for number in range(len(named))]  # pandas does this.
         if (has_numbers and not is_counted) or len(set(named)) < len(named):
             raise self._lines.make_error(
                 f"{names!s:.100} has numbers, or a name twice: is it the names of the columns? "
-                f"Rename them; for a file without names, {_NO_NAMES_ADVICE}"
+                f"Rename them; for a file without names, {_MISSING_HEADER_ADVICE}"
             )
 
-        if self._width == 1 and not re.fullmatch(r"[\w.-]+", names[0]):
+        if self._usual_cell_count == 1 and not re.fullmatch(r"[\w.-]+", names[0]):
             doubt = (
                 f"{names[0]!r:.60} is taken for the name of the only column. "
-                f"If it is a title, remove it; if it is a sample, {_NO_NAMES_ADVICE}"
+                f"If it is a title, remove it; if it is a sample, {_MISSING_HEADER_ADVICE}"
             )
             self._scan.warn("names", doubt, self._lines.row)
-        elif self._width > 1 and self._look_like_sample(names):
+        elif self._usual_cell_count > 1 and self._header_looks_like_sample(names):
             doubt = (
                 f"{names!s:.100} is taken for the names of the columns, but looks like a sample. "
-                f"If it is one, {_NO_NAMES_ADVICE}"
+                f"If it is one, {_MISSING_HEADER_ADVICE}"
             )
             self._scan.warn("names", doubt, self._lines.row)
 
-    def _look_like_sample(self, names: list[str]) -> bool:
-        """Return whether a name is a sentence, or comes again in its column, as labels do."""
+    def _header_looks_like_sample(self, names: list[str]) -> bool:
+        """Return whether a column's name looks like data: it is a sentence, or recurs below."""
         if any(len(name.split()) > 4 or re.search(r"\w{3}[.!?]$|[。！？]", name) for name in names):
             return True
-        rows = _split_head(self._head, self.delimiter, self.quoting)
+        rows = _split_first_lines(self._first_lines, self.delimiter, self.quoting)
         for number, name in enumerate(names):
             column = [row[number] for row in rows if number < len(row)]
             if name and not name.isdigit() and column.count(name) > 1:

@@ -16,17 +16,17 @@ from runtime.errors import join_names
 ORIENTS = ("columns", "index", "split")
 """The layouts of `DataFrame.to_json` in which a row is not one item of an array."""
 
-_BETWEEN_SAMPLES = BLANK + ","
-_KEYS_OF_MESSAGES = {"role", "from"}
-_ONE_VALUE_ADVICE = "If each whole value is a sample, register with lines=True"
+_SAMPLE_SEPARATORS = BLANK + ","
+_CHAT_MESSAGE_KEYS = {"role", "from"}
+_LINES_OPTION_ADVICE = "If each whole value is a sample, register with lines=True"
 
 
 def scan(file_scan: FileScan) -> Iterator[int]:
-    """Yield the marks of the samples, in whichever layout the file has."""
+    """Yield the byte offsets of the sample boundaries, in whichever JSON layout the file has."""
     decoding = file_scan.decoding
     first = JsonStream(file_scan).peek()
     if not first or decoding.get("lines"):
-        yield from _scan_values(file_scan)
+        yield from _scan_top_level_values(file_scan)
     elif "field" in decoding:
         yield from _scan_field(file_scan, decoding["field"])
     elif "orient" in decoding and first != "{":
@@ -35,17 +35,17 @@ def scan(file_scan: FileScan) -> Iterator[int]:
         )
     elif first == "[" and _is_array_of_rows(file_scan):
         stream = JsonStream(file_scan)
-        yield from _scan_items(stream)
-        _expect_end(stream, _ONE_VALUE_ADVICE)
+        yield from _scan_array_items(stream)
+        _refuse_trailing_text(stream, _LINES_OPTION_ADVICE)
     elif first == "{":
         yield from _scan_objects(file_scan)
     else:
         decoding["has_list_samples"] = first == "["
-        yield from _scan_values(file_scan)
+        yield from _scan_top_level_values(file_scan)
 
 
 def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
-    """Yield the marks after the mark `start`, in jsonl or within an array."""
+    """Yield the end offset of each sample after byte `start`, in jsonl or within an array."""
     stream = JsonStream(file_scan, start)
     for _ in stream.read_remaining_values():
         yield stream.tell()
@@ -56,7 +56,7 @@ def make_decoder(decoding: Decoding) -> Decoder:
     encoding = decoding["encoding"]
 
     def decode(data: bytes) -> Any:
-        return json.loads(data.decode(encoding).strip(_BETWEEN_SAMPLES))
+        return json.loads(data.decode(encoding).strip(_SAMPLE_SEPARATORS))
 
     if encoding != "utf-8":
         return decode
@@ -81,7 +81,7 @@ def find_misjudged_arrays(decodings: Sequence[Decoding]) -> list[int]:
     return [number for number, decoding in enumerate(decodings) if decoding.get("is_guessed_array")]
 
 
-def _scan_values(file_scan: FileScan) -> Iterator[int]:
+def _scan_top_level_values(file_scan: FileScan) -> Iterator[int]:
     """Take each value at the top for a sample, as in jsonl. A value may have several lines."""
     stream = JsonStream(file_scan)
     yield stream.tell()
@@ -96,14 +96,14 @@ def _scan_values(file_scan: FileScan) -> Iterator[int]:
         yield stream.tell()
 
 
-def _scan_items(stream: JsonStream) -> Iterator[int]:
+def _scan_array_items(stream: JsonStream) -> Iterator[int]:
     items = stream.read_items()
     yield stream.tell()
     for _ in items:
         yield stream.tell()
 
 
-def _expect_end(stream: JsonStream, advice: str) -> None:
+def _refuse_trailing_text(stream: JsonStream, advice: str) -> None:
     if stream.peek():
         raise stream.make_error(f"has text after the end of the JSON document. {advice}")
 
@@ -120,7 +120,7 @@ def _is_array_of_rows(file_scan: FileScan) -> bool:
     for item in stream.read_items():
         if stream.has_passed_line_end or stream.tell() > LONGEST_ROW:
             return True
-        if not isinstance(item, dict) or not _KEYS_OF_MESSAGES.isdisjoint(item):
+        if not isinstance(item, dict) or not _CHAT_MESSAGE_KEYS.isdisjoint(item):
             has_only_records = False
     if stream.has_passed_line_end:
         return True
@@ -143,7 +143,7 @@ def _is_array_of_rows(file_scan: FileScan) -> bool:
 
 
 def _scan_field(file_scan: FileScan, field: str) -> Iterator[int]:
-    """Yield the marks of the items of the array that the document has under the key `field`."""
+    """Yield the byte offsets of the items of the array under the document's key `field`."""
     stream = JsonStream(file_scan)
     if stream.peek() != "{":
         raise stream.make_error(
@@ -162,12 +162,12 @@ def _scan_field(file_scan: FileScan, field: str) -> Iterator[int]:
             raise stream.make_error(f"the field {field!r} is no array of rows")
         else:
             is_found = True
-            yield from _scan_items(stream)
+            yield from _scan_array_items(stream)
     if not is_found:
         raise file_scan.make_error(
             f"has no field {field!r}, but {join_names(list(map(repr, keys)), 8)}"
         )
-    _expect_end(stream, "field= is for a file with one document; for jsonl, leave it out")
+    _refuse_trailing_text(stream, "field= is for a file with one document; for jsonl, leave it out")
 
 
 def _skip_value(stream: JsonStream) -> None:
@@ -179,15 +179,15 @@ def _skip_value(stream: JsonStream) -> None:
 
 def _scan_objects(file_scan: FileScan) -> Iterator[int]:
     """Scan a file that begins with an object: jsonl, a DataFrame, or a single sample."""
-    _refuse_large_wrapper(file_scan)
+    _refuse_oversized_first_object(file_scan)
     stream = JsonStream(file_scan)
     stream.peek()
     document = stream.read_value()
     orient = file_scan.decoding.get("orient")
     if orient or file_scan.decoding.get("lines") is False:
-        _expect_end(stream, _ONE_VALUE_ADVICE)
+        _refuse_trailing_text(stream, _LINES_OPTION_ADVICE)
     if stream.peek():
-        yield from _scan_values(file_scan)
+        yield from _scan_top_level_values(file_scan)
         return
 
     orient = orient or _detect_orient(document)
@@ -196,12 +196,15 @@ def _scan_objects(file_scan: FileScan) -> Iterator[int]:
         file_scan.decoding["encoding"] = "utf-8"
         yield from file_scan.write_copy(json.dumps(row).encode() for row in rows)
     else:
-        _warn_of_document(file_scan, document)
-        yield from _scan_values(file_scan)
+        _warn_of_single_sample_file(file_scan, document)
+        yield from _scan_top_level_values(file_scan)
 
 
-def _refuse_large_wrapper(file_scan: FileScan) -> None:
-    """Name the key of the rows if they make the first object too large, without holding them."""
+def _refuse_oversized_first_object(file_scan: FileScan) -> None:
+    """Refuse a first object that holds a huge array, and suggest the array's key as `field=`.
+
+    The array is never held in memory.
+    """
     stream = JsonStream(file_scan)
     for key in stream.read_keys():
         if stream.peek() != "[":
@@ -218,16 +221,16 @@ def _refuse_large_wrapper(file_scan: FileScan) -> None:
 
 def _detect_orient(document: dict[str, Any]) -> str | None:
     """Recognize the layouts of `DataFrame.to_json` that a single sample hardly ever has."""
-    if document.keys() - {"index"} == {"columns", "data"} and _is_split(document):
+    if document.keys() - {"index"} == {"columns", "data"} and _has_split_orient(document):
         return "split"
-    if document and _is_by_column(document):
+    if document and _has_columns_orient(document):
         labels = next(iter(document.values()))
         if isinstance(labels, dict) and labels and all(map(str.isdigit, labels)):
             return "columns"
     return None
 
 
-def _is_split(document: dict[str, Any]) -> bool:
+def _has_split_orient(document: dict[str, Any]) -> bool:
     names = document.get("columns")
     rows = document.get("data")
     if not isinstance(names, list) or not isinstance(rows, list):
@@ -235,7 +238,7 @@ def _is_split(document: dict[str, Any]) -> bool:
     return all(isinstance(row, list) and len(row) == len(names) for row in rows)
 
 
-def _is_by_column(document: dict[str, Any]) -> bool:
+def _has_columns_orient(document: dict[str, Any]) -> bool:
     """Return whether all values are objects with the same keys, or arrays of the same length."""
     columns = list(document.values())
     if all(isinstance(column, dict) for column in columns):
@@ -247,17 +250,17 @@ def _extract_rows(file_scan: FileScan, document: dict[str, Any], orient: str) ->
     """Return the rows of a document that `DataFrame.to_json` has written with this `orient`."""
     if orient == "index" and all(isinstance(row, dict) for row in document.values()):
         return iter(document.values())
-    if orient == "split" and _is_split(document):
+    if orient == "split" and _has_split_orient(document):
         names = list(map(str, document["columns"]))
         return (dict(zip(names, row, strict=True)) for row in document["data"])
-    if orient == "columns" and _is_by_column(document):
+    if orient == "columns" and _has_columns_orient(document):
         first: Any = next(iter(document.values()), [])
         labels = first if isinstance(first, dict) else range(len(first))
         return ({name: column[label] for name, column in document.items()} for label in labels)
     raise file_scan.make_error(f"is not laid out as DataFrame.to_json(orient={orient!r}) writes it")
 
 
-def _warn_of_document(file_scan: FileScan, document: dict[str, Any]) -> None:
+def _warn_of_single_sample_file(file_scan: FileScan, document: dict[str, Any]) -> None:
     """Warn that a whole file is taken for one sample, and say how to get its rows instead."""
     arrays = [key for key, value in document.items() if isinstance(value, list)]
     if arrays:

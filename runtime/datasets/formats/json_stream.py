@@ -17,26 +17,28 @@ from runtime.datasets.formats.scanning import FileScan
 from runtime.errors import DatasetError
 
 _CHUNK_CHARACTERS = 1 << 18
-_LONGEST_TOKEN = 16
+_TOKEN_MARGIN_CHARACTERS = 16
 """The distance from the buffer's end within which a number or an escape may be cut in two."""
 
 _match_blank = re.compile(f"[{BLANK}]*").match
-_parse = json.JSONDecoder().raw_decode
+_parse_json_value = json.JSONDecoder().raw_decode
 
 
 class JsonStream:
-    """Goes forward through a JSON file, from its start or from a mark."""
+    """Reads a JSON file value by value, from its start or from a byte offset."""
 
     def __init__(self, scan: FileScan, start: int | None = None) -> None:
         self._scan = scan
-        self._file, self._offset = open_text(scan, start)
+        self._file, self._byte_offset = open_text(scan, start)
         self._encoding: str = scan.decoding["encoding"]
-        self._has_ended = False
+        self._is_at_end_of_file = False
 
         self._buffer = ""
-        self._dropped = 0  # So many characters came before the buffer.
+        self._dropped_character_count = 0  # So many characters came before the buffer.
         self._position = 0
-        self._measured = 0  # `_offset` is the byte offset of this place in the buffer.
+        self._position_of_byte_offset = (
+            0  # `_byte_offset` is the byte offset of this place in the buffer.
+        )
         self._first_row = 1  # The buffer begins in this row,
         self._first_column = 1  # and in this column.
 
@@ -46,17 +48,19 @@ class JsonStream:
     def tell(self) -> int:
         """Return the byte offset of the position."""
         try:
-            passed = self._buffer[self._measured : self._position].encode(self._encoding)
+            passed = self._buffer[self._position_of_byte_offset : self._position].encode(
+                self._encoding
+            )
         except UnicodeEncodeError as error:
-            row, _ = self._locate(self._measured + error.start)
+            row, _ = self._find_row_and_column(self._position_of_byte_offset + error.start)
             raise make_encoding_error(self._scan, row) from None
-        self._offset += len(passed)
-        self._measured = self._position
-        return self._offset
+        self._byte_offset += len(passed)
+        self._position_of_byte_offset = self._position
+        return self._byte_offset
 
     def count_characters(self) -> int:
         """Return how many characters have been passed."""
-        return self._dropped + self._position
+        return self._dropped_character_count + self._position
 
     def peek(self) -> str:
         """Skip blanks and return the next character, or "" at the end of the file."""
@@ -68,25 +72,25 @@ class JsonStream:
             self._position = blank.end()
             if self._position < len(self._buffer):
                 return self._buffer[self._position]
-            if self._has_ended:
+            if self._is_at_end_of_file:
                 return ""
-            self._read_more()
+            self._refill_buffer()
 
     def read_value(self) -> Any:
         """Parse the value that `peek` has stopped at, as a whole."""
         while True:
             try:
-                value, end = _parse(self._buffer, self._position)
+                value, end = _parse_json_value(self._buffer, self._position)
             except json.JSONDecodeError as error:
-                if self._has_ended or not self._may_be_incomplete(error.pos):
+                if self._is_at_end_of_file or not self._may_be_incomplete(error.pos):
                     raise self._make_syntax_error(error) from None
             except (ValueError, RecursionError) as error:
                 raise self.make_error(f"has JSON that Python cannot read: {error}") from None
             else:
-                if self._has_ended or end + _LONGEST_TOKEN < len(self._buffer):
+                if self._is_at_end_of_file or end + _TOKEN_MARGIN_CHARACTERS < len(self._buffer):
                     self._position = end
                     return value
-            self._read_more()
+            self._refill_buffer()
 
     def read_items(self) -> Iterator[Any]:
         """Enter the array at the position, and return an iterator over its items."""
@@ -125,7 +129,7 @@ class JsonStream:
 
     def make_error(self, problem: str) -> DatasetError:
         """Return an error about the row of the position."""
-        row, _ = self._locate(self._position)
+        row, _ = self._find_row_and_column(self._position)
         return self._scan.make_error(problem, row)
 
     def _visit_members(self, closing: str) -> Iterator[None]:
@@ -148,23 +152,26 @@ class JsonStream:
 
     def _may_be_incomplete(self, failure: int) -> bool:
         """Return whether parsing may have failed at this place only because the buffer ends."""
-        is_near_end = failure + _LONGEST_TOKEN >= len(self._buffer)
-        return is_near_end or self._is_open_string(failure)
+        is_near_end = failure + _TOKEN_MARGIN_CHARACTERS >= len(self._buffer)
+        return is_near_end or self._is_unterminated_string(failure)
 
-    def _is_open_string(self, failure: int) -> bool:
+    def _is_unterminated_string(self, failure: int) -> bool:
         """Return whether an unterminated string begins here. `json` reports it at its beginning."""
         if not self._buffer.startswith('"', failure):
             return False
         try:
-            _parse(self._buffer, failure)
+            _parse_json_value(self._buffer, failure)
         except json.JSONDecodeError as error:
             return error.pos == failure
         return False
 
-    def _read_more(self) -> None:
-        """Drop what has been passed, and at least double the rest."""
+    def _refill_buffer(self) -> None:
+        """Drop the parsed text from the buffer, and read more of the file into it.
+
+        The unparsed rest at least doubles, up to the size limit of a row.
+        """
         held = len(self._buffer) - self._position
-        if held > LONGEST_ROW + _LONGEST_TOKEN:
+        if held > LONGEST_ROW + _TOKEN_MARGIN_CHARACTERS:
             raise self.make_error(
                 f"has a JSON value of more than {LONGEST_ROW >> 20} MiB. If it holds many rows, "
                 "save them as jsonl or as one array, as DataFrame.to_json(orient='records') does"
@@ -174,11 +181,11 @@ class JsonStream:
         dropped = self._position
         if self._buffer.endswith("\r", 0, dropped):
             dropped -= 1  # CRLF must stay together, to count as one line end.
-        self._first_row, self._first_column = self._locate(dropped)
+        self._first_row, self._first_column = self._find_row_and_column(dropped)
         self._buffer = self._buffer[dropped:]
-        self._dropped += dropped
+        self._dropped_character_count += dropped
         self._position -= dropped
-        self._measured = self._position
+        self._position_of_byte_offset = self._position
 
         room = LONGEST_ROW - held
         try:
@@ -186,9 +193,9 @@ class JsonStream:
         except UnicodeError:
             raise make_encoding_error(self._scan, self._first_row) from None
         self._buffer += more
-        self._has_ended = not more
+        self._is_at_end_of_file = not more
 
-    def _locate(self, place: int) -> tuple[int, int]:
+    def _find_row_and_column(self, place: int) -> tuple[int, int]:
         """Return the row and the column of a place in the buffer."""
         before = self._buffer[:place]
         line_ends = before.count("\n")
@@ -200,15 +207,15 @@ class JsonStream:
         return self._first_row + line_ends, place - last_line_end
 
     def _make_syntax_error(self, error: json.JSONDecodeError) -> DatasetError:
-        row, column = self._locate(error.pos)
+        row, column = self._find_row_and_column(error.pos)
         beginning = re.split(r"[\r\n]", self._buffer[self._position : self._position + 40])[0]
         problem = f"{beginning!r} is no JSON ({error.msg}: row {row}, column {column})"
-        if error.pos == len(self._buffer) or self._is_open_string(error.pos):
+        if error.pos == len(self._buffer) or self._is_unterminated_string(error.pos):
             problem += "; is the file cut off?"
         return self.make_error(problem)
 
     def _make_unexpected_text_error(self, expected: str) -> DatasetError:
-        _, column = self._locate(self._position)
+        _, column = self._find_row_and_column(self._position)
         unexpected = self._buffer[self._position : self._position + 20]
         if not unexpected:
             return self.make_error(f"the file ends where JSON needs {expected}; is it cut off?")

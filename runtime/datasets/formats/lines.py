@@ -14,12 +14,12 @@ from runtime.errors import DatasetError
 LONGEST_ROW = 64 << 20
 
 BLANK = " \t\r\n\ufeff\x1a\xa0"
-"""A row of only these is empty: besides spaces, the byte order mark and the end mark of DOS."""
+"""The characters that count as blank: white space, the byte order mark and DOS's end mark."""
 
-_MARKED_ENCODINGS = ("utf-8", "utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
-"""The byte order mark of utf-32-le begins like that of utf-16-le, so it is tried first."""
+_ENCODINGS_WITH_BOM = ("utf-8", "utf-32-le", "utf-32-be", "utf-16-le", "utf-16-be")
+"""The encodings that a byte order mark reveals. utf-32-le precedes utf-16-le: they begin alike."""
 
-_HEAD_BYTES = 1 << 16
+_LINE_END_DETECTION_BYTES = 1 << 16
 
 
 class _BorrowedText(io.TextIOWrapper):
@@ -30,7 +30,7 @@ class _BorrowedText(io.TextIOWrapper):
 
 
 def open_text(scan: FileScan, start: int | None) -> tuple[io.TextIOWrapper, int]:
-    """Return the text from a mark on, or else all text, and the offset at which it begins.
+    """Open the file as text at byte `start`, or at its beginning. Return the text and its offset.
 
     Wrong bytes become surrogates, so they fail when their row is encoded again to measure it.
     """
@@ -43,7 +43,7 @@ def open_text(scan: FileScan, start: int | None) -> tuple[io.TextIOWrapper, int]
 def _detect_encoding(scan: FileScan) -> tuple[str, int]:
     """Return the file's encoding, and the length of its byte order mark."""
     head = scan.read_head(4)
-    for encoding in _MARKED_ENCODINGS:
+    for encoding in _ENCODINGS_WITH_BOM:
         byte_order_mark = "\ufeff".encode(encoding)
         if head.startswith(byte_order_mark):
             return encoding, len(byte_order_mark)
@@ -54,10 +54,10 @@ def _detect_encoding(scan: FileScan) -> tuple[str, int]:
     return declared_encoding, 0
 
 
-def _detect_cr_ends(scan: FileScan) -> bool:
+def _detect_cr_line_ends(scan: FileScan) -> bool:
     """Return whether most lines at the file's beginning end with a CR alone."""
     encoding, _ = _detect_encoding(scan)
-    head = scan.read_head(_HEAD_BYTES).decode(encoding, "replace")
+    head = scan.read_head(_LINE_END_DETECTION_BYTES).decode(encoding, "replace")
     lone_returns = len(re.findall(r"\r(?![\r\n])", head))
     return lone_returns > head.count("\n")
 
@@ -80,7 +80,9 @@ class LineReader:
 
     def __init__(self, scan: FileScan, start: int | None = None) -> None:
         if start is None:
-            scan.decoding["ends_with_cr"] = scan.decoding.get("split_at_cr", _detect_cr_ends(scan))
+            scan.decoding["ends_with_cr"] = scan.decoding.get(
+                "split_at_cr", _detect_cr_line_ends(scan)
+            )
         self.ends_with_cr: bool = scan.decoding["ends_with_cr"]
         self._scan = scan
         self._text, self.end = open_text(scan, start)

@@ -16,7 +16,7 @@ from zoneinfo import ZoneInfo
 import msgpack
 import numpy as np
 
-_EXTENSION_CODE = 1
+_MSGPACK_EXTENSION_TYPE = 1
 
 
 def make_packer() -> Callable[[Any], bytes]:
@@ -34,11 +34,11 @@ def unpack(record: bytes) -> Any:
 def _pack_extension(value: Any) -> Any:
     if isinstance(value, np.generic):  # Older versions of pyarrow give float16 so.
         return value.item()
-    fields = msgpack.packb(_describe(value), default=_pack_extension, strict_types=True)
-    return msgpack.ExtType(_EXTENSION_CODE, fields)
+    fields = msgpack.packb(_decompose_value(value), default=_pack_extension, strict_types=True)
+    return msgpack.ExtType(_MSGPACK_EXTENSION_TYPE, fields)
 
 
-def _describe(value: Any) -> list[Any]:
+def _decompose_value(value: Any) -> list[Any]:
     """Return the name of a value's kind, followed by the arguments that build it again."""
     if isinstance(value, tuple):
         return ["tuple", list(value)]
@@ -68,7 +68,7 @@ def _build_timestamp(text: str, zone: str | None) -> Any:
     return moment.tz_convert(zone) if zone else moment
 
 
-_BUILDERS: dict[str, Callable[..., Any]] = {
+_CONSTRUCTORS_BY_TYPE_NAME: dict[str, Callable[..., Any]] = {
     "tuple": tuple,
     "datetime": _build_datetime,
     "date": date.fromisoformat,
@@ -83,4 +83,4 @@ _BUILDERS: dict[str, Callable[..., Any]] = {
 
 def _unpack_extension(code: int, fields: bytes) -> Any:
     kind, *arguments = unpack(fields)
-    return _BUILDERS[kind](*arguments)
+    return _CONSTRUCTORS_BY_TYPE_NAME[kind](*arguments)

@@ -30,7 +30,7 @@ def count_rows(file: IO[bytes], path: str, decoding: Decoding) -> int:
     file_scan = FileScan(file, path, decoding, BytesIO)
     file_scan.refuse_other_content("parquet")
     compression.refuse_compressed_table(file_scan)
-    counts = _count_by_group(_open_parquet_file(file_scan))
+    counts = _count_rows_per_group(_open_parquet_file(file_scan))
     decoding["ends"] = list(accumulate(counts))
     return sum(counts)
 
@@ -42,9 +42,11 @@ def read_rows(
     file_scan = FileScan(file, path, decoding | {"warnings": []}, BytesIO)
     parquet_file = _open_parquet_file(file_scan)
     group_start = 0
-    for group, count in enumerate(_count_by_group(parquet_file)):
+    for group, count in enumerate(_count_rows_per_group(parquet_file)):
         if group_start < end and start < group_start + count:
-            batches = _read_group(file_scan, parquet_file, group, skip=max(0, start - group_start))
+            batches = _read_row_group(
+                file_scan, parquet_file, group, skip=max(0, start - group_start)
+            )
             first = max(start, group_start)
             yield from islice(tables.read_rows(file_scan, batches, first + 1), end - first)
         group_start += count
@@ -71,13 +73,15 @@ def _open_parquet_file(file_scan: FileScan) -> Any:
     return parquet_file
 
 
-def _count_by_group(parquet_file: Any) -> list[int]:
+def _count_rows_per_group(parquet_file: Any) -> list[int]:
     """Return the rows of each row group. Some writers leave the footer's own total at 0."""
     groups = range(parquet_file.num_row_groups)
     return [parquet_file.metadata.row_group(group).num_rows for group in groups]
 
 
-def _read_group(file_scan: FileScan, parquet_file: Any, group: int, skip: int = 0) -> Iterator[Any]:
+def _read_row_group(
+    file_scan: FileScan, parquet_file: Any, group: int, skip: int = 0
+) -> Iterator[Any]:
     """Yield the record batches of a row group, without its first `skip` rows."""
     facts = parquet_file.metadata.row_group(group)
     fitting_rows = tables.BATCH_BYTES * facts.num_rows // max(1, facts.total_byte_size)

@@ -14,16 +14,16 @@ Decoding = dict[str, Any]
 
 Decoder = Callable[[bytes], Any]
 
-_OTHER_CONTENT = {
+_PROBLEMS_BY_MAGIC_BYTES = {
     b"version https://git-lfs": "is only a pointer: run `git lfs pull`",
     b"PK\x03\x04": "is a zip archive or a workbook: unpack it, or save it as csv",
     b"\x04\x22\x4d\x18": "is compressed with lz4: unpack it, or use gzip or zstd",
 }
-_TABLE_BEGINNINGS = {b"PAR1\x15": "parquet", b"ARROW1\0\0": "arrow"}
+_TABLE_FORMATS_BY_MAGIC_BYTES = {b"PAR1\x15": "parquet", b"ARROW1\0\0": "arrow"}
 
 
 class FileScan:
-    """One pass over one file."""
+    """The state of one scan of a data file: the open file, its converted copy and its warnings."""
 
     def __init__(
         self, file: IO[bytes], path: str, decoding: Decoding, create_copy: Callable[[], IO[bytes]]
@@ -33,7 +33,7 @@ class FileScan:
         self.decoding = decoding
         self._create_copy = create_copy
         self._copy: IO[bytes] | None = None
-        self._warned: set[str] = set()
+        self._warned_kinds: set[str] = set()
 
     def read_head(self, size: int = 32) -> bytes:
         """Return the file's first bytes, and go back to its beginning."""
@@ -43,12 +43,14 @@ class FileScan:
         return head
 
     def refuse_other_content(self, format: str) -> None:
-        """Refuse what people often have in the place of a file of this format."""
+        """Raise `DatasetError` if the file is really a Git LFS pointer, an archive or another
+        format.
+        """
         head = self.read_head()
-        for beginning, problem in _OTHER_CONTENT.items():
+        for beginning, problem in _PROBLEMS_BY_MAGIC_BYTES.items():
             if head.startswith(beginning):
                 raise DatasetError(f"{self.path} {problem}", self.path)
-        for beginning, actual in _TABLE_BEGINNINGS.items():
+        for beginning, actual in _TABLE_FORMATS_BY_MAGIC_BYTES.items():
             if head.startswith(beginning) and actual != format:
                 raise self.make_error(f"is not {format}, but {actual}: register it as {actual!r}")
 
@@ -59,7 +61,7 @@ class FileScan:
         return last == ending or (is_unpacked and name.endswith(ending))
 
     def write_copy(self, records: Iterable[bytes]) -> Iterator[int]:
-        """Append records to the copy, and yield their marks."""
+        """Append records to the file's converted copy, and yield their boundaries' offsets."""
         copy = self.open_copy()
         mark = copy.seek(0, os.SEEK_END)
         yield mark
@@ -69,7 +71,7 @@ class FileScan:
             yield mark
 
     def open_copy(self) -> IO[bytes]:
-        """Return the copy, which is created at the first call."""
+        """Return the file that takes the converted samples. It is created at the first call."""
         if self._copy is None:
             self._copy = self._create_copy()
         return self._copy
@@ -81,13 +83,13 @@ class FileScan:
 
     def warn(self, kind: str, doubt: str, row: int | None = None) -> None:
         """Note a warning, unless the file has one of this kind already."""
-        if kind not in self._warned:
-            self._warned.add(kind)
+        if kind not in self._warned_kinds:
+            self._warned_kinds.add(kind)
             self.decoding.setdefault("warnings", []).append(str(self.make_error(doubt, row)))
 
     def forget_warnings(self) -> None:
-        """Drop the warnings of a reading that was given up."""
-        self._warned.clear()
+        """Drop the warnings so far, before the file is scanned again with other settings."""
+        self._warned_kinds.clear()
         self.decoding.pop("warnings", None)
 
 

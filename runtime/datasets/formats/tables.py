@@ -132,7 +132,7 @@ def _drop_nanoseconds(scalar: Any) -> Any:
 
 
 def write_copy(scan: FileScan, rows: Iterable[dict[str, Any]]) -> Iterator[int]:
-    """Write each row to the copy as a record of its own, and yield the marks."""
+    """Write each row as a record to the file's converted copy, and yield the records' offsets."""
     return scan.write_copy(pack_rows(scan.path, rows))
 
 
@@ -148,7 +148,7 @@ def pack_rows(path: str, rows: Iterable[dict[str, Any]], first_row: int = 1) -> 
 
 
 def make_decoder(decoding: Decoding) -> Decoder:
-    """Return the decoder of a record in the copy."""
+    """Return the function that decodes a table row from its record in the cache."""
     hidden = decoding.get("hidden")
     if not hidden:
         return packing.unpack

@@ -11,17 +11,17 @@ from runtime.datasets.formats.scanning import Decoder, Decoding, FileScan
 
 
 def scan(file_scan: FileScan) -> Iterator[int]:
-    """Yield the marks of the lines."""
-    return _mark_lines(file_scan, LineReader(file_scan))
+    """Yield the byte offsets of the boundaries between the lines."""
+    return _find_line_offsets(file_scan, LineReader(file_scan))
 
 
 def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
-    """Yield the marks after the mark `start`."""
-    return islice(_mark_lines(file_scan, LineReader(file_scan, start)), 1, None)
+    """Yield the end offset of each line after byte `start`."""
+    return islice(_find_line_offsets(file_scan, LineReader(file_scan, start)), 1, None)
 
 
-def _mark_lines(file_scan: FileScan, lines: LineReader) -> Iterator[int]:
-    """Yield the marks around the lines that are not empty, and warn of doubtful line ends."""
+def _find_line_offsets(file_scan: FileScan, lines: LineReader) -> Iterator[int]:
+    """Yield the byte offsets around the non-empty lines, and warn of doubtful line ends."""
     is_guessed = "split_at_cr" not in file_scan.decoding
 
     # A mark is held back until the next row begins, since a row may go on after a stray CR.

@@ -12,14 +12,14 @@ _HEADER_BYTES = _LENGTH_BYTES + _CHECKSUM_BYTES
 
 
 def scan(file_scan: FileScan) -> Iterator[int]:
-    """Check each record, and yield the marks."""
+    """Check each record, and yield the byte offsets of the record boundaries."""
     yield 0
     yield from rescan(file_scan, 0)
 
 
 def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
-    """Yield the marks after the mark `start`."""
-    unwrap = _make_unwrapper()
+    """Yield the end offset of each record after byte `start`."""
+    unwrap = _make_checksum_verifier()
     file = file_scan.file
     file.seek(start)
     row = 1
@@ -36,11 +36,11 @@ def rescan(file_scan: FileScan, start: int) -> Iterator[int]:
 
 def make_decoder(decoding: Decoding) -> Decoder:
     """Return the decoder of a record, which checks its bytes again."""
-    unwrap = _make_unwrapper()
+    unwrap = _make_checksum_verifier()
     return lambda record: unwrap(record[_HEADER_BYTES:])
 
 
-def _make_unwrapper() -> Callable[[bytes], bytes]:
+def _make_checksum_verifier() -> Callable[[bytes], bytes]:
     """Return a function that checks and drops the masked CRC-32C at the end of some bytes."""
     crc32c = import_package("google_crc32c").value
 

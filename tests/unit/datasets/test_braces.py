@@ -24,6 +24,6 @@ def test_members_come_in_the_order_of_the_pattern(pattern, members):
 
 
 def test_an_endless_pattern_is_refused(monkeypatch):
-    monkeypatch.setattr(braces, "_MAX_MEMBERS", 100)
+    monkeypatch.setattr(braces, "_MAX_EXPANDED_PATHS", 100)
     with pytest.raises(DatasetError, match="names more than 100 files"):
         braces.expand_braces("{0..99999999999999}")

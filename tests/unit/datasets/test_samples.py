@@ -33,7 +33,7 @@ def cache(tmp_path, monkeypatch):
     monkeypatch.setenv("RUNTIME_DATASET_CACHE_DIR", str(tmp_path / "cache"))
     monkeypatch.setenv("TMPDIR", str(tmp_path / "temporary"))
     monkeypatch.setattr(parts, "BLOCK_BYTES", 50_000)
-    monkeypatch.setattr(index, "_LEAST_PARQUET_ROWS", 50)
+    monkeypatch.setattr(index, "_MIN_PARQUET_BLOCK_ROWS", 50)
     return tmp_path / "cache"
 
 

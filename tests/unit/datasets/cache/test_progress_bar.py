@@ -13,13 +13,13 @@ def count_to_100():
 
 
 def test_short_work_shows_nothing(capsys, monkeypatch):
-    monkeypatch.setattr(progress_bar, "_SILENT_S", 3600)
+    monkeypatch.setattr(progress_bar, "_INITIAL_DELAY_S", 3600)
     count_to_100()
     assert capsys.readouterr().err == ""
 
 
 def test_a_log_gets_few_plain_lines(capsys, monkeypatch):
-    monkeypatch.setattr(progress_bar, "_SILENT_S", 0)
+    monkeypatch.setattr(progress_bar, "_INITIAL_DELAY_S", 0)
     monkeypatch.setattr(progress_bar, "_LOG_INTERVAL_S", 3600)
     count_to_100()
     first, last = capsys.readouterr().err.splitlines()
@@ -28,7 +28,7 @@ def test_a_log_gets_few_plain_lines(capsys, monkeypatch):
 
 
 def test_a_terminal_gets_one_line_that_is_drawn_again(capsys, monkeypatch):
-    monkeypatch.setattr(progress_bar, "_SILENT_S", 0)
+    monkeypatch.setattr(progress_bar, "_INITIAL_DELAY_S", 0)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     count_to_100()
     shown = capsys.readouterr().err

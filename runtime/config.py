@@ -109,8 +109,8 @@ class Config:
 
         Each `-v` is one step, and each `-q` a negative one.
         """
-        level = self.log.level - _LEVEL_STEP * steps
-        level = max(_LEVELS["debug"], min(level, _LEVELS["critical"]))
+        level = self.log.level - _LOG_LEVEL_STEP * steps
+        level = max(_LOG_LEVELS_BY_NAME["debug"], min(level, _LOG_LEVELS_BY_NAME["critical"]))
         return replace(self, log=replace(self.log, level=level))
 
 
@@ -135,7 +135,7 @@ def _read_file(name: str) -> str:
         raise ConfigError(f"config file {name}: {error.strerror}") from None
 
 
-_SECTIONS: dict[str, dict[str, type | tuple[str, ...]]] = {
+_ALLOWED_VALUES_BY_SECTION: dict[str, dict[str, type | tuple[str, ...]]] = {
     "coordinator": {"heartbeat_interval_ms": int, "heartbeat_timeout_ms": int, "address": str},
     "checkpoint": {
         "interval_steps": int,
@@ -158,7 +158,10 @@ _SECTIONS: dict[str, dict[str, type | tuple[str, ...]]] = {
         "timeout_s": int,
     },
 }
-"""What each key may hold: a whole number of at least 1, any text, or one of some words."""
+"""The allowed values of each setting, by section and key.
+
+`int` means a whole number of at least 1, `str` any text, and a tuple one of its words.
+"""
 
 
 def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
@@ -194,15 +197,17 @@ class _SettingsReader:
     """The values read so far, by section and key, and the mistakes that were found."""
 
     def __init__(self) -> None:
-        self.values: dict[str, dict[str, Any]] = {section: {} for section in _SECTIONS}
+        self.values: dict[str, dict[str, Any]] = {
+            section: {} for section in _ALLOWED_VALUES_BY_SECTION
+        }
         self.problems: list[str] = []
 
     def read_file(self, tables: Mapping[str, Any], source: str) -> None:
         """Take the values of a parsed TOML file."""
         for section, table in tables.items():
-            if section not in _SECTIONS:
-                suggestion = suggest_name(section, _SECTIONS)
-                allowed = ", ".join(f"[{name}]" for name in _SECTIONS)
+            if section not in _ALLOWED_VALUES_BY_SECTION:
+                suggestion = suggest_name(section, _ALLOWED_VALUES_BY_SECTION)
+                allowed = ", ".join(f"[{name}]" for name in _ALLOWED_VALUES_BY_SECTION)
                 self.problems.append(
                     f"{source}: {section}: unknown section{suggestion}; allowed are {allowed}"
                 )
@@ -214,7 +219,7 @@ class _SettingsReader:
 
     def read_variables(self, env: Mapping[str, str]) -> None:
         """Take the values of the `RUNTIME_<SECTION>_<KEY>` variables that are not empty."""
-        for section, keys in _SECTIONS.items():
+        for section, keys in _ALLOWED_VALUES_BY_SECTION.items():
             for key in keys:
                 variable = f"RUNTIME_{section}_{key}".upper()
                 text = env.get(variable, "").strip()
@@ -225,7 +230,7 @@ class _SettingsReader:
         self, section: str, key: str, value: Any, where: str, *, is_variable: bool = False
     ) -> None:
         """Check and keep one value, or record a mistake that begins with `where`."""
-        keys = _SECTIONS[section]
+        keys = _ALLOWED_VALUES_BY_SECTION[section]
         if key not in keys:
             suggestion = suggest_name(key, keys)
             self.problems.append(f"{where}: unknown key{suggestion}; allowed are {', '.join(keys)}")
@@ -237,7 +242,7 @@ class _SettingsReader:
 
 
 def _convert_setting(value: Any, allowed: type | tuple[str, ...], is_variable: bool) -> Any:
-    """Return `value` as its key holds it. Raise `ValueError` with what is allowed."""
+    """Convert `value` to the type of its setting. Raise `ValueError` with what is allowed."""
     if isinstance(allowed, tuple):
         return parse_choice(value, allowed)
     if allowed is str:
@@ -261,8 +266,15 @@ def _find_contradictions(config: Config) -> list[str]:
     ]
 
 
-_LEVELS = {"debug": 10, "info": 20, "warning": 30, "warn": 30, "error": 40, "critical": 50}
-_LEVEL_STEP = 10
+_LOG_LEVELS_BY_NAME = {
+    "debug": 10,
+    "info": 20,
+    "warning": 30,
+    "warn": 30,
+    "error": 40,
+    "critical": 50,
+}
+_LOG_LEVEL_STEP = 10
 
 
 def parse_log_spec(text: str) -> LogSpec:
@@ -277,9 +289,9 @@ def parse_log_spec(text: str) -> LogSpec:
             continue
         logger_name, equals_sign, level_name = part.rpartition("=")
         logger_name = logger_name.strip()
-        level = _LEVELS.get(level_name.strip().lower())
+        level = _LOG_LEVELS_BY_NAME.get(level_name.strip().lower())
         if level is None or (equals_sign and not logger_name):
-            allowed = ", ".join(name for name in _LEVELS if name != "warn")
+            allowed = ", ".join(name for name in _LOG_LEVELS_BY_NAME if name != "warn")
             raise ConfigError(
                 f"RUNTIME_LOG={text!r}: {part!r} is not LEVEL or MODULE=LEVEL; levels are {allowed}"
             )

@@ -60,7 +60,7 @@ def _read_table(value: Any) -> dict[str, Any]:
     return value
 
 
-def _read_amounts(value: Any) -> dict[str, float]:
+def _read_resource_amounts(value: Any) -> dict[str, float]:
     return {name: _read_float(amount) for name, amount in _read_table(value).items()}
 
 
@@ -105,14 +105,14 @@ def _read_collocations(value: Any) -> tuple[frozenset[str], ...]:
     return tuple(frozenset(_read_names(names)) for names in value)
 
 
-def _read_stages(value: Any) -> tuple[str | int, ...]:
+def _read_sub_stage_labels(value: Any) -> tuple[str | int, ...]:
     is_list = isinstance(value, list | tuple)
     if not is_list or not all(isinstance(stage, str | int) for stage in value):
         raise ValueError("must be a list of names or numbers")
     return tuple(value)
 
 
-def _read_failover(value: Any) -> tuple[str, float]:
+def _read_node_group_failover(value: Any) -> tuple[str, float]:
     match value:
         case [str(label), int(seconds) | float(seconds)] if seconds > 0:
             return label, float(seconds)
@@ -152,8 +152,8 @@ _ROLE_KEYS: dict[str, _ValueReader] = {
     "group": _read_text,
     "auto_visible_device": _read_bool,
     "rank_based_gpu_selection": _read_bool,
-    "sub_stage": _read_stages,
-    "node_group_failover": _read_failover,
+    "sub_stage": _read_sub_stage_labels,
+    "node_group_failover": _read_node_group_failover,
 }
 _RESTART_KEYS: dict[str, _ValueReader] = {"policy": _make_choice_reader(Policy), "max": _read_int}
 _RESOURCE_KEYS: dict[str, _ValueReader] = {
@@ -161,11 +161,11 @@ _RESOURCE_KEYS: dict[str, _ValueReader] = {
     "memory": _read_float,
     "disk": _read_float,
     "accelerator": _read_float,
-    "extra": _read_amounts,
+    "extra": _read_resource_amounts,
 }
 
-_SHAPE_KEYS = ("kind", "total", "per_group", "nnodes", "nproc_per_node")
-"""If one of these has a wrong type, the other counts of its role cannot be judged."""
+_ROLE_SIZE_KEYS = ("kind", "total", "per_group", "nnodes", "nproc_per_node")
+"""The keys that size a role. If one has a wrong type, the role's other counts are not checked."""
 
 _OUR_KEYS_BY_FOREIGN_KEY = {
     "gpu": ("accelerator", "resource"),
@@ -178,7 +178,10 @@ _OUR_KEYS_BY_FOREIGN_KEY = {
     "count": ("total",),
     "max_restarts": ("restart",),
 }
-"""The keys to suggest for a key that other tools have. The first that fits the table is taken."""
+"""The `job.toml` keys to suggest for an unknown key that other tools use.
+
+The first that the table in question allows is suggested.
+"""
 
 
 def job_from_toml(text: str, source: str = "job.toml") -> JobSpec:
@@ -200,7 +203,7 @@ def parse_job_table(document: Mapping[str, Any], problems: list[str], source: st
 
     `problems` are mistakes that the caller has found. They are raised with those found here.
     """
-    values = _read_keys(document, "", _JOB_KEYS, problems)
+    values = _read_valid_values(document, "", _JOB_KEYS, problems)
 
     roles: dict[str, RoleSpec] = {}
     faulty_roles: set[str] = set()
@@ -219,7 +222,7 @@ def parse_job_table(document: Mapping[str, Any], problems: list[str], source: st
     job = JobSpec(job_name, roles, collocations, **values)
 
     # A file is not refused for shares of devices that it has not asked for.
-    job_with_shares = _add_implied_shares(job)
+    job_with_shares = _add_implied_device_shares(job)
     if not source or not find_device_problems(job_with_shares):
         job = job_with_shares
 
@@ -230,7 +233,7 @@ def parse_job_table(document: Mapping[str, Any], problems: list[str], source: st
     return job
 
 
-def _add_implied_shares(job: JobSpec) -> JobSpec:
+def _add_implied_device_shares(job: JobSpec) -> JobSpec:
     """Give each collocated role that asks for no device an equal share of one."""
     share_by_role: dict[str, float] = {}
     for collocation in job.collocations:
@@ -246,10 +249,10 @@ def _add_implied_shares(job: JobSpec) -> JobSpec:
     return replace(job, roles=roles)
 
 
-def _read_keys(
+def _read_valid_values(
     table: Mapping[str, Any], prefix: str, readers: Mapping[str, _ValueReader], problems: list[str]
 ) -> dict[str, Any]:
-    """Return the table's valid values, and add a line to `problems` for each other one."""
+    """Return the valid values of a TOML table. Add each wrong key or value to `problems`."""
     values = {}
     for key, value in table.items():
         if key not in readers:
@@ -260,7 +263,7 @@ def _read_keys(
         try:
             values[key] = readers[key](value)
         except ValueError as error:
-            problems.append(f"{prefix}{key} = {_format_briefly(value)}: {error}")
+            problems.append(f"{prefix}{key} = {_format_wrong_value(value)}: {error}")
     return values
 
 
@@ -271,7 +274,7 @@ def _suggest_key(unknown_key: str, keys: Mapping[str, object]) -> str:
     return suggest_name(str(unknown_key).lower(), keys)
 
 
-def _format_briefly(value: Any) -> str:
+def _format_wrong_value(value: Any) -> str:
     """Write a wrong value for a message, in TOML's notation where it has one."""
     try:
         text = format_value(value)
@@ -283,23 +286,29 @@ def _format_briefly(value: Any) -> str:
 
 
 def _read_role(name: str, table: Any, problems: list[str]) -> tuple[RoleSpec, bool]:
-    """Return the role, with defaults for wrong values, and whether all `_SHAPE_KEYS` were valid."""
+    """Return the role, with defaults for wrong values, and whether its size keys were valid."""
     prefix = f"roles.{name}."
     if not isinstance(table, dict):
-        problems.append(f"roles.{name} = {_format_briefly(table)}: must be a table, [roles.{name}]")
+        problems.append(
+            f"roles.{name} = {_format_wrong_value(table)}: must be a table, [roles.{name}]"
+        )
         table = {"entry": UNKNOWN_ENTRY}
-    values = _read_keys(table, prefix, _ROLE_KEYS, problems)
-    has_shape = all(key in values for key in _SHAPE_KEYS if key in table)
+    values = _read_valid_values(table, prefix, _ROLE_KEYS, problems)
+    has_shape = all(key in values for key in _ROLE_SIZE_KEYS if key in table)
     if "entry" not in table:
         problems.append(f"{prefix}entry is missing: say {ENTRY_FORMS}")
     entry = values.pop("entry", Entry("object", UNKNOWN_ENTRY))
     kind: Kind = values.pop("kind", "simple")
 
-    restart = _read_keys(values.pop("restart", {}), f"{prefix}restart.", _RESTART_KEYS, problems)
+    restart = _read_valid_values(
+        values.pop("restart", {}), f"{prefix}restart.", _RESTART_KEYS, problems
+    )
     restart["only_killed"] = not restart
     restart.setdefault("policy", "gang" if kind == "elastic" else "one")
 
-    amounts = _read_keys(values.pop("resource", {}), f"{prefix}resource.", _RESOURCE_KEYS, problems)
+    amounts = _read_valid_values(
+        values.pop("resource", {}), f"{prefix}resource.", _RESOURCE_KEYS, problems
+    )
     resource = Resource(**amounts, no_device=amounts.get("accelerator") == 0)
 
     if kind == "elastic" and ("nproc_per_node" in values or "nnodes" in values):

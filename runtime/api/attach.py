@@ -35,8 +35,8 @@ from runtime.worker.identity import set_identity
 from runtime.worker.node import Node
 from runtime.worker.node_thread import NodeThread
 
-_REACH_TIMEOUT_S = 5.0
-_EXPORT_DELAY_S = 1.0
+_JOB_REACH_TIMEOUT_S = 5.0
+_ACCEPT_CALLS_DELAY_S = 1.0
 """The delay before a program accepts calls, so that it can export methods first.
 
 The delay ends early when the program uses the job.
@@ -96,7 +96,7 @@ class AttachedProgram:
             raise
 
     async def _run_node(self, host: JobHost, admin: AdminConnection) -> None:
-        """Run a node for as long as the job has an agent on `host`."""
+        """Run this program's node, its connection to the job, while the job has `host`."""
         is_here = jobs.is_here(host)
         name = host.name if is_here else socket.gethostname()
         answer = await admin.ask_agent(AttachRequest(host=name, owner=self._is_owner))
@@ -118,7 +118,7 @@ class AttachedProgram:
         return next(filter(jobs.is_here, self._job.hosts), self._job.hosts[0])
 
     def _start_node(self, spec: WorkerSpec, stack: ExitStack) -> NodeThread:
-        """Start the program's node, and put on `stack` what undoes that."""
+        """Start the program's node, and register its cleanup on `stack`."""
         # A node changes these two settings of the interpreter.
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())
         stack.callback(gc.set_threshold, *gc.get_threshold())
@@ -129,7 +129,7 @@ class AttachedProgram:
         node_thread = NodeThread(partial(Node.from_spec, spec))
         stack.callback(node_thread.stop, leave=False)
         node_thread.start()
-        node_thread.call_soon(node_thread.node.join_later, _EXPORT_DELAY_S)
+        node_thread.call_soon(node_thread.node.join_later, _ACCEPT_CALLS_DELAY_S)
         return node_thread
 
     def _start_node_off_host(self, spec: WorkerSpec, host: JobHost, stack: ExitStack) -> NodeThread:
@@ -148,7 +148,7 @@ class AttachedProgram:
                 spec = replace(spec, address=f"ipc://{folder}/0", host_address=address, arena=None)
                 node_thread = self._start_node(spec, stack)
                 # A first request shows whether the job can really be reached.
-                node_thread.run(node_thread.node.control.list_members(), _REACH_TIMEOUT_S)
+                node_thread.run(node_thread.node.control.list_members(), _JOB_REACH_TIMEOUT_S)
                 return node_thread
         raise MisuseError(
             f"the workers of job {self._job.job_id} cannot be called from this machine; "

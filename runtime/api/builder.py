@@ -64,7 +64,7 @@ class JobBuilder:
             # The total is derived again in `build`, so that it follows a later `.nnodes()`.
             del table["total"]
         builder.global_env(env | dict(job.global_env))
-        return builder.role(role.name)._set(**table)
+        return builder.role(role.name)._set_role_options(**table)
 
     def build(self) -> JobSpec:
         """Return the job, with its functions, classes and config as they are now.
@@ -84,34 +84,36 @@ class JobBuilder:
 
     def dl_type(self, dl_type: str = "SFT") -> Self:
         """Label the job as "PRE", "SFT", "RL" or "MULTIMODAL". The label has no effect."""
-        return self._set_job(dl_type=dl_type)
+        return self._set_job_options(dl_type=dl_type)
 
     def node_num(self, num: int) -> Self:
         """Set how many hosts the job uses. By default it uses all that it is given."""
-        return self._set_job(node_num=num)
+        return self._set_job_options(node_num=num)
 
     def device_per_node(self, num: int) -> Self:
         """Set the number of slots of a host that is given without one."""
-        return self._set_job(device_per_node=num)
+        return self._set_job_options(device_per_node=num)
 
     def device_type(self, device_type: str) -> Self:
         """Choose "CPU" or "GPU". By default each worker finds out what it has."""
-        return self._set_job(device_type=device_type)
+        return self._set_job_options(device_type=device_type)
 
     def config(self, config: Any = None) -> Self:
         """Set what workers get as `current_worker().job_info.user_config`.
 
         It may be a dict, a dataclass or an OmegaConf.
         """
-        return self._set_job(config={} if config is None else config)
+        return self._set_job_options(config={} if config is None else config)
 
     def global_env(self, env: Mapping[str, str] | None = None) -> Self:
         """Add environment variables for all workers."""
-        return self._set_job(global_env=_merge_tables(self._job.get("global_env"), env or {}))
+        return self._set_job_options(
+            global_env=_merge_tables(self._job.get("global_env"), env or {})
+        )
 
     def with_collocation(self, *roles: str) -> Self:
         """Put group i of each of these roles on the same host."""
-        return self._set_job(collocation=[*self._job["collocation"], list(roles)])
+        return self._set_job_options(collocation=[*self._job["collocation"], list(roles)])
 
     def with_collocation_all(self, *exclude_roles: str) -> Self:
         """Collocate all roles except the named ones."""
@@ -130,11 +132,11 @@ class JobBuilder:
 
     def as_task_stream(self) -> Self:
         """Set the label `JobSpec.stream_type` to "task". The label has no effect."""
-        return self._set_job(stream_type="task")
+        return self._set_job_options(stream_type="task")
 
     def as_data_stream(self) -> Self:
         """Set the label `JobSpec.stream_type` to "data". The label has no effect."""
-        return self._set_job(stream_type="data")
+        return self._set_job_options(stream_type="data")
 
     # -- new roles ----------------------------------------------------------------------------
 
@@ -143,18 +145,18 @@ class JobBuilder:
         if str(role) in self._roles:
             self._problems.append(f"role {role!r} is defined twice: give each its own .role(name)")
         self._roles[str(role)] = {}
-        return self._switch_to(str(role))
+        return self._switch_to_role(str(role))
 
     def run(self, entrypoint: Runnable) -> Self:
         """Make this a simple role, whose workers run `entrypoint` and are restarted singly."""
-        return self._find_role_without_entry()._set(kind="simple", entry=entrypoint)
+        return self._find_role_without_entry()._set_role_options(kind="simple", entry=entrypoint)
 
     def train(self, entrypoint: Runnable) -> Self:
         """Make this an elastic role, whose workers run `entrypoint` and are restarted together.
 
         They get torchrun's variables and a process group.
         """
-        return self._find_role_without_entry()._set(kind="elastic", entry=entrypoint)
+        return self._find_role_without_entry()._set_role_options(kind="elastic", entry=entrypoint)
 
     def dlrover_run(
         self, entrypoint: Runnable, nnodes: int | str = 1, nproc_per_node: int = 1
@@ -199,72 +201,72 @@ class JobBuilder:
 
     def total(self, num: int) -> Self:
         """Set the number of the role's workers."""
-        return self._set(total=num)
+        return self._set_role_options(total=num)
 
     def per_group(self, num: int) -> Self:
         """Keep each `num` neighbouring ranks on one host."""
-        return self._set(per_group=num)
+        return self._set_role_options(per_group=num)
 
     def nnodes(self, num: int | str) -> Self:
         """Set the number of hosts of an elastic role. With "MIN:MAX" the role shrinks and grows."""
-        return self._set(nnodes=num)
+        return self._set_role_options(nnodes=num)
 
     def nproc_per_node(self, num: int) -> Self:
         """Set how many workers an elastic role has on each of its hosts."""
-        return self._set(nproc_per_node=num)
+        return self._set_role_options(nproc_per_node=num)
 
     def env(self, env: Mapping[str, str] | None = None) -> Self:
         """Add environment variables for this role. They override `global_env`."""
-        return self._set(env=env or {})
+        return self._set_role_options(env=env or {})
 
     def resource(self, amounts: Mapping[str, Any] | None = None, /, **more: Any) -> Self:
         """Say what each worker needs. `accelerator` counts GPUs, and may be a fraction.
 
         `cpu` (cores), `memory` and `disk` (MiB) are only recorded, with a warning.
         """
-        return self._set(resource=more)._set(resource=amounts or {})
+        return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})
 
     def restart(self, max: int = 3, policy: str | None = None) -> Self:
         """Allow `max` restarts. The `policy` is "gang" (the whole role), "one" or "never"."""
         restart: dict[str, Any] = {"max": max}
         if policy:
             restart["policy"] = policy
-        return self._set(restart=restart)
+        return self._set_role_options(restart=restart)
 
     def not_driver(self) -> Self:
         """Let the job end without this role, which is stopped when all drivers have returned."""
-        return self._set(driver=False)
+        return self._set_role_options(driver=False)
 
     def disable_auto_visible_device(self) -> Self:
         """Let the workers see all GPUs of their host."""
-        return self._set(auto_visible_device=False)
+        return self._set_role_options(auto_visible_device=False)
 
     disable_ray_auto_visible_device = disable_auto_visible_device
 
     def rank_based_gpu_selection(self) -> Self:
         """Make the GPU of each worker's `LOCAL_RANK` its current device."""
-        return self._set(rank_based_gpu_selection=True)
+        return self._set_role_options(rank_based_gpu_selection=True)
 
     def sub_stage(self, sub_stage: Sequence[str | int] = ()) -> Self:
         """Set labels that the role's own code can read as `actor_info.spec.sub_stage`."""
-        return self._set(sub_stage=sub_stage)
+        return self._set_role_options(sub_stage=sub_stage)
 
     def enable_node_group_failover(self, label: str, timeout: float = 300) -> Self:
         """Wait `timeout` seconds for a new host after one is lost. `label` has no effect."""
-        return self._set(node_group_failover=[label, timeout])
+        return self._set_role_options(node_group_failover=[label, timeout])
 
     def end(self) -> Self:
         """End the description of the role. This call is optional."""
-        return self._switch_to(None)
+        return self._switch_to_role(None)
 
     # -- helpers ------------------------------------------------------------------------------
 
-    def _set_job(self, **values: Any) -> Self:
+    def _set_job_options(self, **values: Any) -> Self:
         self._job.update(values)
         return self
 
-    def _set(self, **values: Any) -> Self:
-        """Set keys of the current role."""
+    def _set_role_options(self, **values: Any) -> Self:
+        """Set options of the current role, or record a mistake if the chain is at no role."""
         if self._role is None:
             self._problems.append(
                 f"{', '.join(values)}: belongs to a role; say it after .role(name), before .end()"
@@ -276,7 +278,7 @@ class JobBuilder:
             )
         return self
 
-    def _switch_to(self, role: str | None) -> Self:
+    def _switch_to_role(self, role: str | None) -> Self:
         """Return a builder of the same job whose current role is `role`.
 
         It is a new object, so that a builder that is kept in a variable stays at its own role.
@@ -286,12 +288,12 @@ class JobBuilder:
         return view
 
     def _find_role_without_entry(self) -> Self:
-        """Return a builder at the role that `run` or `train` means. It may be a new one."""
+        """Return a builder for the role that `run` or `train` applies to. It may be new."""
         without_entry = [name for name, table in self._roles.items() if "entry" not in table]
         if self._role in without_entry:
             return self
         if without_entry:
-            return self._switch_to(without_entry[-1])
+            return self._switch_to_role(without_entry[-1])
         return self.role("default")
 
     def _add_simple_role(self, role: str, module: Runnable, name: str) -> Self:
@@ -365,7 +367,7 @@ def _convert_entry(entry: object) -> Entry | str:
 
 
 def _merge_tables(old: Any, new: Any) -> Any:
-    """Add the table `new` to the table `old`. Any other value replaces the old one."""
+    """Return the union of `old` and `new` if they are tables, and otherwise `new`."""
     if not isinstance(new, Mapping):
         return new
     if not isinstance(old, dict):

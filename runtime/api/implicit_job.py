@@ -25,17 +25,18 @@ from runtime.job import OpenJob
 from runtime.plan import by_value
 
 _AGENT_TIMEOUT_S = 10.0
-_OWN_ENTRY_PACKAGES = ("runtime.cluster.", "runtime.dataflow.")
+_BUILTIN_ENTRY_PREFIXES = ("runtime.cluster.", "runtime.dataflow.")
 """The packages whose entries run in the workers of groups and of pipelines."""
 
 lock = threading.RLock()
 """Held while the job is started or ended, and while a group is added or removed."""
 clusters: list[Any] = []
-"""The `Bundles` of all clusters that have them, or wait for them."""
+"""The `Bundles`, or resource reservations, of each cluster that holds or awaits them in this job.
+"""
 _started_run: run.Run | None = None
 """The job, if this module has started it."""
-_other_users: set[object] = set()
-"""One token for each `use` block that is open."""
+_open_use_blocks: set[object] = set()
+"""One token for each open `with use(...)` block. The job is not ended while there is any."""
 
 
 def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
@@ -49,7 +50,7 @@ def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
                 "one"
             )
         _started_run = run.start(OpenJob(program.find_name(), {}), hosts, **options)
-    elif spec.entry.target.startswith(_OWN_ENTRY_PACKAGES):
+    elif spec.entry.target.startswith(_BUILTIN_ENTRY_PREFIXES):
         raise MisuseError(
             "a worker of a group or pipeline would start one itself; if its module does that, put "
             'it under `if __name__ == "__main__":`'
@@ -60,7 +61,7 @@ def join(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> None:
 def end_if_unused(error: BaseException | None = None) -> None:
     """End the job that `join` has started, if nothing uses it. With `error` it counts as failed."""
     global _started_run
-    if _started_run is None or clusters or _other_users:
+    if _started_run is None or clusters or _open_use_blocks:
         return
     # Once the main thread has ended, the job's own exit handler ends it.
     if threading.main_thread().is_alive():
@@ -71,11 +72,11 @@ def end_if_unused(error: BaseException | None = None) -> None:
 
 @contextmanager
 def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterator[None]:
-    """Call `join`, and keep the job running for the time of a block."""
+    """Start a job unless this program has one, and keep it running during a `with` block."""
     token = object()
     with lock:
         join(hosts, options)
-        _other_users.add(token)
+        _open_use_blocks.add(token)
     try:
         yield
     except Exception as error:
@@ -84,7 +85,7 @@ def use(hosts: str | Sequence[str] | None, options: Mapping[str, Any]) -> Iterat
         raise
     finally:
         with lock:
-            _other_users.remove(token)
+            _open_use_blocks.remove(token)
             end_if_unused(sys.exception())
 
 

@@ -13,7 +13,7 @@ from runtime.launcher import per_node, slurm
 from runtime.launcher.flags import FLAGS_BY_NAME, Flag
 from runtime.launcher.options import PER_ROLE_FLAGS, LaunchOptions, parse_options
 
-_NOT_FROM_PYTHON = (
+_OPTIONS_WITHOUT_KEYWORD = (
     "help",
     "dry_run",
     "json",
@@ -25,7 +25,7 @@ _NOT_FROM_PYTHON = (
     "nnodes",
     *PER_ROLE_FLAGS,
 )
-"""The options that only a command line has, or that the job itself states."""
+"""The launch options that are no keyword arguments: a command line or the job itself sets them."""
 
 
 def parse_keywords(keywords: Mapping[str, Any]) -> LaunchOptions:
@@ -33,7 +33,7 @@ def parse_keywords(keywords: Mapping[str, Any]) -> LaunchOptions:
     flag_by_keyword = {
         name.removeprefix("--").replace("-", "_"): flag
         for name, flag in FLAGS_BY_NAME.items()
-        if name.startswith("--") and flag.field not in _NOT_FROM_PYTHON
+        if name.startswith("--") and flag.field not in _OPTIONS_WITHOUT_KEYWORD
     }
     problems = [
         f"{keyword}: no option of start() or submit(){suggest_name(keyword, flag_by_keyword)}"

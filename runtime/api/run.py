@@ -51,8 +51,8 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_POLL_S = 0.05
-_MAX_UNREAD_LINES = 100_000
+_LOG_POLL_INTERVAL_S = 0.05
+_MAX_UNREAD_LOG_LINES = 100_000
 
 
 class _CurrentRun:
@@ -93,8 +93,8 @@ def start(
             run.stop(force=True)
             raise
         # Exit handlers run in reverse order, and this one must run before that of the launch.
-        atexit.unregister(_finish_at_exit)
-        atexit.register(_finish_at_exit)
+        atexit.unregister(_finish_calls_at_exit)
+        atexit.register(_finish_calls_at_exit)
     return run
 
 
@@ -212,10 +212,10 @@ class Run:
         after the lines of the other hosts.
         """
         _run_blocking(self._check_role(role))
-        with closing(self._poll_lines(role, rank, follow)) as lines:
+        with closing(self._poll_log_lines(role, rank, follow)) as lines:
             for line in lines:
                 if line is None:
-                    time.sleep(_POLL_S)
+                    time.sleep(_LOG_POLL_INTERVAL_S)
                 else:
                     yield line
 
@@ -224,10 +224,10 @@ class Run:
     ) -> AsyncIterator[str]:
         """Do `logs` without blocking the event loop."""
         await self._check_role(role)
-        with closing(self._poll_lines(role, rank, follow)) as lines:
+        with closing(self._poll_log_lines(role, rank, follow)) as lines:
             for line in lines:
                 if line is None:
-                    await asyncio.sleep(_POLL_S)
+                    await asyncio.sleep(_LOG_POLL_INTERVAL_S)
                 else:
                     await asyncio.sleep(0)  # Other tasks run between the lines of a long log.
                     yield line
@@ -250,7 +250,7 @@ class Run:
             raise Timeout(
                 f"job {self.job_id} has not ended within {timeout} s", timeout or 0
             ) from None
-        await self._leave()
+        await self._leave_job()
         return self._returned_outcome.code
 
     def stop(self, force: bool = False) -> int:
@@ -263,7 +263,7 @@ class Run:
 
     async def stop_async(self, force: bool = False) -> int:
         """Do `stop` without blocking the event loop."""
-        self._refuse_forked()
+        self._refuse_use_after_fork()
         if self._launch is not None:
             self._launch.stop(force=force)
         elif self.outcome is None:
@@ -299,7 +299,7 @@ class Run:
 
     async def __aexit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if self._launch is None or self._returned_outcome is not None:
-            return await self._leave()
+            return await self._leave_job()
         try:
             # A driver that leaves its block without an error has finished the job, provided that
             # its open calls finish, too.
@@ -323,7 +323,10 @@ class Run:
         )
 
     async def _finish_calls(self, control: ControlClient, *, at_exit: bool = False) -> bool:
-        """Await the program's calls. If any is cut off, fail the program and return False."""
+        """Wait for the program's open calls, for at most the job's shutdown timeout.
+
+        If any is cut off, make the program fail at its exit, and return False.
+        """
         timeout_s = self._job.shutdown_timeout_s
         endpoint = context.get_current().endpoint
         cause = f"the call was cut off, since its job was ended after {timeout_s:g} s"
@@ -355,8 +358,8 @@ class Run:
                 self._attachment.wait_until_attached()
             return self._attachment
 
-    async def _leave(self) -> None:
-        """Stop being a peer of the job, and free the node."""
+    async def _leave_job(self) -> None:
+        """Disconnect the program from the job, and free the node that it has used for calls."""
         self._attached_run._returned_outcome = (
             self._returned_outcome or self._attached_run._returned_outcome
         )
@@ -369,8 +372,8 @@ class Run:
 
     @contextmanager
     def _let_job_end(self) -> Iterator[None]:
-        """Let the job end while the program waits in this block, and accept calls meanwhile."""
-        self._refuse_forked()
+        """Keep this program from holding the job open during a `with` block, and accept calls."""
+        self._refuse_use_after_fork()
         if self._attachment is not None:
             self._attachment.accept_calls()
         launch = self._launch or self._attached_run._launch
@@ -388,7 +391,7 @@ class Run:
             return run
         return self
 
-    def _refuse_forked(self) -> None:
+    def _refuse_use_after_fork(self) -> None:
         if os.getpid() != self._pid:
             raise MisuseError(
                 f"this Run belongs to process {self._pid}, from which this one was forked"
@@ -439,7 +442,7 @@ class Run:
                 f"it has {', '.join(sorted(roles))}"
             )
 
-    def _poll_lines(
+    def _poll_log_lines(
         self, role: str | None, rank: int | None, follow: bool
     ) -> Generator[str | None, None, None]:
         """Yield log lines without ever blocking, and None whenever no line is ready."""
@@ -473,8 +476,8 @@ async def _read_logs(job: JobRecord, query: LogQuery, follow: bool, lines: deque
             unreachable.append(f"no output of {host}: {item}")
         else:
             printer.show(host, item)
-        while len(lines) > _MAX_UNREAD_LINES:  # noqa: ASYNC110 - the reader is on another thread
-            await asyncio.sleep(_POLL_S)
+        while len(lines) > _MAX_UNREAD_LOG_LINES:  # noqa: ASYNC110 - the reader is on another thread
+            await asyncio.sleep(_LOG_POLL_INTERVAL_S)
 
     await job_client.read_logs(job, query, show, follow=follow)
     printer.end()
@@ -487,7 +490,7 @@ def _run_blocking(work: Coroutine[Any, Any, T]) -> T:
     return LoopThread(work, "runtime-question").result()
 
 
-def _finish_at_exit() -> None:
+def _finish_calls_at_exit() -> None:
     """Let the calls of a program that has not failed finish, before its job is stopped."""
     run = _CurrentRun.run
     if run is None or run._launch is None or run._pid != os.getpid() or not run._is_peer:

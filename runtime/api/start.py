@@ -59,7 +59,7 @@ class BackgroundLaunch:
         atexit.register(self._stop_at_exit)
         self.ended.add_done_callback(lambda _: atexit.unregister(self._stop_at_exit))
         self.ended.add_done_callback(lambda _: self._begun_or_ended.settle())
-        self._wait_until_begun()
+        self._wait_until_workers_start()
 
     def stop(self, code: int = STOPPED, *, force: bool = False) -> None:
         """Ask the job to stop, from any thread. `ended` is done a bounded time later."""
@@ -67,7 +67,7 @@ class BackgroundLaunch:
 
     @contextmanager
     def let_end(self) -> Iterator[None]:
-        """Let the job end without this program, for as long as any thread is in this block."""
+        """Keep this program from holding the job open while any thread is in this `with` block."""
 
         def count_waiters(change: int) -> None:
             self._waiter_count += change
@@ -79,7 +79,7 @@ class BackgroundLaunch:
         finally:
             self._thread.call_soon(partial(count_waiters, -1))
 
-    def _wait_until_begun(self) -> None:
+    def _wait_until_workers_start(self) -> None:
         """Wait until workers are being started, or raise the reason why none will be."""
         try:
             self._begun_or_ended.result()

@@ -18,9 +18,9 @@ _LAUNCHER_PATTERN = (
     r"|python[\d.]* -m (torch\.distributed\.run|runtime\.launch)"
 )
 _DLROVER_SWITCHES = ("--network-check", "--comm-perf-test")
-_CONTINUED_LINE = r"\\\r?\n"
-_LITERAL_TO_A_SHELL = r"""\\.|'[^']*'|"[^"$`]*\""""
-_SHELL_SYNTAX = r"[|&;<>`]|\$[\w{(]+"
+_LINE_CONTINUATION_PATTERN = r"\\\r?\n"
+_QUOTED_OR_ESCAPED_PATTERN = r"""\\.|'[^']*'|"[^"$`]*\""""
+_SHELL_SYNTAX_PATTERN = r"[|&;<>`]|\$[\w{(]+"
 
 _JOB_OPTION_PREFIXES = (
     "entry",
@@ -51,18 +51,18 @@ def parse_launch_command(command: str) -> tuple[dict[str, str], LaunchOptions]:
 
     Raise `ValueError` if the command is not understood.
     """
-    words = shlex.split(re.sub(_CONTINUED_LINE, " ", command))
+    words = shlex.split(re.sub(_LINE_CONTINUATION_PATTERN, " ", command))
     _refuse_shell_syntax(command)
-    env, words = _split_off_variables(words)
-    options = parse_options(_drop_launcher(words, command), {})
+    env, words = _split_off_env_assignments(words)
+    options = parse_options(_strip_launcher_words(words, command), {})
     if options.entry is None:
         raise ConfigError(f"{command!r} names no program")
-    _warn_of_lost_options(options)
+    _warn_of_launch_only_options(options)
     return env, options
 
 
 def _refuse_shell_syntax(command: str) -> None:
-    syntax = re.search(_SHELL_SYNTAX, re.sub(_LITERAL_TO_A_SHELL, "", command))
+    syntax = re.search(_SHELL_SYNTAX_PATTERN, re.sub(_QUOTED_OR_ESCAPED_PATTERN, "", command))
     if syntax:
         raise ConfigError(
             f"{syntax[0]!r} needs a shell, and none runs this command: "
@@ -70,7 +70,7 @@ def _refuse_shell_syntax(command: str) -> None:
         )
 
 
-def _split_off_variables(words: list[str]) -> tuple[dict[str, str], list[str]]:
+def _split_off_env_assignments(words: list[str]) -> tuple[dict[str, str], list[str]]:
     """Return the leading NAME=VALUE words as a dict, and the words after them."""
     env: dict[str, str] = {}
     for index, word in enumerate(words):
@@ -81,8 +81,8 @@ def _split_off_variables(words: list[str]) -> tuple[dict[str, str], list[str]]:
     return env, []
 
 
-def _drop_launcher(words: list[str], command: str) -> list[str]:
-    """Return the words after those that name the launcher, which are one, two or three."""
+def _strip_launcher_words(words: list[str], command: str) -> list[str]:
+    """Return a command's words without the launcher, such as `python -m torch.distributed.run`."""
     program = os.path.basename(words[0]) if words else ""
     beginning = " ".join([program, *words[1:3]]) + " "
     match = re.match(f"({_LAUNCHER_PATTERN}) ", beginning)
@@ -97,8 +97,8 @@ def _drop_launcher(words: list[str], command: str) -> list[str]:
     return arguments
 
 
-def _warn_of_lost_options(options: LaunchOptions) -> None:
-    """Warn of each option that belongs to a launch, and so is not kept in the job."""
+def _warn_of_launch_only_options(options: LaunchOptions) -> None:
+    """Warn of each option of the command that a `JobSpec` cannot keep, since it is for a launch."""
     defaults = LaunchOptions()
     for name in (field.name for field in fields(options)):
         is_changed = getattr(options, name) != getattr(defaults, name)

@@ -13,7 +13,7 @@ from typing import Any
 HOOKS = ("open", "flush", "close")
 """The optional methods of an operator, which its task calls without arguments."""
 
-_CONTAINERS = (list, dict, set)
+_CONTAINER_TYPES = (list, dict, set)
 
 
 def is_callable_object(operator: Any) -> bool:
@@ -45,7 +45,7 @@ class AttributeSnapshot:
         self._lengths = {
             name: len(value)
             for name, value in self._values.items()
-            if isinstance(value, _CONTAINERS)
+            if isinstance(value, _CONTAINER_TYPES)
         }
 
     def list_changed(self) -> list[str]:

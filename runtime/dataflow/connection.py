@@ -13,7 +13,7 @@ from runtime.dataflow.packets import PICKLE_PROTOCOL, StopSignal
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.errors import Closed, Timeout
 
-_BATCH_BYTES = 1 << 20
+_FULL_BATCH_BYTES = 1 << 20
 """A batch of this size is full, however few packets it has."""
 _FIRST_PUT_TIMEOUT_S = 0.02
 """How long the sender itself waits for room in a queue, before a thread takes over."""
@@ -63,7 +63,7 @@ class Connection:
         self._packets.append(packet)
         self._bytes += size
         self.added += 1
-        if self.added - self.delivered >= self._batch_size or self._bytes >= _BATCH_BYTES:
+        if self.added - self.delivered >= self._batch_size or self._bytes >= _FULL_BATCH_BYTES:
             self.is_full = True
             self.offer()
 
@@ -106,7 +106,7 @@ class Connection:
             self._error = failure
             if failure is None:
                 self.delivered += packet_count
-                self.is_full = self._bytes >= _BATCH_BYTES
+                self.is_full = self._bytes >= _FULL_BATCH_BYTES
                 self.blocked_since = math.inf
             self._changed.notify_all()
 

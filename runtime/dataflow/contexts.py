@@ -21,7 +21,7 @@ class _CurrentItem(threading.local):
     """The item that this thread is processing."""
 
     route: tuple[Any, str | None] = (None, None)
-    """The key and the strategy with which the item's results are sent on."""
+    """The partition key and the partition strategy with which the item's results are sent on."""
     packet: tuple[Any, ...] | None = None
     """The fields of the item's `Packet`, with the payload still packed."""
 
@@ -122,7 +122,7 @@ class BaseRuntimeContext:
         self.proxy.wait_for_calls()
 
     def _log_failure(self, service: str, answer: Future[Any]) -> None:
-        """Log the error of a call, since nobody may ever ask for it."""
+        """Log the error of an asynchronous service call, since its result may never be read."""
         if not answer.cancelled() and answer.exception():
             self.logger.warning("%s: %s has failed: %r", self.name, service, answer.exception())
 

@@ -46,7 +46,7 @@ from runtime.wire import codec
 log = logging.getLogger(__name__)
 
 _MAX_BATCH_PACKETS = 256
-_POLL_S = 0.1
+_REPORT_POLL_INTERVAL_S = 0.1
 """How long the dispatcher waits for a report before it checks whether it is to stop."""
 _DEATH_CHECK_INTERVAL_S = 0.5
 """How often the master is asked whether the process of a replica has ended for good."""
@@ -105,11 +105,11 @@ class Dispatcher:
         self._is_remote = env.platform == "remote"
 
         # What the tasks have reported.
-        self._states: dict[tuple[str, int], str] = {}
+        self._task_states: dict[tuple[str, int], str] = {}
         """The status of each task, by the name of its node and the index of its replica."""
         for name, node in self._nodes.items():
             for replica in range(node.parallelism):
-                self._states[name, replica] = "created"
+                self._task_states[name, replica] = "created"
         self._counts: dict[tuple[str, int, int], Counter[str]] = {}
         """The newest counts, by node name, replica index and attempt."""
         self._dead_letters: list[DeadLetter] = []
@@ -121,7 +121,9 @@ class Dispatcher:
         self._tasks_are_made = threading.Event()
         self._roles: dict[str, str] = {}
         """The role of each node whose processes were requested, by node name."""
-        self._queues = {name: self._describe_queues(node) for name, node in self._nodes.items()}
+        self._queues = {
+            name: self._make_queue_descriptors(node) for name, node in self._nodes.items()
+        }
         self._reports = QueueDescriptor(f"flow.{self._run_token}", shared=self._is_remote)
 
         # How the run ends.
@@ -220,12 +222,12 @@ class Dispatcher:
         """Return the states of the `replicas` of each node, and its counts of a moment ago."""
         status = {}
         for name, counts in self._sum_counts().items():
-            states = [state for (node, _), state in self._states.items() if node == name]
+            states = [state for (node, _), state in self._task_states.items() if node == name]
             status[name] = {"replicas": states, **counts}
         return status
 
     def _wait_for_tasks(self) -> None:
-        while self.status == "running" and not self._tasks_are_made.wait(_POLL_S):
+        while self.status == "running" and not self._tasks_are_made.wait(_REPORT_POLL_INTERVAL_S):
             pass
 
     def _sum_counts(self) -> dict[str, dict[str, int]]:
@@ -277,30 +279,30 @@ class Dispatcher:
             self._make_tasks(name)
             self._services[name] = self._tasks[name][0]
         for name in services:
-            self._launch(name)
+            self._start_replicas(name)
         for name in services:
-            self._send_order(name, OPEN)
+            self._send_control_message(name, OPEN)
             self._wait_for_state([name], "running")
 
         for name in operators:
             self._make_tasks(name)
-            self._launch(name)
+            self._start_replicas(name)
         self._tasks_are_made.set()
         self._running_sources = sources
         self._wait_for_state(operators, "finished")
 
         for name in services[:-1]:  # They may still have calls under way to later ones.
-            self._send_order(name, DRAIN)
+            self._send_control_message(name, DRAIN)
             self._wait_for_state([name], "drained")
         for name in reversed(services):
-            self._send_order(name, StopSignal())
+            self._send_control_message(name, StopSignal())
             self._wait_for_state([name], "finished")
 
     # -- starting nodes -----------------------------------------------------------------------
 
-    def _describe_queues(self, node: GraphNode) -> list[QueueDescriptor]:
+    def _make_queue_descriptors(self, node: GraphNode) -> list[QueueDescriptor]:
         """Return the input queue of each replica of `node`. The queues are created later."""
-        prefix = f"flow.{self._name_role(node.name)}"
+        prefix = f"flow.{self._make_unique_role_name(node.name)}"
         max_batches = node.queue_size // _choose_batch_size(node)
         # The queue of a service or a source carries only the dispatcher's orders.
         queue_class = self.env.queue_class if node.inputs else QueueDescriptor
@@ -309,7 +311,7 @@ class Dispatcher:
             for replica in range(node.parallelism)
         ]
 
-    def _name_role(self, name: str) -> str:
+    def _make_unique_role_name(self, name: str) -> str:
         """Return a role name for the node `name` that no other node of any run has."""
         index = list(self._nodes).index(name)
         return remote.make_role_name(name, f"{self._run_token}{index}")
@@ -338,30 +340,30 @@ class Dispatcher:
         )
 
     def _make_tasks(self, name: str) -> None:
-        """Make a task for each replica of a node, or a wrapper if the task is made elsewhere."""
+        """Make a task for each replica of a node, or an `ActorWrapper` if it runs in a process."""
         node = self._nodes[name]
         replicas = range(node.parallelism)
         if self._has_processes(node):
-            role = self._name_role(name)
+            role = self._make_unique_role_name(name)
             self._tasks[name] = [ActorWrapper(role, replica, node.restarts) for replica in replicas]
         else:
             wiring = self._make_wiring(node)
             factory = self.env.task_factory
             self._tasks[name] = [make_task(factory, wiring, replica) for replica in replicas]
 
-    def _launch(self, name: str) -> None:
+    def _start_replicas(self, name: str) -> None:
         """Start the replicas of a node, as processes or as threads."""
         node = self._nodes[name]
         if self._has_processes(node):
-            role = self._name_role(name)
+            role = self._make_unique_role_name(name)
             self._roles[name] = role
             remote.add_role(role, self._make_wiring(node), self.env.task_factory)
         else:
             for task in self._tasks[name]:
                 task.start()
 
-    def _send_order(self, name: str, order: str | StopSignal) -> None:
-        """Put `OPEN`, `DRAIN` or a stop signal into the queue of each replica of a node."""
+    def _send_control_message(self, name: str, order: str | StopSignal) -> None:
+        """Tell each replica of a node to open (`OPEN`), finish its calls (`DRAIN`) or stop."""
         for queue in self._queues[name]:
             queue.deliver(order, self._aborted)
 
@@ -369,14 +371,14 @@ class Dispatcher:
 
     def _wait_for_state(self, names: Iterable[str], state: str) -> None:
         """Handle reports until all replicas of the named nodes are in `state`."""
-        keys = [(name, replica) for name, replica in self._states if name in names]
-        while any(self._states[key] != state for key in keys):
+        keys = [(name, replica) for name, replica in self._task_states if name in names]
+        while any(self._task_states[key] != state for key in keys):
             self._handle_stop_requests()
             with suppress(Timeout):
-                self._handle_report(self._reports.get(_POLL_S))
+                self._handle_report(self._reports.get(_REPORT_POLL_INTERVAL_S))
             if self._roles and time.monotonic() > self._next_death_check_at:
                 self._next_death_check_at = time.monotonic() + _DEATH_CHECK_INTERVAL_S
-                self._check_for_deaths()
+                self._check_for_dead_replicas()
 
     def _handle_stop_requests(self) -> None:
         """Stop sources or abort the run, if the program has asked for that or has crashed."""
@@ -391,7 +393,7 @@ class Dispatcher:
         for name in list(self._running_sources):
             if self._stopping.is_set() or name in self._sources_to_stop:
                 self._running_sources.remove(name)
-                self._send_order(name, StopSignal())
+                self._send_control_message(name, StopSignal())
 
     def _handle_report(self, report: TaskReport) -> None:
         """Record a task's counts, dead letter or status. Raises `DataflowError` for a failure."""
@@ -401,8 +403,8 @@ class Dispatcher:
         if not report.status:
             if report.letter:
                 self._dead_letters.append(report.letter)
-        elif self._states[report.task] != "finished":
-            self._states[report.task] = report.status
+        elif self._task_states[report.task] != "finished":
+            self._task_states[report.task] = report.status
             if report.letter:
                 self._raise_failure(report.letter, report.cause)
 
@@ -416,7 +418,7 @@ class Dispatcher:
         text = f"{letter.operator} (replica {letter.replica}) has failed{at_item}: {letter.error}"
         raise DataflowError(text, letter.operator, letter.replica, letter.packet) from cause
 
-    def _check_for_deaths(self) -> None:
+    def _check_for_dead_replicas(self) -> None:
         """Raise `DataflowError` if a replica has died and the master will not restart it."""
         names_by_role = {role: name for name, role in self._roles.items()}
         for actor in ask_sync(ListActors()):
@@ -427,8 +429,8 @@ class Dispatcher:
                 self._handle_report(report)
             name = names_by_role[actor.role]
             replica = actor.rank
-            if self._states[name, replica] != "finished":
-                self._states[name, replica] = "failed"
+            if self._task_states[name, replica] != "finished":
+                self._task_states[name, replica] = "failed"
                 text = (
                     f"{name} (replica {replica}) has ended on {actor.host} "
                     f"after {actor.incarnation} restarts: {actor.cause}"
@@ -447,9 +449,9 @@ class Dispatcher:
         for name in reversed(self.graph.service_nodes):
             self._stop_nodes([name])
         self._reports.discard()
-        for key, state in self._states.items():
+        for key, state in self._task_states.items():
             if state in ("running", "drained"):
-                self._states[key] = "stopped"
+                self._task_states[key] = "stopped"
 
     def _stop_nodes(self, names: list[str]) -> None:
         """Stop the threads and processes of the named nodes, and discard their queues."""

@@ -50,7 +50,7 @@ class ExecutionGraph:
         node.name = self.unused(node.name or self._generate_name(node))
         node.parallelism = check_int("parallelism", node.parallelism, 1)
         node.queue_size = check_int("queue_size", node.queue_size, 1)
-        self._prepare_object(node)
+        self._copy_operator_if_shared(node)
         check_node(node, inputs)
         warn_of_shadowed_keywords(node, options)
         if inputs and all(upstream.strategy == "hash" for upstream in inputs):
@@ -77,8 +77,11 @@ class ExecutionGraph:
                     f"what {name} gives goes nowhere: end it with sink() or collect()"
                 )
 
-    def _prepare_object(self, node: GraphNode) -> None:
-        """Give the node its own copy of an object that others use, since each has its own `ctx`."""
+    def _copy_operator_if_shared(self, node: GraphNode) -> None:
+        """Copy the node's operator object if other nodes use it, since each needs its own `ctx`.
+
+        Also decide whether the hooks of a callable object are called.
+        """
         sharers = [other for other in self.nodes.values() if other.operator is node.operator]
         if node.is_callable_object:
             # Hooks are called only if every replica can have an object of its own.

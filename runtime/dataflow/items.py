@@ -12,13 +12,13 @@ from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
 
-_SINGLE_VALUES = (str, bytes, int, float)
+_SINGLE_ITEM_TYPES = (str, bytes, int, float)
 _ROWS_PER_SLICE = 1024
-_ROWS_EXPRESSION = "[dict(zip(columns, row)) for row in zip(*columns.values())]"
+_COLUMNS_TO_ROWS_HINT = "[dict(zip(columns, row)) for row in zip(*columns.values())]"
 
 
 def check_collection(items: Any) -> None:
-    """Refuse what `from_collection` cannot take apart, and warn of what may not be meant."""
+    """Refuse an argument that `from_collection` cannot split into items. Warn of a doubtful one."""
     is_iterable = hasattr(items, "__iter__") or hasattr(items, "__getitem__")
     if isinstance(items, str | bytes) or not is_iterable:
         raise MisuseError(f"from_collection takes a list or another iterable, not {items!r:.60}")
@@ -27,7 +27,7 @@ def check_collection(items: Any) -> None:
         return
     message = (
         f"from_collection would give only the keys of a {type(items).__name__}: "
-        f"give its .keys(), .values() or .items(), or its rows as {_ROWS_EXPRESSION}"
+        f"give its .keys(), .values() or .items(), or its rows as {_COLUMNS_TO_ROWS_HINT}"
     )
     # A tokenizer's result and a `BatchedDataDict` hold columns, so their keys are never meant.
     # The keys of a plain dict may be.
@@ -37,13 +37,16 @@ def check_collection(items: Any) -> None:
 
 
 def iterate_results(result: Any, producer: str) -> Any:
-    """Return the items of what an operator has returned. Refuse what is meant as one item."""
+    """Return the items in what an operator has returned where several are expected.
+
+    Refuse a value that is probably meant as a single item, such as a string or a dict.
+    """
     if type(result) is list:
         return result
     if result is None:
         return ()
     is_pair = producer == "join" and isinstance(result, tuple) and result
-    if is_pair or isinstance(result, _SINGLE_VALUES) or _iterates_over_keys(result):
+    if is_pair or isinstance(result, _SINGLE_ITEM_TYPES) or _iterates_over_keys(result):
         raise MisuseError(
             f"{producer} has returned a {type(result).__name__}: "
             "return a list of items, or yield them"
@@ -56,9 +59,9 @@ def iterate_rows(items: Any) -> Any:
     if _is_instance(items, "pandas", "DataFrame"):
         if not items.columns.is_unique:
             raise MisuseError(f"a DataFrame has a column twice: {list(items.columns)}")
-        return _read_dataframe(items)
+        return _iterate_dataframe_rows(items)
     if _is_instance(items, "pyarrow", "Table") or _is_instance(items, "pyarrow", "RecordBatch"):
-        return _read_arrow(items)
+        return _iterate_arrow_rows(items)
     if hasattr(type(items), "__dataframe__"):  # Such tables iterate over their columns.
         raise MisuseError(
             f"a {type(items).__name__} would give its columns: give its rows, or a table of pandas"
@@ -66,12 +69,12 @@ def iterate_rows(items: Any) -> Any:
     return items
 
 
-def _read_dataframe(table: Any) -> Iterator[dict[Any, Any]]:
+def _iterate_dataframe_rows(table: Any) -> Iterator[dict[Any, Any]]:
     for start in range(0, len(table), _ROWS_PER_SLICE):
         yield from table.iloc[start : start + _ROWS_PER_SLICE].to_dict("records")
 
 
-def _read_arrow(table: Any) -> Iterator[dict[str, Any]]:
+def _iterate_arrow_rows(table: Any) -> Iterator[dict[str, Any]]:
     for start in range(0, len(table), _ROWS_PER_SLICE):
         yield from table.slice(start, _ROWS_PER_SLICE).to_pylist()
 
@@ -82,5 +85,8 @@ def _iterates_over_keys(items: Any) -> bool:
 
 
 def _is_instance(value: Any, module: str, class_name: str) -> bool:
-    """Test the class without importing its library, which is loaded if an instance exists."""
+    """Return whether a value is an instance of a library's class, without importing the library.
+
+    If an instance exists, the library is loaded already.
+    """
     return isinstance(value, getattr(sys.modules.get(module), class_name, ()))

@@ -20,7 +20,7 @@ IN_PROGRAM_KINDS = ("collection", "collect")
 OPTION_KEYWORDS = ("parallelism", "on_error", "queue_size", "name")
 """The keywords that configure a node, and are not passed on to its operator."""
 
-_YIELDING_KINDS = (*SOURCE_KINDS, "flat_map", "join")
+_NODE_KINDS_THAT_MAY_YIELD = (*SOURCE_KINDS, "flat_map", "join")
 """The kinds of nodes whose operator may be a generator."""
 _ERROR_POLICIES = ("fail", "skip", "dead_letter")
 
@@ -49,7 +49,8 @@ class GraphNode:
     replay: bool = False
     """Whether a restarted replica gets all of its packets again."""
     has_hooks: bool = False
-    """Whether the operator is an object with `__call__` that is opened and closed."""
+    """Whether the operator is a callable object whose `open` and `close` methods are to be called.
+    """
 
     @property
     def is_callable_object(self) -> bool:
@@ -105,7 +106,7 @@ def _check_method(node: GraphNode, method: str) -> None:
         raise MisuseError(f"{subject}: operators cannot be `async def`; services can")
 
     if gets_items:
-        may_yield = node.kind in _YIELDING_KINDS
+        may_yield = node.kind in _NODE_KINDS_THAT_MAY_YIELD
     else:
         may_yield = method == "close" and node.kind != "sink"
     if inspect.isgeneratorfunction(function) and not may_yield:
@@ -142,7 +143,10 @@ def check_keywords(node: GraphNode, options: Sequence[str]) -> None:
 
 
 def warn_of_shadowed_keywords(node: GraphNode, options: Iterable[str]) -> None:
-    """Warn of each of `options` that the operator takes too, since it never gets the value."""
+    """Warn if the operator has a parameter named like one of the node's `options`.
+
+    The node takes such a keyword for itself, so the operator never gets the value.
+    """
     if not (inspect.isclass(node.operator) or inspect.isfunction(node.operator)):
         return
     try:

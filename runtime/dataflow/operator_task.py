@@ -24,13 +24,13 @@ from runtime.dataflow.queues import Aborted
 from runtime.dataflow.tasks import DeadLetter, NotRun, ReplicaTask, rebuild_packet
 from runtime.errors import MisuseError
 
-_LINGER_S = 0.02
+_MAX_BATCH_WAIT_S = 0.02
 """The longest that an item waits for its batch to fill."""
 _REPORT_INTERVAL_S = 0.5
-_IDLE_PAUSE_S = 0.005
+_IDLE_SOURCE_PAUSE_S = 0.005
 """The pause after a source has returned None."""
-_BLOCKED_S = 2.0
-"""How long a source that is to stop may block, before its stream is ended without it."""
+_SOURCE_STOP_TIMEOUT_S = 2.0
+"""The seconds that a source may still block after it was told to stop. Then its stream is ended."""
 _MAX_SOURCE_ERRORS_IN_A_ROW = 100
 _ASYNC_TYPES = (CoroutineType, AsyncGeneratorType)
 
@@ -44,7 +44,7 @@ class BaseTask(ReplicaTask):
 
     def __init__(self, ctx: TaskContext) -> None:
         super().__init__(ctx)
-        self._unacknowledged: list[tuple[Callable[[], bool], Callable[[], object]]] = []
+        self._unacknowledged_batches: list[tuple[Callable[[], bool], Callable[[], object]]] = []
         """For each processed batch: a test of whether its results are delivered, and its ack."""
 
     def _process(self) -> None:
@@ -52,20 +52,23 @@ class BaseTask(ReplicaTask):
         self._warn_if_state_was_lost()
         self._start_helper_thread(self._flush_periodically)
         if self._node.kind in SOURCE_KINDS:
-            self._produce()
+            self._produce_source_items()
         elif self._should_watch_shared_state():
             snapshot = callables.AttributeSnapshot(self.operator)
-            self._consume()
+            self._consume_input_batches()
             self._warn_of_shared_state(snapshot.list_changed())
         else:
-            self._consume()
+            self._consume_input_batches()
         self.ctx.wait_for_calls()
         self._close()
         self.ctx.wait_for_calls()  # `close` may have begun more calls.
         self.ctx.router.send_stop_signal()
 
     def _call_hook(self, name: str) -> None:
-        """Call a hook, and send on what it yields. The items that `close` returns are sent, too."""
+        """Call the operator's `open`, `flush` or `close`, and send downstream what it yields.
+
+        The items that `close` returns are sent, too.
+        """
         result = super()._call_hook(name)
         if isinstance(result, _ASYNC_TYPES):
             raise NotRun.from_result(result)
@@ -87,15 +90,15 @@ class BaseTask(ReplicaTask):
         super()._report(status, letter, cause)
 
     def _flush_periodically(self) -> None:
-        """Send unfinished batches and the counts, so that a slow operator holds neither back."""
+        """Send partial batches and item counts at intervals, even while the operator is busy."""
         next_report_at = 0.0
-        while not self.ctx.aborted.wait(_LINGER_S):
+        while not self.ctx.aborted.wait(_MAX_BATCH_WAIT_S):
             if time.monotonic() > next_report_at:
                 next_report_at = time.monotonic() + _REPORT_INTERVAL_S
                 self._report()
             self.ctx.router.offer()
 
-    def _bind_functions(self) -> list[Callable[..., Any]]:
+    def _bind_input_functions(self) -> list[Callable[..., Any]]:
         """Return for each input the function that gets its items, with the node's arguments."""
         node = self._node
         functions = []
@@ -142,7 +145,7 @@ class BaseTask(ReplicaTask):
 
     # -- sources ------------------------------------------------------------------------------
 
-    def _produce(self) -> None:
+    def _produce_source_items(self) -> None:
         """Send the items of a source, until it ends or the dispatcher stops it."""
         kind = self._node.kind
         stop_requested = threading.Event()
@@ -152,7 +155,7 @@ class BaseTask(ReplicaTask):
         if is_iterator:
             fetch = iter(iterate_rows(self.operator)).__next__
         else:
-            fetch = self._bind_functions()[0]
+            fetch = self._bind_input_functions()[0]
 
         errors_in_a_row = 0
         while not stop_requested.is_set():
@@ -173,7 +176,7 @@ class BaseTask(ReplicaTask):
                 elif kind == "batch":
                     break
                 else:
-                    stop_requested.wait(_IDLE_PAUSE_S)
+                    stop_requested.wait(_IDLE_SOURCE_PAUSE_S)
                 errors_in_a_row = 0
             except StopIteration:
                 break
@@ -192,8 +195,8 @@ class BaseTask(ReplicaTask):
         _, acknowledge = self.ctx.input_qd.lease(self.ctx.aborted)
         self._late_acks.append(acknowledge)
         stop_requested.set()
-        while not self.ctx.aborted.wait(_BLOCKED_S):
-            if time.monotonic() - self._fetching_since >= _BLOCKED_S:
+        while not self.ctx.aborted.wait(_SOURCE_STOP_TIMEOUT_S):
+            if time.monotonic() - self._fetching_since >= _SOURCE_STOP_TIMEOUT_S:
                 self.ctx.logger.warning(
                     "%s is stopped while it waits for its next item", self.ctx.name
                 )
@@ -204,10 +207,10 @@ class BaseTask(ReplicaTask):
 
     # -- operators with inputs ----------------------------------------------------------------
 
-    def _consume(self) -> None:
+    def _consume_input_batches(self) -> None:
         """Process batches until every upstream replica has sent its stop signal."""
         ctx = self.ctx
-        functions = self._bind_functions()
+        functions = self._bind_input_functions()
         stop_signals: set[StopSignal] = set()
         while len(stop_signals) < ctx.wiring.producers:
             batch, acknowledge = ctx.input_qd.lease(ctx.aborted)
@@ -227,24 +230,24 @@ class BaseTask(ReplicaTask):
             if self._node.replay:
                 self._late_acks.append(acknowledge)
             else:
-                self._unacknowledged.append((ctx.router.mark(), acknowledge))
-                self._acknowledge_delivered()
-        self._late_acks += [acknowledge for _, acknowledge in self._unacknowledged]
+                self._unacknowledged_batches.append((ctx.router.mark(), acknowledge))
+                self._acknowledge_delivered_batches()
+        self._late_acks += [acknowledge for _, acknowledge in self._unacknowledged_batches]
 
-    def _acknowledge_delivered(self) -> None:
+    def _acknowledge_delivered_batches(self) -> None:
         """Acknowledge each batch whose results no longer wait for room in a queue."""
         waiting = []
-        for is_delivered, acknowledge in self._unacknowledged:
+        for is_delivered, acknowledge in self._unacknowledged_batches:
             if is_delivered():
                 acknowledge()
             else:
                 waiting.append((is_delivered, acknowledge))
-        self._unacknowledged = waiting
+        self._unacknowledged_batches = waiting
 
     def _process_batch(
         self, function: Callable[..., Any], input_index: int, packets: list[Any]
     ) -> None:
-        """Call `function` for each packet, and send on what the node's kind makes of the result."""
+        """Call `function` for each packet, and send on results as the node's kind requires."""
         ctx = self.ctx
         kind = self._node.kind
         send = ctx.router.send
@@ -279,7 +282,7 @@ class BaseTask(ReplicaTask):
                 elif kind == "key_by":
                     send(item, result, self._node.strategy)
                 elif kind in ("flat_map", "join"):
-                    _send_each(send, iterate_results(result, kind), key, next_strategy)
+                    _send_each_item(send, iterate_results(result, kind), key, next_strategy)
             except Exception as error:
                 packet = rebuild_packet(*packet_fields)
                 if not self._apply_error_policy(error, packet):
@@ -289,6 +292,6 @@ class BaseTask(ReplicaTask):
         ctx.current.packet = None
 
 
-def _send_each(send: Callable[..., None], items: Any, key: Any, strategy: str | None) -> None:
+def _send_each_item(send: Callable[..., None], items: Any, key: Any, strategy: str | None) -> None:
     for item in items:
         send(item, key, strategy)

@@ -13,17 +13,17 @@ from typing import Any, Self
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
 
-_POLL_S = 0.2
+_ABORT_CHECK_INTERVAL_S = 0.2
 """How long a task waits on a local queue before it checks whether the pipeline has ended."""
-_LEASE_POLL_S = 5.0
-"""The same for a `DataQueue`, which wakes its readers by itself when it is closed."""
+_DATA_QUEUE_WAIT_S = 5.0
+"""How long one wait for an item of a `DataQueue` lasts. Closing the queue ends the wait early."""
 
 _queues: dict[tuple[str, bool], Any] = {}
 """The queues that this process has used, by their id and whether they are shared."""
 
 
 class Aborted(BaseException):
-    """Ends a task when its pipeline has ended. An operator's `except Exception` misses it."""
+    """The exception that ends a task once its pipeline has ended. `except Exception` misses it."""
 
 
 @dataclass(frozen=True)
@@ -91,7 +91,7 @@ class QueueDescriptor:
 
         A `DataQueue` needs no limit, because the end of the pipeline closes it.
         """
-        return None if self._is_data_queue() else _POLL_S
+        return None if self._is_data_queue() else _ABORT_CHECK_INTERVAL_S
 
     def close(self) -> None:
         """Close the queue when its reader has finished, so that a restarted reader ends at once."""
@@ -144,8 +144,8 @@ class QueueDescriptor:
         while not aborted.is_set():
             try:
                 if not self._is_data_queue():
-                    return self.get(_POLL_S), lambda: None
-                (leased,) = self.get_queue().get(timeout=_LEASE_POLL_S, lease=True)
+                    return self.get(_ABORT_CHECK_INTERVAL_S), lambda: None
+                (leased,) = self.get_queue().get(timeout=_DATA_QUEUE_WAIT_S, lease=True)
                 return leased.value, leased.ack
             except Timeout:
                 continue

@@ -33,7 +33,7 @@ from runtime.worker.identity import current_worker
 _STOP_GRACE_S = 5.0
 """How long a process gets to end by itself when its role is removed."""
 _QUERY_TIMEOUT_S = 5.0
-"""How long a service gets to say for how long a call has waited."""
+"""The timeout for asking a service how long one of its calls has been waiting."""
 
 
 class ReplicaEntryPoint:

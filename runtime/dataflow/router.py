@@ -13,14 +13,14 @@ from runtime.dataflow.packets import STRATEGIES, hash_key, normalize_key, pack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.errors import MisuseError
 
-_STUCK_AFTER_S = 1.0
-"""How long a replica with a full queue is waited for, before others take its turns."""
-_POLL_S = 0.1
+_SKIP_FULL_REPLICA_AFTER_S = 1.0
+"""How long a sender waits for a replica with a full queue, before it sends to other replicas."""
+_ABORT_CHECK_INTERVAL_S = 0.1
 """How long a blocked sender waits before it checks whether the pipeline has ended."""
 
 
 class Edge(NamedTuple):
-    """The way to one input of a downstream operator."""
+    """The connection of an operator's output to one input of a downstream operator."""
 
     queues: Sequence[QueueDescriptor]
     """The queue of each of the operator's replicas."""
@@ -43,16 +43,16 @@ class Router:
         self._aborted = aborted
         self._lock = threading.Lock()
         self._changed = threading.Condition(self._lock)
-        self._connections_by_edge = [self._connect(edge) for edge in edges]
+        self._connections_by_edge = [self._make_connections(edge) for edge in edges]
         self.connections = list(itertools.chain(*self._connections_by_edge))
         self._added_at_last_mark = dict.fromkeys(self.connections, 0)
-        self._turn = itertools.count(first_turn)
-        self._spare_turn = itertools.count(first_turn)
+        self._round_robin_counter = itertools.count(first_turn)
+        self._spare_round_robin_counter = itertools.count(first_turn)
         self._has_ended = False
         self.sent = 0
         """How many items were sent."""
 
-    def _connect(self, edge: Edge) -> list[Connection]:
+    def _make_connections(self, edge: Edge) -> list[Connection]:
         return [
             edge.connection_class(queue, edge.input_index, edge.batch, self._aborted, self._changed)
             for queue in edge.queues
@@ -64,7 +64,7 @@ class Router:
             raise MisuseError(
                 f"partition_strategy={strategy!r}: allowed are {', '.join(STRATEGIES)}"
             )
-        position = hash_key(key) if strategy == "hash" else next(self._turn)
+        position = hash_key(key) if strategy == "hash" else next(self._round_robin_counter)
         packed = pack(payload)
         packed_key = None if key is None else pack(normalize_key(key))
         packet = (packed, packed_key, strategy)
@@ -89,7 +89,7 @@ class Router:
     def offer(self) -> None:
         """Send the packets that have gathered, without waiting for queues that are full."""
         with self._lock:
-            self._offer()
+            self._send_gathered_packets()
 
     def flush(self) -> None:
         """Wait until every packet that was sent is in its queue."""
@@ -120,33 +120,36 @@ class Router:
                     connection.end(self._name)
             self._flush()
 
-    def _offer(self) -> None:
+    def _send_gathered_packets(self) -> None:
         for connection in self.connections:
             connection.offer()
 
     def _flush(self) -> None:
-        self._offer()
+        self._send_gathered_packets()
         while any(connection.delivered < connection.added for connection in self.connections):
-            self._wait_for_change()
+            self._wait_for_delivery_progress()
 
     def _wait_for_room(self, preferred: Connection, spares: Sequence[Connection]) -> Connection:
-        """Return `preferred` when it has room or, once it is stuck, a spare that has room."""
+        """Wait for room in the connection `preferred`, and return it.
+
+        If it stays full for `_SKIP_FULL_REPLICA_AFTER_S`, return one of `spares` that has room.
+        """
         preferred.offer()
         while preferred.is_full:
-            if time.monotonic() - preferred.blocked_since >= _STUCK_AFTER_S:
+            if time.monotonic() - preferred.blocked_since >= _SKIP_FULL_REPLICA_AFTER_S:
                 free = [spare for spare in spares if not spare.is_full]
                 if free:
-                    return free[next(self._spare_turn) % len(free)]
-            self._wait_for_change()
+                    return free[next(self._spare_round_robin_counter) % len(free)]
+            self._wait_for_delivery_progress()
             if self._has_ended:
                 raise self._make_ended_error()
         return preferred
 
-    def _wait_for_change(self) -> None:
-        self._changed.wait(_POLL_S)
+    def _wait_for_delivery_progress(self) -> None:
+        self._changed.wait(_ABORT_CHECK_INTERVAL_S)
         if self._aborted.is_set():
             raise Aborted
-        self._offer()
+        self._send_gathered_packets()
 
     def _make_ended_error(self) -> MisuseError:
         return MisuseError(

@@ -27,7 +27,7 @@ _MAX_ASYNC_CALLS = 64
 
 
 class NoService(MisuseError):
-    """A call names a service that is unknown or closed. No error policy tolerates this."""
+    """A call names a service that is unknown or closed. This fails the task despite `on_error`."""
 
 
 class ServiceCall(NamedTuple):
@@ -54,7 +54,11 @@ class ServiceHandle(Protocol):
         """Begin a call, and return the future of its packed result."""
 
     def measure_wait(self, call_id: str) -> float:
-        """Return the seconds since the call got its turn, or else since the last answer."""
+        """Return the seconds for which the call has been running.
+
+        For a call that has not started, return the seconds since the service last answered any
+        call.
+        """
 
 
 class ServiceManager:
@@ -171,13 +175,13 @@ class ProxyManager:
         """Take a call through the interceptors to the service manager, and return the answer."""
         proceed: Callable[[ServiceCall], Any] = partial(self.service_manager.call, patient=patient)
         for interceptor in reversed(self._interceptors):
-            proceed = partial(_intercept, interceptor, proceed)
+            proceed = partial(_call_interceptor, interceptor, proceed)
         timeout = check_seconds("timeout", timeout)
         caller = self.service_manager.caller
         return proceed(ServiceCall(name, method, args, kwargs, timeout, caller))
 
 
-def _intercept(
+def _call_interceptor(
     interceptor: Interceptor, proceed: Callable[[ServiceCall], Any], call: ServiceCall
 ) -> Any:
     return interceptor(call, proceed)

@@ -29,9 +29,9 @@ from runtime.dataflow.tasks import ReplicaTask
 from runtime.errors import NotExposedError, suggest_name
 
 OPEN = "open"
-"""Asks a service to construct and open its object."""
+"""The message by which the dispatcher asks a service to construct and open its object."""
 DRAIN = "drain"
-"""Asks a service to wait for its own asynchronous calls, while all others are still open."""
+"""The message that asks a service to finish its asynchronous calls, before any service closes."""
 
 _SPARE_THREADS = 32
 """Threads beyond `concurrency`, since a call that has timed out may keep its thread."""
@@ -53,7 +53,7 @@ class BaseServiceTask(ReplicaTask):
 
         self._loop = UserLoop()
         self._ready = asyncio.Event()
-        self._turns = asyncio.Semaphore(self._node.concurrency)
+        self._concurrency_slots = asyncio.Semaphore(self._node.concurrency)
         self._turn_began_at: dict[str, float] = {}
         self._last_answer_at = -math.inf
 
@@ -73,7 +73,11 @@ class BaseServiceTask(ReplicaTask):
         return futures.submit(self._serve_call(method, arguments), self._loop)
 
     def measure_wait(self, call_id: str) -> float:
-        """Return the seconds since the call got its turn, or else since the last answer."""
+        """Return the seconds for which the call has been running.
+
+        For a call that has not started, return the seconds since the service last answered any
+        call.
+        """
         return time.monotonic() - self._turn_began_at.get(call_id, self._last_answer_at)
 
     def stop(self) -> None:
@@ -86,8 +90,8 @@ class BaseServiceTask(ReplicaTask):
     # -- lifecycle ----------------------------------------------------------------------------
 
     def _open(self) -> None:
-        """Wait for the order `OPEN` or a first call, and then construct and open the service."""
-        self._start_helper_thread(self._follow_orders)
+        """Wait for the dispatcher's `OPEN` or a first call. Then construct and open the service."""
+        self._start_helper_thread(self._handle_control_messages)
         self._may_open.wait()
         if self.ctx.aborted.is_set():
             raise Aborted
@@ -95,9 +99,9 @@ class BaseServiceTask(ReplicaTask):
             super()._open()
 
     def _process(self) -> None:
-        """Let calls in, run those meant for this thread, and close the service at the end."""
+        """Start serving calls, run those that need this thread, and finally close the service."""
         self._uses_main_thread = futures.is_main_thread() and self._node.concurrency == 1
-        self._move_loop_to_gpu()
+        self._select_gpu_on_loop_thread()
         self._loop.post(self._ready.set)
         self._is_serving.set()
 
@@ -111,8 +115,8 @@ class BaseServiceTask(ReplicaTask):
             raise Aborted
         self._close()
 
-    def _follow_orders(self) -> None:
-        """Carry out the dispatcher's orders, up to the stop signal."""
+    def _handle_control_messages(self) -> None:
+        """Handle the dispatcher's `OPEN` and `DRAIN` messages, until it sends the stop signal."""
         while True:
             order, acknowledge = self.ctx.input_qd.lease(self.ctx.aborted)
             self._late_acks.append(acknowledge)
@@ -134,11 +138,11 @@ class BaseServiceTask(ReplicaTask):
     def _call_hook(self, name: str) -> None:
         result = super()._call_hook(name)
         if inspect.iscoroutine(result):
-            self._move_loop_to_gpu()
-            futures.run(_await_without_exit(result), self._loop)
+            self._select_gpu_on_loop_thread()
+            futures.run(_await_converting_exit_to_error(result), self._loop)
 
-    def _move_loop_to_gpu(self) -> None:
-        """Put the service's loop on the GPU that its constructor has left this thread on."""
+    def _select_gpu_on_loop_thread(self) -> None:
+        """Select on the event loop's thread the GPU that the service's constructor has selected."""
         select_gpu: Callable[[], None] = gpu.bind_to_current(lambda: None)
         self._loop.post(select_gpu)
 
@@ -164,7 +168,9 @@ class BaseServiceTask(ReplicaTask):
             call_id, arguments = request
             function = self._find_method(method)
             args, kwargs = unpack(arguments)
-            packed = await self._run_in_turn(call_id, partial(function, *args, **kwargs))
+            packed = await self._run_within_concurrency_limit(
+                call_id, partial(function, *args, **kwargs)
+            )
         except BaseException:
             self._error_count += 1
             raise
@@ -184,14 +190,14 @@ class BaseServiceTask(ReplicaTask):
             f"method= can be: {', '.join(known) or 'none'}"
         )
 
-    async def _run_in_turn(self, call_id: str, work: Callable[[], Any]) -> Any:
+    async def _run_within_concurrency_limit(self, call_id: str, work: Callable[[], Any]) -> Any:
         """Wait until fewer than `concurrency` calls run, run `work`, and pack its result."""
-        async with self._turns:
+        async with self._concurrency_slots:
             self._turn_began_at[call_id] = time.monotonic()
             try:
                 result = await asyncio.wrap_future(self._begin_on_thread(work))
                 if inspect.iscoroutine(result):
-                    result = await _await_without_exit(result)
+                    result = await _await_converting_exit_to_error(result)
                 packed = pack(result)
             except Exception:  # An error is an answer, too; a cancelled call is not.
                 self._last_answer_at = time.monotonic()
@@ -203,10 +209,10 @@ class BaseServiceTask(ReplicaTask):
                 self._turn_began_at.pop(call_id, None)
 
     def _begin_on_thread(self, work: Callable[[], Any]) -> Future[Any]:
-        """Give `work` to the main thread if that may take it, and else to another thread."""
+        """Start `work` on the main thread if that is allowed and free, or else on another one."""
         future = Future[Any]()
         if self._node.concurrency == 1:  # The loop can adopt only one thread at a time.
-            work = partial(self._run_adopted, work)
+            work = partial(self._run_with_service_loop, work)
         if self._uses_main_thread and not self._is_main_thread_busy():
             self._main_thread_call = future
             work = partial(self._run_on_main_thread, work)
@@ -215,7 +221,7 @@ class BaseServiceTask(ReplicaTask):
             self._threads.submit(gpu.bind_to_current(partial(settle_future, future, work)))
         return future
 
-    def _run_adopted(self, work: Callable[[], Any]) -> Any:
+    def _run_with_service_loop(self, work: Callable[[], Any]) -> Any:
         """Run `work` so that it can start tasks on the service's loop."""
         with self._loop.adopt_thread():
             return work()
@@ -245,7 +251,7 @@ def _list_methods(service: Any) -> list[str]:
     return [name for name in names if name not in ("open", "close")]
 
 
-async def _await_without_exit(work: Awaitable[Any]) -> Any:
+async def _await_converting_exit_to_error(work: Awaitable[Any]) -> Any:
     """Await `work`, and turn a `SystemExit` or `KeyboardInterrupt` into a `RuntimeError`."""
     try:
         return await work

@@ -34,7 +34,10 @@ _MAX_LOGGED_ERRORS = 3
 
 
 class NotRun(MisuseError):
-    """An operator has only made a coroutine or a generator. No error policy tolerates this."""
+    """An operator has returned a coroutine or a generator that nothing will run.
+
+    This fails the task, whatever `on_error` says.
+    """
 
     @classmethod
     def from_result(cls, result: Any) -> NotRun:
@@ -64,7 +67,7 @@ class TaskReport(NamedTuple):
     attempt: int
     """How often the replica has been restarted."""
     counts: dict[str, int]
-    """The totals of this attempt, as `Result.counts` shows them."""
+    """The items in, items out and errors since the replica's last start, as in `Result.counts`."""
     status: str
     """The new status, or "" if it has not changed."""
     letter: DeadLetter | None = None
@@ -180,7 +183,7 @@ class ReplicaTask:
             self._call_hook("close")
 
     def _finish(self) -> None:
-        """Record that all work is done, and send the acknowledgements that were held back."""
+        """Report that the task has finished, and acknowledge the queue items it still holds."""
         self.ctx.input_qd.close()
         self._report("finished")
         for acknowledge in self._late_acks:

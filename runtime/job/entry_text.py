@@ -11,8 +11,8 @@ from runtime.job import Entry
 # These patterns are compiled at their first use, since the launch of a script needs none of them.
 _DOTTED_NAME_PATTERN = r"[^\W\d]\w*(\.[^\W\d]\w*)*"
 _OBJECT_PATH_PATTERN = f"{_DOTTED_NAME_PATTERN}:{_DOTTED_NAME_PATTERN}"
-_QUOTED_OR_ESCAPED = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""
-_SHELL_OPERATOR = r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)"
+_QUOTED_OR_ESCAPED_PATTERN = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""
+_SHELL_OPERATOR_PATTERN = r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)"
 
 ENTRY_FORMS = '"pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'
 
@@ -49,8 +49,8 @@ def _split_entry(text: str) -> list[str]:
     if not words:
         raise ConfigError(f"entry {text!r} is empty: say {ENTRY_FORMS}")
 
-    unquoted = re.sub(_QUOTED_OR_ESCAPED, "_", text)
-    operator = re.search(_SHELL_OPERATOR, unquoted)
+    unquoted = re.sub(_QUOTED_OR_ESCAPED_PATTERN, "_", text)
+    operator = re.search(_SHELL_OPERATOR_PATTERN, unquoted)
     if operator:
         raise ConfigError(
             f"entry {text!r}: {operator[0]!r} needs a shell, and none runs an entry: "

@@ -37,8 +37,8 @@ IDENTITY_ENV = frozenset(
 """The variables that identify a worker. A job may not set them. Inherited ones are replaced."""
 
 
-_ROLE_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}")
-_POLICIES: dict[str, tuple[Policy, ...]] = {
+_ROLE_NAME_PATTERN = re.compile(r"[A-Za-z_][A-Za-z0-9_.-]{0,63}")
+_RESTART_POLICIES: dict[str, tuple[Policy, ...]] = {
     "elastic": ("gang", "never"),
     "simple": ("gang", "one", "never"),
 }
@@ -65,14 +65,14 @@ def find_role_problems(role: RoleSpec) -> list[str]:
     """List the mistakes of one role, apart from those that involve other roles."""
     problems = []
     looks_like_an_actor = re.search(r"-\d+$", role.name)
-    if looks_like_an_actor or not _ROLE_NAME.fullmatch(role.name):
+    if looks_like_an_actor or not _ROLE_NAME_PATTERN.fullmatch(role.name):
         problems.append(
             f"role {role.name!r}: a role's name is letters, digits, '_', '.' and '-', begins with "
             "a letter, has at most 64 characters, and does not end in -<number> (instances do)"
         )
 
     # The counts can be compared with each other only if all are positive.
-    key_problems = _find_count_problems(role) or _find_shape_problems(role)
+    key_problems = _find_counts_below_one(role) or _find_contradictory_counts(role)
     key_problems += _find_restart_problems(role)
     for key in ("cpu", "memory", "disk", "accelerator"):
         amount = getattr(role.resource, key)
@@ -83,8 +83,8 @@ def find_role_problems(role: RoleSpec) -> list[str]:
     return problems + _find_env_problems(f"roles.{role.name}.env", role.env)
 
 
-def _find_count_problems(role: RoleSpec) -> list[str]:
-    """List the counts of a role that are below 1."""
+def _find_counts_below_one(role: RoleSpec) -> list[str]:
+    """List a mistake for each count of a role, such as `total`, that is below 1."""
     problems = []
     if role.total < 1:
         problems.append(f"total = {role.total}: must be at least 1")
@@ -98,8 +98,8 @@ def _find_count_problems(role: RoleSpec) -> list[str]:
     return problems
 
 
-def _find_shape_problems(role: RoleSpec) -> list[str]:
-    """List the counts of a role that do not fit each other."""
+def _find_contradictory_counts(role: RoleSpec) -> list[str]:
+    """List the contradictions among a role's counts of workers, groups and nodes."""
     problems = []
     must_be_multiple = f"must be a multiple of per_group = {role.per_group}"
     if role.total % role.per_group:
@@ -122,7 +122,7 @@ def _find_shape_problems(role: RoleSpec) -> list[str]:
 def _find_restart_problems(role: RoleSpec) -> list[str]:
     """List the mistakes in a role's restart policy."""
     problems = []
-    policies = _POLICIES[role.kind]
+    policies = _RESTART_POLICIES[role.kind]
     if role.restart.policy not in policies:
         problems.append(
             f"restart.policy = {role.restart.policy!r}: "

@@ -16,7 +16,7 @@ from runtime.errors import ConfigError
 IPC_PATH_BYTES = 107
 """The longest path of a unix socket. The kernel has 108 bytes, and one ends the path."""
 
-_KEY_PARAMETER = re.compile("key=[0-9a-f]{64}")
+_KEY_PARAMETER_PATTERN = re.compile("key=[0-9a-f]{64}")
 _ADDRESS_SEPARATOR = re.compile(r" +(?=[a-z]+://)")  # A path may contain spaces, too.
 
 
@@ -30,7 +30,7 @@ class Address(NamedTuple):
     port: int = 0
     """The TCP port. 0 stands for any free port."""
     key: bytes = b""
-    """The listener's public CURVE key of 32 bytes. It is empty where nothing is encrypted."""
+    """The listener's public CURVE key of 32 bytes. It is empty if the link is not encrypted."""
 
     @property
     def endpoint(self) -> str:
@@ -50,10 +50,10 @@ class Address(NamedTuple):
 def parse(text: str) -> Address:
     """Parse one address. Raises `ConfigError`, which says what is wrong and what to write."""
     scheme, separator, rest = text.partition("://")
-    if not separator or scheme not in _PARSERS:
+    if not separator or scheme not in _PARSERS_BY_SCHEME:
         allowed = "ipc:///path, tcp://host:port or mem://name"
         raise ConfigError(f"not an address: {text!r}; allowed are {allowed}")
-    return _PARSERS[scheme](text, rest)
+    return _PARSERS_BY_SCHEME[scheme](text, rest)
 
 
 def parse_all(text: str) -> tuple[Address, ...]:
@@ -67,7 +67,10 @@ def format_all(addresses: Iterable[Address]) -> str:
 
 
 def choose_nearest(addresses: Iterable[Address], folder: str | None) -> Address:
-    """Choose which of a peer's addresses to dial. `folder` holds this process's own ipc socket."""
+    """Choose which of a peer's addresses to dial.
+
+    `folder` is the directory of this process's own ipc socket.
+    """
     candidates = list(addresses)
     # Job folders have random names, so a peer with the same folder is on this host.
     for address in candidates:
@@ -94,7 +97,7 @@ def _count_path_bytes(path: str) -> int:
     return len(path.encode("utf-8", "surrogateescape"))
 
 
-def _parse_ipc(text: str, path: str) -> Address:
+def _parse_ipc_address(text: str, path: str) -> Address:
     """Parse `path`, which follows "ipc://" in the address `text`."""
     if not path.startswith("/") or path.endswith("/") or "\0" in path:
         raise ConfigError(f"not an address: {text!r}; ipc needs the absolute path of a file")
@@ -107,7 +110,7 @@ def _parse_ipc(text: str, path: str) -> Address:
     return Address("ipc", path)
 
 
-def _parse_tcp(text: str, rest: str) -> Address:
+def _parse_tcp_address(text: str, rest: str) -> Address:
     """Parse the host, the port and the key, which follow "tcp://" in the address `text`."""
     host_and_port, question_mark, key_parameter = rest.partition("?")
     host, colon, port = host_and_port.rpartition(":")
@@ -119,16 +122,20 @@ def _parse_tcp(text: str, rest: str) -> Address:
         raise ConfigError(f"not an address: {text!r}; tcp needs host:port")
     if int(port) > 65535:
         raise ConfigError(f"not an address: {text!r}; a port is 0 (any) to 65535")
-    if question_mark and not _KEY_PARAMETER.fullmatch(key_parameter):
+    if question_mark and not _KEY_PARAMETER_PATTERN.fullmatch(key_parameter):
         raise ConfigError(f"not an address: {text!r}; after a port comes ?key= with 64 hex digits")
     key = bytes.fromhex(key_parameter.removeprefix("key="))
     return Address("tcp", host, int(port), key)
 
 
-def _parse_mem(text: str, name: str) -> Address:
+def _parse_mem_address(text: str, name: str) -> Address:
     if not name:
         raise ConfigError(f"not an address: {text!r}; mem needs a name")
     return Address("mem", name)
 
 
-_PARSERS = {"ipc": _parse_ipc, "tcp": _parse_tcp, "mem": _parse_mem}
+_PARSERS_BY_SCHEME = {
+    "ipc": _parse_ipc_address,
+    "tcp": _parse_tcp_address,
+    "mem": _parse_mem_address,
+}

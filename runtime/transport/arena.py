@@ -22,14 +22,18 @@ from runtime.transport.unix_listener import UnixListener
 
 logger = logging.getLogger(__name__)
 
-_ANSWER_TIMEOUT_S = 10.0
-_SLOT_BYTES = 8
-_DEFAULT_DIVISOR = 4
+_AGENT_ANSWER_TIMEOUT_S = 10.0
+_USAGE_COUNTER_BYTES = 8
+_MEMORY_TO_ARENA_RATIO = 4
 """By default the arena is a quarter of the memory that the host's processes may use."""
 
 
 class ArenaSpec(NamedTuple):
-    """What a worker needs to use the arena: the table's path, its slot, and the arena's size."""
+    """What a worker needs to use the arena, which is its host's budget of shared memory.
+
+    `path` leads to the table of all workers' usage, `slot` is this worker's entry in that table,
+    and `bytes` is the size of the budget.
+    """
 
     path: str
     slot: int
@@ -37,13 +41,16 @@ class ArenaSpec(NamedTuple):
 
 
 class ArenaTable:
-    """The agent's side of the arena. The constructor raises `OSError`."""
+    """The agent's table of how much of the arena, the host's shared memory, each worker uses.
+
+    The constructor raises `OSError`.
+    """
 
     def __init__(self, size: int, worker_count: int) -> None:
         self._size = size
         self._free_slots = list(range(worker_count))
         self._fd = syscalls.memfd_create("allowances")
-        os.posix_fallocate(self._fd, 0, _SLOT_BYTES * worker_count)
+        os.posix_fallocate(self._fd, 0, _USAGE_COUNTER_BYTES * worker_count)
         self._path = f"/proc/{os.getpid()}/fd/{self._fd}"
 
     @classmethod
@@ -63,41 +70,48 @@ class ArenaTable:
             return None
 
     def serve(self, path: str) -> UnixListener:
-        """Hand the table out at the socket `path`, which later specs name. Close the result."""
-        listener = UnixListener(path, self._send_table)
+        """Send the table's descriptor to each worker that connects to the unix socket `path`.
+
+        Specs that are made from now on name that socket. The caller closes the returned listener.
+        """
+        listener = UnixListener(path, self._send_table_descriptor)
         listener.open()
         self._path = path
         return listener
 
-    def _send_table(self, connection: socket.socket) -> None:
+    def _send_table_descriptor(self, connection: socket.socket) -> None:
         # A worker that gets no table does without shared memory.
         with connection, suppress(OSError):
             descriptors.send(connection, self._fd)
 
     def make_spec(self, slot: int) -> ArenaSpec:
-        """Return the spec for the worker that has `slot`."""
+        """Return the `ArenaSpec` for the worker whose entry in the usage table is `slot`."""
         return ArenaSpec(self._path, slot, self._size)
 
     def claim_slot(self) -> ArenaSpec | None:
-        """Return the spec for a new worker, or None if all slots are taken."""
+        """Give a new worker an entry in the usage table, and return its `ArenaSpec`.
+
+        Return None if all entries are taken.
+        """
         if not self._free_slots:
             return None
         return self.make_spec(self._free_slots.pop())
 
     def release_slot(self, slot: int) -> None:
         """Clear the slot of a dead worker, so that a new one can have it."""
-        os.pwrite(self._fd, bytes(_SLOT_BYTES), _SLOT_BYTES * slot)
+        os.pwrite(self._fd, bytes(_USAGE_COUNTER_BYTES), _USAGE_COUNTER_BYTES * slot)
         self._free_slots.append(slot)
 
 
 class ArenaAccount:
-    """A worker's side of the arena. Its caller holds a lock while it calls a method.
+    """One worker's account of what it uses of the arena, the host's budget of shared memory.
 
-    The constructor raises `OSError` if the agent is gone.
+    The caller must hold a lock while it calls a method. The constructor raises `OSError` if the
+    agent is gone.
     """
 
     def __init__(self, spec: ArenaSpec) -> None:
-        fd = _open_table(spec.path)
+        fd = _open_usage_table(spec.path)
         try:
             self._usage_by_slot = memoryview(mmap.mmap(fd, 0)).cast("Q")
         finally:
@@ -127,8 +141,8 @@ class ArenaAccount:
 
 
 def compute_default_size() -> int:
-    """Return the size of the arena if `--arena` is not given."""
-    return read_memory_limit() // _DEFAULT_DIVISOR
+    """Return how many bytes of shared memory a host may use if `--arena` is not given."""
+    return read_memory_limit() // _MEMORY_TO_ARENA_RATIO
 
 
 def read_memory_limit() -> int:
@@ -137,12 +151,12 @@ def read_memory_limit() -> int:
     return min([physical, *(limit.size for limit in cgroups.find_memory_limits())])
 
 
-def _open_table(path: str) -> int:
-    """Return a descriptor of the table, from the agent's entry in /proc or from its socket."""
+def _open_usage_table(path: str) -> int:
+    """Open the agent's table of shared memory usage, through /proc or through its socket."""
     if path.startswith("/proc/"):
         return os.open(path, os.O_RDWR | os.O_CLOEXEC)
     with socket.socket(socket.AF_UNIX) as connection:
-        connection.settimeout(_ANSWER_TIMEOUT_S)
+        connection.settimeout(_AGENT_ANSWER_TIMEOUT_S)
         connection.connect(path)
         fd = descriptors.receive(connection)
     if fd is None:

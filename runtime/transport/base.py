@@ -39,12 +39,12 @@ class Link(Protocol):
 
     @property
     def traffic_class(self) -> TrafficClass:
-        """Return what the link was made for. Both ends know it."""
+        """Return whether the link carries control messages or calls. Both ends know this."""
         ...
 
     @property
     def outbound(self) -> bool:
-        """Return whether this side has dialled."""
+        """Return whether this process has opened the connection, and not accepted it."""
         ...
 
     @property
@@ -86,7 +86,10 @@ class Receiver(Protocol):
     """The callbacks of a transport. They run on the event loop, and must not raise or block."""
 
     def on_record(self, link: Link, record: Record) -> None:
-        """Take a record that has arrived, and own its buffers. An inbound link first shows here."""
+        """Handle a record that has arrived. Its buffers now belong to the receiver.
+
+        The first record of an inbound link is how the receiver learns of that link.
+        """
         ...
 
     def is_relayed(self, header: bytes) -> bool:

@@ -39,7 +39,10 @@ def describe_rejection(error: WireError) -> str:
 
 
 def describe_bye(batch: frames.RecordBatch) -> str:
-    """Return the reason that a peer gives in its BYE. Raises `WireError` if that is malformed."""
+    """Return the reason in a BYE, the message by which a peer ends a link.
+
+    Raises `WireError` if the message is malformed.
+    """
     (reason,) = frames.decode_texts(batch, 1)
     return reason[:_MAX_REASON_LENGTH] or "closed by the peer"
 
@@ -61,7 +64,7 @@ class FailedLink:
         self.peer = peer
         self.traffic_class = traffic_class
         reason = f"{own_peer} cannot connect: {limits.explain(error)}"
-        self._loss_report = asyncio.get_running_loop().call_soon(on_link_lost, self, reason)
+        self._loss_report_handle = asyncio.get_running_loop().call_soon(on_link_lost, self, reason)
 
     def send(self, record: Record, ordered: bool = True) -> None:
         pass
@@ -73,4 +76,4 @@ class FailedLink:
         return 0
 
     def close(self) -> None:
-        self._loss_report.cancel()
+        self._loss_report_handle.cancel()

@@ -58,7 +58,7 @@ class HostTransport:
         return self._zmq.address
 
     async def start(self, receiver: Receiver) -> None:
-        """Start both transports, or neither."""
+        """Start the unix and the ZeroMQ transport. If one fails, neither is left running."""
         await self._zmq.start(receiver)
         if self._unix is not None:
             try:
@@ -89,7 +89,7 @@ class HostTransport:
                 group.create_task(self._unix.close(linger), name="close the unix sockets")
 
     def statistics(self) -> TransportStatistics:
-        """Return the sums over both transports."""
+        """Return the statistics of the unix and the ZeroMQ transport, added up."""
         by_zmq = self._zmq.statistics()
         if self._unix is None:
             return by_zmq

@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-_TIMERS_PER_TIMEOUT = 4
+_STEPS_PER_TIMEOUT = 4
 
 
 class LinkTimer:
-    """A base class for links, which wait for one thing at a time."""
+    """A base class that gives a link one timer, for the timeout of whatever it waits for."""
 
     timer: asyncio.TimerHandle | None = None
 
     def start_timeout(
-        self, seconds: float, on_timeout: Callable[[], None], steps_left: int = _TIMERS_PER_TIMEOUT
+        self, seconds: float, on_timeout: Callable[[], None], steps_left: int = _STEPS_PER_TIMEOUT
     ) -> None:
         """Call `on_timeout` after `seconds`, unless the timer is stopped by then.
 
@@ -25,7 +25,7 @@ class LinkTimer:
             on_timeout()
             return
         self.timer = asyncio.get_running_loop().call_later(
-            seconds / _TIMERS_PER_TIMEOUT, self.start_timeout, seconds, on_timeout, steps_left - 1
+            seconds / _STEPS_PER_TIMEOUT, self.start_timeout, seconds, on_timeout, steps_left - 1
         )
 
     def stop_timer(self) -> None:

@@ -22,14 +22,14 @@ from runtime.wire import frames
 from runtime.wire.frames import Buffer, FrameLimits, Record, RecordBatch
 
 _SPLIT_ENTRY = struct.Struct("<IQ")
-"""One entry in the list of a SPLIT: the index of a buffer in its record, and its size."""
+"""The layout in which a SPLIT message announces a large buffer: its index and its size."""
 
 ReserveSharedMemory = Callable[[bytes, list[int]], SegmentWriter | None]
 """Given a record's header and the sizes of its large buffers, returns shared memory for them."""
 
 
 class OutgoingMessage(NamedTuple):
-    """The parts of one ZeroMQ message, with the records and the bytes that they count as."""
+    """The parts of one ZeroMQ message, with the number of records and bytes that it carries."""
 
     parts: list[Buffer]
     record_count: int
@@ -77,7 +77,7 @@ class SendQueue:
         """The buffers whose SPLIT has left, and whose pieces are still to follow."""
         self._piece_offset = 0
         """Where the next piece begins in the first of `_large_buffers`."""
-        self._is_turn_of_piece = False
+        self._sends_piece_next = False
 
     def put(self, record: Record, size: int, ordered: bool) -> None:
         """Queue a record of `size` bytes."""
@@ -98,21 +98,24 @@ class SendQueue:
     def take_message(self) -> OutgoingMessage:
         """Remove and return the next message. There is one as long as `queued_bytes` is not 0."""
         entries = self._entries
-        if self._large_buffers and (self._is_turn_of_piece or not entries):
+        if self._large_buffers and (self._sends_piece_next or not entries):
             return self._take_piece()
-        self._is_turn_of_piece = True
+        self._sends_piece_next = True
         kind, content = entries[0]
         if kind == frames.SPLIT:
             entries.popleft()
-            return self._begin_split(*content)
+            return self._begin_split_record(*content)
         batch, size = content.take()
         if not len(content):
             entries.popleft()
         self.queued_bytes -= size
         return OutgoingMessage(frames.encode_batch(batch, kind), len(batch), size)
 
-    def _begin_split(self, split_record: SplitRecord, ordered: bool) -> OutgoingMessage:
-        """Return the SPLIT message of a record, and queue its large buffers to follow in pieces."""
+    def _begin_split_record(self, split_record: SplitRecord, ordered: bool) -> OutgoingMessage:
+        """Return the SPLIT message, which holds a record without its large buffers.
+
+        Those buffers are queued, and follow in pieces.
+        """
         rest, large = split_record
         self._large_buffers.extend(view for _, view in large)
         size = len(rest.header) + sum(map(len, rest.buffers))
@@ -136,7 +139,7 @@ class SendQueue:
             self._large_buffers.popleft()
             self._piece_offset = 0
         self.queued_bytes -= len(piece)
-        self._is_turn_of_piece = False
+        self._sends_piece_next = False
         parts = frames.encode_batch([Record(b"", [piece])], frames.PIECE)
         return OutgoingMessage(parts, 0, len(piece))
 
@@ -162,13 +165,16 @@ class _IncompleteRecord:
 
 
 class Reassembler:
-    """Puts the split records of one link together, and keeps ordered records in order."""
+    """Rebuilds the records of one link whose large buffers arrive in pieces.
+
+    Records that were sent as ordered are delivered in that order.
+    """
 
     def __init__(self, limits: FrameLimits, reserve: ReserveSharedMemory | None = None) -> None:
         self._limits = limits
-        self._reserve = reserve
-        self._incomplete: deque[_IncompleteRecord] = deque()
-        self._held_back: deque[Record | _IncompleteRecord] = deque()
+        self._reserve_shared_memory = reserve
+        self._incomplete_records: deque[_IncompleteRecord] = deque()
+        self._held_back_records: deque[Record | _IncompleteRecord] = deque()
         """The ordered records, from the first one that is incomplete."""
         self._buffer = memoryview(b"")
         """The large buffer whose pieces are arriving."""
@@ -181,10 +187,10 @@ class Reassembler:
             self._accept_split(batch.records)
         elif batch.kind == frames.PIECE:
             return self._accept_piece(batch.records)
-        elif batch.kind == frames.UNORDERED or not self._held_back:
+        elif batch.kind == frames.UNORDERED or not self._held_back_records:
             return batch.records
         else:
-            self._held_back.extend(batch.records)
+            self._held_back_records.extend(batch.records)
         return []
 
     def _accept_split(self, records: list[Record]) -> None:
@@ -197,20 +203,25 @@ class Reassembler:
         if len(list_record.buffers) != expected_buffers:
             raise WireError("malformed split", f"{len(records)} records")
         cut_list = list_record.header or bytes(list_record.buffers[0])
-        cuts = self._decode_cuts(cut_list, len(rest.buffers))
+        cuts = self._decode_large_buffer_list(cut_list, len(rest.buffers))
         ordered = bool(cut_list[0])
 
         writer = None
-        if self._reserve is not None:
-            writer = self._reserve(rest.header, [size for _, size in cuts])
+        if self._reserve_shared_memory is not None:
+            writer = self._reserve_shared_memory(rest.header, [size for _, size in cuts])
         record = Record(rest.header, list(rest.buffers))
         incomplete = _IncompleteRecord(record, cuts, ordered, writer)
-        self._incomplete.append(incomplete)
+        self._incomplete_records.append(incomplete)
         if ordered:
-            self._held_back.append(incomplete)
+            self._held_back_records.append(incomplete)
 
-    def _decode_cuts(self, cut_list: bytes, small_buffer_count: int) -> list[tuple[int, int]]:
-        """Return the index and the size of each buffer that a SPLIT lists. Raises `WireError`."""
+    def _decode_large_buffer_list(
+        self, cut_list: bytes, small_buffer_count: int
+    ) -> list[tuple[int, int]]:
+        """Return the index and the size of each large buffer that a SPLIT message announces.
+
+        Raises `WireError` if the list is malformed, or a buffer is too large.
+        """
         count, stray_bytes = divmod(len(cut_list) - 1, _SPLIT_ENTRY.size)
         if stray_bytes or not 0 < count <= self._limits.record_buffers:
             raise WireError("malformed split", f"{len(cut_list)} bytes")
@@ -225,10 +236,10 @@ class Reassembler:
         return cuts
 
     def _accept_piece(self, records: list[Record]) -> list[Record]:
-        """Add a piece to the oldest incomplete record, and return the records that it frees."""
-        if len(records) != 1 or len(records[0].buffers) != 1 or not self._incomplete:
+        """Add a piece to the oldest incomplete record. Return the records now ready to deliver."""
+        if len(records) != 1 or len(records[0].buffers) != 1 or not self._incomplete_records:
             raise WireError("malformed piece", f"{len(records)} records")
-        incomplete = self._incomplete[0]
+        incomplete = self._incomplete_records[0]
         piece = records[0].buffers[0]
         index, size = incomplete.missing[0]
         start = self._received_bytes
@@ -237,7 +248,7 @@ class Reassembler:
             raise WireError("malformed piece", f"{len(piece)} bytes at {start} of {size}")
 
         if incomplete.writer is not None:
-            self._write_shared(incomplete, incomplete.writer, piece, size)
+            self._write_piece_to_shared_memory(incomplete, incomplete.writer, piece, size)
         elif len(piece) == size:  # A buffer of one piece needs no copy.
             self._buffer = memoryview(piece)
         else:
@@ -255,9 +266,9 @@ class Reassembler:
         self._received_bytes = 0
         if incomplete.missing:
             return []
-        return self._release_completed(self._incomplete.popleft())
+        return self._take_deliverable_records(self._incomplete_records.popleft())
 
-    def _write_shared(
+    def _write_piece_to_shared_memory(
         self, incomplete: _IncompleteRecord, writer: SegmentWriter, piece: Buffer, size: int
     ) -> None:
         """Write a piece of a buffer of `size` bytes to shared memory, or else to private memory."""
@@ -272,18 +283,18 @@ class Reassembler:
         private[start : start + len(piece)] = piece
         self._buffer = private
 
-    def _release_completed(self, completed: _IncompleteRecord) -> list[Record]:
-        """Return a record that has become complete, and the records that it has held back."""
+    def _take_deliverable_records(self, completed: _IncompleteRecord) -> list[Record]:
+        """Return a record that is now complete, and the later records that had to wait for it."""
         if not completed.ordered:
             return [completed.record]
         released = []
-        while self._held_back:
-            first = self._held_back[0]
+        while self._held_back_records:
+            first = self._held_back_records[0]
             if not isinstance(first, _IncompleteRecord):
                 released.append(first)
             elif first.missing:
                 break
             else:
                 released.append(first.record)
-            self._held_back.popleft()
+            self._held_back_records.popleft()
         return released

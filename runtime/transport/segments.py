@@ -20,7 +20,7 @@ from runtime.wire.gpu_copies import GpuBytes
 _BUFFER_ALIGNMENT = 64
 _COPY_STEP_BYTES = 1024 * 1024
 """How much is copied at a time, so that other threads get the interpreter lock in between."""
-_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
+_PROT_READ_WRITE = mmap.PROT_READ | mmap.PROT_WRITE
 
 # Python's `mmap` has no names for these.
 _MAP_NORESERVE = 0x4000
@@ -61,7 +61,7 @@ class SharedSegment:
         self, fd: int, size: int, map_flags: int, on_unused: Callable[[SharedSegment], None]
     ) -> None:
         try:
-            address = _map_aligned(fd, size, map_flags | _MAP_NORESERVE)
+            address = _map_aligned_to_huge_page(fd, size, map_flags | _MAP_NORESERVE)
         except OSError:
             os.close(fd)
             raise
@@ -87,7 +87,7 @@ class SharedSegment:
         return not failed or ctypes.get_errno() == errno.EAGAIN  # EAGAIN is about this page alone.
 
     def begin_use(self) -> memoryview:
-        """Return a view of the segment. It and all that is made of it keep the segment in use."""
+        """Return a view of the segment, which stays in use while that or a derived view exists."""
         use = SegmentUse.from_address(self.address)
         use.segment = self
         return memoryview(use).cast("B")[: self.size]
@@ -100,7 +100,10 @@ class SharedSegment:
 
 
 class SegmentUse(ctypes.Array[ctypes.c_char]):
-    """The object behind all views of one use of a segment. It lives as long as they do."""
+    """The owner of all views from one `SharedSegment.begin_use`.
+
+    It is collected with the last of them, which tells the segment that it is unused.
+    """
 
     _type_ = ctypes.c_char
     _length_ = 1 << 46  # One type fits all segments. No view reaches beyond its segment's end.
@@ -111,7 +114,7 @@ class SegmentUse(ctypes.Array[ctypes.c_char]):
 
 
 def find_segment_use(buffer: Buffer) -> SegmentUse | None:
-    """Return the use of shared memory in which `buffer` lies, or None if it lies in none."""
+    """Return the `SegmentUse` that owns `buffer`, or None if that is not in shared memory."""
     if type(buffer) is memoryview:
         owner = buffer.obj
         if type(owner) is SegmentUse:
@@ -131,7 +134,7 @@ def align_size(size: int) -> int:
 
 
 class SegmentWriter:
-    """Fills a segment with buffers from front to back, for one use."""
+    """Copies buffers into a segment of shared memory, one behind the other."""
 
     def __init__(self, segment: SharedSegment) -> None:
         segment.use_count += 1
@@ -186,21 +189,23 @@ class SegmentWriter:
         return True
 
 
-def _map_aligned(fd: int, size: int, flags: int) -> int:
+def _map_aligned_to_huge_page(fd: int, size: int, flags: int) -> int:
     """Map `fd`, and return the address. Raises `OSError`.
 
     A segment that may lie in huge pages is mapped at the start of one. Otherwise the kernel would
     map it in small pages.
     """
     if not size or size % HUGE_PAGE_BYTES:
-        return _call_mmap(None, size, _READ_WRITE, flags, fd)
+        return _call_mmap(None, size, _PROT_READ_WRITE, flags, fd)
 
     # Reserve one huge page more than is needed, and map the segment at the boundary within that.
     reserved_size = size + HUGE_PAGE_BYTES
     reserved_address = _call_mmap(None, reserved_size, 0, mmap.MAP_PRIVATE | mmap.MAP_ANON, -1)
     padding = -reserved_address % HUGE_PAGE_BYTES
     try:
-        address = _call_mmap(reserved_address + padding, size, _READ_WRITE, flags | _MAP_FIXED, fd)
+        address = _call_mmap(
+            reserved_address + padding, size, _PROT_READ_WRITE, flags | _MAP_FIXED, fd
+        )
     except OSError:
         _libc.munmap(reserved_address, reserved_size)
         raise

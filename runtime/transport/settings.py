@@ -20,13 +20,13 @@ class SocketSettings:
     high_water_bytes: int = 8 * 1024 * 1024
     """How much of a link's large buffers ZeroMQ may hold. Further records wait in the link."""
     batch_bytes: int = 64 * 1024
-    """When this much is queued, it is sent without waiting for the end of the loop's pass."""
+    """Once a link has queued this many bytes, it sends them without waiting for more records."""
     zero_copy_bytes: int = 64 * 1024
     """Buffers of at least this size are sent and received without a copy."""
     split_bytes: int = 1024 * 1024
     """Buffers of at least this size travel in pieces, so that other records can go in between."""
     piece_bytes: int = 1024 * 1024
-    """The size of those pieces."""
+    """The size of the pieces in which a buffer of at least `split_bytes` travels."""
     turn_s: float = 0.002
     """How long one socket may keep the loop busy before other callbacks get their turn."""
     unsent_messages: int = 4
@@ -43,7 +43,8 @@ class SocketSettings:
     accept_from: tuple[str, ...] = ()
     """The IP addresses from which tcp:// connections are accepted. If empty, all are."""
     ports: tuple[int, int] | None = None
-    """The lowest and the highest port that stand for tcp port 0. If None, the kernel chooses."""
+    """The lowest and highest port to try if an address has TCP port 0. If None, the kernel chooses.
+    """
     insecure: bool = False
     """Whether tcp:// is allowed without keys. This is for measurements."""
 

@@ -45,17 +45,20 @@ from runtime.wire.gpu_copies import GpuBytes
 logger = logging.getLogger(__name__)
 
 MIN_SHARED_BYTES = 128 * 1024
-"""Smaller buffers are quicker through the socket."""
+"""The smallest buffer that goes into shared memory. Smaller ones are quicker through the socket."""
 
 _MIN_BROADCAST_BYTES = 4096
 """In a broadcast, buffers of at least this size share the segment of the large ones."""
 _MAX_RECEIVED_MAPPINGS = 16_384
-"""Segments beyond this number are copied. A process may have 65,530 (`vm.max_map_count`)."""
-_LOCK_TIMEOUT_S = 0.05
-_IDLE_S = 5.0
-"""A segment that nobody has used for so long goes back to the system."""
+"""The most received segments that stay mapped at once. Further ones are copied.
 
-_pools: weakref.WeakSet[SharedMemoryPool] = weakref.WeakSet()
+Linux allows a process 65,530 mappings (`vm.max_map_count`).
+"""
+_LOCK_TIMEOUT_S = 0.05
+_FREE_IDLE_SEGMENT_AFTER_S = 5.0
+"""The seconds after which an unused segment of shared memory is given back to the system."""
+
+_live_pools: weakref.WeakSet[SharedMemoryPool] = weakref.WeakSet()
 _received_segments: dict[int, SharedSegment] = {}
 """The segments of other processes that are mapped here, by their address."""
 
@@ -64,18 +67,21 @@ _received_segments: dict[int, SharedSegment] = {}
 
 
 class SharedMemoryPool:
-    """The segments that this process lends to others on its host. Any thread may call `stage`."""
+    """The shared memory in which this process passes large buffers to others on its host.
+
+    Any thread may call `stage`.
+    """
 
     def __init__(self, account: ArenaAccount) -> None:
         self._account = account
         self._lock = threading.Lock()
-        self._free: list[SharedSegment] = []
-        self._returned: deque[SharedSegment] = deque()
-        """The segments that have become unused, and are not in `_free` yet."""
+        self._free_segments: list[SharedSegment] = []
+        self._returned_segments: deque[SharedSegment] = deque()
+        """The segments that have become unused, and are not in `_free_segments` yet."""
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._idle_check_is_scheduled = False
-        _pools.add(self)
+        _live_pools.add(self)
 
     @classmethod
     def from_spec(cls, spec: tuple[str, int, int] | None) -> SharedMemoryPool | None:
@@ -117,7 +123,7 @@ class SharedMemoryPool:
         size = _round_up_segment_size(sum(map(align_size, sizes)))
         segment = self._acquire_segment(size)
         if segment is None and broadcast and not self._closed:
-            segment = self._create_beyond_arena(size)
+            segment = self._create_segment_beyond_arena(size)
         if segment is None:
             return None
         return SegmentWriter(segment)
@@ -142,18 +148,20 @@ class SharedMemoryPool:
         if not self._wait_until_unlocked():
             return None
         with self._lock:
-            self._free_idle_locked(_IDLE_S)
-            fitting = [segment for segment in self._free if size <= segment.size <= 2 * size]
+            self._free_idle_locked(_FREE_IDLE_SEGMENT_AFTER_S)
+            fitting = [
+                segment for segment in self._free_segments if size <= segment.size <= 2 * size
+            ]
             if fitting:
                 # Take the smallest, and of those the warmest.
                 best = min(fitting, key=lambda segment: (segment.size, -segment.idle_since))
-                self._free.remove(best)
+                self._free_segments.remove(best)
                 return best
             if self._closed:
                 return None
             if not self._account.charge(size):
                 # Make room by freeing the segments that do not fit.
-                if not self._free:
+                if not self._free_segments:
                     return None
                 self._free_idle_locked(0.0)
                 if not self._account.charge(size):
@@ -164,8 +172,11 @@ class SharedMemoryPool:
             self._account.refund(size)
             return None
 
-    def _create_beyond_arena(self, size: int) -> SharedSegment | None:
-        """Make a segment for one broadcast. It always takes less than a copy in each receiver."""
+    def _create_segment_beyond_arena(self, size: int) -> SharedSegment | None:
+        """Make a segment for one broadcast, outside of the host's budget of shared memory.
+
+        That always takes less memory than a copy in each receiver. Return None if it fails.
+        """
         try:
             segment = self._create_segment(size, 2 * _read_descriptor_budget())
         except OSError as error:
@@ -194,7 +205,7 @@ class SharedMemoryPool:
         except OSError:
             os.close(fd)
             raise
-        return SharedSegment(fd, size, mmap.MAP_SHARED, self._on_unused)
+        return SharedSegment(fd, size, mmap.MAP_SHARED, self._on_segment_unused)
 
     def _wait_until_unlocked(self) -> bool:
         """Wait briefly for the lock to be free, and return whether it was."""
@@ -205,24 +216,29 @@ class SharedMemoryPool:
             time.sleep(0.001)
         return True
 
-    def _on_unused(self, segment: SharedSegment) -> None:
-        """Take a segment back. The collector calls this anywhere, even under the pool's lock."""
+    def _on_segment_unused(self, segment: SharedSegment) -> None:
+        """Return a segment to the pool, now that its last view is gone.
+
+        The garbage collector may call this on any thread, even one that holds the pool's lock.
+        """
         segment.idle_since = time.monotonic()
-        self._returned.append(segment)
+        self._returned_segments.append(segment)
         if self._loop is not None and not self._idle_check_is_scheduled:
             self._idle_check_is_scheduled = True
             self._schedule_idle_check(self._loop)
 
     def _schedule_idle_check(self, loop: asyncio.AbstractEventLoop) -> None:
         with suppress(RuntimeError):  # The loop is closed.
-            loop.call_soon_threadsafe(loop.call_later, _IDLE_S, self._start_idle_check, loop)
+            loop.call_soon_threadsafe(
+                loop.call_later, _FREE_IDLE_SEGMENT_AFTER_S, self._start_idle_check, loop
+            )
 
     def _start_idle_check(self, loop: asyncio.AbstractEventLoop) -> None:
         """Free the idle segments on a thread, since many gigabytes take the system a while."""
 
         def check() -> None:
             self._idle_check_is_scheduled = False
-            if self.free_idle(_IDLE_S):
+            if self.free_idle(_FREE_IDLE_SEGMENT_AFTER_S):
                 self._idle_check_is_scheduled = True
                 self._schedule_idle_check(loop)
 
@@ -231,23 +247,23 @@ class SharedMemoryPool:
     def _free_idle_locked(self, idle_s: float) -> bool:
         """Do the work of `free_idle`, for a caller that holds the lock."""
         now = time.monotonic()
-        while self._returned:
-            self._free.append(self._returned.popleft())
-        for segment in list(self._free):
+        while self._returned_segments:
+            self._free_segments.append(self._returned_segments.popleft())
+        for segment in list(self._free_segments):
             if segment.reusable and now - segment.idle_since < idle_s:
                 continue
-            self._free.remove(segment)
+            self._free_segments.remove(segment)
             segment.close()
             if segment.is_in_arena:
                 self._account.refund(segment.size)
-        return bool(self._free)
+        return bool(self._free_segments)
 
     def _disown_after_fork(self) -> None:
         """Close the pool in a forked child without freeing its segments, which are the parent's."""
         self._lock = threading.Lock()
         self._closed = True
-        self._free = []
-        self._returned = deque(maxlen=0)
+        self._free_segments = []
+        self._returned_segments = deque(maxlen=0)
 
 
 @cache
@@ -273,7 +289,7 @@ def _round_up_segment_size(size: int) -> int:
 
 
 def _read_descriptor_budget() -> int:
-    """Return the descriptor number from which on segments keep none, which is half the limit.
+    """Return half of the limit on open files. Segments keep only descriptors below that number.
 
     The system hands out the lowest free number, so a higher one means that half are in use.
     """
@@ -300,7 +316,7 @@ def map_received(fd: int, on_released: Callable[[bool], object]) -> memoryview:
         on_released(True)
         return copy
 
-    on_unused = partial(_unmap_received, os.getpid(), on_released)
+    on_unused = partial(_unmap_received_segment, os.getpid(), on_released)
     try:
         segment = SharedSegment(fd, size, mmap.MAP_PRIVATE, on_unused)
     except OSError as error:
@@ -313,7 +329,7 @@ def map_received(fd: int, on_released: Callable[[bool], object]) -> memoryview:
     return segment.begin_use()
 
 
-def _unmap_received(
+def _unmap_received_segment(
     receiver_pid: int, on_released: Callable[[bool], object], segment: SharedSegment
 ) -> None:
     """Unmap a received segment and release it, unless this is a forked child of its receiver."""
@@ -332,7 +348,7 @@ def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
         if use is not None and use.segment not in mappings:
             with suppress(OSError, WireError):  # The buffer is copied instead.
                 fd = os.dup(use.segment.fd)
-                mappings[use.segment] = map_received(fd, partial(_end_own_loan, [use]))
+                mappings[use.segment] = map_received(fd, partial(_release_copied_segment, [use]))
         if use is None or use.segment not in mappings:
             copies.append(bytearray(buffer))
             continue
@@ -341,8 +357,8 @@ def copy_privately(buffers: Sequence[Buffer]) -> list[Buffer]:
     return copies
 
 
-def _end_own_loan(held: list[SegmentUse], reusable: bool) -> None:
-    """Let go of a segment that this process has lent to itself."""
+def _release_copied_segment(held: list[SegmentUse], reusable: bool) -> None:
+    """Release the shared memory behind the copies from `copy_privately`, once they are gone."""
     use = held.pop()
     if not reusable:
         use.segment.reusable = False
@@ -358,7 +374,7 @@ def _before_fork() -> None:
 
 
 def _after_fork_in_child() -> None:
-    for pool in _pools:
+    for pool in _live_pools:
         pool._disown_after_fork()
 
 

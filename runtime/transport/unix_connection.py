@@ -25,24 +25,24 @@ from runtime.transport.base import Buffer
 MAX_DESCRIPTORS = 64
 """The most file descriptors that one message may carry."""
 
-_WRITES_PER_TURN = 64
+_MAX_WRITES_BEFORE_YIELDING = 64
 """After so many writes, the loop's other callbacks get their turn."""
-_CHUNKS_PER_WRITE = 64
-_MAX_RETRIES = 20
+_MAX_CHUNKS_PER_WRITE = 64
+_MAX_WRITE_RETRIES = 20
 """How often a write is tried again for which the kernel has no memory."""
 _RETRY_PAUSE_S = 0.05
 _DESCRIPTOR_BYTES = 4
 _ANCILLARY_BYTES = socket.CMSG_SPACE(_DESCRIPTOR_BYTES * MAX_DESCRIPTORS)
-_CREDENTIALS = struct.Struct("3i")
+_PEER_CREDENTIALS_STRUCT = struct.Struct("3i")
 """The pid, the uid and the gid, as SO_PEERCRED gives them."""
 
 # These are plain ints, because the operators of flag enums cost more than the call.
 _CLOEXEC = int(socket.MSG_CMSG_CLOEXEC)
-_TRUNCATED = int(socket.MSG_CTRUNC)
+_MSG_CTRUNC = int(socket.MSG_CTRUNC)
 
 
 class _PendingDescriptors(NamedTuple):
-    """The descriptors of the first message in the backlog, until its first byte has left."""
+    """The file descriptors that are to be sent with the first byte of the oldest unsent message."""
 
     descriptors: Sequence[int]
     chunk_count: int
@@ -92,8 +92,10 @@ class UnixConnection:
 
     def read_peer_uid(self) -> int:
         """Return the id of the user who runs the process at the other end."""
-        raw = self._socket.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-        _, uid, _ = _CREDENTIALS.unpack(raw)
+        raw = self._socket.getsockopt(
+            socket.SOL_SOCKET, socket.SO_PEERCRED, _PEER_CREDENTIALS_STRUCT.size
+        )
+        _, uid, _ = _PEER_CREDENTIALS_STRUCT.unpack(raw)
         return int(uid)
 
     # -- writing ------------------------------------------------------------------------------
@@ -167,7 +169,10 @@ class UnixConnection:
             self._retry_timer.cancel()
 
     def write_last(self, data: bytes) -> None:
-        """Try to write one small message after `disable_writing`, unless that cut a message off."""
+        """Try to write a final small message after `disable_writing`.
+
+        Nothing is written if an earlier message has left only in part.
+        """
         if not self._is_mid_message:
             with suppress(OSError):
                 self._send(data)
@@ -186,10 +191,10 @@ class UnixConnection:
     def _write_backlog(self) -> bool:
         """Write as much as the kernel takes in one turn. Return whether something is left."""
         backlog = self._backlog
-        for _ in range(_WRITES_PER_TURN):
+        for _ in range(_MAX_WRITES_BEFORE_YIELDING):
             if not backlog:
                 return False
-            views = list(islice(backlog, _CHUNKS_PER_WRITE))
+            views = list(islice(backlog, _MAX_CHUNKS_PER_WRITE))
             pending = self._pending_descriptors
             descriptors = pending.descriptors if pending else ()
             if not self._lock.acquire(False):  # Another thread is in `write_now`.
@@ -202,7 +207,7 @@ class UnixConnection:
             except (BlockingIOError, InterruptedError):
                 return True
             except OSError as error:
-                self._recover(error)
+                self._handle_write_error(error)
                 return bool(backlog)
             self._pending_descriptors = None
             self._retry_count = 0
@@ -216,13 +221,15 @@ class UnixConnection:
             self._is_mid_message = bool(backlog)
         return bool(backlog)
 
-    def _recover(self, error: OSError) -> None:
-        """Find another way after a write has failed, or give up."""
+    def _handle_write_error(self, error: OSError) -> None:
+        """Handle a failed write: send without descriptors, retry later, or report the failure."""
         if self._pending_descriptors is not None and not isinstance(error, ConnectionError):
             # A user who is not root may have only `ulimit -n` descriptors on their way, over all
             # processes (ETOOMANYREFS). To wait would tie this link to whoever does not read them.
             self._replace_descriptors_by_bytes(self._pending_descriptors)
-        elif error.errno in (errno.ENOBUFS, errno.ENOMEM) and self._retry_count < _MAX_RETRIES:
+        elif (
+            error.errno in (errno.ENOBUFS, errno.ENOMEM) and self._retry_count < _MAX_WRITE_RETRIES
+        ):
             self._retry_count += 1
             self._unwatch_writable()
             self._retry_timer = self._loop.call_later(_RETRY_PAUSE_S, self._retry_write)
@@ -272,11 +279,11 @@ class UnixConnection:
         Raises `BlockingIOError` if nothing has arrived, another `OSError`, or `WireError`.
         """
         byte_count, ancillary, flags, _ = self._recvmsg_into([buffer], _ANCILLARY_BYTES, _CLOEXEC)
-        if ancillary or flags & _TRUNCATED:
+        if ancillary or flags & _MSG_CTRUNC:
             for _, _, data in ancillary:
                 whole_bytes = len(data) - len(data) % _DESCRIPTOR_BYTES
                 self._received_descriptors.extend(array.array("i", data[:whole_bytes]))
-            if flags & _TRUNCATED:
+            if flags & _MSG_CTRUNC:
                 # The kernel drops the descriptors for which this process has no room.
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             if len(self._received_descriptors) > 2 * MAX_DESCRIPTORS:

@@ -25,22 +25,22 @@ PREFIX = struct.Struct("<III")
 HANDLE = struct.Struct("<IQQ")
 """Stands for a part in shared memory: the index of its descriptor, its offset and its size."""
 HANDLE_FLAG = 1 << 63
-"""The bit in the size of a part which says that the part is a handle."""
+"""The bit in a part's size which says that the part is a `HANDLE` to shared memory."""
 LARGE_PART_BYTES = 64 * 1024
 """A part of at least this size is written without a copy, and received into its own memory."""
 SCRATCH_BYTES = 4 * 1024 * 1024
-"""The size of the scratch buffer, which holds the largest table of sizes."""
+"""The size of the shared receive buffer. The part sizes of the largest message fit into it."""
 
 _PREFIX_BYTES = PREFIX.size
-_SIZE_BYTES = 8
-_ALIGNMENT = 64
-_EMPTY = memoryview(b"")
-_RECEIVE_BYTES = 64 * 1024
+_SIZE_FIELD_BYTES = 8
+_BUFFER_ALIGNMENT = 64
+_EMPTY_VIEW = memoryview(b"")
+_MAX_BYTES_PER_RECEIVE = 64 * 1024
 """How much is received into the scratch buffer at a time, so that other links get their turn."""
 
 
 def make_scratch() -> memoryview:
-    """Return a new scratch buffer, whose pages take no memory until they are used."""
+    """Return a new receive buffer for `StreamDecoder`s to share. Unused pages take no memory."""
     return memoryview(mmap.mmap(-1, SCRATCH_BYTES))
 
 
@@ -50,7 +50,7 @@ def encode(
     """Return the chunks to write for one message. Consecutive small parts are joined in a chunk."""
     sizes: list[int] = []
     other_count = len(parts) - 1
-    first_chunk = bytearray(_PREFIX_BYTES + _SIZE_BYTES * other_count)
+    first_chunk = bytearray(_PREFIX_BYTES + _SIZE_FIELD_BYTES * other_count)
     chunks: list[Buffer] = [first_chunk]
     open_chunk = first_chunk
     for index, part in enumerate(parts):
@@ -91,7 +91,7 @@ class StreamDecoder:
         """The beginning of an incomplete message, kept while others use the scratch buffer."""
 
         # A large message is received into memory of its own.
-        self._large_message = _EMPTY
+        self._large_message = _EMPTY_VIEW
         self._large_part_sizes: list[int] = []
         self._large_received_bytes = 0
 
@@ -104,7 +104,7 @@ class StreamDecoder:
         if self._end:
             self._scratch[: self._end] = self._leftover
             self._leftover = b""
-        return self._scratch[self._end : self._end + _RECEIVE_BYTES]
+        return self._scratch[self._end : self._end + _MAX_BYTES_PER_RECEIVE]
 
     def parse_next_message(self, new_bytes: int = 0) -> list[Buffer] | None:
         """Return the parts of the next message, or None if it is incomplete. Raises `WireError`.
@@ -119,7 +119,7 @@ class StreamDecoder:
         prefix_end = start + _PREFIX_BYTES
         if prefix_end > end:
             if start < end:
-                self._save_leftover()
+                self._save_incomplete_message()
             return None
         head_size, other_count, self.descriptor_count = PREFIX.unpack_from(self._scratch, start)
 
@@ -132,7 +132,7 @@ class StreamDecoder:
             return [self._scratch[prefix_end:head_end].tobytes()]
         return self._decode_parts(prefix_end, head_size, other_count)
 
-    def _save_leftover(self) -> None:
+    def _save_incomplete_message(self) -> None:
         """Copy an incomplete message out of the scratch buffer, which others use meanwhile."""
         self._leftover = self._scratch[self._start : self._end].tobytes()
         self._start = 0
@@ -141,15 +141,15 @@ class StreamDecoder:
     def _decode_parts(
         self, table_start: int, head_size: int, other_count: int
     ) -> list[Buffer] | None:
-        """Decode a message that has several parts or is incomplete, from its table of sizes on."""
+        """Decode a message that has several parts or is incomplete, starting at its part sizes."""
         limits = self._limits
         if not 0 < head_size <= limits.batch_bytes:
             raise WireError("oversized header", f"{head_size} bytes, at most {limits.batch_bytes}")
         if other_count > limits.buffers:
             raise WireError("buffer count", f"{other_count}, at most {limits.buffers}")
-        parts_start = table_start + _SIZE_BYTES * other_count
+        parts_start = table_start + _SIZE_FIELD_BYTES * other_count
         if parts_start > self._end:
-            self._save_leftover()
+            self._save_incomplete_message()
             return None
 
         sizes = [head_size, *struct.unpack_from(f"<{other_count}Q", self._scratch, table_start)]
@@ -168,11 +168,11 @@ class StreamDecoder:
         if max(sizes) < LARGE_PART_BYTES and total_size < SCRATCH_BYTES // 2:
             if len(received) < total_size:
                 self._start = table_start - _PREFIX_BYTES
-                self._save_leftover()
+                self._save_incomplete_message()
                 return None
             return _split_parts(sizes, received)
 
-        padding = -head_size % _ALIGNMENT  # The first buffer then begins where a tensor may.
+        padding = -head_size % _BUFFER_ALIGNMENT  # The first buffer then begins where a tensor may.
         self._large_message = allocate(padding + total_size)[padding:]
         self._large_part_sizes = sizes
         self._large_message[: len(received)] = received
@@ -184,7 +184,7 @@ class StreamDecoder:
         if self._large_received_bytes < len(self._large_message):
             return None
         parts = _split_parts(self._large_part_sizes, self._large_message)
-        self._large_message = _EMPTY
+        self._large_message = _EMPTY_VIEW
         self._large_part_sizes = []
         self._large_received_bytes = 0
         return parts

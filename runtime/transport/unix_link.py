@@ -8,8 +8,9 @@ Buffers in shared memory do not go through the socket. The descriptor of their s
 the message, and the receiver sends RELEASED when it no longer needs the segment. Both ends count
 the descriptors that have passed, which gives each loan a number.
 
-A RELEASED wakes two loops, so it is sent at most once in `_RELEASE_INTERVAL_S`. In between, the
-newest number is piggybacked on whatever leaves anyway. A number that arrives twice does no harm.
+A RELEASED wakes two loops, so it is sent at most once in `_SEGMENT_RELEASE_INTERVAL_S`. In
+between, the newest number is piggybacked on whatever leaves anyway. A number that arrives twice
+does no harm.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 _BURST_GAP_S = 0.0001
 """A record that follows another within this time is part of a burst, which is batched."""
-_RELEASE_INTERVAL_S = 0.005
+_SEGMENT_RELEASE_INTERVAL_S = 0.005
 _MAX_SEND_NOW_BYTES = 4096
 """The largest header for `send_now`, which a unix socket takes whole or not at all."""
 
@@ -77,22 +78,25 @@ class UnixHub:
         self._last_send_at = 0.0
 
     def claim_immediate_send(self) -> bool:
-        """Return whether a record may leave at once. In a burst, cork all links for this pass."""
+        """Return whether a record may be written at once, which is so unless it is in a burst.
+
+        In a burst, all links hold their records back until this pass of the event loop ends.
+        """
         previous_send_at = self._last_send_at
         self._last_send_at = self.loop.time()
         if self._last_send_at - previous_send_at >= _BURST_GAP_S:
             return True
         self.corked = True
         self._corked_for_pass = True
-        self.loop.call_soon(self._uncork)
+        self.loop.call_soon(self._end_burst_batching)
         return False
 
-    def _uncork(self) -> None:
+    def _end_burst_batching(self) -> None:
         self._corked_for_pass = False
         self.flush_dirty()
 
     def flush_dirty(self) -> None:
-        """Write the records that were held back, and uncork unless a burst goes on."""
+        """Write the records that links have held back. Stop holding back, unless in a burst."""
         self.corked = self._corked_for_pass
         if self.dirty_links:
             links = self.dirty_links
@@ -138,7 +142,7 @@ class UnixLink(LinkTimer):
         self._has_received = False
 
         # Shared memory that this end has lent.
-        self._lent: dict[int, SegmentUse] = {}
+        self._lent_segments: dict[int, SegmentUse] = {}
         """The segments that the other end still uses, by the number of the loan."""
         self._sent_descriptor_count = 0
 
@@ -147,7 +151,7 @@ class UnixLink(LinkTimer):
         self._pending_releases: deque[bytes] = deque()
         """The encoded numbers of the loans that are over, for the next RELEASED."""
         self._release_is_scheduled = False
-        self._piggyback = b""
+        self._piggybacked_release = b""
         """A RELEASED with the newest number, which goes in front of the next message.
 
         Threads may lose or repeat it. That is harmless, since all pending releases are sent later.
@@ -193,9 +197,11 @@ class UnixLink(LinkTimer):
             return False
         if not self.up or self.closing or connection is None:
             return False
-        piggyback = self._piggyback
-        self._piggyback = b""
-        return connection.write_now(piggyback + _add_prefix(*frames.encode_batch((record,))))
+        piggyback = self._piggybacked_release
+        self._piggybacked_release = b""
+        return connection.write_now(
+            piggyback + _encode_single_part_message(*frames.encode_batch((record,)))
+        )
 
     def flush(self) -> None:
         """Write the queued records, as far as the kernel takes them. Then finish a `close`."""
@@ -211,7 +217,7 @@ class UnixLink(LinkTimer):
             self.drop()
 
     def send_link_message(self, kind: int, *texts: str) -> None:
-        """Write a HELLO or a BYE, unless another message is being written."""
+        """Write a HELLO or a BYE, which opens or ends the link, unless a write is under way."""
         if self.connection is not None and not self.connection.unsent_bytes:
             self._write_message(self.connection, frames.encode_texts(texts, kind))
 
@@ -235,11 +241,11 @@ class UnixLink(LinkTimer):
         counts["bytes_out"] += size
 
     def _write_message(self, connection: UnixConnection, parts: list[Buffer]) -> None:
-        """Write one message. A part that lies in shared memory travels as a handle."""
-        piggyback = self._piggyback
-        self._piggyback = b""
+        """Write one message. For a part in shared memory, only a reference to it is written."""
+        piggyback = self._piggybacked_release
+        self._piggybacked_release = b""
         if len(parts) == 1:
-            connection.write(piggyback + _add_prefix(parts[0]))
+            connection.write(piggyback + _encode_single_part_message(parts[0]))
             return
 
         uses: dict[SharedSegment, SegmentUse] = {}
@@ -258,7 +264,7 @@ class UnixLink(LinkTimer):
             return
 
         for use in uses.values():
-            self._lent[self._sent_descriptor_count] = use
+            self._lent_segments[self._sent_descriptor_count] = use
             self._sent_descriptor_count += 1
         fallback = partial(self._encode_without_descriptors, piggyback, parts, len(uses))
         connection.write_with_descriptors(chunks, [segment.fd for segment in uses], fallback)
@@ -266,10 +272,13 @@ class UnixLink(LinkTimer):
     def _encode_without_descriptors(
         self, piggyback: bytes, parts: list[Buffer], count: int
     ) -> list[Buffer]:
-        """Encode the last message with its bytes, since its `count` descriptors have not passed."""
+        """Encode the last message again, with its bytes in place of references to shared memory.
+
+        This is needed when the kernel has refused the message's `count` descriptors.
+        """
         for _ in range(count):
             self._sent_descriptor_count -= 1
-            del self._lent[self._sent_descriptor_count]
+            del self._lent_segments[self._sent_descriptor_count]
         return _encode_with_handles(piggyback, parts, {}, 0)
 
     # -- receiving ----------------------------------------------------------------------------
@@ -296,16 +305,16 @@ class UnixLink(LinkTimer):
         except (BlockingIOError, InterruptedError):
             return False
         except ConnectionError as error:
-            self.end(self._describe_reset(error))
+            self.end(self._describe_connection_reset(error))
         except WireError as error:
             hub.reject(self, error)
         except Exception as error:  # noqa: BLE001 - the link ends
-            self._fail(error)
+            self._fail_link(error)
         finally:
             hub.flush_dirty()
         return True
 
-    def _describe_reset(self, error: ConnectionError) -> str:
+    def _describe_connection_reset(self, error: ConnectionError) -> str:
         """Return why the peer may have reset the connection."""
         if self.outbound and not self._has_received:  # See `unix_listener.Acceptor`.
             return (
@@ -317,10 +326,10 @@ class UnixLink(LinkTimer):
     def _handle_message(self, connection: UnixConnection, parts: list[Buffer]) -> None:
         """Decode one message, and give its records to the receiver. Raises `WireError`."""
         if self._decoder.handle_indexes:
-            self._resolve_handles(connection, parts)
+            self._resolve_shared_memory_handles(connection, parts)
         batch = frames.decode_batch(parts, self._limits)
         if batch.kind == frames.RELEASED and self.up:
-            self._handle_released(batch)
+            self._handle_released_segments(batch)
             return
         if batch.kind != frames.DATA or not self.up:
             self._hub.on_link_message(self, batch)
@@ -336,15 +345,17 @@ class UnixLink(LinkTimer):
             try:
                 on_record(self, record)
             except Exception as error:  # noqa: BLE001 - the link ends
-                self._fail(error)
+                self._fail_link(error)
 
     # -- shared memory ------------------------------------------------------------------------
 
-    def _resolve_handles(self, connection: UnixConnection, parts: list[Buffer]) -> None:
-        """Replace each handle in `parts` by the bytes that it stands for. Raises `WireError`."""
+    def _resolve_shared_memory_handles(
+        self, connection: UnixConnection, parts: list[Buffer]
+    ) -> None:
+        """Replace each reference to shared memory in `parts` by its bytes. Raises `WireError`."""
         views = []
         for descriptor in connection.take_descriptors(self._decoder.descriptor_count):
-            on_released = partial(self._queue_release, self._received_descriptor_count)
+            on_released = partial(self._queue_segment_release, self._received_descriptor_count)
             self._received_descriptor_count += 1
             views.append(shared_memory.map_received(descriptor, on_released))
         for index in self._decoder.handle_indexes:
@@ -353,64 +364,75 @@ class UnixLink(LinkTimer):
                 raise WireError("malformed handle", f"{size} bytes at {offset} of {view_index}")
             parts[index] = views[view_index][offset : offset + size]
 
-    def _queue_release(self, number: int, reusable: bool) -> None:
-        """Arrange to tell the peer that a loan is over. The collector calls this, on any thread."""
+    def _queue_segment_release(self, number: int, reusable: bool) -> None:
+        """Arrange to tell the peer that this process no longer uses its shared segment `number`.
+
+        The garbage collector calls this, on any thread.
+        """
         if not reusable:
             number = -number - 1
         encoded = struct.pack("<q", number)
         self._pending_releases.append(encoded)
-        self._piggyback = _encode_released(encoded)
+        self._piggybacked_release = _encode_released_message(encoded)
         if not self._release_is_scheduled:
             self._release_is_scheduled = True
             with contextlib.suppress(RuntimeError):  # The loop is closed.
-                self._hub.loop.call_soon_threadsafe(self._send_releases)
+                self._hub.loop.call_soon_threadsafe(self._send_segment_releases)
 
-    def _send_releases(self) -> None:
-        """Send the pending releases, and if there were any, look for more after the interval."""
+    def _send_segment_releases(self) -> None:
+        """Tell the peer which of its shared segments are no longer used here.
+
+        If there were any, check for more after `_SEGMENT_RELEASE_INTERVAL_S`.
+        """
         # A thread that adds a release after this line schedules another call.
         self._release_is_scheduled = False
         if self._pending_releases and self.up and self.connection is not None:
             self._release_is_scheduled = True
-            self._piggyback = b""
-            self._hub.loop.call_later(_RELEASE_INTERVAL_S, self._send_releases)
+            self._piggybacked_release = b""
+            self._hub.loop.call_later(_SEGMENT_RELEASE_INTERVAL_S, self._send_segment_releases)
             count = len(self._pending_releases)
             numbers = [self._pending_releases.popleft() for _ in range(count)]
-            self.connection.write(_encode_released(b"".join(numbers)))
+            self.connection.write(_encode_released_message(b"".join(numbers)))
 
-    def _handle_released(self, batch: frames.RecordBatch) -> None:
-        """End the loans that a RELEASED names. Raises `WireError` if it is malformed."""
+    def _handle_released_segments(self, batch: frames.RecordBatch) -> None:
+        """Take back the shared segments that the peer lists in a RELEASED message.
+
+        Raises `WireError` if the message is malformed.
+        """
         encoded = batch.records[0].header if len(batch.records) == 1 else b""
         if not encoded or len(encoded) % 8:
             raise WireError("malformed release", f"{len(encoded)} bytes")
         for number in struct.unpack(f"<{len(encoded) // 8}q", encoded):
             reusable = number >= 0
             loan_number = number if reusable else -number - 1
-            use = self._lent.pop(loan_number, None)
+            use = self._lent_segments.pop(loan_number, None)
             if use is not None and not reusable:
                 use.segment.reusable = False
 
     # -- lifecycle ----------------------------------------------------------------------------
 
     def bring_up(self) -> None:
-        """Let records flow, now that the HELLO has passed."""
+        """Start sending records, now that the link's handshake is done."""
         self.up = True
         if not self.closing:  # The timer of a closing link limits its linger time.
             self.stop_timer()
         self.flush()
 
     def stop_sending(self, error: Exception) -> None:
-        """Give up what waits to leave, since a write has failed with `error`."""
+        """Drop all unsent records, since a write has failed with `error`."""
         assert self.connection is not None
         self.connection.disable_writing()
         self._outbox.clear()
         if isinstance(error, ConnectionError):
             return  # The other end has closed. What it has sent is still to be read.
         reason = report_failure(self._hub.peer, self, error)
-        self.connection.write_last(_add_prefix(*frames.encode_texts([reason], frames.BYE)))
+        self.connection.write_last(
+            _encode_single_part_message(*frames.encode_texts([reason], frames.BYE))
+        )
         # End it later: the code that is sending a call has yet to note which link that took.
         self._hub.loop.call_soon(self.end, reason)
 
-    def _fail(self, error: Exception) -> None:
+    def _fail_link(self, error: Exception) -> None:
         """End the link for a fault of this process, and tell the other end why."""
         reason = report_failure(self._hub.peer, self, error)
         try:
@@ -450,9 +472,9 @@ class UnixLink(LinkTimer):
         self.connection = None
         if connection is not None:
             connection.close()
-        for use in self._lent.values():  # The other end may go on reading these segments.
+        for use in self._lent_segments.values():  # The other end may go on reading these segments.
             use.segment.reusable = False
-        self._lent.clear()
+        self._lent_segments.clear()
         self._outbox.clear()
         self._hub.on_link_ended(self)
 
@@ -460,17 +482,17 @@ class UnixLink(LinkTimer):
 def _encode_with_handles(
     piggyback: bytes, parts: list[Buffer], handles: dict[int, bytes], descriptor_count: int
 ) -> list[Buffer]:
-    """Return the chunks of a message, in which `handles` take the place of some parts."""
+    """Encode a message in which `handles`, references to shared memory, replace some parts."""
     written_parts = [handles.get(index, part) for index, part in enumerate(parts)]
     first_chunk, *other_chunks = encode(written_parts, frozenset(handles), descriptor_count)
     return [piggyback + first_chunk, *other_chunks]
 
 
-def _add_prefix(part: Buffer) -> bytes:
-    """Return the bytes of a message that has only this one part."""
+def _encode_single_part_message(part: Buffer) -> bytes:
+    """Return the bytes of a message whose only part is `part`."""
     return PREFIX.pack(len(part), 0, 0) + part
 
 
-def _encode_released(numbers: bytes) -> bytes:
-    """Return the bytes of a RELEASED message for the encoded loan `numbers`."""
-    return _add_prefix(*frames.encode_batch([Record(numbers)], frames.RELEASED))
+def _encode_released_message(numbers: bytes) -> bytes:
+    """Encode a message that gives the shared segments `numbers` back to the peer."""
+    return _encode_single_part_message(*frames.encode_batch([Record(numbers)], frames.RELEASED))

@@ -15,8 +15,8 @@ from runtime.errors import ConfigError
 
 logger = logging.getLogger(__name__)
 
-_ACCEPTS_PER_TURN = 64
-_MAX_RETRIES = 10
+_MAX_ACCEPTS_BEFORE_YIELDING = 64
+_MAX_ACCEPT_RETRIES = 10
 _RETRY_PAUSE_S = 0.2
 
 
@@ -43,7 +43,7 @@ class Acceptor:
         self._on_connection = on_connection
         self._failure_count = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._watch()
+        self._watch_for_connections()
 
     def close(self) -> None:
         """Stop listening. Connections that were handed out stay open."""
@@ -53,12 +53,12 @@ class Acceptor:
             self._loop.remove_reader(self._socket)
             self._socket.close()
 
-    def _watch(self) -> None:
-        self._loop.add_reader(self._socket, self._accept)
+    def _watch_for_connections(self) -> None:
+        self._loop.add_reader(self._socket, self._accept_waiting_connections)
 
-    def _accept(self) -> None:
+    def _accept_waiting_connections(self) -> None:
         """Accept the connections that wait, up to a limit for this turn of the loop."""
-        for _ in range(_ACCEPTS_PER_TURN):
+        for _ in range(_MAX_ACCEPTS_BEFORE_YIELDING):
             try:
                 connection, _ = self._socket.accept()
             except (BlockingIOError, ConnectionAbortedError):
@@ -66,18 +66,18 @@ class Acceptor:
             except OSError as error:
                 # Linux looks for a free descriptor first, and only then for a connection.
                 if _is_readable(self._socket):
-                    self._pause(error)
+                    self._pause_accepting(error)
                 return
             self._failure_count = 0
             connection.setblocking(False)
             self._on_connection(connection)
 
-    def _pause(self, error: OSError) -> None:
+    def _pause_accepting(self, error: OSError) -> None:
         """Stop accepting for a moment. After too many failures in a row, replace the socket."""
         self._loop.remove_reader(self._socket)  # Otherwise the loop would spin.
         self._failure_count += 1
-        if self._failure_count <= _MAX_RETRIES:
-            self._timer = self._loop.call_later(_RETRY_PAUSE_S, self._watch)
+        if self._failure_count <= _MAX_ACCEPT_RETRIES:
+            self._timer = self._loop.call_later(_RETRY_PAUSE_S, self._watch_for_connections)
             return
         logger.error("cannot accept connections at %s: %s", self._path, limits.explain(error))
         self._failure_count = 0
@@ -90,7 +90,7 @@ class Acceptor:
         except (OSError, ConfigError):  # Connections are refused meanwhile.
             self._timer = self._loop.call_later(_RETRY_PAUSE_S, self._listen_again)
         else:
-            self._watch()
+            self._watch_for_connections()
 
 
 def _is_readable(listening: socket.socket) -> bool:

@@ -39,7 +39,7 @@ from runtime.wire import frames
 
 _LISTEN_BACKLOG = 1024
 _TRAFFIC_CLASSES_BY_NUMBER = {str(member.value): member for member in TrafficClass}
-"""The traffic classes as a HELLO writes them."""
+"""The traffic classes, by the number that stands for each in a link's HELLO message."""
 
 
 class UnixTransport:
@@ -70,11 +70,13 @@ class UnixTransport:
 
     async def start(self, receiver: Receiver) -> None:
         """Begin to accept links. Raises `ConfigError` if the socket cannot be bound."""
-        hub = UnixHub(self.peer, self._settings, receiver, self._on_link_message, self._forget)
+        hub = UnixHub(
+            self.peer, self._settings, receiver, self._on_link_message, self._remove_ended_link
+        )
         self._hub = hub
         if self._pool is not None:
             self._pool.free_idle_periodically(hub.loop)
-        listen = functools.partial(_listen, self._address)
+        listen = functools.partial(_open_listening_socket, self._address)
         listening = await asyncio.to_thread(listen)
         self._acceptor = Acceptor(listening, listen, functools.partial(self._accept_link, hub))
 
@@ -96,7 +98,7 @@ class UnixTransport:
 
         link = UnixLink(self._hub, peer, traffic_class, outbound=True)
         try:
-            connection = self._attach(link, _connect_socket(path))
+            connection = self._attach_socket(link, _connect_socket(path))
         except OSError as error:
             if not limits.is_reached(error):
                 return None
@@ -146,7 +148,7 @@ class UnixTransport:
 
     # -- making links -------------------------------------------------------------------------
 
-    def _attach(self, link: UnixLink, sock: socket.socket) -> UnixConnection:
+    def _attach_socket(self, link: UnixLink, sock: socket.socket) -> UnixConnection:
         """Give `link` its socket. Raises `OSError`, and closes the socket then."""
         try:
             connection = UnixConnection(
@@ -160,7 +162,7 @@ class UnixTransport:
         return connection
 
     def _send_hello(self, link: UnixLink, connection: UnixConnection) -> None:
-        """Send the HELLO of a new outbound link and bring it up, if its peer is of this user."""
+        """Open a new outbound link with a HELLO message, if the same user runs the peer."""
         peer_uid = connection.read_peer_uid()
         if peer_uid != os.geteuid():
             reason = f"the socket of {link.peer} belongs to another user ({peer_uid})"
@@ -174,7 +176,7 @@ class UnixTransport:
         """Make a link of a connection that was accepted, and wait for its HELLO."""
         link = UnixLink(hub, "", TrafficClass.RPC, outbound=False)
         try:
-            connection = self._attach(link, sock)
+            connection = self._attach_socket(link, sock)
         except OSError as error:
             report_failure(self.peer, link, error)
             return
@@ -196,7 +198,7 @@ class UnixTransport:
             raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
 
     def _handle_hello(self, link: UnixLink, batch: frames.RecordBatch) -> None:
-        """Check the first message of an inbound link, and bring the link up."""
+        """Check the HELLO message that opens an inbound link, and let the link carry records."""
         if batch.kind != frames.HELLO:
             raise WireError("no hello", f"kind {batch.kind} came first")
         peer, addressed_peer, class_number = frames.decode_texts(batch, 3)
@@ -208,7 +210,7 @@ class UnixTransport:
         link.traffic_class = _TRAFFIC_CLASSES_BY_NUMBER[class_number]
         link.bring_up()
 
-    def _forget(self, link: UnixLink) -> None:
+    def _remove_ended_link(self, link: UnixLink) -> None:
         """Remove a link that has ended from the transport's tables."""
         self._links.discard(link)
         if self._outbound_links.get((link.peer, link.traffic_class)) is link:
@@ -216,7 +218,7 @@ class UnixTransport:
         self._link_ended.set()
 
 
-def _listen(address: Address) -> socket.socket:
+def _open_listening_socket(address: Address) -> socket.socket:
     """Return a listening socket at the unix path of `address`. Raises `ConfigError`."""
     path = str(derive_unix_path(address))
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)

@@ -34,9 +34,9 @@ from runtime.wire import frames
 
 logger = logging.getLogger(__name__)
 
-_RECORD_KINDS = frozenset({frames.DATA, frames.UNORDERED, frames.SPLIT, frames.PIECE})
+_MESSAGE_KINDS_WITH_RECORDS = frozenset({frames.DATA, frames.UNORDERED, frames.SPLIT, frames.PIECE})
 """The kinds of messages that carry records. The others make or end a link."""
-_RECHECK_S = 0.002
+_SEND_RECHECK_INTERVAL_S = 0.002
 """How often the engine checks whether ZeroMQ has let go of large buffers, or has room again."""
 _REJECTION_LOG_INTERVAL_S = 60.0
 
@@ -87,7 +87,10 @@ class ZmqHub:
         self.count_rejected(ip_address, WireError("unknown key", "it is not one of this job's"))
 
     def count_silent_connection(self, endpoint: str) -> None:
-        """Count a connection that has ended without a handshake, unless its key was counted."""
+        """Count a connection as rejected that has ended without a handshake.
+
+        One that `count_refused_key` has counted already is not counted again.
+        """
         if self._refused_key_count:
             self._refused_key_count -= 1
         else:
@@ -159,16 +162,16 @@ class SocketEngine(ABC):
 
     @abstractmethod
     def on_flushed(self, link: ZmqLink) -> None:
-        """Go on with a link that has handed all it can to ZeroMQ."""
+        """React after a link has handed ZeroMQ all the records that it can for now."""
 
     @abstractmethod
     def on_turn_end(self, drained: bool) -> None:
-        """Finish a turn of `pump`. If `drained`, the socket has nothing left to read."""
+        """React at the end of a run of `pump`. If `drained`, nothing is left to read."""
 
     # -- receiving ----------------------------------------------------------------------------
 
     def pump(self) -> None:
-        """Receive and send until there is nothing to do, or this turn is over."""
+        """Receive and send messages until none are left, or `settings.turn_s` has passed."""
         if self._pump_handle is not None:
             self._pump_handle.cancel()
             self._pump_handle = None
@@ -182,8 +185,8 @@ class SocketEngine(ABC):
                 pass
             is_first_message = False
             if self._dirty_links:
-                self._flush_dirty()
-            if not self.socket.poll_readable() and not self._retry_blocked():
+                self._flush_dirty_links()
+            if not self.socket.poll_readable() and not self._retry_blocked_links():
                 break
             if now() >= turn_ends_at:
                 self._pump_handle = self.loop.call_soon(self.pump)
@@ -207,14 +210,14 @@ class SocketEngine(ABC):
             return True  # The connection was dropped before.
         try:
             batch = frames.decode_batch(parts, self.settings.limits)
-            if batch.kind in _RECORD_KINDS and link is not None and link.up:
+            if batch.kind in _MESSAGE_KINDS_WITH_RECORDS and link is not None and link.up:
                 counts = self.hub.counts
                 counts["messages_in"] += 1
                 counts["bytes_in"] += sum(map(len, parts))
                 if link.reassembler is None and batch.kind in (frames.SPLIT, frames.PIECE):
                     link.reassembler = Reassembler(self.settings.limits, self.hub.reserve)
                 records = link.reassembler.accept(batch) if link.reassembler else batch.records
-                self._deliver(link, records)
+                self._deliver_records(link, records)
             else:
                 self.on_link_message(link, route, batch)
         except WireError as error:
@@ -223,10 +226,10 @@ class SocketEngine(ABC):
             if link is None:
                 self.reject(link, route, WireError("failed handshake", limits.explain(error)))
             else:
-                self._fail(link, error)
+                self._fail_link(link, error)
         return True
 
-    def _deliver(self, link: ZmqLink, records: list[Record]) -> None:
+    def _deliver_records(self, link: ZmqLink, records: list[Record]) -> None:
         """Give `records` to the receiver, as long as their link is open."""
         self.hub.counts["records_in"] += len(records)
         on_record = self.hub.on_record
@@ -236,9 +239,9 @@ class SocketEngine(ABC):
             try:
                 on_record(link, record)
             except Exception as error:  # noqa: BLE001 - it ends this link, and no other
-                self._fail(link, error)
+                self._fail_link(link, error)
 
-    def _fail(self, link: ZmqLink, error: Exception) -> None:
+    def _fail_link(self, link: ZmqLink, error: Exception) -> None:
         """End a link for a fault of this process, and tell the other end why."""
         reason = report_failure(self.hub.peer, link, error)
         self.send_link_message(link.route, frames.BYE, reason)
@@ -248,7 +251,10 @@ class SocketEngine(ABC):
     # -- sending ------------------------------------------------------------------------------
 
     def flush_soon(self, link: ZmqLink) -> None:
-        """Flush `link` now if it is the first in this pass of the loop, and else at its end."""
+        """Send the link's records now, or batched at the end of this pass of the event loop.
+
+        Only the first link that asks in a pass is flushed at once.
+        """
         if self.schedule_poll() and not link.blocked:
             self.flush(link)
         else:
@@ -256,7 +262,7 @@ class SocketEngine(ABC):
             self._dirty_links.append(link)
 
     def schedule_poll(self) -> bool:
-        """Have the socket flushed and polled after this pass. Return False if that is arranged.
+        """Schedule a flush and a poll of the socket. Return False if one is due or running already.
 
         Every call into the socket needs this, since it may swallow the descriptor's signal.
         """
@@ -267,11 +273,11 @@ class SocketEngine(ABC):
 
     def _flush_and_poll(self) -> None:
         self._poll_handle = None
-        self._flush_dirty()
+        self._flush_dirty_links()
         if self.socket.poll_readable() or self.blocked_links:
             self.pump()
 
-    def _flush_dirty(self) -> None:
+    def _flush_dirty_links(self) -> None:
         links = self._dirty_links
         self._dirty_links = []
         for link in links:
@@ -292,12 +298,12 @@ class SocketEngine(ABC):
                 message = send_queue.take_message()
                 trackers = self.socket.finish_message(message.parts)
             except Exception as error:  # noqa: BLE001 - it ends this link, and no other
-                self._stop_sending(link, error)
+                self._abort_message_and_link(link, error)
                 return
             for tracker, size in trackers:
                 link.trackers.append((tracker, size))
                 link.tracked_bytes += size
-                self._schedule_recheck()
+                self._schedule_send_recheck()
             counts = self.hub.counts
             counts["messages_out"] += 1
             counts["records_out"] += message.record_count
@@ -315,24 +321,27 @@ class SocketEngine(ABC):
             self.on_connection_lost(link, f"connection lost: {error}")
             return False
 
-    def _stop_sending(self, link: ZmqLink, error: Exception) -> None:
-        """Give up the message that was begun, and with it the link."""
+    def _abort_message_and_link(self, link: ZmqLink, error: Exception) -> None:
+        """Abort the half-sent message after `error`, and schedule the failure of its link."""
         self.socket.abort_message()
         link.up = False
         link.send_queue.clear()
         self.blocked_links.discard(link)
         # Fail it later: the code that is sending a call has yet to note which link that took.
-        self.loop.call_soon(self._fail, link, error)
+        self.loop.call_soon(self._fail_link, link, error)
 
     def mark_blocked(self, link: ZmqLink) -> None:
         """Note that ZeroMQ takes no more of a link's messages, and arrange to try again."""
         if link.up:
             link.blocked = True
             self.blocked_links.add(link)
-            self._schedule_recheck()
+            self._schedule_send_recheck()
 
-    def _retry_blocked(self) -> bool:
-        """Flush the blocked links. Return whether one has got through, which calls for a poll."""
+    def _retry_blocked_links(self) -> bool:
+        """Try again to send on the links for which ZeroMQ had no room.
+
+        Return whether one has got through, in which case the socket must be polled.
+        """
         if not self.blocked_links:
             return False
         count_before = len(self.blocked_links)
@@ -340,13 +349,18 @@ class SocketEngine(ABC):
             self.flush(link)
         return len(self.blocked_links) < count_before
 
-    def _schedule_recheck(self) -> None:
+    def _schedule_send_recheck(self) -> None:
         """Check the links again in a moment, since ZeroMQ gives no signal for a freed buffer."""
         if self._recheck_handle is None:
-            self._recheck_handle = self.loop.call_later(_RECHECK_S, self._recheck)
+            self._recheck_handle = self.loop.call_later(
+                _SEND_RECHECK_INTERVAL_S, self._recheck_pending_sends
+            )
 
-    def _recheck(self) -> None:
-        """Forget the buffers that have left, send more, and go on checking while any wait."""
+    def _recheck_pending_sends(self) -> None:
+        """Stop tracking the buffers that ZeroMQ has sent, and send more.
+
+        This repeats while ZeroMQ holds buffers or a link is blocked.
+        """
         self._recheck_handle = None
         buffers_are_held = False
         for link in self.links.values():
@@ -355,7 +369,7 @@ class SocketEngine(ABC):
                 buffers_are_held = buffers_are_held or bool(link.trackers)
         self.pump()
         if buffers_are_held or self.blocked_links:
-            self._schedule_recheck()
+            self._schedule_send_recheck()
 
     def send_link_message(self, route: bytes, kind: int, *texts: str) -> bool:
         """Send a HELLO, WELCOME or BYE. Return False if ZeroMQ is full or the peer is gone."""

@@ -40,7 +40,7 @@ _DRAIN_TIMEOUT_S = 0.25
 
 
 class LinkRouter(SocketEngine):
-    """What the bound and the dialling side share: closing links, and noticing lost connections."""
+    """The base class of `BoundRouter` and `DiallingRouter`. It ends closed and lost links."""
 
     def __init__(self, hub: ZmqHub, socket: RouterSocket) -> None:
         super().__init__(hub, socket)
@@ -67,7 +67,10 @@ class LinkRouter(SocketEngine):
         self.end(link, describe_rejection(error))
 
     def _handle_bye(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
-        """End a link that is up for the peer's BYE. Raises `WireError` for another message."""
+        """End an established link because its peer has sent the closing message BYE.
+
+        Raises `WireError` for any other message.
+        """
         if batch.kind != frames.BYE:
             raise WireError("unexpected message", f"kind {batch.kind} on a link that is up")
         if not link.outbound:
@@ -130,7 +133,7 @@ class LinkRouter(SocketEngine):
             self.pump_soon()
 
     def on_turn_end(self, drained: bool) -> None:
-        """End the links without a connection whose messages are read, or whose time is up."""
+        """End each link without a connection, once its last messages are read or overdue."""
         if not self._has_draining_links:
             return
         draining = [(link, link.draining) for link in self.list_links() if link.draining]
@@ -177,7 +180,7 @@ class BoundRouter(LinkRouter):
         super().__init__(hub, socket)
         self._links_by_peer: dict[tuple[str, TrafficClass], ZmqLink] = {}
         self._open_fds: set[int] = set()
-        self._silent_fds: set[int] = set()
+        self._fds_without_message: set[int] = set()
         """The tcp:// connections that have sent no message, and so may not be authenticated."""
 
     def on_link_message(
@@ -187,7 +190,9 @@ class BoundRouter(LinkRouter):
         if link is not None:
             self._handle_bye(link, batch)
         elif batch.kind == frames.BYE:
-            self._refuse(route, "")  # Its HELLO was lost with the connection before this one.
+            self._refuse_connection(
+                route, ""
+            )  # Its HELLO was lost with the connection before this one.
         elif batch.kind == frames.HELLO:
             self._handle_hello(route, batch)
         else:
@@ -221,18 +226,19 @@ class BoundRouter(LinkRouter):
             super().reject(link, route, error)
             return
         self.hub.count_rejected(repr(route), error)
-        self._refuse(route, str(error))
+        self._refuse_connection(route, str(error))
 
-    def _refuse(self, route: bytes, reason: str) -> None:
+    def _refuse_connection(self, route: bytes, reason: str) -> None:
         """Answer a new connection with BYE, and ignore it from now on."""
         if self._answer_new_connection(route, frames.BYE, reason):
             self.links[route] = None
 
     def _answer_new_connection(self, route: bytes, kind: int, text: str) -> bool:
-        """Answer the last message's sender, and watch its connection. Return False if that ended.
+        """Answer a new connection's first message, and watch for that connection's end.
 
-        The descriptor of an ended connection may already belong to a new one. But libzmq then no
-        longer knows the route once it has been polled, so that sending fails.
+        Return False if it has ended already. The descriptor of an ended connection may already
+        belong to a new one. But libzmq then no longer knows the route once it has been polled, so
+        that sending fails.
         """
         self.read_monitor()
         self.socket.poll_readable()
@@ -255,16 +261,16 @@ class BoundRouter(LinkRouter):
         if kind == ACCEPTED:
             self._open_fds.add(fd)
             if endpoint.startswith("tcp:"):
-                self._silent_fds.add(fd)
+                self._fds_without_message.add(fd)
             return
         self._open_fds.discard(fd)
-        if fd in self._silent_fds:
-            self._silent_fds.discard(fd)
+        if fd in self._fds_without_message:
+            self._fds_without_message.discard(fd)
             self.hub.count_silent_connection(endpoint)
         super().on_monitor_event(kind, fd, endpoint)
 
     def watch_connection(self, route: bytes, fd: int) -> None:
-        self._silent_fds.discard(fd)
+        self._fds_without_message.discard(fd)
         super().watch_connection(route, fd)
 
 
@@ -297,7 +303,9 @@ class DiallingRouter(LinkRouter):
             self.loop.call_soon(self.end, link, f"cannot connect to {endpoint}: {error}")
             return link
         self.send_link_message(route, frames.HELLO, self.hub.peer, peer, self._traffic_class.name)
-        link.start_timeout(self.settings.connect_s, functools.partial(self._give_up_dial, link))
+        link.start_timeout(
+            self.settings.connect_s, functools.partial(self._handle_dial_timeout, link)
+        )
         return link
 
     def find_link(self, peer: str) -> ZmqLink | None:
@@ -307,11 +315,11 @@ class DiallingRouter(LinkRouter):
                 return link
         return None
 
-    def _give_up_dial(self, link: ZmqLink) -> None:
-        self.end(link, self._explain_silence(link))
+    def _handle_dial_timeout(self, link: ZmqLink) -> None:
+        self.end(link, self._explain_dial_timeout(link))
 
-    def _explain_silence(self, link: ZmqLink) -> str:
-        """Return why a link may not have come up. libzmq does not report the errors it meets."""
+    def _explain_dial_timeout(self, link: ZmqLink) -> str:
+        """Return the likely reason why a dial has timed out. libzmq does not report its errors."""
         seconds = f"{self.settings.connect_s:g} s"
         if link.connected:
             keys = "other keys, or " if link.encrypted else ""
@@ -339,7 +347,10 @@ class DiallingRouter(LinkRouter):
             raise WireError("no welcome", f"kind {batch.kind} came first")
 
     def _handle_welcome(self, link: ZmqLink, batch: frames.RecordBatch) -> None:
-        """Bring the link up, and send what has waited. Raises `WireError` for the wrong peer."""
+        """Start sending on a link that the listener has accepted with a WELCOME message.
+
+        Raises `WireError` if the wrong peer has answered.
+        """
         (peer,) = frames.decode_texts(batch, 1)
         if peer != link.peer:
             raise WireError("wrong peer", f"{link.endpoint} is {peer}")

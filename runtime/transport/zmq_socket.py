@@ -28,20 +28,20 @@ DISCONNECTED = 2
 # These are plain ints, because the operators of zmq's flag enums cost more than the calls.
 _NOBLOCK = int(zmq.NOBLOCK)
 _SEND_MORE = int(zmq.NOBLOCK | zmq.SNDMORE)
-_EVENTS = int(zmq.EVENTS)
+_EVENTS_SOCKET_OPTION = int(zmq.EVENTS)
 _POLLIN = int(zmq.POLLIN)
 
 # ACCEPT_FAILED is not monitored: without free descriptors it comes 100,000 times a second.
-_EVENT_KINDS = {
+_MONITOR_EVENT_KINDS = {
     int(zmq.EVENT_ACCEPTED): ACCEPTED,
     int(zmq.EVENT_CONNECTED): CONNECTED,
     int(zmq.EVENT_DISCONNECTED): DISCONNECTED,
 }
-_EVENT_MASK = sum(_EVENT_KINDS)
+_MONITOR_EVENT_MASK = sum(_MONITOR_EVENT_KINDS)
 
-_SOCKET_DESCRIPTORS = 3
+_DESCRIPTORS_PER_SOCKET = 3
 """A socket takes one descriptor, and each end of its monitor another."""
-_COLLECTOR_DESCRIPTORS = 16
+_MAX_PYZMQ_GC_DESCRIPTORS = 16
 """A bound on the descriptors that pyzmq's garbage collector opens, with its own context."""
 
 
@@ -62,7 +62,7 @@ class RouterSocket:
 
     def __init__(self, context: zmq.Context[Any], settings: SocketSettings) -> None:
         # Check first, because a socket that is half made would keep the context from ending.
-        limits.check_descriptors(_SOCKET_DESCRIPTORS)
+        limits.check_descriptors(_DESCRIPTORS_PER_SOCKET)
         socket = context.socket(zmq.ROUTER)
         self._socket = socket
         self._settings = settings
@@ -77,7 +77,7 @@ class RouterSocket:
         socket.setsockopt(zmq.BACKLOG, 1024)
 
         monitor_address = f"inproc://monitor-{id(self)}"
-        socket.monitor(monitor_address, _EVENT_MASK)
+        socket.monitor(monitor_address, _MONITOR_EVENT_MASK)
         self._monitor = context.socket(zmq.PAIR)
         # The monitor's queue has no limit. If it were full, libzmq's thread would wait while it
         # holds a lock that `close` needs, and a flood of connections could hang the process.
@@ -99,8 +99,10 @@ class RouterSocket:
     # -- receiving ----------------------------------------------------------------------------
 
     def poll_readable(self) -> bool:
-        """Return whether a message waits. This also consumes the signal of the descriptor."""
-        return self._read_ahead is not None or bool(int(self._get_option(_EVENTS)) & _POLLIN)
+        """Return whether a message can be received. This also resets the readiness of `fd`."""
+        return self._read_ahead is not None or bool(
+            int(self._get_option(_EVENTS_SOCKET_OPTION)) & _POLLIN
+        )
 
     def receive(self) -> tuple[bytes, list[Buffer]] | None:
         """Return the routing id and the parts of the next message, or None if there is none.
@@ -145,7 +147,11 @@ class RouterSocket:
         except zmq.Again:
             return None
         zmq_kind, fd = struct.unpack("=hi", head)
-        return _EVENT_KINDS.get(zmq_kind & 0xFFFF, -1), fd, endpoint.decode("utf-8", "replace")
+        return (
+            _MONITOR_EVENT_KINDS.get(zmq_kind & 0xFFFF, -1),
+            fd,
+            endpoint.decode("utf-8", "replace"),
+        )
 
     # -- sending ------------------------------------------------------------------------------
 
@@ -177,7 +183,7 @@ class RouterSocket:
         return [(frame.tracker, len(frame)) for frame in frames if frame.tracker is not None]
 
     def abort_message(self) -> None:
-        """End the message under way with an empty part, for which its receiver ends the link."""
+        """End a half-sent message with an empty part, which makes its receiver end the link."""
         self._send(b"", _NOBLOCK)
 
     # -- binding ------------------------------------------------------------------------------
@@ -188,7 +194,7 @@ class RouterSocket:
         Bind ipc:// first: what tcp:// demands of its clients also holds for every later bind.
         """
         if address.scheme == "ipc":
-            _refuse_if_in_use(address)
+            _refuse_ipc_path_in_use(address)
             self._bind_endpoint(address.endpoint)
             os.chmod(address.target, 0o600)
             return address
@@ -198,7 +204,7 @@ class RouterSocket:
         if address.port:
             self._bind_endpoint(address.endpoint)
         elif lowest_port or highest_port:
-            self._bind_in_range(address, lowest_port, highest_port)
+            self._bind_port_in_range(address, lowest_port, highest_port)
         else:
             self._bind_endpoint(address.endpoint.removesuffix("0") + "*")
 
@@ -207,7 +213,7 @@ class RouterSocket:
         public_key = keys.public if keys is not None else b""
         return bound._replace(key=public_key)
 
-    def _bind_in_range(self, address: Address, lowest: int, highest: int) -> None:
+    def _bind_port_in_range(self, address: Address, lowest: int, highest: int) -> None:
         """Bind a free port from `lowest` to `highest`, trying them in random order."""
         ports = random.sample(range(lowest, highest + 1), highest + 1 - lowest)
         for port in ports:
@@ -310,13 +316,13 @@ def _make_frame(part: Buffer) -> zmq.Frame:
     """
     try:
         if not zmq_collector.is_alive():
-            limits.check_descriptors(_COLLECTOR_DESCRIPTORS)
+            limits.check_descriptors(_MAX_PYZMQ_GC_DESCRIPTORS)
         return zmq.Frame(part, track=True, copy=False)
     except (OSError, RuntimeError, zmq.ZMQError):
         return zmq.Frame(part, copy=True)
 
 
-def _refuse_if_in_use(address: Address) -> None:
+def _refuse_ipc_path_in_use(address: Address) -> None:
     """Raise `ConfigError` if a process listens at an ipc path, which libzmq would take from it."""
     with plain_socket.socket(plain_socket.AF_UNIX, plain_socket.SOCK_STREAM) as probe:
         probe.setblocking(False)

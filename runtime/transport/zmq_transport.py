@@ -42,9 +42,12 @@ from runtime.transport.zmq_socket import RouterSocket
 
 _NOBLOCK = int(zmq.NOBLOCK)
 _MAX_PEER_ID_BYTES = 200
-_GLIBC_BLOCK_BYTES = 31 * 1024 * 1024
-"""glibc adapts to freed blocks of up to 32 MiB. The pages of this block are never touched."""
-_HANDSHAKES_PER_TURN = 20
+_MALLOC_WARMUP_BYTES = 31 * 1024 * 1024
+"""The size of the untouched block that `_make_malloc_keep_freed_memory` allocates and frees.
+
+glibc adapts to freed blocks of up to 32 MiB.
+"""
+_MAX_HANDSHAKES_BEFORE_PAUSE = 20
 _HANDSHAKE_PAUSE_S = 0.01
 """The pause after a full turn of handshakes, which limits them to 2,000 a second."""
 
@@ -77,12 +80,14 @@ class Authenticator:
         self._socket.close()
 
     def _listen(self) -> None:
-        self._loop.add_reader(int(self._socket.getsockopt(zmq.FD)), self._answer_requests)
-        self._answer_requests()
+        self._loop.add_reader(
+            int(self._socket.getsockopt(zmq.FD)), self._answer_authentication_requests
+        )
+        self._answer_authentication_requests()
 
-    def _answer_requests(self) -> None:
-        """Answer the requests that wait, and pause if there are more than one turn's worth."""
-        for _ in range(_HANDSHAKES_PER_TURN):
+    def _answer_authentication_requests(self) -> None:
+        """Answer libzmq's waiting authentication requests, and pause after too many in a row."""
+        for _ in range(_MAX_HANDSHAKES_BEFORE_PAUSE):
             try:
                 request = self._socket.recv_multipart(_NOBLOCK)
             except zmq.Again:
@@ -152,7 +157,7 @@ class ZmqTransport:
             raise MisuseError(f"the transport of {self.peer} was started before")
         hub = ZmqHub(self.peer, self._settings, receiver, self._pool)
         self._hub = hub
-        _keep_freed_memory()
+        _make_malloc_keep_freed_memory()
         # `BoundRouter` relies on the order of events that a single I/O thread gives.
         context: zmq.Context[Any] = zmq.Context(io_threads=1)
         self._context = context
@@ -267,14 +272,14 @@ class ZmqTransport:
 
 
 @functools.cache
-def _keep_freed_memory() -> None:
+def _make_malloc_keep_freed_memory() -> None:
     """Teach glibc to keep freed blocks, whose page faults cost more than all the rest of receiving.
 
     glibc gives a large block back to the kernel when it is freed, unless a larger one has been
     freed before. That holds for the whole process, and must be done only once: a second block would
     come from the heap of its thread, be filled with zeros, and stay.
     """
-    bytes(_GLIBC_BLOCK_BYTES)
+    bytes(_MALLOC_WARMUP_BYTES)
 
 
 def _terminate_context(context: zmq.Context[Any], socket_paths: list[str]) -> None:

@@ -50,7 +50,7 @@ class FrameLimits:
     header_bytes: int = 256 * 1024
     """The size of one record's header. A body of more than a few pages travels as a buffer."""
     batch_bytes: int = 1024 * 1024
-    """The size of part 0."""
+    """The size of a message's first part, which holds the headers of all its records."""
     records: int = 16384
     """The number of records in one batch."""
     record_buffers: int = 262_144
@@ -74,7 +74,7 @@ DATA = 0  # Records, in order.
 HELLO = 1  # Asks for a link.
 WELCOME = 2  # Accepts a link.
 BYE = 3  # Refuses or ends a link.
-_SINGLE = 4  # The short form of DATA with one record.
+_SINGLE_RECORD_KIND = 4  # The short form of DATA with one record.
 UNORDERED = 5  # Records that may overtake a record whose pieces are on their way.
 SPLIT = 6  # A record whose large buffers follow in pieces. See `transport.pieces`.
 PIECE = 7  # One of those pieces.
@@ -82,10 +82,12 @@ RELEASED = 8  # Gives shared memory back to its owner. See `transport.unix_link`
 
 _MAGIC = b"PR\xf5"
 _PREAMBLE_BYTES = 8
-_PREAMBLES = {kind: _MAGIC + bytes((VERSION, kind, 0, 0, 0)) for kind in range(RELEASED + 1)}
-_KINDS_BY_PREAMBLE = {preamble: kind for kind, preamble in _PREAMBLES.items()}
-_SINGLE_PREAMBLE = _PREAMBLES[_SINGLE]
-_BYTES_ONLY = frozenset({bytes})
+_PREAMBLES_BY_KIND = {
+    kind: _MAGIC + bytes((VERSION, kind, 0, 0, 0)) for kind in range(RELEASED + 1)
+}
+_KINDS_BY_PREAMBLE = {preamble: kind for kind, preamble in _PREAMBLES_BY_KIND.items()}
+_SINGLE_RECORD_PREAMBLE = _PREAMBLES_BY_KIND[_SINGLE_RECORD_KIND]
+_ONLY_BYTES_TYPE = frozenset({bytes})
 _MAX_TEXT_BYTES = 4096
 
 _new_tuple = tuple.__new__
@@ -120,7 +122,7 @@ def encode_batch(records: Sequence[Record], kind: int = DATA) -> list[Buffer]:
     """Return the parts of one message. Each record must be one that `check_record` accepts."""
     if len(records) == 1 and kind == DATA:
         header, buffers = records[0]
-        return [_SINGLE_PREAMBLE + header, *buffers]
+        return [_SINGLE_RECORD_PREAMBLE + header, *buffers]
     items: list[bytes | int] = []
     parts: list[Buffer] = [b""]
     for header, buffers in records:
@@ -128,12 +130,12 @@ def encode_batch(records: Sequence[Record], kind: int = DATA) -> list[Buffer]:
         if buffers:
             items.append(len(buffers))
             parts.extend(buffers)
-    parts[0] = _PREAMBLES[kind] + _packer.pack(items)
+    parts[0] = _PREAMBLES_BY_KIND[kind] + _packer.pack(items)
     return parts
 
 
 def encode_texts(texts: Sequence[str], kind: int) -> list[Buffer]:
-    """Return the parts of a HELLO, WELCOME or BYE that holds `texts`. Long ones are cut."""
+    """Encode a message that opens or ends a link (HELLO, WELCOME or BYE). Long `texts` are cut."""
     records = [Record(text.encode("utf-8", "replace")[:_MAX_TEXT_BYTES]) for text in texts]
     return encode_batch(records, kind)
 
@@ -150,8 +152,8 @@ def decode_batch(parts: Sequence[Buffer], limits: FrameLimits = LIMITS) -> Recor
     if len(parts[0]) > limits.batch_bytes:
         raise WireError("oversized header", f"{len(parts[0])} bytes, at most {limits.batch_bytes}")
     head = bytes(parts[0])  # This makes no copy of what is `bytes` already.
-    if head.startswith(_SINGLE_PREAMBLE):
-        return _decode_single(head, parts, limits)
+    if head.startswith(_SINGLE_RECORD_PREAMBLE):
+        return _decode_single_record(head, parts, limits)
     kind = _KINDS_BY_PREAMBLE.get(head[:_PREAMBLE_BYTES])
     if kind is None:
         raise _make_preamble_error(head)
@@ -160,15 +162,15 @@ def decode_batch(parts: Sequence[Buffer], limits: FrameLimits = LIMITS) -> Recor
         raise WireError("malformed header", f"an array was expected, found {type(items).__name__}")
 
     # Most batches have no buffers.
-    if len(parts) == 1 and _BYTES_ONLY.issuperset(map(type, items)):
+    if len(parts) == 1 and _ONLY_BYTES_TYPE.issuperset(map(type, items)):
         if len(items) > limits.records:
             raise WireError("record count", f"{len(items)}, at most {limits.records}")
         return RecordBatch(kind, [_new_tuple(Record, (header, ())) for header in items])
-    return RecordBatch(kind, _assign_buffers(items, parts, limits))
+    return RecordBatch(kind, _pair_headers_with_buffers(items, parts, limits))
 
 
 def decode_texts(batch: RecordBatch, count: int) -> list[str]:
-    """Return the `count` texts of a HELLO, WELCOME or BYE. Raises `WireError`."""
+    """Return the `count` texts of a message that opens or ends a link. Raises `WireError`."""
     if len(batch.records) != count or any(record.buffers for record in batch.records):
         raise WireError("malformed handshake", f"{len(batch.records)} records")
     try:
@@ -177,8 +179,8 @@ def decode_texts(batch: RecordBatch, count: int) -> list[str]:
         raise WireError("malformed handshake", str(error)) from None
 
 
-def _decode_single(head: bytes, parts: Sequence[Buffer], limits: FrameLimits) -> RecordBatch:
-    """Decode a message in the short form for one record. `head` is its part 0."""
+def _decode_single_record(head: bytes, parts: Sequence[Buffer], limits: FrameLimits) -> RecordBatch:
+    """Decode a message in the short form that holds one record. `head` is its first part."""
     size = len(head) - _PREAMBLE_BYTES
     if size > limits.header_bytes:
         raise WireError("oversized header", f"{size} bytes, at most {limits.header_bytes}")
@@ -188,7 +190,7 @@ def _decode_single(head: bytes, parts: Sequence[Buffer], limits: FrameLimits) ->
     return _new_tuple(RecordBatch, (DATA, [record]))
 
 
-def _assign_buffers(
+def _pair_headers_with_buffers(
     items: list[object], parts: Sequence[Buffer], limits: FrameLimits
 ) -> list[Record]:
     """Return the records of a message from `items`, its array of headers and buffer counts."""
@@ -221,7 +223,7 @@ def _assign_buffers(
 
 
 def _unpack_headers(head: bytes, limits: FrameLimits) -> object:
-    """Unpack what follows the preamble in part 0, within `limits`. Raises `WireError`."""
+    """Unpack the record headers in a message's first part, within `limits`. Raises `WireError`."""
     try:
         return msgpack.unpackb(
             memoryview(head)[_PREAMBLE_BYTES:],
@@ -263,6 +265,6 @@ def _make_preamble_error(head: bytes) -> WireError:
     if version != VERSION:
         return WireError("version", f"{version}, ours is {VERSION}")
     kind = head[4]
-    if kind not in _PREAMBLES:
+    if kind not in _PREAMBLES_BY_KIND:
         return WireError("kind", str(kind))
     return WireError("flags", repr(head[5:8]))

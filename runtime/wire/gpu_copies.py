@@ -21,11 +21,14 @@ class GpuMode(Enum):
     """What encoding does with a tensor on a GPU."""
 
     COPY = auto()
-    """Copy it to the host at once."""
+    """Copy the tensor to host memory at once."""
     LEAVE = auto()
-    """Give `GpuBytes` in place of its buffer."""
+    """Leave the tensor on its GPU, and put a `GpuBytes` in place of its buffer."""
     QUEUE = auto()
-    """Give a `GpuCopy` in place of its buffer, or `GpuBytes` if no memory can be pinned."""
+    """Queue a copy to host memory, and put that `GpuCopy` in place of the tensor's buffer.
+
+    If no memory can be pinned, a `GpuBytes` is used.
+    """
 
 
 class GpuBytes:

@@ -4,9 +4,9 @@ A record's header is one msgpack array: the number of its kind, its fields, and 
 kind has one (see `wire.codec`). A body of more than `INLINE_BODY` bytes travels as the first buffer
 instead, so that headers stay short.
 
-Each kind is declared once, in `_KINDS_BY_NUMBER`, which `encode` and `decode` follow. These records
-travel for every call, so they have their own fast checks and do not use `base.messages`. `calls/`
-decides what is done about them.
+Each kind is declared once, in `_RECORD_KINDS_BY_NUMBER`, which `encode` and `decode` follow. These
+records travel for every call, so they have their own fast checks and do not use `base.messages`.
+`calls/` decides what is done about them.
 """
 
 from __future__ import annotations
@@ -109,7 +109,7 @@ def _is_valid_call(
     return _is_valid_id(id) and type(how) is int and UNARY <= how <= STREAM and type(origin) is str
 
 
-_KINDS_BY_NUMBER: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
+_RECORD_KINDS_BY_NUMBER: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
     1: (CallRecord, _is_valid_call, True),
     2: (ResultRecord, _is_valid_id, True),
     3: (ErrorRecord, _is_valid_id, True),
@@ -118,10 +118,10 @@ _KINDS_BY_NUMBER: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
     6: (LostRecord, _is_valid_peer, False),
 }
 """For each kind: its class, the check of its fields before the body, and whether it has a body."""
-_KINDS_BY_CLASS = {
-    kind: (number, has_body) for number, (kind, _, has_body) in _KINDS_BY_NUMBER.items()
+_RECORD_KINDS_BY_CLASS = {
+    kind: (number, has_body) for number, (kind, _, has_body) in _RECORD_KINDS_BY_NUMBER.items()
 }
-_ORIGIN_INDEX = CallRecord._fields.index("origin")
+_ORIGIN_FIELD_INDEX = CallRecord._fields.index("origin")
 """The index of the one field that is left out if it is empty."""
 _MAX_HEADER_ITEMS = len(CallRecord._fields)
 
@@ -135,12 +135,12 @@ _pack = msgpack.Packer().pack
 def encode(message: DecodedRecord) -> Record:
     """Return the header and the buffers of `message`, whose fields are not checked here."""
     fields: tuple[Any, ...] = message
-    number, has_body = _KINDS_BY_CLASS[type(message)]
+    number, has_body = _RECORD_KINDS_BY_CLASS[type(message)]
     if not has_body:
         return Record(_pack((number, *fields)))
     if type(message) is CallRecord and not message.origin:
         # Every version reads this form, so processes can tell each other that theirs differ.
-        fields = fields[:_ORIGIN_INDEX] + fields[_ORIGIN_INDEX + 1 :]
+        fields = fields[:_ORIGIN_FIELD_INDEX] + fields[_ORIGIN_FIELD_INDEX + 1 :]
     body = fields[-2]
     buffers = fields[-1]
     if len(body) <= INLINE_BODY:
@@ -155,9 +155,9 @@ def decode(record: Record) -> DecodedRecord:
     header, buffers = record
     try:
         number, *fields = _unpack(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
-        kind, check_fields, has_body = _KINDS_BY_NUMBER[number]
+        kind, check_fields, has_body = _RECORD_KINDS_BY_NUMBER[number]
         body = fields.pop() if has_body else None
-        if kind is CallRecord and len(fields) == _ORIGIN_INDEX:
+        if kind is CallRecord and len(fields) == _ORIGIN_FIELD_INDEX:
             fields.append("")
         is_valid = check_fields(*fields)  # Too many or too few fields raise `TypeError`.
     except KeyError:
@@ -183,7 +183,7 @@ def is_call_of(header: bytes, method: str) -> bool:
         number, _, called, *_ = _unpack(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
     except (ValueError, TypeError):
         return False
-    call_number, _ = _KINDS_BY_CLASS[CallRecord]
+    call_number, _ = _RECORD_KINDS_BY_CLASS[CallRecord]
     return bool(number == call_number and called == method)
 
 

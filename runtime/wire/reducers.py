@@ -18,8 +18,8 @@ from typing import Any
 from runtime.wire import sharded, tensors
 from runtime.wire.sharded import Reducer
 
-_PROTOCOL = 5
-_ALIGNMENT = 16
+_PICKLE_PROTOCOL = 5
+_WIDEST_DTYPE_BYTES = 16
 """The size in bytes of the widest dtype, complex128."""
 
 
@@ -44,15 +44,18 @@ class DispatchTable(dict[type, Reducer]):
 
 
 def _reduce_as_usual(value: Any) -> Any:
-    return value.__reduce_ex__(_PROTOCOL)
+    return value.__reduce_ex__(_PICKLE_PROTOCOL)
 
 
 @functools.lru_cache(maxsize=1024)
 def _find_cpu_reducer(kind: type) -> Any:
-    """Return the reducer for a type that records a device, or None for any other type."""
+    """Return a function that pickles values of this type as if they were on the CPU.
+
+    Return None for a type whose values record no device.
+    """
     torch = sys.modules["torch"]
     if issubclass(kind, torch.Tensor):
-        return _reduce_subclass
+        return _reduce_tensor_subclass
     if issubclass(kind, (torch.UntypedStorage, torch.TypedStorage)):
         return _reduce_storage
     # `issubclass` would also be true of tensorclasses, which only hold a TensorDict.
@@ -66,20 +69,23 @@ def _is_accelerator(device: Any) -> bool:
     return device is not None and device.type not in ("cpu", "meta")
 
 
-def _reduce_subclass(tensor: Any, reduce: Reducer) -> Any:
-    """Reduce a subclass of Tensor. One that wraps tensors has its device among its arguments."""
+def _reduce_tensor_subclass(tensor: Any, reduce: Reducer) -> Any:
+    """Tell a pickler how to rebuild an instance of a Tensor subclass on the CPU.
+
+    A subclass that wraps tensors has its device among the arguments that rebuild it.
+    """
     reduced = reduce(tensor)
     if type(reduced) is not tuple:
         return reduced
     rebuild, arguments, *rest = reduced
-    return (rebuild, _adapt_argument(arguments), *rest)
+    return (rebuild, _adapt_rebuild_argument_to_cpu(arguments), *rest)
 
 
-def _adapt_argument(argument: Any) -> Any:
+def _adapt_rebuild_argument_to_cpu(argument: Any) -> Any:
     """Replace the devices and storages among the arguments that rebuild a subclass of Tensor."""
     torch = sys.modules["torch"]
     if type(argument) is tuple:
-        return tuple(map(_adapt_argument, argument))
+        return tuple(map(_adapt_rebuild_argument_to_cpu, argument))
     if type(argument) is torch.device and _is_accelerator(argument):
         return torch.device("cpu")
     if type(argument) is torch.UntypedStorage:
@@ -89,7 +95,7 @@ def _adapt_argument(argument: Any) -> Any:
 
 
 def _reduce_storage(storage: Any, reduce: Reducer) -> Any:
-    """Reduce a storage on a GPU to a plain tensor of its bytes."""
+    """Tell a pickler how to rebuild a GPU storage from a plain tensor of its bytes."""
     torch = sys.modules["torch"]
     untyped = storage
     dtype = None
@@ -107,7 +113,7 @@ def _reduce_storage(storage: Any, reduce: Reducer) -> Any:
 
 def rebuild_storage(content: Any, dtype: Any) -> Any:
     """Make a storage of the bytes in the tensor `content`: a typed one if `dtype` is given."""
-    if content.data_ptr() % _ALIGNMENT:
+    if content.data_ptr() % _WIDEST_DTYPE_BYTES:
         content = content.clone()
     untyped = content.untyped_storage()
     if dtype is None:
@@ -117,7 +123,7 @@ def rebuild_storage(content: Any, dtype: Any) -> Any:
 
 
 def _reduce_tensordict(tensordict: Any, reduce: Reducer) -> Any:
-    """Reduce a TensorDict as if it were on the CPU. Its `cpu()` would wait for the GPU."""
+    """Pickle a TensorDict as if it were on the CPU. Its `cpu()` would wait for the GPU."""
     names_gpu = _is_accelerator(vars(tensordict).get("_device"))
     consolidated = vars(tensordict).get("_consolidated")
     consolidated_on_gpu = bool(consolidated) and _is_accelerator(consolidated["storage"].device)

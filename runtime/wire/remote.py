@@ -19,7 +19,7 @@ The runtime's own errors (`own=True`), such as "no such method" or "timed out", 
 The body is one of two lists:
 
     [True, class name, args, attributes]                     for one of the runtime's own errors
-    [False, type name, message, traceback, parts or None]    for any other (see `_pickle_parts`)
+    [False, type name, message, traceback, parts or None]    for any other (`_pickle_error_parts`)
 """
 
 from __future__ import annotations
@@ -46,11 +46,14 @@ MAX_TEXT_LENGTH = 32 * 1024
 """The most characters of a message or a traceback. The middle of a longer one is left out."""
 
 _PACKAGE_FOLDER = os.path.dirname(runtime.errors.__file__) + os.sep
-_NEVER_REBUILT = (StopIteration, StopAsyncIteration, concurrent.futures.CancelledError)
+_NEVER_REBUILT_CLASSES = (StopIteration, StopAsyncIteration, concurrent.futures.CancelledError)
 _REMOTE_FIELDS = ("type_name", "message", "remote_traceback", "peer", "role", "rank")
 """The attributes of a `RemoteError`, in the order of its constructor's arguments."""
 _REMOTE_FIELDS_KEY = "_remote_error"
-"""The attribute in which a rebuilt error keeps those, since its own may have the same names."""
+"""The name of the attribute in which a rebuilt error keeps the values of `_REMOTE_FIELDS`.
+
+They are kept apart, since the original error may have attributes of the same names.
+"""
 _C_DESCRIPTOR_TYPES = (types.MemberDescriptorType, types.GetSetDescriptorType)
 
 
@@ -58,27 +61,34 @@ _C_DESCRIPTOR_TYPES = (types.MemberDescriptorType, types.GetSetDescriptorType)
 
 
 def encode_error(error: BaseException, *, own: bool = False, pickle: bool = True) -> Encoded:
-    """Encode an error, without ever raising. With `own`, one of `runtime.errors` stays itself."""
-    if own and _find_own_class(type(error).__name__) is type(error):
-        return _encode_own_error(error, pickle)
+    """Encode an error for the caller. This never raises.
+
+    With `own`, an error of `runtime.errors` arrives as its own class, and not as a `RemoteError`.
+    """
+    if own and _find_runtime_error_class(type(error).__name__) is type(error):
+        return _encode_runtime_error(error, pickle)
 
     if isinstance(error, RemoteError):
         type_name, message, *_ = _get_remote_fields(error)
     else:
         type_name = format_class_name(type(error))
         message = _format_message(error)
-    texts = [_shorten(type_name), _shorten(message), _shorten(_format_traceback(error))]
+    texts = [
+        _shorten_error_text(type_name),
+        _shorten_error_text(message),
+        _shorten_error_text(_format_traceback(error)),
+    ]
 
     origin = _find_origin_class(error)
     parts = None
     if pickle and origin is not None:
         # Groups can be nested too deeply. From that depth on, only the texts travel.
         with suppress(RecursionError):
-            parts = _pickle_parts(error, origin)
+            parts = _pickle_error_parts(error, origin)
     return encode([False, *texts, parts], pickle=False)
 
 
-def _encode_own_error(error: BaseException, pickle: bool) -> Encoded:
+def _encode_runtime_error(error: BaseException, pickle: bool) -> Encoded:
     """Encode one of the runtime's own errors, with as much of its state as can travel."""
     class_name = type(error).__name__
     args = list(error.args)
@@ -94,27 +104,27 @@ def _encode_own_error(error: BaseException, pickle: bool) -> Encoded:
 
 
 def _find_origin_class(error: BaseException) -> type[Exception] | None:
-    """Return the class that `error` is to be an instance of at the caller, if there is one."""
+    """Return the class besides `RemoteError` that the caller's copy of `error` gets, or None."""
     kind = type(error)
     if isinstance(error, RemoteError):
         kind = getattr(kind, "_origin", kind)
         if kind is RemoteError:
             return None
-    if not issubclass(kind, Exception) or issubclass(kind, _NEVER_REBUILT):
+    if not issubclass(kind, Exception) or issubclass(kind, _NEVER_REBUILT_CLASSES):
         return None
     return kind
 
 
-def _pickle_parts(error: BaseException, origin: type[Exception]) -> list[Any]:
+def _pickle_error_parts(error: BaseException, origin: type[Exception]) -> list[Any]:
     """Return an error's classes, arguments, attributes, C fields and members, each pickled."""
-    pickled_classes = list(filter(None, map(_pickle_part, _list_candidate_classes(origin))))
+    pickled_classes = list(filter(None, map(_pickle_part, _list_classes_up_to_builtin(origin))))
     args = error.args
     members = []
     if isinstance(error, ExceptionGroup):
         members = [_convert_to_lists(encode_error(member)) for member in error.exceptions]
         args = (error.message,)
-    attributes = _get_own_attributes(error)
-    c_fields = _read_c_fields(origin, error)
+    attributes = _get_original_attributes(error)
+    c_fields = _read_builtin_error_fields(origin, error)
     if isinstance(error, CallGroupError):
         attributes["partial"] = {}  # The results of the other members stay here.
 
@@ -129,7 +139,7 @@ def _pickle_parts(error: BaseException, origin: type[Exception]) -> list[Any]:
     return [pickled_classes, pickled_args, pickled_attributes, pickled_c_fields, members]
 
 
-def _list_candidate_classes(origin: type[Exception]) -> list[type]:
+def _list_classes_up_to_builtin(origin: type[Exception]) -> list[type]:
     """Return the class and its bases up to the first builtin one, which exists everywhere."""
     candidates: list[type] = []
     for kind in origin.__mro__:
@@ -155,7 +165,7 @@ def _convert_to_lists(encoded: Encoded) -> list[Any]:
     return [encoded.body, [bytes(buffer) for buffer in encoded.buffers]]
 
 
-def _get_own_attributes(error: BaseException) -> dict[str, Any]:
+def _get_original_attributes(error: BaseException) -> dict[str, Any]:
     """Return the attributes of the original error, without those that make it a `RemoteError`."""
     attributes = dict(vars(error))
     if isinstance(error, RemoteError):
@@ -164,13 +174,13 @@ def _get_own_attributes(error: BaseException) -> dict[str, Any]:
 
 
 def _get_remote_fields(error: RemoteError) -> tuple[Any, ...]:
-    """Return the values of `_REMOTE_FIELDS`, whatever attributes the original class shadows."""
+    """Return an error's `RemoteError` fields, even if its original class has the same names."""
     attributes = vars(error)
     stored = attributes.get(_REMOTE_FIELDS_KEY)
     return stored or tuple(attributes[name] for name in _REMOTE_FIELDS)
 
 
-def _read_c_fields(kind: type, error: BaseException) -> dict[str, Any]:
+def _read_builtin_error_fields(kind: type, error: BaseException) -> dict[str, Any]:
     """Return what builtin exceptions keep outside of `__dict__`, such as `errno` and `filename`."""
     fields: dict[str, Any] = {}
     for base in kind.__mro__:
@@ -202,7 +212,7 @@ def _format_message(error: BaseException) -> str:
         return f"(its __str__ raised {type(failure).__name__})"
 
 
-def _shorten(text: str) -> str:
+def _shorten_error_text(text: str) -> str:
     """Leave out the middle of a text that is too long, and escape what UTF-8 cannot encode."""
     if len(text) > MAX_TEXT_LENGTH:
         half = MAX_TEXT_LENGTH // 2
@@ -231,25 +241,25 @@ def decode_error(
         raise WireError("malformed error")
     is_own = value[0]
     if is_own is True and len(value) == 4:
-        return _restore_own_error(*value[1:])
+        return _restore_runtime_error(*value[1:])
     if is_own is not False or len(value) != 5 or not {str}.issuperset(map(type, value[1:4])):
         raise WireError("malformed error")
 
     type_name, message, traceback_text, parts = value[1:]
     remote_fields = (type_name, message, traceback_text, peer, role, rank)
     if pickle and parts is not None:
-        rebuilt = _rebuild_from_parts(parts, remote_fields)
+        rebuilt = _rebuild_error_from_parts(parts, remote_fields)
         if rebuilt is not None:
             return rebuilt
     return RemoteError(*remote_fields)
 
 
 def summarize_remote_error(error: RemoteError) -> str:
-    """Return the type and message of `error`, whatever attributes its original class shadows."""
+    """Return the type and message of a `RemoteError`, even if its original class hides them."""
     return RemoteError(*_get_remote_fields(error)).reason
 
 
-def _find_own_class(name: object) -> type[RuntimeFault] | None:
+def _find_runtime_error_class(name: object) -> type[RuntimeFault] | None:
     """Return the class of `runtime.errors` that has this name, if there is one."""
     if type(name) is not str:
         return None
@@ -259,9 +269,9 @@ def _find_own_class(name: object) -> type[RuntimeFault] | None:
     return None
 
 
-def _restore_own_error(class_name: object, args: object, attributes: object) -> Exception:
+def _restore_runtime_error(class_name: object, args: object, attributes: object) -> Exception:
     """Rebuild one of the runtime's own errors, without its constructor. Raises `WireError`."""
-    kind = _find_own_class(class_name)
+    kind = _find_runtime_error_class(class_name)
     if kind is None or type(args) is not list or type(attributes) is not dict:
         raise WireError("malformed error")
     error = kind.__new__(kind, *args)
@@ -270,8 +280,8 @@ def _restore_own_error(class_name: object, args: object, attributes: object) -> 
     return error
 
 
-def _rebuild_from_parts(parts: Any, remote_fields: tuple[Any, ...]) -> RemoteError | None:
-    """Rebuild an error from `_pickle_parts`. Return None if none of its classes can be rebuilt."""
+def _rebuild_error_from_parts(parts: Any, remote_fields: tuple[Any, ...]) -> RemoteError | None:
+    """Rebuild an error from its pickled parts. Return None if none of its classes can be made."""
     *_, peer, role, rank = remote_fields
     try:
         pickled_classes, pickled_args, pickled_attributes, pickled_c_fields, members = parts
@@ -288,7 +298,7 @@ def _rebuild_from_parts(parts: Any, remote_fields: tuple[Any, ...]) -> RemoteErr
     for pickled_class in pickled_classes:
         try:
             kind = decode(*pickled_class)
-            if issubclass(kind, Exception) and not issubclass(kind, _NEVER_REBUILT):
+            if issubclass(kind, Exception) and not issubclass(kind, _NEVER_REBUILT_CLASSES):
                 return _make(kind, remote_fields, args, attributes, c_fields)
         except Exception:  # noqa: BLE001 - this runs users' classes, and a base may still work
             continue
@@ -316,7 +326,7 @@ def _make(
 
     The pickles of such errors, which users may have stored, call this function by its name.
     """
-    combined_class = _make_combined_class(kind)  # type: ignore[arg-type]  # Classes are hashable.
+    combined_class = _make_remote_error_subclass(kind)  # type: ignore[arg-type]  # Classes are hashable.
     # Use the `__new__` of the nearest builtin base. What others add came with the attributes.
     base: Any = combined_class
     while not isinstance(vars(base).get("__new__"), types.BuiltinMethodType):
@@ -344,16 +354,16 @@ class _RemoteAttribute:
 
 
 @functools.lru_cache(maxsize=512)
-def _make_combined_class(kind: type[Exception]) -> type[RemoteError]:
+def _make_remote_error_subclass(kind: type[Exception]) -> type[RemoteError]:
     """Return a subclass of both `RemoteError` and `kind`. Raises `TypeError` if none can exist."""
     name = f"RemoteError[{kind.__qualname__}]"
     namespace = {
         "__module__": "runtime",
         "__qualname__": name,
         "_origin": kind,
-        "__reduce__": _reduce_combined,
+        "__reduce__": _reduce_rebuilt_error,
         "__init__": _ignore_arguments,
-        "__str__": _format_combined,
+        "__str__": _format_rebuilt_error,
     }
     for field in (*_REMOTE_FIELDS, "reason"):
         namespace[field] = inspect.getattr_static(kind, field, _RemoteAttribute(field))
@@ -364,12 +374,18 @@ def _ignore_arguments(self: RemoteError, *args: Any, **kwargs: Any) -> None:
     """Do nothing as the constructor of a combined class, whose instances `_make` fills in."""
 
 
-def _format_combined(self: RemoteError) -> str:
+def _format_rebuilt_error(self: RemoteError) -> str:
     return str(RemoteError(*_get_remote_fields(self)))
 
 
-def _reduce_combined(self: RemoteError) -> tuple[Any, ...]:
+def _reduce_rebuilt_error(self: RemoteError) -> tuple[Any, ...]:
     kind: type[Exception] = type(self)._origin  # type: ignore[attr-defined]
     remote_fields = _get_remote_fields(self)
-    attributes = _get_own_attributes(self)
-    return _make, (kind, remote_fields, self.args, attributes, _read_c_fields(kind, self))
+    attributes = _get_original_attributes(self)
+    return _make, (
+        kind,
+        remote_fields,
+        self.args,
+        attributes,
+        _read_builtin_error_fields(kind, self),
+    )

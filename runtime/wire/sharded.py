@@ -24,7 +24,7 @@ _FULL_STATE_DICT = (
 
 
 class ShardError(MisuseError):
-    """A value holds only this rank's part of a tensor."""
+    """A value cannot be sent, because it holds only this rank's part of a tensor."""
 
 
 @functools.lru_cache(maxsize=1024)

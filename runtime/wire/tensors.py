@@ -36,18 +36,24 @@ ARRAY = 1  # A numpy array.
 SCALAR = 2  # A numpy scalar.
 
 PINNED_LIMIT = 1 << 30
-"""The most bytes that one value pins. torch keeps pinned memory for good, and rounds it up."""
+"""The most bytes of pinned host memory that encoding one value may allocate.
+
+torch keeps pinned memory for good, and rounds it up.
+"""
 
 _MIN_LEFT_ON_GPU_BYTES = 64 * 1024
-"""Smaller tensors are not worth being left on their GPU."""
+"""The smallest tensor that encoding may leave on its GPU. Smaller ones are always copied."""
 _MAX_DIMENSIONS = 64
 _BUFFER_TYPES = frozenset({bytes, bytearray, memoryview})
 _RAW_DTYPE_KINDS = frozenset("biufcSUmM")
 """The values of numpy's `dtype.kind` for which an array is nothing but its bytes."""
 _SCALAR_DTYPE_KINDS = frozenset("biufcmM")
-"""The same for scalars."""
+"""The values of numpy's `dtype.kind` for which a scalar is nothing but its bytes."""
 _DTYPE_PATTERN = re.compile(r"[<>|][biufcSUmMV][0-9]{0,9}(\[[0-9]{0,9}[A-Za-zμ]{1,2}\])?")
-"""How numpy writes a dtype that is not structured. It would read many other texts, too."""
+"""The pattern of the texts that numpy writes for unstructured dtypes.
+
+Only these are accepted from a peer, although numpy would parse many others.
+"""
 
 _BAD_DESCRIPTION_ERRORS = (
     TypeError,
@@ -67,11 +73,14 @@ _import_module = cache(importlib.import_module)
 Description = list[Any]
 """The plain data, such as dtype and shape, that restores a value from its bytes."""
 Described = tuple[int, Description, Any]
-"""A value's kind, its description, and its bytes or an earlier tensor with the same memory."""
+"""An encoded tensor, array or numpy scalar: its kind, its `Description` and its source.
+
+The source is its bytes, or an earlier tensor with the same memory.
+"""
 
 
 class TensorEncodingState:
-    """What the tensors of one value share while that value is encoded."""
+    """The state that is kept across all tensors of one value while that value is encoded."""
 
     def __init__(self, gpu_mode: GpuMode = GpuMode.COPY) -> None:
         self.gpu_mode = gpu_mode
@@ -84,9 +93,10 @@ class TensorEncodingState:
 
 
 def find_describer(kind: type) -> Callable[[Any, TensorEncodingState], Described | None] | None:
-    """Return the function that describes values of type `kind`, or None for other types.
+    """Return the function that splits a tensor, array or numpy scalar into metadata and bytes.
 
-    That function returns None for a value that has to be pickled.
+    Return None if `kind` is another type. The function itself returns None for a value that has to
+    be pickled.
     """
     torch = sys.modules.get("torch")
     if torch is not None and kind is getattr(torch, "Tensor", None):
@@ -101,16 +111,17 @@ def find_describer(kind: type) -> Callable[[Any, TensorEncodingState], Described
 
 
 def restore(kind: int, description: object, source: Any) -> Any:
-    """Rebuild a described value from `source`: its bytes, or a tensor with the same memory.
+    """Rebuild a tensor, an array or a numpy scalar from its description and `source`.
 
-    Raises `WireError` if the description and the source do not fit together.
+    `source` is its bytes, or a tensor with the same memory. Raises `WireError` if the two do not
+    fit together.
     """
     if type(description) is not list or not description:
         raise WireError("malformed tensor", "no description")
     try:
         buffer = source
         if type(source) not in _BUFFER_TYPES:
-            buffer = _read_bytes(_flatten_memory(source.detach()))
+            buffer = _read_tensor_bytes(_view_memory_as_1d(source.detach()))
         if kind == TENSOR:
             return _restore_tensor(*description, buffer=buffer)
         if kind == ARRAY:
@@ -169,9 +180,9 @@ def _describe_tensor_data(tensor: Any, state: TensorEncodingState) -> Described 
         detached = detached.resolve_conj().resolve_neg()
 
     description: Description = [str(detached.dtype).removeprefix("torch."), list(detached.shape)]
-    flat = _flatten_memory(detached)
+    flat = _view_memory_as_1d(detached)
     if flat is None:
-        flat = _flatten_memory(detached.contiguous())
+        flat = _view_memory_as_1d(detached.contiguous())
     elif not detached.is_contiguous():
         description += [requires_grad, list(detached.stride())]
     if requires_grad and len(description) == 2:
@@ -193,26 +204,26 @@ def _describe_tensor_data(tensor: Any, state: TensorEncodingState) -> Described 
     may_stay_on_gpu = flat.is_cuda and is_own_memory and state.gpu_mode is not GpuMode.COPY
     if may_stay_on_gpu and flat.nbytes >= _MIN_LEFT_ON_GPU_BYTES:
         return TENSOR, description, GpuBytes(flat.view(torch.uint8))
-    return TENSOR, description, _read_bytes(flat)
+    return TENSOR, description, _read_tensor_bytes(flat)
 
 
-def _flatten_memory(tensor: Any) -> Any:
+def _view_memory_as_1d(tensor: Any) -> Any:
     """Return a 1-D view of a tensor's memory, or None if there are gaps between its elements."""
     count = tensor.numel()
     span = count
     if not tensor.is_contiguous():
-        span = _measure_span(tensor.shape, tensor.stride())
+        span = _count_spanned_elements(tensor.shape, tensor.stride())
     if span > count:
         return None
     return tensor.as_strided((span,), (1,))
 
 
-def _measure_span(shape: Sequence[int], strides: Sequence[int]) -> int:
+def _count_spanned_elements(shape: Sequence[int], strides: Sequence[int]) -> int:
     """Return how many elements of memory lie from a tensor's first element to its last."""
     return 1 + sum((size - 1) * stride for size, stride in zip(shape, strides, strict=True))
 
 
-def _read_bytes(flat: Any) -> Buffer:
+def _read_tensor_bytes(flat: Any) -> Buffer:
     """Return the bytes of a 1-D tensor. They are copied only if it is not on the CPU."""
     if flat.numel() == 0:
         return b""
@@ -261,7 +272,7 @@ def _restore_tensor(
     count = _count_elements(shape)
     if strides is not None and count:
         _count_elements(strides)  # This checks that they are ints, and that none is negative.
-        count = _measure_span(shape, strides)
+        count = _count_spanned_elements(shape, strides)
     size = count * dtype.itemsize
     if size != len(buffer):
         raise WireError("malformed tensor", f"{len(buffer)} bytes, {dtype_name}{shape} has {size}")
@@ -320,7 +331,7 @@ def _restore_dtype(description: Any) -> Any:
     numpy = _import_module("numpy")
     if type(description) is str:
         return numpy.dtype(_check_dtype_text(description))
-    return numpy.lib.format.descr_to_dtype([_restore_field(field) for field in description])
+    return numpy.lib.format.descr_to_dtype([_restore_dtype_field(field) for field in description])
 
 
 def _check_dtype_text(text: Any) -> str:
@@ -329,13 +340,13 @@ def _check_dtype_text(text: Any) -> str:
     return text
 
 
-def _restore_field(field: Any) -> tuple[Any, ...]:
+def _restore_dtype_field(field: Any) -> tuple[Any, ...]:
     """Return one field of a structured dtype with tuples, as numpy wants it, in place of lists."""
     name, dtype, *optional_shape = field
     if type(name) is list:
         name = tuple(name)  # It is a title and a name.
     if type(dtype) is list:
-        dtype = [_restore_field(subfield) for subfield in dtype]
+        dtype = [_restore_dtype_field(subfield) for subfield in dtype]
     else:
         dtype = _check_dtype_text(dtype)
     return (name, dtype, *map(tuple, optional_shape))

@@ -13,7 +13,7 @@ from runtime.wire.sharded import ShardError
 from runtime.wire.value_format import USER_CODE_ERRORS
 
 ValueName = str | Callable[[Sequence[str]], str]
-"""What an error calls a value. A function is given a path, and names the part that it leads to."""
+"""The name of a value in an error message, or a function that names its part at a given path."""
 
 _MAX_PATH_STEPS = 32
 
@@ -73,7 +73,10 @@ def _catch_error(function: Callable[[Any], object], value: Any) -> BaseException
 
 
 def _find_path(value: Any, target: object, max_steps: int) -> list[str] | None:
-    """Return the path from `value` to the object `target`, or None if there is none so short."""
+    """Return the keys and attributes that lead from `value` to the object `target`.
+
+    Return None if `target` is not found within `_MAX_PATH_STEPS` steps.
+    """
     if value is target:
         return []
     if max_steps == 0:

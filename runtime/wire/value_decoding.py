@@ -32,8 +32,8 @@ from runtime.wire.value_format import (
     USER_CODE_ERRORS,
 )
 
-_UNNUMBERED_CODES = (EXT_TUPLE, EXT_FROZENSET)
-"""The extension types that are never referred to, and so get no number."""
+_NEVER_REFERENCED_EXTENSION_CODES = (EXT_TUPLE, EXT_FROZENSET)
+"""The msgpack extension types that an `EXT_REFERENCE` never points to, so they get no number."""
 
 
 def decode(
@@ -64,22 +64,22 @@ class _ValueDecoder:
         self._buffers = buffers
         self._pickle = pickle
         self._may_import = may_import
-        self._referable: list[Any] = []
+        self._referable_values: list[Any] = []
         """The extension values so far, by the number that a reference gives."""
         self._depth = 0
 
     def decode_extension(self, code: int, data: bytes) -> Any:
         """Return the value of one extension type. This is msgpack's `ext_hook`."""
         if code == EXT_REFERENCE:
-            return self._get_referenced(int.from_bytes(data, "little"))
+            return self._get_referenced_value(int.from_bytes(data, "little"))
         if code == EXT_PICKLE:
             return self._unpickle(data)
-        reader = _READERS.get(code)
+        reader = _READERS_BY_EXTENSION_CODE.get(code)
         if reader is None:
             raise WireError("malformed value", f"no such extension: {code}")
         value = reader(self, data)
-        if code not in _UNNUMBERED_CODES:
-            self._referable.append(value)
+        if code not in _NEVER_REFERENCED_EXTENSION_CODES:
+            self._referable_values.append(value)
         return value
 
     def _unpack(self, data: Buffer) -> Any:
@@ -103,10 +103,10 @@ class _ValueDecoder:
             raise WireError("malformed value", "a sequence was expected")
         return items
 
-    def _get_referenced(self, number: object) -> Any:
-        if type(number) is not int or not 0 <= number < len(self._referable):
+    def _get_referenced_value(self, number: object) -> Any:
+        if type(number) is not int or not 0 <= number < len(self._referable_values):
             raise WireError("malformed value", f"a reference to nothing: {number!r:.60}")
-        return self._referable[number]
+        return self._referable_values[number]
 
     def _get_buffer(self, index: object) -> Buffer:
         if type(index) is not int or not 0 <= index < len(self._buffers):
@@ -134,7 +134,7 @@ class _ValueDecoder:
 
         # The bytes are those of an earlier tensor, or lie in the body, or lie in a buffer.
         if type(location) is list:
-            source = self._get_referenced(*location)
+            source = self._get_referenced_value(*location)
         elif type(location) is bytes:
             source = location
         else:
@@ -178,7 +178,7 @@ class _DeadlockFreeUnpickler(pickling.Unpickler):
         return super().find_class(module, name)
 
 
-_READERS: dict[int, Callable[[_ValueDecoder, bytes], Any]] = {
+_READERS_BY_EXTENSION_CODE: dict[int, Callable[[_ValueDecoder, bytes], Any]] = {
     EXT_TUPLE: lambda decoder, data: tuple(decoder._unpack_items(data)),
     EXT_SET: lambda decoder, data: set(decoder._unpack_items(data)),
     EXT_FROZENSET: lambda decoder, data: frozenset(decoder._unpack_items(data)),

@@ -48,7 +48,7 @@ _GPU_MODES = {
     True: {False: GpuMode.COPY, True: GpuMode.LEAVE},
     False: {False: GpuMode.QUEUE, True: GpuMode.QUEUE},
 }
-"""The mode for the arguments of `encode`: first by `wait_for_gpu`, then by `for_staging`."""
+"""The `GpuMode` that `encode` uses, indexed first by `wait_for_gpu` and then by `for_staging`."""
 
 # Threads can share this packer, because it runs no Python code while it packs.
 _pack = msgpack.Packer(strict_types=True).pack
@@ -151,12 +151,12 @@ class _ValueEncoder:
         if kind in unchecked:
             return value
         if kind is list:
-            self._note_container(value)
+            self._check_for_repeated_container(value)
             if unchecked.issuperset(map(type, value)):
                 return value
             return [item if type(item) in unchecked else self.convert(item) for item in value]
         if kind is dict:
-            self._note_container(value)
+            self._check_for_repeated_container(value)
             has_scalar_keys = unchecked.issuperset(map(type, value))
             if has_scalar_keys and unchecked.issuperset(map(type, value.values())):
                 return value
@@ -173,13 +173,13 @@ class _ValueEncoder:
         number = self._reference_numbers.get(id(value))
         if number is not None:
             return msgpack.ExtType(EXT_REFERENCE, number.to_bytes(4, "little"))
-        converter = _CONVERTERS.get(kind, _ValueEncoder._convert_tensor)
+        converter = _CONVERTERS_BY_TYPE.get(kind, _ValueEncoder._convert_tensor)
         converted = converter(self, value)
         if type(converted) is msgpack.ExtType:
             self._reference_numbers[id(value)] = len(self._reference_numbers)
         return converted
 
-    def _note_container(self, container: object) -> None:
+    def _check_for_repeated_container(self, container: object) -> None:
         if id(container) in self._container_ids and not self._copy_repeats:
             raise _RepeatedContainer
         self._container_ids.add(id(container))
@@ -254,7 +254,7 @@ class _ValueEncoder:
         return msgpack.ExtType(EXT_COMPLEX, _pack([value.real, value.imag]))
 
 
-_CONVERTERS: dict[type, Callable[[_ValueEncoder, Any], Any]] = {
+_CONVERTERS_BY_TYPE: dict[type, Callable[[_ValueEncoder, Any], Any]] = {
     set: lambda encoder, value: encoder._convert_collection(EXT_SET, value),
     bytes: _ValueEncoder._convert_large_bytes,
     bytearray: _ValueEncoder._convert_bytearray,

@@ -4,10 +4,10 @@ import socket
 
 RANK = """
 import numpy, runtime
-from runtime.transport.shared_memory import _pools
+from runtime.transport.shared_memory import _live_pools
 
 runtime.init()
-assert _pools, "the rank has no shared memory for calls"
+assert _live_pools, "the rank has no shared memory for calls"
 manager = runtime.CheckpointManager("c")
 for step in (1, 2):
     manager.save({"w": numpy.arange(step)}, step).committed.result()

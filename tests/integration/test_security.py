@@ -133,7 +133,7 @@ async def test_whoever_is_asked_for_is_answered_in_order_and_2000_a_second_at_mo
         head = [b"", b"1.0", b"%d" % number, b"job", b"10.0.0.9", b""]
         libzmq.send_multipart([*head, *words])
     began = asyncio.get_running_loop().time()
-    asked._answer_requests()
+    asked._answer_authentication_requests()
     answers = [libzmq.recv_multipart(zmq.NOBLOCK) for _ in range(20)]
     assert libzmq.poll(0) == 0, "twenty at once"
     assert asked._resume_timer is not None

@@ -50,7 +50,7 @@ from runtime.errors import PeerLostError
 from runtime.calls import context
 from runtime.transport import shared_memory
 
-shared_memory._IDLE_S = 0.5
+shared_memory._FREE_IDLE_SEGMENT_AFTER_S = 0.5
 me, size = runtime.current_worker().actor_info, 300_000
 
 @runtime.rpc(export=True)

@@ -11,8 +11,8 @@ from runtime.wire import values
 def _quick_and_without_traces():
     """Let threads notice at once that a pipeline has ended, and put back the pickler."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(queues, "_POLL_S", 0.01)
-        patch.setattr(dispatcher, "_POLL_S", 0.01)
+        patch.setattr(queues, "_ABORT_CHECK_INTERVAL_S", 0.01)
+        patch.setattr(dispatcher, "_REPORT_POLL_INTERVAL_S", 0.01)
         patch.setattr(values, "PICKLER", values.PICKLER)
         yield
 

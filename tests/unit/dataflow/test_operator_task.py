@@ -280,7 +280,7 @@ def test_a_generator_goes_on_after_an_item_that_cannot_be_sent():
 
 
 def test_the_stream_of_a_source_that_hangs_is_ended_in_its_place(monkeypatch):
-    monkeypatch.setattr(operator_task, "_BLOCKED_S", 0.01)
+    monkeypatch.setattr(operator_task, "_SOURCE_STOP_TIMEOUT_S", 0.01)
 
     def hang():
         replica.inbox.put(StopSignal())

@@ -145,7 +145,7 @@ def test_what_cannot_be_routed_is_refused_and_not_counted(arguments, words):
 @pytest.fixture
 def stuck(monkeypatch):
     """Return a router to two replicas, with their queues. That of the first is full."""
-    monkeypatch.setattr(router_module, "_STUCK_AFTER_S", 0)
+    monkeypatch.setattr(router_module, "_SKIP_FULL_REPLICA_AFTER_S", 0)
     queues = [make_queue(maxsize=1), make_queue()]
     queues[0].put("earlier")
     aborted = threading.Event()

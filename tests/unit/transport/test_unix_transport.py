@@ -125,7 +125,7 @@ async def test_whoever_is_not_there_is_not_reached(peers: Peers) -> None:
 async def given_back(link: UnixLink) -> None:
     """The other end uses none of our memory any more."""
     async with asyncio.timeout(5):
-        while link._lent:  # noqa: ASYNC110 - nothing tells of it
+        while link._lent_segments:  # noqa: ASYNC110 - nothing tells of it
             await asyncio.sleep(0.001)
 
 
@@ -199,7 +199,7 @@ async def lent(peers: Peers, count: int) -> tuple[UnixLink, Inbox, Inbox]:
     await at_b.until_count(1 + count)
     at_b.records.pop()
     async with asyncio.timeout(5):
-        while len(link._lent) == count:  # noqa: ASYNC110 - nothing tells of it
+        while len(link._lent_segments) == count:  # noqa: ASYNC110 - nothing tells of it
             await asyncio.sleep(0)
     return link, at_a, at_b
 
@@ -208,22 +208,22 @@ async def lent(peers: Peers, count: int) -> tuple[UnixLink, Inbox, Inbox]:
 async def test_a_release_soon_after_another_rides_with_the_next_message(
     shared: LocalNetwork, monkeypatch: pytest.MonkeyPatch, way: str
 ) -> None:
-    monkeypatch.setattr("runtime.transport.unix_link._RELEASE_INTERVAL_S", 60.0)
+    monkeypatch.setattr("runtime.transport.unix_link._SEGMENT_RELEASE_INTERVAL_S", 60.0)
     peers = Peers(shared)
     link, at_a, at_b = await lent(peers, 3)
     back = at_b.records.pop()[0]
     await asyncio.sleep(0.01)
-    assert list(link._lent) == [0, 1], "it wakes nobody"
+    assert list(link._lent_segments) == [0, 1], "it wakes nobody"
     data = [b"x" * MIB] if way in ("shared", "large") else []
     send = back.send_now if way == "thread" else back.send
     send(Record(b"answer", peers.made[1].stage(data) if way == "shared" else data))
     await at_a.until_count(1)
     assert [bytes(buffer) for buffer in at_a.records[0][1].buffers] == data
-    assert list(link._lent) == [0]
-    back._send_releases()  # its time has come
+    assert list(link._lent_segments) == [0]
+    back._send_segment_releases()  # its time has come
     back.send(Record(b"after it"))
     await at_a.until_count(2)
-    assert list(link._lent) == [0], "to hear it again frees nothing else"
+    assert list(link._lent_segments) == [0], "to hear it again frees nothing else"
     await peers.close()
 
 
@@ -292,7 +292,7 @@ async def test_refused_descriptors_give_way_to_the_bytes(
     assert (first, second) == (b"x" * MIB, b"y" * MIB)
     assert find_segment_use(first) is None
     assert find_segment_use(second) is not None
-    assert list(link._lent) == [0], "both ends count the same descriptors"
+    assert list(link._lent_segments) == [0], "both ends count the same descriptors"
     await peers.close()
 
 

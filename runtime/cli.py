@@ -66,14 +66,14 @@ def _build_parser() -> argparse.ArgumentParser:
     parser.add_argument("--version", action="version", version=VERSION)
     subparsers = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
     subparsers.add_parser("launch", help="start a job (`launch --help` lists the options)")
-    _add_status(subparsers)
-    _add_logs(subparsers)
-    _add_stop(subparsers)
-    _add_list(subparsers)
-    _add_join(subparsers)
-    _add_check(subparsers)
-    _add_ckpt(subparsers)
-    _add_coordinator(subparsers)
+    _add_status_command(subparsers)
+    _add_logs_command(subparsers)
+    _add_stop_command(subparsers)
+    _add_list_command(subparsers)
+    _add_join_command(subparsers)
+    _add_check_command(subparsers)
+    _add_ckpt_command(subparsers)
+    _add_coordinator_command(subparsers)
     return parser
 
 
@@ -104,14 +104,14 @@ def _add_json_switch(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="as JSON")
 
 
-def _add_status(subparsers: _Subparsers) -> None:
+def _add_status_command(subparsers: _Subparsers) -> None:
     summary = "what a job does: its stage, hosts and workers"
     parser = _add_command(subparsers, "status", commands.show_status, summary)
     _add_job_arguments(parser)
     parser.add_argument("--watch", action="store_true", help="again each second, until it ends")
 
 
-def _add_logs(subparsers: _Subparsers) -> None:
+def _add_logs_command(subparsers: _Subparsers) -> None:
     """Add the command `logs`."""
     summary = "what the workers of a job printed"
     parser = _add_command(subparsers, "logs", commands.show_logs, summary)
@@ -143,20 +143,20 @@ def _parse_line_count(text: str) -> int | None:
     return int(text)
 
 
-def _add_stop(subparsers: _Subparsers) -> None:
+def _add_stop_command(subparsers: _Subparsers) -> None:
     summary = "end a job, and see that nothing of it is left"
     parser = _add_command(subparsers, "stop", commands.stop_job, summary)
     _add_job_arguments(parser, default_job="only")
     parser.add_argument("--force", action="store_true", help="kill it, and agents that hang")
 
 
-def _add_list(subparsers: _Subparsers) -> None:
+def _add_list_command(subparsers: _Subparsers) -> None:
     summary = "jobs that run, and those that ended lately"
     parser = _add_command(subparsers, "list", commands.list_jobs, summary)
     _add_json_switch(parser)
 
 
-def _add_join(subparsers: _Subparsers) -> None:
+def _add_join_command(subparsers: _Subparsers) -> None:
     """Add the command `join`. Its arguments are stored under the names of `LaunchOptions`."""
     summary = "make this machine a host of a job, until the job ends or Ctrl-C"
     parser = _add_command(subparsers, "join", commands.join_job, summary)
@@ -179,33 +179,33 @@ def _add_join(subparsers: _Subparsers) -> None:
         )
 
 
-def _add_check(subparsers: _Subparsers) -> None:
+def _add_check_command(subparsers: _Subparsers) -> None:
     summary = "test this machine or a cluster: ssh, versions, GPUs, all-reduce, calls, checkpoints"
     parser = subparsers.add_parser("check", help=summary, description=summary, allow_abbrev=False)
-    parser.set_defaults(run=_run_check)
+    parser.set_defaults(run=_run_check_command)
     check_flags.add_flags(parser)
 
 
-def _run_check(arguments: argparse.Namespace) -> int:
+def _run_check_command(arguments: argparse.Namespace) -> int:
     from runtime.check.command import run
 
     return run(arguments)
 
 
-def _add_ckpt(subparsers: _Subparsers) -> None:
+def _add_ckpt_command(subparsers: _Subparsers) -> None:
     """Add the command `ckpt` with its subcommands."""
     parser = subparsers.add_parser("ckpt", help="list, verify, export and remove checkpoints")
-    parser.set_defaults(run=_run_ckpt)
+    parser.set_defaults(run=_run_ckpt_command)
     verbs = parser.add_subparsers(dest="verb", required=True, metavar="COMMAND")
 
-    ls = _add_ckpt_verb(verbs, "ls", "the steps that there are")
+    ls = _add_ckpt_subcommand(verbs, "ls", "the steps that there are")
     _add_json_switch(ls)
 
-    verify = _add_ckpt_verb(verbs, "verify", "read all bytes and check them")
+    verify = _add_ckpt_subcommand(verbs, "verify", "read all bytes and check them")
     verify.add_argument("steps", nargs="*", type=int, metavar="STEP", help="default: all")
 
     summary = "write one step with whole tensors, as for from_pretrained"
-    export = _add_ckpt_verb(verbs, "export", summary)
+    export = _add_ckpt_subcommand(verbs, "export", summary)
     export.add_argument(
         "out",
         metavar="OUT",
@@ -225,11 +225,11 @@ def _add_ckpt(subparsers: _Subparsers) -> None:
         help="of a folder's files; default: 5GB",
     )
 
-    rm = _add_ckpt_verb(verbs, "rm", "remove steps")
+    rm = _add_ckpt_subcommand(verbs, "rm", "remove steps")
     rm.add_argument("steps", nargs="+", type=int, metavar="STEP")
 
 
-def _add_ckpt_verb(verbs: _Subparsers, name: str, summary: str) -> argparse.ArgumentParser:
+def _add_ckpt_subcommand(verbs: _Subparsers, name: str, summary: str) -> argparse.ArgumentParser:
     """Add a subcommand of `ckpt`, with the arguments that locate the checkpoints."""
     parser = verbs.add_parser(name, help=summary, description=summary)
     parser.add_argument(
@@ -253,13 +253,13 @@ def _parse_shard_size(text: str) -> int:
     return size
 
 
-def _run_ckpt(arguments: argparse.Namespace) -> int:
+def _run_ckpt_command(arguments: argparse.Namespace) -> int:
     from runtime.checkpoint.commands import run
 
     return run(arguments)
 
 
-def _add_coordinator(subparsers: _Subparsers) -> None:
+def _add_coordinator_command(subparsers: _Subparsers) -> None:
     """Add the command `coordinator`."""
     summary = "serve datasets and barriers to workers that are no job, until Ctrl-C"
     parser = _add_command(subparsers, "coordinator", _run_coordinator, summary)

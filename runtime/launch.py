@@ -11,18 +11,18 @@ import os
 import signal
 import sys
 
-_early_agents: list[LocalAgent] = []
+_prestarted_agents: list[LocalAgent] = []
 """This holds the agent that was started in advance, until the job takes it."""
 
 
-def _discard_early_agent() -> None:
-    while _early_agents:
-        _early_agents.pop().discard()
+def _discard_prestarted_agent() -> None:
+    while _prestarted_agents:
+        _prestarted_agents.pop().discard()
 
 
 def _exit_on_early_signal(number: int, frame: object) -> None:
     """Handle Ctrl-C or SIGTERM that comes before the launcher has installed its own handlers."""
-    _discard_early_agent()
+    _discard_prestarted_agent()
     name = "Ctrl-C" if number == signal.SIGINT else "SIGTERM"
     try:
         os.write(2, f"runtime: stopped by {name} before the job had begun\n".encode())
@@ -43,10 +43,13 @@ if TYPE_CHECKING:
     from runtime.processes.spawn import LocalAgent
 
 _USAGE_EXIT_CODE = 2
-_FLAGS_WITHOUT_EARLY_AGENT = frozenset(
+_FLAGS_WITHOUT_PRESTARTED_AGENT = frozenset(
     ("-h", "--help", "--dry-run", "--dry_run", "--detach", "--hosts", "--hostfile", "-H")
 )
-"""With these, an early agent would be useless, or there is time to start it while ssh connects."""
+"""The flags with which the local agent is not started in advance.
+
+It would be useless, or there is time to start it while ssh connects.
+"""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -59,13 +62,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     stdin_fd = os.dup(0)
 
     def start_local_agent() -> LocalAgent:
-        if _early_agents:
-            return _early_agents.pop()
+        if _prestarted_agents:
+            return _prestarted_agents.pop()
         return spawn.start_agent(pass_fds=[stdin_fd])
 
     flag_names = {word.partition("=")[0] for word in argv}
-    if not flag_names & _FLAGS_WITHOUT_EARLY_AGENT and not spawn.explain_unsupported_system():
-        _early_agents.append(start_local_agent())
+    if not flag_names & _FLAGS_WITHOUT_PRESTARTED_AGENT and not spawn.explain_unsupported_system():
+        _prestarted_agents.append(start_local_agent())
     from runtime.errors import RuntimeFault  # Even this import waits until the agent is started.
 
     try:
@@ -78,7 +81,7 @@ def main(argv: Sequence[str] | None = None) -> int:
             sys.stderr.write(f"{program}: error: {line}\n")
         return getattr(error, "code", _USAGE_EXIT_CODE)
     finally:
-        _discard_early_agent()
+        _discard_prestarted_agent()
         os.close(stdin_fd)
         sys.stderr.flush()
 

@@ -21,10 +21,13 @@ from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.plan.hosts import HostFailure
 from runtime.processes.channel import FrameKind
 
-MOST_CANDIDATES = 16
+MAX_CANDIDATE_ADDRESSES = 16
 """At most this many addresses of a host are tried."""
 _CONNECT_TIMEOUTS_S = (0.3, 1.7)
-"""The second round takes place only if some host has missed the preferred address in the first."""
+"""The time limit of each round of connection attempts.
+
+The second round takes place only if some host has not reached the preferred address in the first.
+"""
 _ANSWER_TIMEOUT_S = 5.0
 _RESOLVE_TIMEOUT_S = 1.0
 
@@ -38,7 +41,7 @@ class Candidate(NamedTuple):
     """The user's `addr=`, or else the host's name, resolves to this address."""
 
 
-_Attempts = Mapping[str, Candidate | str]
+_AttemptsByTarget = Mapping[str, Candidate | str]
 """One host's results by target address: the source address that reached it, or why none did."""
 
 
@@ -94,7 +97,7 @@ async def choose_addresses(
 def list_candidates(
     addresses: Iterable[tuple[str, str]], preferred: Collection[str] = (), iface: Sequence[str] = ()
 ) -> tuple[Candidate, ...]:
-    """Select from a host's (interface, address) pairs those that are worth trying, the best first.
+    """Return the addresses of a host that the job might use, the best first.
 
     If `iface` names any interfaces, networks or addresses, a candidate must match one of them.
     """
@@ -102,8 +105,8 @@ def list_candidates(
     for interface, address in addresses:
         if not iface or any(_matches_iface(interface, address, choice) for choice in iface):
             candidates.append(Candidate(address, interface, address in preferred))
-    candidates.sort(key=_rank_candidate)
-    return tuple(candidates[:MOST_CANDIDATES])
+    candidates.sort(key=_compute_candidate_sort_key)
+    return tuple(candidates[:MAX_CANDIDATE_ADDRESSES])
 
 
 def _matches_iface(interface: str, address: str, choice: str) -> bool:
@@ -112,7 +115,7 @@ def _matches_iface(interface: str, address: str, choice: str) -> bool:
     return choice in (interface, address)
 
 
-def _rank_candidate(candidate: Candidate) -> tuple[bool, bool, bool, int]:
+def _compute_candidate_sort_key(candidate: Candidate) -> tuple[bool, bool, bool, int]:
     """Return the sort key: preferred, then private, public and link-local; IPv4 before IPv6."""
     ip = ip_address(candidate.address)
     return not candidate.preferred, ip.is_link_local, ip.is_global, ip.version
@@ -171,20 +174,20 @@ async def _probe_addresses(
     for timeout_s in _CONNECT_TIMEOUTS_S:
         connecting = []
         for link in others:
-            sources = _choose_sources(candidates[link], is_explicit)
+            sources = _choose_source_addresses(candidates[link], is_explicit)
             command = ConnectCommand(port_by_address, sources, secret, timeout_s)
             connecting.append(_try_connecting(link, command, candidates[link][0]))
         results = await asyncio.gather(*connecting)
         attempts = {link.host.name: result for link, result in zip(others, results, strict=True)}
 
         # Among the targets that most hosts have reached, `max` returns the first and best one.
-        best = max(targets, key=lambda target: len(_find_successes(attempts, target)))
-        source_by_host = _find_successes(attempts, best)
+        best = max(targets, key=lambda target: len(_find_hosts_that_reached(attempts, target)))
+        source_by_host = _find_hosts_that_reached(attempts, best)
         if len(source_by_host) == len(others) and best.preferred == targets[0].preferred:
             break
 
     failures = [
-        _explain_unreached(host, first.host.name, targets, attempts[host])
+        _explain_unreached_first_host(host, first.host.name, targets, attempts[host])
         for host in attempts
         if host not in source_by_host
     ]
@@ -209,7 +212,7 @@ async def _start_listening(
     return answer.opened
 
 
-def _choose_sources(candidates: Sequence[Candidate], is_explicit: bool) -> list[str]:
+def _choose_source_addresses(candidates: Sequence[Candidate], is_explicit: bool) -> list[str]:
     """Return the addresses that a host should connect from. "" lets its kernel choose."""
     if is_explicit:
         return [candidate.address for candidate in candidates]
@@ -218,8 +221,12 @@ def _choose_sources(candidates: Sequence[Candidate], is_explicit: bool) -> list[
 
 async def _try_connecting(
     link: AgentLink, command: ConnectCommand, fallback: Candidate
-) -> _Attempts:
-    """Make a host connect to each target. `fallback` stands for a source that it did not list."""
+) -> _AttemptsByTarget:
+    """Make a host try to connect to each target address, and return the result of each attempt.
+
+    `fallback` is reported as the source if the host has connected from an address that it did not
+    list.
+    """
     assert link.hello is not None
     answer = await _ask_agent(link, command, command.timeout_s)
     own_addresses = {}
@@ -232,16 +239,18 @@ async def _try_connecting(
     }
 
 
-def _find_successes(attempts: Mapping[str, _Attempts], target: Candidate) -> dict[str, Candidate]:
+def _find_hosts_that_reached(
+    attempts: Mapping[str, _AttemptsByTarget], target: Candidate
+) -> dict[str, Candidate]:
     """Return the source address of each host that has reached `target`."""
     results = {host: host_attempts[target.address] for host, host_attempts in attempts.items()}
     return {host: result for host, result in results.items() if isinstance(result, Candidate)}
 
 
-def _explain_unreached(
-    host: str, first_host: str, targets: Sequence[Candidate], attempts: _Attempts
+def _explain_unreached_first_host(
+    host: str, first_host: str, targets: Sequence[Candidate], attempts: _AttemptsByTarget
 ) -> HostFailure:
-    """Return the failure of a host that lists each address of the first host that it has missed."""
+    """Return the failure of a host that cannot reach the first host, with each address tried."""
     errors = []
     for target in targets:
         result = attempts[target.address]
@@ -254,7 +263,10 @@ def _explain_unreached(
 async def _ask_agent(
     link: AgentLink, command: ListenCommand | ConnectCommand, duration_s: float = 0.0
 ) -> ProbedEvent:
-    """Send a command that may take `duration_s`, and return its result. Raise `HostsFailed`."""
+    """Send an agent a command that may take `duration_s`, and return the agent's answer.
+
+    Raise `HostsFailed` if that fails.
+    """
     link.channel.send_message(FrameKind.COMMAND, command)
     try:
         async with asyncio.timeout(_ANSWER_TIMEOUT_S + duration_s):

@@ -29,7 +29,7 @@ from runtime.status.records import JobHost, RemoteShell
 ANSWER_TIMEOUT_S = 10.0
 """The time limit for logging in to a host, and then for each answer."""
 
-_Exchange = Callable[[dict[str, Any]], Awaitable[Any]]
+_ExchangeFunction = Callable[[dict[str, Any]], Awaitable[Any]]
 """A function that sends an encoded request to an endpoint, and returns the encoded answer."""
 
 
@@ -39,7 +39,7 @@ class AdminConnection:
     Its methods raise `RuntimeFault` if the host does not answer, or cannot serve the request.
     """
 
-    def __init__(self, host: JobHost, exchange: _Exchange) -> None:
+    def __init__(self, host: JobHost, exchange: _ExchangeFunction) -> None:
         self.host = host
         self._exchange = exchange
 
@@ -62,7 +62,7 @@ class AdminConnection:
     async def _send(self, request: Request[Any]) -> Any:
         """Send a request with its envelope, and return the answer without decoding it."""
         envelope = {**self.host._asdict(), "version": VERSION}
-        async with _limit_time():
+        async with _enforce_answer_timeout():
             data = await self._exchange(envelope | encode(request))
         problem = decode(data, AnswerCheck).problem
         if problem is not None:
@@ -79,7 +79,7 @@ async def connect_admin(
     `login_limit` is held while logging in, to bound the number of concurrent logins.
     """
     async with AsyncExitStack() as stack:
-        exchange: _Exchange
+        exchange: _ExchangeFunction
         if jobs.is_here(host):
             endpoint = AdminEndpoint()
             stack.push_async_callback(endpoint.close)
@@ -87,16 +87,18 @@ async def connect_admin(
         elif host.way is None:
             raise RuntimeFault("no way there is known")
         else:
-            async with login_limit or nullcontext(), _limit_time():
+            async with login_limit or nullcontext(), _enforce_answer_timeout():
                 exchange = await _start_remote_endpoint(host.name, host.way, stack)
         yield AdminConnection(host, exchange)
 
 
-async def _start_remote_endpoint(name: str, shell: RemoteShell, stack: AsyncExitStack) -> _Exchange:
+async def _start_remote_endpoint(
+    name: str, shell: RemoteShell, stack: AsyncExitStack
+) -> _ExchangeFunction:
     """Log in to the host `name`, and run the admin endpoint there until `stack` is closed."""
     token = secrets.token_hex(8)
     endpoint_code = spawn.make_bootstrap_code("runtime.status.door")
-    code = ssh.announce_package(spawn.ROOT, token, endpoint_code)
+    code = ssh.prepend_package_version_marker(spawn.ROOT, token, endpoint_code)
     command = ssh.build_remote_command(shell.python, code, token)
     link = await AgentLink.start_through(Host(name, local=False), [*shell.words, command])
     stack.push_async_callback(link.close)
@@ -121,7 +123,7 @@ async def _start_remote_endpoint(name: str, shell: RemoteShell, stack: AsyncExit
 
 
 @asynccontextmanager
-async def _limit_time() -> AsyncIterator[None]:
+async def _enforce_answer_timeout() -> AsyncIterator[None]:
     """Give the block `ANSWER_TIMEOUT_S`, and raise a timeout or an `OSError` as `RuntimeFault`."""
     try:
         async with timeout_awake(ANSWER_TIMEOUT_S):

@@ -14,7 +14,7 @@ from runtime.plan.assignment import Assignment
 from runtime.processes import spawn
 from runtime.processes.channel import FrameKind
 
-_MAX_NAMED_HOSTS = 3
+_MAX_HOSTS_IN_MESSAGE = 3
 
 
 @dataclass(eq=False)
@@ -26,16 +26,21 @@ class AgentState:
     link: AgentLink
     assignment: Assignment
     last_message_at: float
-    """The loop time of its last frame. It is infinite while a local agent is still starting."""
+    """The event loop's time at which the agent's last frame arrived.
+
+    It is infinite while a local agent is still starting.
+    """
     is_awaited: bool = True
-    """The launcher waits for its next frame, and is not busy with the last one."""
+    """Whether the launcher is waiting for the agent's next frame, and is not still handling the
+    last one.
+    """
     final_report: EndEvent | RefusedEvent | None = None
     link_failure: str = ""
-    """Why its link has ended, or was given up, without a final report."""
+    """Why the link to the agent has ended, or was given up, without a final report."""
     is_detached: bool = False
-    """It has confirmed that it goes on without the launcher."""
+    """Whether the agent has confirmed that it goes on without the launcher."""
     done: asyncio.Event = field(default_factory=asyncio.Event)
-    """This is set after its final report, or when its link has ended."""
+    """This is set when the agent has sent its final report, or when its link has ended."""
 
     @property
     def name(self) -> str:
@@ -83,7 +88,7 @@ def explain_master_loss(agents: Sequence[AgentState], voters: Collection[int]) -
     """Explain which lost hosts have left the job without a master. `voters` are node indices."""
     lost = [agent for agent in agents if agent.loss_cause]
     lost_voters = [agent for agent in lost if agent.node in voters]
-    culprits = lost_voters or lost[:_MAX_NAMED_HOSTS] or [agents[0]]
+    culprits = lost_voters or lost[:_MAX_HOSTS_IN_MESSAGE] or [agents[0]]
     # A host that could still send its final report has usually given up because of the others.
     culprits.sort(key=lambda agent: agent.final_report is not None)
 

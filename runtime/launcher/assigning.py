@@ -89,7 +89,10 @@ def build_assignments(
 
 
 def is_open(options: LaunchOptions, plan: Plan) -> bool:
-    """Return whether unnamed hosts may join. The job then accepts connections from any address."""
+    """Return whether hosts that the launch did not name may join the job.
+
+    Such a job accepts connections from any address.
+    """
     if options.spares or options.join_timeout is not None or plan.begin.settings.join_timeout_s:
         return True
     for role in plan.begin.roles:
@@ -190,7 +193,10 @@ def _build_common_assignment(
 
 
 def _collect_master_ports(plan: Plan) -> dict[str, list[str]]:
-    """Return by host the `MASTER_PORT` of each elastic role whose rank 0 is there, or else ""."""
+    """Return, for each host, the `MASTER_PORT` of each elastic role whose rank 0 runs there.
+
+    The port is "" if the user has not set one.
+    """
     ports_by_host: dict[str, list[str]] = defaultdict(list)
     for launch in plan.launches:
         if launch.info.rank == 0 and plan.job.roles[launch.info.role].kind == "elastic":

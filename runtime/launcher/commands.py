@@ -23,14 +23,14 @@ from runtime.status.logprint import LogPrinter
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
 
 _STOP_REASON = "stopped by `python -m runtime stop`"
-_REMINDER_INTERVAL_S = 2.0
+_REMAINING_WORKERS_INTERVAL_S = 2.0
 """While a job stops, the workers that still run are listed at most this often."""
-_RETENTION_S = 14 * 86400.0
+_ENDED_JOB_RETENTION_S = 14 * 86400.0
 """`list` removes the record of a job that has ended this long ago."""
-_UNKNOWN_RETENTION_S = 4 * _RETENTION_S
+_UNREACHABLE_JOB_RETENTION_S = 4 * _ENDED_JOB_RETENTION_S
 """A job that cannot be asked may still run, so its record is kept longer."""
 _MAX_LISTED_ENDED_JOBS = 20
-_CLEAR_SCREEN = "\x1b[H\x1b[2J"
+_CLEAR_SCREEN_SEQUENCE = "\x1b[H\x1b[2J"
 _WIDTH_WITHOUT_TERMINAL = 160
 
 
@@ -41,11 +41,11 @@ async def show_status(arguments: Namespace) -> int:
     def show(state: job_client.JobState) -> bool:
         """Print one state, and ask for the next."""
         if arguments.json:
-            print_line(json.dumps(screens.to_json_data(_convert_to_status(job, state))))
+            print_line(json.dumps(screens.to_json_data(_convert_to_job_status(job, state))))
             return True
-        text = _format_state(job, state)
+        text = _format_job_state(job, state)
         if arguments.watch and sys.stdout.isatty():
-            text = _CLEAR_SCREEN + text
+            text = _CLEAR_SCREEN_SEQUENCE + text
         print_line(text, end="")
         return True
 
@@ -54,17 +54,17 @@ async def show_status(arguments: Namespace) -> int:
     return 1 if isinstance(last_state, MissingJob) else 0
 
 
-def _convert_to_status(job: JobRecord, state: job_client.JobState) -> JobStatus:
+def _convert_to_job_status(job: JobRecord, state: job_client.JobState) -> JobStatus:
     if isinstance(state, JobStatus):
         return state
     return screens.build_ended_status(job, state)
 
 
-def _format_state(job: JobRecord, state: job_client.JobState) -> str:
-    width = _measure_width()
+def _format_job_state(job: JobRecord, state: job_client.JobState) -> str:
+    width = _measure_terminal_width()
     if isinstance(state, JobStatus):
-        return screens.format_status(state, _read_clock(), width, colour=_uses_colour())
-    return screens.format_ended(job, state, _read_clock(), width, colour=_uses_colour())
+        return screens.format_status(state, _read_unix_time(), width, colour=_uses_colour())
+    return screens.format_ended(job, state, _read_unix_time(), width, colour=_uses_colour())
 
 
 async def show_logs(arguments: Namespace) -> int:
@@ -99,7 +99,7 @@ async def show_logs(arguments: Namespace) -> int:
 
 
 async def stop_job(arguments: Namespace) -> int:
-    """End a job, and report whatever is left of it."""
+    """Stop a job, and report any of its processes that are still running afterwards."""
     job = await _find_job(arguments, must_be_unique=True)
     force = bool(arguments.force)
     state = await job_client.query_state(job)
@@ -118,7 +118,7 @@ async def stop_job(arguments: Namespace) -> int:
             print_notice("`stop --force` kills what is left of it")
             return 1
 
-    print_notice(_describe_stop(job, force))
+    print_notice(_describe_stop_timeouts(job, force))
     async with aio.background(_report_remaining_workers(job), "remaining workers"):
         leftovers = await job_client.stop(
             job, _STOP_REASON, force=force, is_unresponsive=is_unresponsive
@@ -143,7 +143,7 @@ async def stop_job(arguments: Namespace) -> int:
     return 0
 
 
-def _describe_stop(job: JobRecord, force: bool) -> str:
+def _describe_stop_timeouts(job: JobRecord, force: bool) -> str:
     """Describe how long a stop may take, and how long the workers have to finish their step."""
     if force:
         return f"killing job {job.job_id}"
@@ -169,8 +169,8 @@ async def _report_remaining_workers(job: JobRecord) -> None:
             print_notice(report.describe_waiting(sorted(remaining)))
         return True
 
-    await asyncio.sleep(_REMINDER_INTERVAL_S)
-    await job_client.query_state(job, report_change, _REMINDER_INTERVAL_S)
+    await asyncio.sleep(_REMAINING_WORKERS_INTERVAL_S)
+    await job_client.query_state(job, report_change, _REMAINING_WORKERS_INTERVAL_S)
 
 
 async def _print_last_checkpoints(job: JobRecord) -> None:
@@ -182,7 +182,7 @@ async def _print_last_checkpoints(job: JobRecord) -> None:
 
 async def list_jobs(arguments: Namespace) -> int:
     """Print the jobs that run and those that ended lately, and remove the records of old ones."""
-    now = _read_clock()
+    now = _read_unix_time()
     records, problems = await job_client.read_records(jobs.list_known)
     states = await job_client.query_states(records)
     entries = []
@@ -190,7 +190,7 @@ async def list_jobs(arguments: Namespace) -> int:
     for job, state in zip(records, states, strict=True):
         if isinstance(state, JobStatus):
             entries.append(screens.ListedJob(job, "running"))
-        elif _has_expired(job, state, now):
+        elif _has_record_expired(job, state, now):
             jobs.forget(job.job_id)
         elif arguments.json or ended_count < _MAX_LISTED_ENDED_JOBS:
             ended_count += 1
@@ -200,9 +200,11 @@ async def list_jobs(arguments: Namespace) -> int:
     for problem in problems:
         print_notice(problem)
     if arguments.json:
-        print_line(json.dumps([_convert_to_json(entry) for entry in entries]))
+        print_line(json.dumps([_convert_listed_job_to_json(entry) for entry in entries]))
     elif entries:
-        table = screens.format_job_list(entries, now, _measure_width(), colour=_uses_colour())
+        table = screens.format_job_list(
+            entries, now, _measure_terminal_width(), colour=_uses_colour()
+        )
         print_line(table, end="")
     else:
         print_notice("no job was launched from here by this user in the last two weeks")
@@ -211,16 +213,19 @@ async def list_jobs(arguments: Namespace) -> int:
     return 0
 
 
-def _has_expired(job: JobRecord, state: EndedJob | MissingJob, now: float) -> bool:
-    """Return whether a record is old enough to remove. Without a known end, the start counts."""
+def _has_record_expired(job: JobRecord, state: EndedJob | MissingJob, now: float) -> bool:
+    """Return whether a job's record is old enough to remove.
+
+    If the job's end is not known, its age counts from its start.
+    """
     if isinstance(state, EndedJob):
-        return now - state.at > _RETENTION_S
+        return now - state.at > _ENDED_JOB_RETENTION_S
     if state.stage == "unknown":
-        return now - job.started > _UNKNOWN_RETENTION_S
-    return now - job.started > _RETENTION_S
+        return now - job.started > _UNREACHABLE_JOB_RETENTION_S
+    return now - job.started > _ENDED_JOB_RETENTION_S
 
 
-def _convert_to_json(entry: screens.ListedJob) -> dict[str, Any]:
+def _convert_listed_job_to_json(entry: screens.ListedJob) -> dict[str, Any]:
     """Return one item of `list --json`."""
     job = entry.job
     document = {
@@ -286,11 +291,11 @@ def _write_stdout(data: bytes) -> None:
     sys.stdout.buffer.flush()
 
 
-def _read_clock() -> float:
+def _read_unix_time() -> float:
     return datetime.now(UTC).timestamp()
 
 
-def _measure_width() -> int:
+def _measure_terminal_width() -> int:
     if not sys.stdout.isatty():
         return _WIDTH_WITHOUT_TERMINAL
     return shutil.get_terminal_size((80, 24)).columns

@@ -28,62 +28,62 @@ class Console:
         self._broken_fds: set[int] = set()
 
         # The condition guards the three attributes below it.
-        self._changed = threading.Condition()
+        self._backlog_changed = threading.Condition()
         self._backlog: deque[tuple[int, bytes]] = deque()
         self._backlog_bytes = 0
         self._closed = False
 
-        self._has_space = asyncio.Event()
-        self._has_space.set()
-        self._finished = asyncio.Event()
+        self._backlog_has_space = asyncio.Event()
+        self._backlog_has_space.set()
+        self._writer_finished = asyncio.Event()
         self._thread = threading.Thread(target=self._write_backlog, name="console", daemon=True)
         self._thread.start()
 
     def write(self, stream: Literal["stdout", "stderr"], data: bytes) -> None:
         """Queue whole lines for writing. This never blocks."""
-        with self._changed:
+        with self._backlog_changed:
             self._backlog.append((self._fds[stream], data))
             self._backlog_bytes += len(data)
             if self._backlog_bytes > _MAX_BACKLOG_BYTES:
-                self._has_space.clear()
-            self._changed.notify()
+                self._backlog_has_space.clear()
+            self._backlog_changed.notify()
 
     async def drain(self) -> None:
         """Wait until the backlog is small enough to take more output."""
-        await self._has_space.wait()
+        await self._backlog_has_space.wait()
 
     async def close(self, hurry: asyncio.Event, grace_s: float = 1.0) -> None:
         """Wait until everything is written, however slow the reader is.
 
         Once `hurry` is set, wait only `grace_s` more seconds, and drop the rest.
         """
-        with self._changed:
+        with self._backlog_changed:
             self._closed = True
-            self._changed.notify()
+            self._backlog_changed.notify()
         async with aio.background(self._stop_waiting(hurry, grace_s), "console"):
-            await self._finished.wait()
+            await self._writer_finished.wait()
 
     async def _stop_waiting(self, hurry: asyncio.Event, grace_s: float) -> None:
         await hurry.wait()
         await asyncio.sleep(grace_s)
-        self._finished.set()
+        self._writer_finished.set()
 
     def _write_backlog(self) -> None:
         """Write queued output until the console is closed. This runs on the console's thread."""
         while True:
-            with self._changed:
+            with self._backlog_changed:
                 while not self._backlog and not self._closed:
-                    self._changed.wait()
+                    self._backlog_changed.wait()
                 if not self._backlog:
-                    self._loop.call_soon_threadsafe(self._finished.set)
+                    self._loop.call_soon_threadsafe(self._writer_finished.set)
                     return
                 fd, data = self._backlog.popleft()
             self._write_all(fd, data)
-            with self._changed:
+            with self._backlog_changed:
                 self._backlog_bytes -= len(data)
                 is_backlog_small = self._backlog_bytes <= _MAX_BACKLOG_BYTES // 2
-            if is_backlog_small and not self._has_space.is_set():
-                self._loop.call_soon_threadsafe(self._has_space.set)
+            if is_backlog_small and not self._backlog_has_space.is_set():
+                self._loop.call_soon_threadsafe(self._backlog_has_space.set)
 
     def _write_all(self, fd: int, data: bytes) -> None:
         """Block until all of `data` is written, or until the descriptor fails."""

@@ -28,19 +28,19 @@ from runtime.processes.channel import FrameKind
 from runtime.status.records import JobHost, RemoteShell
 
 _FDS_PER_HOST = 4
-_OTHER_FDS = 512
+_FDS_BESIDES_LINKS = 512
 _RETRY_PAUSES_S = (1.0, 2.0, 4.0)
 """The pauses before a host that was too busy for a login is dialled again."""
-_JOB_WAIT_S = 60.0
+_AGENT_WAIT_FOR_JOB_S = 60.0
 """An agent exits if it gets no job this long after the dialling's timeout.
 
 If its launcher has lost power, TCP would take hours to notice.
 """
 _SSH_TIMEOUT_SHARE = 0.9
 """ssh gets this share of our timeout. So it gives up first, and we can report its own error."""
-_EXPECTED_ADDRESSES = 2
+_EXPECTED_ADDRESSES_PER_HOST = 2
 """ssh spends its whole ConnectTimeout on each address of a name. Our timeout covers this many."""
-_ADMIN_CONNECT_S = 4.0
+_ADMIN_CONNECT_TIMEOUT_S = 4.0
 """The ConnectTimeout for later commands, such as `status`."""
 
 StartAgent = Callable[[], spawn.LocalAgent]
@@ -88,7 +88,7 @@ async def survey_hosts(
         await dialer.dial_hosts()
     finally:
         await dialer.close_links()
-    return dialer.collect_hellos(), dialer.list_failures()
+    return dialer.collect_host_descriptions(), dialer.list_failures()
 
 
 def build_remote_argv(
@@ -101,8 +101,11 @@ def build_remote_argv(
 
 
 def build_remote_shell(host: Host, settings: DialSettings) -> RemoteShell:
-    """Return the shell through which later commands reach `host`, from any folder and machine."""
-    *argv, _ = build_remote_argv(host, settings, "", _ADMIN_CONNECT_S)
+    """Return the ssh or srun command with which `status`, `logs` and `stop` later reach `host`.
+
+    It works from any folder and machine.
+    """
+    *argv, _ = build_remote_argv(host, settings, "", _ADMIN_CONNECT_TIMEOUT_S)
     if settings.carrier == "srun":
         # Later commands may run outside the allocation, so they must name it.
         slurm_id = os.environ.get("SLURM_JOB_ID", "")
@@ -113,7 +116,10 @@ def build_remote_shell(host: Host, settings: DialSettings) -> RemoteShell:
 
 
 def derive_remote_shell(known_host: JobHost, machine: str) -> RemoteShell | None:
-    """Return a shell for `machine` with the ssh options of `known_host`, or None if it has none."""
+    """Return an ssh command for `machine` that reuses the ssh options of `known_host`.
+
+    Return None if `known_host` is not reached through ssh.
+    """
     shell = known_host.way
     # An ssh command ends with "--" and the host's name. An srun command does not.
     if shell is None or shell.words[-2] != "--":
@@ -124,7 +130,7 @@ def derive_remote_shell(known_host: JobHost, machine: str) -> RemoteShell | None
 def raise_fd_limit(link_count: int) -> None:
     """Raise the soft limit of open files if necessary. 1,024 is too few for hundreds of links."""
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = _FDS_PER_HOST * link_count + _OTHER_FDS
+    needed = _FDS_PER_HOST * link_count + _FDS_BESIDES_LINKS
     new_limit = max(soft_limit, min(needed, hard_limit))
     resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
 
@@ -138,12 +144,12 @@ class _Dialer:
         self._hosts = hosts
         self._settings = settings
         self._start_local_agent = start_local_agent
-        self._login_limit = asyncio.Semaphore(settings.at_once)
+        self._login_semaphore = asyncio.Semaphore(settings.at_once)
         self._deadline = asyncio.get_running_loop().time() + settings.timeout_s
         # The timeout must suffice even if every round of logins uses up its time to connect.
         round_count = math.ceil(len(hosts) / settings.at_once)
         ssh_timeout_s = settings.timeout_s * _SSH_TIMEOUT_SHARE
-        self._connect_s = ssh_timeout_s / max(_EXPECTED_ADDRESSES, round_count)
+        self._connect_timeout_s = ssh_timeout_s / max(_EXPECTED_ADDRESSES_PER_HOST, round_count)
         self._failures: dict[str, HostFailure] = {}
         self.links: dict[str, AgentLink] = {}
 
@@ -157,14 +163,16 @@ class _Dialer:
         """Close every link that has been opened."""
         await asyncio.gather(*(link.close() for link in self.links.values()))
 
-    def collect_hellos(self) -> dict[str, Hello]:
+    def collect_host_descriptions(self) -> dict[str, Hello]:
         """Return the description of each host that has answered."""
         return {name: link.hello for name, link in self.links.items() if link.hello is not None}
 
     def list_failures(self) -> list[HostFailure]:
         """Return why hosts have failed or do not fit the job, in the order of the hosts."""
         failures = dict(self._failures)
-        for mismatch in handshake.find_mismatches(self.collect_hellos(), handshake.describe_host()):
+        for mismatch in handshake.find_mismatches(
+            self.collect_host_descriptions(), handshake.describe_host()
+        ):
             failures[mismatch.host] = mismatch
         return [failures[host.name] for host in self._hosts if host.name in failures]
 
@@ -172,7 +180,7 @@ class _Dialer:
         """Dial one host, and try again while its ssh server is busy."""
         failure = await self._dial_once(host)
         for pause_s in _RETRY_PAUSES_S:
-            if failure is None or not ssh.is_busy(failure):
+            if failure is None or not ssh.is_server_busy(failure):
                 break
             # Spread the retries, without touching the random state of the user's program.
             await asyncio.sleep(random.SystemRandom().uniform(0.5, 1) * pause_s)
@@ -184,11 +192,11 @@ class _Dialer:
         """Add a link to the host's agent to `links`, or return why that has failed."""
         attempt = _DialAttempt(host, self._settings)
         try:
-            async with asyncio.timeout_at(self._deadline), self._login_limit:
+            async with asyncio.timeout_at(self._deadline), self._login_semaphore:
                 if host.local:
                     attempt.link = await AgentLink.from_local_agent(host, self._start_local_agent())
                 else:
-                    await attempt.start_remote_agent(self._connect_s)
+                    await attempt.start_remote_agent(self._connect_timeout_s)
                 await attempt.shake_hands()
         except TimeoutError:
             failure = HostFailure(host.name, attempt.describe_timeout(), unreachable=True)
@@ -220,8 +228,8 @@ class _DialAttempt:
     async def start_remote_agent(self, connect_s: float) -> None:
         """Start the agent through ssh or srun, and check the versions of Python and the package."""
         token = secrets.token_hex(8)
-        agent_code = spawn.make_agent_code(int(self._settings.timeout_s + _JOB_WAIT_S))
-        code = ssh.announce_package(spawn.ROOT, token, agent_code)
+        agent_code = spawn.make_agent_code(int(self._settings.timeout_s + _AGENT_WAIT_FOR_JOB_S))
+        code = ssh.prepend_package_version_marker(spawn.ROOT, token, agent_code)
         command = ssh.build_remote_command(self._python, code, token, self._settings.env)
         argv = build_remote_argv(self._host, self._settings, command, connect_s)
 

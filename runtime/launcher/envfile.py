@@ -8,7 +8,7 @@ from collections.abc import Mapping
 
 from runtime.job.validation import ENV_NAME, IDENTITY_ENV, raise_problems
 
-_DOLLAR_PATTERN = r"""(?x)
+_DOLLAR_EXPANSION_PATTERN = r"""(?x)
       \\(?P<escaped>\$)                              # \$
     | \$(?P<bare>[A-Za-z_]\w*)                       # $NAME
     | \$\{(?P<name>\w+)(:-(?P<default>[^}$]*))?\}    # ${NAME} and ${NAME:-default}
@@ -16,10 +16,10 @@ _DOLLAR_PATTERN = r"""(?x)
 """
 _IF_SET_PATTERN = r"(?<!\\)\$\{(?P<name>\w+):\+(?P<text>(?:[^{}]|\{\w+\})*)\}"
 """This matches `${NAME:+text}`, which stands for the text if the variable is set."""
-_QUOTED_PATTERN = r"""(?P<quote>["'])(?P<text>.*?)(?P=quote)(\s+#.*)?"""
+_QUOTED_VALUE_PATTERN = r"""(?P<quote>["'])(?P<text>.*?)(?P=quote)(\s+#.*)?"""
 _OPENING_QUOTES = tuple("\"'“„‘")
 _MAX_VALUE_LENGTH = 128 * 1024
-"""Linux starts no program that has a longer variable."""
+"""The longest value of a variable. Linux refuses to start a program with a longer one."""
 
 
 def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) -> dict[str, str]:
@@ -54,7 +54,7 @@ def parse_env_file(text: str, source: str, outer_env: Mapping[str, str] = {}) ->
 
 def _parse_value(name: str, text: str, env: Mapping[str, str]) -> str:
     """Remove the quotes and the comment from the value of `name`, and expand its variables."""
-    quoted = re.fullmatch(_QUOTED_PATTERN, text.strip())
+    quoted = re.fullmatch(_QUOTED_VALUE_PATTERN, text.strip())
     if quoted and quoted["quote"] == "'":
         return quoted["text"]
     if quoted:
@@ -66,21 +66,27 @@ def _parse_value(name: str, text: str, env: Mapping[str, str]) -> str:
     else:
         value = re.split(r"\s#", text)[0].strip()
 
-    value = re.sub(_IF_SET_PATTERN, lambda match: _expand_if_set(match, env), value)
-    value = re.sub(_DOLLAR_PATTERN, lambda match: _expand_dollar(match, name, env), value)
+    value = re.sub(_IF_SET_PATTERN, lambda match: _expand_if_set_expression(match, env), value)
+    value = re.sub(
+        _DOLLAR_EXPANSION_PATTERN, lambda match: _expand_dollar_expression(match, name, env), value
+    )
     if len(value) > _MAX_VALUE_LENGTH:
         raise ValueError(f"{name} is longer than {_MAX_VALUE_LENGTH} characters")
     return value
 
 
-def _expand_if_set(match: re.Match[str], env: Mapping[str, str]) -> str:
+def _expand_if_set_expression(match: re.Match[str], env: Mapping[str, str]) -> str:
     if env.get(match["name"]):
         return match["text"]
     return ""
 
 
-def _expand_dollar(match: re.Match[str], assigned_name: str, env: Mapping[str, str]) -> str:
-    """Return the replacement for one match of `_DOLLAR_PATTERN`, or raise `ValueError`."""
+def _expand_dollar_expression(
+    match: re.Match[str], assigned_name: str, env: Mapping[str, str]
+) -> str:
+    """Return the replacement for one match of `_DOLLAR_EXPANSION_PATTERN`, or raise
+    `ValueError`.
+    """
     if match["escaped"]:
         return "$"
     name = match["bare"] or match["name"]

@@ -35,7 +35,7 @@ from runtime.launcher.flag_values import (
     parse_text,
 )
 
-_STREAM_BITS = {"stdout": 1, "stderr": 2}
+_MASK_BIT_BY_STREAM = {"stdout": 1, "stderr": 2}
 
 
 class StreamSelection(NamedTuple):
@@ -86,7 +86,7 @@ def select_console_streams(
         hidden_mask = redirects.get_mask(local_rank)
     if tee is not None:
         hidden_mask &= ~tee.get_mask(local_rank)
-    return frozenset(name for name, bit in _STREAM_BITS.items() if not hidden_mask & bit)
+    return frozenset(name for name, bit in _MASK_BIT_BY_STREAM.items() if not hidden_mask & bit)
 
 
 class Flag(NamedTuple):
@@ -354,7 +354,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
 }
 FLAGS = tuple(itertools.chain.from_iterable(FLAGS_BY_SECTION.values()))
 
-_FOREIGN_FLAGS = {
+_OTHER_LAUNCHERS_FLAGS = {
     "--num-processes --nprocs --ntasks": "write -n N, the workers of all hosts",
     "--num-machines -N": "write --nnodes N",
     "--machine-rank": "write --node-rank",
@@ -381,21 +381,21 @@ _FOREIGN_FLAGS = {
 }
 
 
-def _index_flags() -> dict[str, Flag]:
+def _index_flags_by_spelling() -> dict[str, Flag]:
     flags_by_name: dict[str, Flag] = {}
     for flag in FLAGS:
         flags_by_name |= dict.fromkeys(flag.spellings, flag)
     return flags_by_name
 
 
-def _index_foreign_flags() -> dict[str, str]:
+def _index_other_launchers_flags() -> dict[str, str]:
     advice_by_name: dict[str, str] = {}
-    for names, advice in _FOREIGN_FLAGS.items():
+    for names, advice in _OTHER_LAUNCHERS_FLAGS.items():
         advice_by_name |= dict.fromkeys(names.split(), advice)
     return advice_by_name
 
 
-FLAGS_BY_NAME = _index_flags()
+FLAGS_BY_NAME = _index_flags_by_spelling()
 """Each flag under every one of its spellings."""
-ADVICE_BY_FOREIGN_FLAG = _index_foreign_flags()
+ADVICE_BY_FOREIGN_FLAG = _index_other_launchers_flags()
 """What to write in place of a flag of accelerate, mpirun, srun or torchrun that we do not have."""

@@ -23,10 +23,13 @@ from runtime.status.logfiles import LogQuery
 from runtime.status.messages import LogsRequest, OutcomeRequest, RecordRequest
 from runtime.status.records import JobHost, JobRecord, MissingJob
 
-_ENOUGH_ANSWERS = 8
-"""Voters are the first hosts that are up. If this many of those have no agent, the job is over."""
+_ANSWERS_TO_END_SEARCH = 8
+"""The search ends when this many hosts have answered that they have no agent of the job.
+
+The control plane's voters are the first hosts that are up, so the job is then over.
+"""
 _MAX_SILENT_HOSTS = 32
-_STAGGER_S = 1.0
+_NEXT_HOST_DELAY_S = 1.0
 """If a host has not answered after this time, the search also tries the next one."""
 _DISK_TIMEOUT_S = 2.0
 
@@ -48,7 +51,7 @@ async def find_admin_host(job: JobRecord, login_limit: asyncio.Semaphore | None 
 
     Raise `RuntimeFault` if none answers.
     """
-    search = await _search(job, login_limit)
+    search = await _search_for_admin_host(job, login_limit)
     return search.host
 
 
@@ -62,7 +65,7 @@ async def run_on_admin_host(
     If it raises `RuntimeFault` or returns `MissingJob`, only that host may be lost. So the search
     is repeated for as long as it finds another host.
     """
-    search = await _search(job, login_limit)
+    search = await _search_for_admin_host(job, login_limit)
     tried_agents: list[tuple[str, tuple[int, int]]] = []
     while True:
         tried_agents.append((search.host.name, search.host.process))
@@ -76,7 +79,7 @@ async def run_on_admin_host(
             return result
 
         if not search.is_exhausted:
-            search = await _search(job, login_limit)
+            search = await _search_for_admin_host(job, login_limit)
             is_new_host = (search.host.name, search.host.process) not in tried_agents
             # A host that only answers is worth a try if the last one did not even do that.
             is_promising = not search.is_exhausted or isinstance(result, RuntimeFault)
@@ -84,11 +87,13 @@ async def run_on_admin_host(
                 continue
         if isinstance(result, RuntimeFault):
             raise result
-        return _draw_conclusion(result, search)
+        return _explain_missing_job(result, search)
 
 
 async def load_learned_hosts(job: JobRecord) -> JobRecord:
-    """Return the record with the hosts that commands on this machine have learned of since."""
+    """Return the job's record, extended by the hosts that earlier commands on this machine have
+    discovered and stored.
+    """
     with suppress(OSError, ConfigError):
         stored = await run_on_disk(jobs.read, job.job_id, timeout_s=_DISK_TIMEOUT_S)
         return jobs.merge(job, stored)
@@ -96,7 +101,10 @@ async def load_learned_hosts(job: JobRecord) -> JobRecord:
 
 
 async def store_learned_hosts(job: JobRecord, remote_record: JobRecord) -> JobRecord:
-    """Add the hosts of a record from another machine to ours. Store and return the result."""
+    """Add the hosts in another machine's record of the job to this machine's record.
+
+    Store and return the result.
+    """
     # We run the commands that lead to a host, so we take none from another machine.
     shells = [host.way for host in job.hosts]
     for new_host in remote_record.hosts[len(job.hosts) :]:
@@ -106,7 +114,7 @@ async def store_learned_hosts(job: JobRecord, remote_record: JobRecord) -> JobRe
     )
 
     updated = jobs.merge(job._replace(hosts=hosts), job)
-    if jobs.adds_to(job, updated):
+    if jobs.has_new_host_information(job, updated):
         with suppress(OSError, ConfigError):
             await run_on_disk(jobs.extend, updated, timeout_s=_DISK_TIMEOUT_S)
     return updated
@@ -122,8 +130,11 @@ async def fetch_record(job: JobRecord, admin: AdminConnection) -> JobRecord | No
     return None
 
 
-def _draw_conclusion(missing: MissingJob, search: _SearchResult) -> MissingJob:
-    """Decide what it means for the whole job that one host knows nothing of it."""
+def _explain_missing_job(missing: MissingJob, search: _SearchResult) -> MissingJob:
+    """Explain why a job cannot be found, given that one host knows nothing of it.
+
+    If the search has tried all hosts that could know the job, the explanation is a lost quorum.
+    """
     if not search.is_exhausted:
         return missing
     if search.doubt:
@@ -133,7 +144,9 @@ def _draw_conclusion(missing: MissingJob, search: _SearchResult) -> MissingJob:
     return MissingJob(missing.stage, reason, quorum_lost=True)
 
 
-async def _search(job: JobRecord, login_limit: asyncio.Semaphore | None) -> _SearchResult:
+async def _search_for_admin_host(
+    job: JobRecord, login_limit: asyncio.Semaphore | None
+) -> _SearchResult:
     job = await load_learned_hosts(job)
     if not job.can_move:
         return _SearchResult(job.hosts[0])
@@ -145,47 +158,49 @@ class _HostSearch:
 
     def __init__(self, job: JobRecord, login_limit: asyncio.Semaphore | None) -> None:
         self._job = job
-        self._login_limit = login_limit
-        self._tried: set[int] = set()
-        self._informed: list[int] = []
+        self._login_semaphore = login_limit
+        self._tried_hosts: set[int] = set()
+        self._hosts_knowing_job: list[int] = []
         """These hosts have an agent of the job, or its outcome."""
-        self._uninformed: list[int] = []
+        self._hosts_not_knowing_job: list[int] = []
         """These hosts have answered, but have neither."""
-        self._wiped: list[int] = []
+        self._hosts_without_job_files: list[int] = []
         """These hosts have lost the job's files, which may have named further hosts."""
-        self._errors: dict[int, RuntimeFault] = {}
+        self._errors_by_host: dict[int, RuntimeFault] = {}
 
     async def run(self) -> _SearchResult:
         """Try the hosts one after the other, without waiting long for any of them."""
         async with asyncio.TaskGroup() as group:
             pending: set[asyncio.Task[None]] = set()
-            while not self._informed:
+            while not self._hosts_knowing_job:
                 index = self._choose_next_host()
                 if index is not None:
-                    self._tried.add(index)
-                    pending.add(group.create_task(self._try_host(index), name="host search"))
+                    self._tried_hosts.add(index)
+                    pending.add(
+                        group.create_task(self._ask_host_about_job(index), name="host search")
+                    )
                 if not pending:
                     break
                 _, pending = await asyncio.wait(
-                    pending, timeout=_STAGGER_S, return_when=asyncio.FIRST_COMPLETED
+                    pending, timeout=_NEXT_HOST_DELAY_S, return_when=asyncio.FIRST_COMPLETED
                 )
             for task in pending:
                 task.cancel()
-        if self._informed:
-            return _SearchResult(self._job.hosts[self._informed[0]])
-        return self._give_up()
+        if self._hosts_knowing_job:
+            return _SearchResult(self._job.hosts[self._hosts_knowing_job[0]])
+        return self._conclude_failed_search()
 
     def _choose_next_host(self) -> int | None:
         """Return the next host to try, or None if the search has tried enough."""
         hosts = self._job.hosts
-        answer_count = len(self._drop_lost(self._uninformed))
-        silent_count = len(self._tried) - len(self._uninformed)
-        if answer_count >= _ENOUGH_ANSWERS or silent_count >= _MAX_SILENT_HOSTS:
+        answer_count = len(self._exclude_lost_hosts(self._hosts_not_knowing_job))
+        silent_count = len(self._tried_hosts) - len(self._hosts_not_knowing_job)
+        if answer_count >= _ANSWERS_TO_END_SEARCH or silent_count >= _MAX_SILENT_HOSTS:
             return None
-        untried = [index for index in range(len(hosts)) if index not in self._tried]
-        if len(self._tried) >= _ENOUGH_ANSWERS:
+        untried = [index for index in range(len(hosts)) if index not in self._tried_hosts]
+        if len(self._tried_hosts) >= _ANSWERS_TO_END_SEARCH:
             # A lost host is worth a login only because it may have joined again.
-            untried = self._drop_lost(untried)
+            untried = self._exclude_lost_hosts(untried)
         # Lost hosts come last. Among the others, this machine comes first.
         return min(
             untried,
@@ -193,13 +208,13 @@ class _HostSearch:
             default=None,
         )
 
-    async def _try_host(self, index: int) -> None:
+    async def _ask_host_about_job(self, index: int) -> None:
         """Ask one host about the job, and learn of further hosts from its record."""
         host = self._job.hosts[index]
         try:
-            async with connect_admin(host, self._login_limit) as admin:
-                if await admin.has_processes() or await _has_outcome(admin, self._job):
-                    self._informed.append(index)
+            async with connect_admin(host, self._login_semaphore) as admin:
+                if await admin.has_processes() or await _host_has_outcome(admin, self._job):
+                    self._hosts_knowing_job.append(index)
                     return
                 record = await fetch_record(self._job, admin)
                 # The first host and those that joined must have a record. The others write one
@@ -209,47 +224,58 @@ class _HostSearch:
                     updated = await store_learned_hosts(self._job, record)
                     # Another task may have changed our record while we waited.
                     self._job = jobs.merge(updated, self._job)
-                elif should_have_record or not await _has_logs(admin):
-                    self._wiped.append(index)
-            self._uninformed.append(index)
+                elif should_have_record or not await _host_has_logs(admin):
+                    self._hosts_without_job_files.append(index)
+            self._hosts_not_knowing_job.append(index)
         except RuntimeFault as error:
-            self._errors[index] = error
+            self._errors_by_host[index] = error
 
-    def _give_up(self) -> _SearchResult:
-        """Sum up a search that has found nothing. Raise `RuntimeFault` if it reached too little."""
+    def _conclude_failed_search(self) -> _SearchResult:
+        """Return the result of a search in which no host knew the job.
+
+        Raise `RuntimeFault` if too few hosts have answered to tell whether the job still runs.
+        """
         hosts = self._job.hosts
-        if len(hosts) < VOTER_COUNT and 0 in self._uninformed and 0 not in self._wiped:
+        if (
+            len(hosts) < VOTER_COUNT
+            and 0 in self._hosts_not_knowing_job
+            and 0 not in self._hosts_without_job_files
+        ):
             # The first host's own record shows that it has been the only master.
             return _SearchResult(hosts[0])
 
-        silent = self._drop_lost(sorted(self._errors))
-        only_we_answered = all(jobs.is_here(hosts[index]) for index in self._uninformed)
-        if not self._uninformed or (silent and only_we_answered):
+        silent = self._exclude_lost_hosts(sorted(self._errors_by_host))
+        only_we_answered = all(jobs.is_here(hosts[index]) for index in self._hosts_not_knowing_job)
+        if not self._hosts_not_knowing_job or (silent and only_we_answered):
             # This machine may be the one that is cut off.
-            reasons = [f"{hosts[index].name}: {error}" for index, error in self._errors.items()]
+            reasons = [
+                f"{hosts[index].name}: {error}" for index, error in self._errors_by_host.items()
+            ]
             raise RuntimeFault("; ".join(sorted(reasons)[:3]))
 
         doubts = []
         if silent:
             doubts.append(f"{self._join_host_names(silent)} cannot be asked")
-        wiped = self._drop_lost(self._wiped)
+        wiped = self._exclude_lost_hosts(self._hosts_without_job_files)
         if wiped and self._job.is_open:
             doubts.append(f"the job's files are gone on {self._join_host_names(wiped)}")
-        return _SearchResult(hosts[self._uninformed[0]], is_exhausted=True, doubt="; ".join(doubts))
+        return _SearchResult(
+            hosts[self._hosts_not_knowing_job[0]], is_exhausted=True, doubt="; ".join(doubts)
+        )
 
-    def _drop_lost(self, indices: list[int]) -> list[int]:
+    def _exclude_lost_hosts(self, indices: list[int]) -> list[int]:
         return [index for index in indices if not self._job.hosts[index].lost]
 
     def _join_host_names(self, indices: list[int]) -> str:
         return join_names([self._job.hosts[index].name for index in indices], 8)
 
 
-async def _has_outcome(admin: AdminConnection, job: JobRecord) -> bool:
+async def _host_has_outcome(admin: AdminConnection, job: JobRecord) -> bool:
     answer = await admin.ask(OutcomeRequest(job.peer))
     return answer.outcome is not None
 
 
-async def _has_logs(admin: AdminConnection) -> bool:
+async def _host_has_logs(admin: AdminConnection) -> bool:
     """Return whether the connected host still has the job's log folder."""
     try:
         await admin.ask(LogsRequest(LogQuery(), positions=None, ranks=()))

@@ -88,7 +88,9 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
 
 
 def load_job_file(options: LaunchOptions, facts: Facts) -> JobSpec:
-    """Return the job of `--job`, or the one that a program has built in its place."""
+    """Return the job of the file `--job`, or the job that a Python program has passed to the
+    launcher.
+    """
     assert options.job_file is not None
     job = options.job or job_from_toml(facts.files[options.job_file], options.job_file)
     if not options.driven and not any(role.driver for role in job.roles.values()):
@@ -150,7 +152,10 @@ def _explain_too_few_hosts(options: LaunchOptions, fewest_nodes: int, hosts: lis
 
 
 def keep_hosts_with_workers(hosts: Sequence[Host], worker_counts: Sequence[int]) -> list[Host]:
-    """Drop the hosts that get no worker, and give the others at least their workers as slots."""
+    """Return the hosts that get a worker.
+
+    A host without known slots gets its worker count as its slots.
+    """
     return [
         replace(host, slots=host.slots or count)
         for host, count in zip(hosts, worker_counts, strict=True)
@@ -215,7 +220,10 @@ def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | 
 
 
 def _require_worker_count(options: LaunchOptions, host: Host, facts: Facts) -> int:
-    """Return `count_workers_on` at a point where the host can no longer be asked."""
+    """Return the number of workers for a host that can no longer be asked what it has.
+
+    Raise `ConfigError` if `--nproc-per-node` depends on that.
+    """
     count = count_workers_on(options, host, facts)
     if count is not None:
         return count

@@ -53,7 +53,7 @@ from runtime.status.report import Outcome, get_own_command
 _MAX_CONCURRENT_LOGINS = 8
 _RECORDS_TIMEOUT_S = 15.0
 """The time limit for reading the files without which a command cannot work."""
-_WAIT_S = 2.0
+_SHORT_WAIT_S = 2.0
 """The length of one short wait: for a job's processes to exit, or for an optional file."""
 _POLL_INTERVAL_S = 0.2
 _STOP_MARGIN_S = 8.0
@@ -62,8 +62,9 @@ _STOP_MARGIN_S = 8.0
 T = TypeVar("T")
 JobState = JobStatus | EndedJob | MissingJob
 """The state of a job as seen from outside: it runs, it has ended, or it cannot be found."""
-ShowLog = Callable[[str, LogPiece | RuntimeFault], Awaitable[None]]
-"""A function that gets a host's name with a piece of its logs, or with the error in their place."""
+ShowLogCallback = Callable[[str, LogPiece | RuntimeFault], Awaitable[None]]
+"""A callback that gets a host's name and either a piece of its logs or the error of reading them.
+"""
 
 
 # Finding a job
@@ -142,7 +143,7 @@ async def find_job_via(id_or_name: str | None, host_name: str) -> JobRecord:
         shell = build_remote_shell(Host(host_name), DialSettings(sys.executable, os.getcwd()))
     job, _ = await fetch_job_from(id_or_name, host_name, shell)
     with suppress(OSError, ConfigError):
-        await run_in_home(partial(jobs.register_or_extend, job), _WAIT_S)
+        await run_in_home(partial(jobs.register_or_extend, job), _SHORT_WAIT_S)
     return await load_learned_hosts(job)
 
 
@@ -165,10 +166,10 @@ async def _fetch_newest_record(job: JobRecord, admin: AdminConnection) -> JobRec
     return await store_learned_hosts(job, newest)
 
 
-async def _try_on_disk(work: Callable[..., T], *args: Any) -> T | None:
+async def _try_optional_file_access(work: Callable[..., T], *args: Any) -> T | None:
     """Call a function that uses optional files. Return None if their disk fails or hangs."""
     with suppress(OSError):
-        return await run_on_disk(work, *args, timeout_s=_WAIT_S)
+        return await run_on_disk(work, *args, timeout_s=_SHORT_WAIT_S)
     return None
 
 
@@ -191,7 +192,7 @@ async def query_state(
 
     While the job runs and `on_status` returns true, query it again every `interval_s` seconds.
     """
-    stored_end = await _try_on_disk(jobs.read_outcome, job)
+    stored_end = await _try_optional_file_access(jobs.read_outcome, job)
     if stored_end is not None:
         return stored_end
 
@@ -202,14 +203,14 @@ async def query_state(
         if mismatch:
             if await admin.has_processes():
                 return MissingJob("unknown", mismatch)
-            return await _fetch_end(job, admin)
+            return await _fetch_job_outcome(job, admin)
         while (answer := await admin.ask_agent(StatusRequest())) is not None:
             job = await store_learned_hosts(job, jobs.apply_nodes(job, answer.job.nodes))
             status = build_job_status(job, answer, datetime.now(UTC).timestamp())
             if on_status is None or not on_status(status):
                 return status
             await admin.has_processes(interval_s)  # This pause ends early if the job ends.
-        return await _fetch_end(job, admin)
+        return await _fetch_job_outcome(job, admin)
 
     state: JobState
     try:
@@ -235,15 +236,17 @@ def _explain_unreachable(job: JobRecord, error: RuntimeFault) -> str:
     return reason
 
 
-async def _fetch_end(job: JobRecord, admin: AdminConnection) -> EndedJob | MissingJob:
-    """Ask a host whose agent does not answer how the job has ended."""
+async def _fetch_job_outcome(job: JobRecord, admin: AdminConnection) -> EndedJob | MissingJob:
+    """Return the job's outcome from the files of a host whose agent does not answer, or else say
+    why it is not known.
+    """
     host = admin.host
     # The agent may be about to write the outcome, so give it time to exit.
-    is_agent_alive = await admin.has_processes(2 * _WAIT_S)
+    is_agent_alive = await admin.has_processes(2 * _SHORT_WAIT_S)
     answer = await admin.ask(OutcomeRequest(job.peer))
     if answer.outcome is not None and answer.at is not None:
         end = EndedJob(decode_outcome(answer.outcome), answer.at)
-        await _try_on_disk(jobs.remember_outcome, job, end.outcome, end.at)
+        await _try_optional_file_access(jobs.remember_outcome, job, end.outcome, end.at)
         return end
     if is_agent_alive:
         pid, _ = host.process
@@ -255,19 +258,19 @@ async def _fetch_end(job: JobRecord, admin: AdminConnection) -> EndedJob | Missi
 
 async def wait_until_gone(admin: AdminConnection) -> None:
     """Wait until no process of the job is left on the connected host."""
-    while await admin.has_processes(_WAIT_S):
+    while await admin.has_processes(_SHORT_WAIT_S):
         pass
 
 
 async def wait_for_end(job: JobRecord) -> EndedJob | MissingJob:
     """Wait until the job has ended. Raise `RuntimeFault` if it cannot be asked."""
-    stored_end = await _try_on_disk(jobs.read_outcome, job)
+    stored_end = await _try_optional_file_access(jobs.read_outcome, job)
     if stored_end is not None:
         return stored_end
 
     async def wait_on_host(admin: AdminConnection) -> EndedJob | MissingJob:
         await wait_until_gone(admin)
-        return await _fetch_end(job, admin)
+        return await _fetch_job_outcome(job, admin)
 
     return await run_on_admin_host(job, wait_on_host)
 
@@ -297,7 +300,7 @@ async def restart(job: JobRecord, role: str | None) -> None:
 def compute_stop_timeout(job: JobRecord, force: bool) -> float:
     """Return the seconds that a job gets to end: first its workers, then its checkpoint writers."""
     if force:
-        return _WAIT_S
+        return _SHORT_WAIT_S
     return job.shutdown_timeout_s + job.drain_timeout_s + _STOP_MARGIN_S
 
 
@@ -350,7 +353,7 @@ async def stop(
         if state.stage == "lost":
             # We have killed its agent, which therefore could not store the outcome.
             outcome = Outcome(STOPPED, reason, job.job_id, job.name)
-            await _try_on_disk(jobs.remember_outcome, job, outcome)
+            await _try_optional_file_access(jobs.remember_outcome, job, outcome)
     return {host.name: lines for host, lines in zip(hosts, leftovers, strict=True)}
 
 
@@ -359,11 +362,11 @@ async def _wait_for_processes(
 ) -> list[tuple[int, str]]:
     """Wait until `deadline` for the job's processes on a host to exit. Return those that stay."""
     clock = asyncio.get_running_loop().time
-    answer = await admin.ask(ProcessesRequest(_WAIT_S))
+    answer = await admin.ask(ProcessesRequest(_SHORT_WAIT_S))
     while answer.processes and clock() < deadline:
-        answer = await admin.ask(ProcessesRequest(_WAIT_S))
+        answer = await admin.ask(ProcessesRequest(_SHORT_WAIT_S))
     if answer.processes and then_kill:
-        answer = await admin.ask(ProcessesRequest(_WAIT_S, kill=True))
+        answer = await admin.ask(ProcessesRequest(_SHORT_WAIT_S, kill=True))
     return answer.processes
 
 
@@ -371,7 +374,7 @@ async def _wait_for_processes(
 
 
 async def read_logs(
-    job: JobRecord, query: LogQuery, show: ShowLog, *, follow: bool = False
+    job: JobRecord, query: LogQuery, show: ShowLogCallback, *, follow: bool = False
 ) -> None:
     """Pass the workers' output to `show`. With `follow`, go on until the job has ended."""
     await _LogCollector(job, query, show, follow).run()
@@ -380,25 +383,27 @@ async def read_logs(
 class _LogCollector:
     """Reads a job's logs from all its hosts, including hosts that join meanwhile."""
 
-    def __init__(self, job: JobRecord, query: LogQuery, show: ShowLog, follow: bool) -> None:
+    def __init__(
+        self, job: JobRecord, query: LogQuery, show: ShowLogCallback, follow: bool
+    ) -> None:
         self._job = job
         self._query = query
         self._show = show
         self._is_following = follow
-        self._login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
-        self._stack = AsyncExitStack()
+        self._login_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
+        self._exit_stack = AsyncExitStack()
         self._readers: list[asyncio.Task[None]] = []
-        self._covered_ranks: set[tuple[str, str, int]] = set()
+        self._ranks_with_reader: set[tuple[str, str, int]] = set()
         """The host name, role and rank of each log for which a reader has been started."""
         self._source_by_file: dict[tuple[str, int, int, str], JobHost] = {}
         """The one host from which each file is shown. With a shared disk, several hosts see it."""
 
     async def run(self) -> None:
         """Start a reader for each host, and wait until all have finished."""
-        async with self._stack:
+        async with self._exit_stack:
             await self._start_new_readers()
             try:
-                end = await run_on_admin_host(self._job, self._track_hosts)
+                end = await run_on_admin_host(self._job, self._start_readers_as_hosts_change)
                 if isinstance(end, MissingJob):
                     await self._show("the job", RuntimeFault(end.reason))
             except RuntimeFault as error:
@@ -407,16 +412,18 @@ class _LogCollector:
             self._is_following = False
             await asyncio.gather(*self._readers)
 
-    async def _track_hosts(self, admin: AdminConnection) -> EndedJob | MissingJob | None:
+    async def _start_readers_as_hosts_change(
+        self, admin: AdminConnection
+    ) -> EndedJob | MissingJob | None:
         """Start readers for new hosts and moved workers: once, or until a followed job ends."""
         if not self._is_following:
             await self._update_record(admin)
             return None
         is_running = True
         while is_running:
-            is_running = await admin.has_processes(_WAIT_S / 2)
+            is_running = await admin.has_processes(_SHORT_WAIT_S / 2)
             await self._update_record(admin)
-        return await _fetch_end(self._job, admin)
+        return await _fetch_job_outcome(self._job, admin)
 
     async def _update_record(self, admin: AdminConnection) -> None:
         newest = await _fetch_newest_record(self._job, admin)
@@ -426,11 +433,11 @@ class _LogCollector:
 
     async def _start_new_readers(self) -> None:
         raise_fd_limit(len(self._job.hosts))
-        for source in await read_records(self._choose_new_sources):
-            reader = aio.background(self._read_from(source), source.name)
-            self._readers.append(await self._stack.enter_async_context(reader))
+        for source in await read_records(self._choose_new_hosts_to_read):
+            reader = aio.background(self._read_host_logs(source), source.name)
+            self._readers.append(await self._exit_stack.enter_async_context(reader))
 
-    def _choose_new_sources(self) -> list[JobHost]:
+    def _choose_new_hosts_to_read(self) -> list[JobHost]:
         """Return the hosts to read from, each with its ranks that have no reader yet. This blocks.
 
         This machine stands in for every host whose files it can see.
@@ -439,7 +446,7 @@ class _LogCollector:
         local_ranks: list[tuple[str, int]] = []
         sources = []
         for host in self._job.hosts:
-            ranks = self._claim_ranks(host)
+            ranks = self._claim_unread_ranks(host)
             first_logs = {(role, rank, host.since.get(f"{role}-{rank}", 0)) for role, rank in ranks}
             if first_logs <= local_logs:
                 local_ranks += ranks
@@ -451,20 +458,20 @@ class _LogCollector:
             sources.insert(0, here)
         return sources
 
-    def _claim_ranks(self, host: JobHost) -> list[tuple[str, int]]:
+    def _claim_unread_ranks(self, host: JobHost) -> list[tuple[str, int]]:
         """Return a host's selected ranks that have no reader yet, and mark them as covered."""
         ranks = []
         for role, rank in host.ranks:
             is_selected = self._query.role in (None, role) and self._query.rank in (None, rank)
-            if is_selected and (host.name, role, rank) not in self._covered_ranks:
-                self._covered_ranks.add((host.name, role, rank))
+            if is_selected and (host.name, role, rank) not in self._ranks_with_reader:
+                self._ranks_with_reader.add((host.name, role, rank))
                 ranks.append((role, rank))
         return ranks
 
-    async def _read_from(self, source: JobHost) -> None:
+    async def _read_host_logs(self, source: JobHost) -> None:
         """Show the logs of one host batch by batch, or show why they cannot be read."""
         try:
-            async with connect_admin(source, self._login_limit) as admin:
+            async with connect_admin(source, self._login_semaphore) as admin:
                 positions = None
                 while True:
                     # Note this before the read, so that one more read follows the job's end.
@@ -472,7 +479,7 @@ class _LogCollector:
                     batch = await admin.ask(LogsRequest(self._query, positions, source.ranks))
                     positions = batch.positions
                     for piece in batch.pieces:
-                        await self._show_once(source, piece)
+                        await self._show_piece_unless_duplicate(source, piece)
                     if batch.more:
                         await asyncio.sleep(0)
                     elif was_following:
@@ -482,8 +489,10 @@ class _LogCollector:
         except RuntimeFault as error:
             await self._show(source.name, error)
 
-    async def _show_once(self, source: JobHost, piece: LogPiece) -> None:
-        """Show a piece under its worker's host, unless another source delivers the same file."""
+    async def _show_piece_unless_duplicate(self, source: JobHost, piece: LogPiece) -> None:
+        """Show a piece of a log under the name of its worker's host, unless the same file is
+        already being read through another host.
+        """
         file = (piece.role, piece.rank, piece.attempt, piece.stream)
         if self._source_by_file.setdefault(file, source) is source:
             host_name = self._job.find_host_of(piece.role, piece.rank, piece.attempt)

@@ -55,14 +55,14 @@ from runtime.status.messages import WelcomeAnswer, WelcomeRequest
 from runtime.status.records import JobHost, JobRecord
 
 _RETRY_INTERVAL_S = 0.5
-_FIRST_NOTICE_S = 2.0
+_FIRST_WAITING_NOTICE_S = 2.0
 """After this time, the user is told that we wait for the first node."""
-_NOTICE_INTERVAL_S = 30.0
+_WAITING_NOTICE_INTERVAL_S = 30.0
 _RESOLVE_TIMEOUT_S = 5.0
 
 
 class Welcome(NamedTuple):
-    """What a joining host takes over from the job's first host."""
+    """The settings that a joining host receives from the job's first host."""
 
     common: Assignment
     """The first host's assignment, with those fields that are the same for all hosts."""
@@ -114,7 +114,9 @@ async def request_welcome(
 
 
 async def _ask_admin_endpoint(options: LaunchOptions, facts: Facts) -> WelcomeAnswer:
-    """Find the job by its record, here or at `--host`, and get the welcome from an agent."""
+    """Find the job by its record, here or at `--host`, and ask one of its agents for the settings
+    needed to join.
+    """
     answer = None
     if options.hosts is None:
         try:
@@ -145,7 +147,10 @@ async def _ask_admin_endpoint(options: LaunchOptions, facts: Facts) -> WelcomeAn
 
 
 async def _fetch_welcome(job: JobRecord, host: JobHost) -> WelcomeAnswer | None:
-    """Return the welcome of a host's agent, or None if the host has no agent."""
+    """Ask a host's agent for the settings needed to join the job.
+
+    Return None if the host has no agent.
+    """
     if job.version != VERSION:
         mismatch = describe_mismatch(f"job {job.job_id} on {host.name}", job.version)
         raise ConfigError(f"{mismatch}; install the job's version here")
@@ -170,7 +175,8 @@ async def _ask_rendezvous(
     listener: EventListener,
     locks: ExitStack,
 ) -> WelcomeAnswer | None:
-    """Get the welcome at the rendezvous, or become the first node and return None.
+    """Get the settings needed to join the job from the rendezvous, or become the first node and
+    return None.
 
     Both are tried again and again, because nodes start in any order, and the endpoint's name may
     not resolve until its own node runs.
@@ -181,10 +187,10 @@ async def _ask_rendezvous(
     timeout_s = per_node.get_timeout(options, "join_timeout")
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s
-    next_notice_at = clock() + _FIRST_NOTICE_S
+    next_notice_at = clock() + _FIRST_WAITING_NOTICE_S
     while True:
         if options.join is None:
-            if await _may_be_first(options, facts) and _claim_endpoint(port, locks):
+            if await _may_be_first_node(options, facts) and _claim_rendezvous_port(port, locks):
                 return None
             if per_node.get_node_rank(options) == 0:
                 raise ConfigError(
@@ -203,7 +209,7 @@ async def _ask_rendezvous(
                 "if that is this node, say --rdzv-conf is_host=1"
             )
         if clock() >= next_notice_at:
-            next_notice_at = clock() + _NOTICE_INTERVAL_S
+            next_notice_at = clock() + _WAITING_NOTICE_INTERVAL_S
             await listener(LaunchEvent("message", f"waiting up to {timeout_s:g} s for {awaited}"))
         await asyncio.sleep(_RETRY_INTERVAL_S)
 
@@ -215,7 +221,7 @@ def _describe_connect_error(error: OSError) -> str:
     return error.strerror or str(error) or "no answer"
 
 
-async def _may_be_first(options: LaunchOptions, facts: Facts) -> bool:
+async def _may_be_first_node(options: LaunchOptions, facts: Facts) -> bool:
     """Return whether this node may serve the rendezvous, by torchrun's rules."""
     is_host = options.rdzv_conf.get("is_host")
     if is_host is not None:
@@ -228,8 +234,12 @@ async def _may_be_first(options: LaunchOptions, facts: Facts) -> bool:
     return any(is_local(name, facts.own_names) for name in endpoint_names)
 
 
-def _claim_endpoint(port: int, locks: ExitStack) -> bool:
-    """Try to become the one local launcher that serves `port`, until `locks` closes."""
+def _claim_rendezvous_port(port: int, locks: ExitStack) -> bool:
+    """Try to reserve the rendezvous `port` against other launchers on this machine, and return
+    whether that worked.
+
+    The reservation lasts until `locks` is closed.
+    """
     with ExitStack() as attempt, suppress(OSError):
         # An abstract unix socket is a lock with the same scope as a port: the network namespace.
         lock = attempt.enter_context(socket.socket(socket.AF_UNIX))
@@ -281,7 +291,7 @@ async def build_session(
     common = welcome.common
     addresses = _choose_own_address(link, options, common)
     if plan is None:
-        assignment = _copy_first_assignment(options, facts, common, link, addresses)
+        assignment = _adapt_first_host_assignment(options, facts, common, link, addresses)
         node = _describe_own_host(options, facts, welcome, link)
     else:
         _check_same_roles(options, plan, common)
@@ -334,7 +344,7 @@ def _choose_own_address(
     )
 
 
-def _copy_first_assignment(
+def _adapt_first_host_assignment(
     options: LaunchOptions,
     facts: Facts,
     common: Assignment,

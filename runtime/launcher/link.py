@@ -63,19 +63,19 @@ class _StderrReader(asyncio.Protocol):
     """Keeps the last bytes that a child process has written to its standard error."""
 
     def __init__(self) -> None:
-        self._tail = bytearray()
+        self._last_bytes = bytearray()
         self.closed = asyncio.get_running_loop().create_future()
 
     def data_received(self, data: bytes) -> None:
-        self._tail += data
-        del self._tail[:-_STDERR_TAIL_BYTES]
+        self._last_bytes += data
+        del self._last_bytes[:-_STDERR_TAIL_BYTES]
 
     def connection_lost(self, error: Exception | None) -> None:
         self.closed.set_result(None)
 
     def get_lines(self) -> tuple[str, ...]:
         """Return the lines that are worth showing, without control sequences."""
-        text = re.sub(_SRUN_NOISE_PATTERN, "", self._tail.decode(errors="replace"))
+        text = re.sub(_SRUN_NOISE_PATTERN, "", self._last_bytes.decode(errors="replace"))
         lines = [re.sub(_TERMINAL_CONTROL_PATTERN, " ", line).strip() for line in text.splitlines()]
         return tuple(filter(None, lines))
 
@@ -97,7 +97,7 @@ class AgentLink:
         self.startup_output = ""
         """The last line that the host has printed before a marker."""
         self._exit: asyncio.Future[spawn.ExitStatus] = asyncio.get_running_loop().create_future()
-        self._watcher = ChildWatcher(pid, self._record_exit) if pid else None
+        self._exit_watcher = ChildWatcher(pid, self._record_exit) if pid else None
         # Only ssh and srun get a reader. A local agent writes to our own standard error.
         self._stderr_reader: _StderrReader | None = None
         self._stderr_transport: asyncio.BaseTransport | None = None
@@ -150,7 +150,10 @@ class AgentLink:
         return next(reversed(self.stderr), "")
 
     async def read_marker(self, token: str) -> str | None:
-        """Skip the login shell's output up to the next marker line, and return its version.
+        """Skip the login shell's output up to the next marker line, and return the version in that
+        line.
+
+        Our remote command prints a marker for Python, and one for this package.
 
         Return None if the link ends first, or if there is implausibly much other output.
         """
@@ -168,19 +171,19 @@ class AgentLink:
 
     def kill(self) -> None:
         """Kill a local agent, or else the ssh client, whose agent then sees its input end."""
-        if self._watcher is None:
+        if self._exit_watcher is None:
             return
         if self._stderr_reader is not None:
-            self._watcher.kill()
+            self._exit_watcher.kill()
             return
-        self._watcher.send_signal(spawn.KILL_AGENT_SIGNAL)
-        self._watcher.send_signal(signal.SIGCONT)  # The reaper may have been stopped.
+        self._exit_watcher.send_signal(spawn.KILL_AGENT_SIGNAL)
+        self._exit_watcher.send_signal(signal.SIGCONT)  # The reaper may have been stopped.
 
     def disown(self) -> None:
         """Let a detached agent go on without us. Kill its ssh client, if it has one."""
-        if self._watcher is not None and self._stderr_reader is None:
-            self._watcher.disown()
-            self._watcher = None
+        if self._exit_watcher is not None and self._stderr_reader is None:
+            self._exit_watcher.disown()
+            self._exit_watcher = None
         self.kill()
 
     async def wait_for_exit(self, timeout: float = _EXIT_TIMEOUT_S) -> spawn.ExitStatus:
@@ -189,8 +192,8 @@ class AgentLink:
             async with asyncio.timeout(timeout):
                 status = await asyncio.shield(self._exit)
         except TimeoutError:
-            if self._watcher is None:
-                return spawn.ExitStatus(code=ssh.SSH_ERROR)
+            if self._exit_watcher is None:
+                return spawn.ExitStatus(code=ssh.SSH_ERROR_EXIT_CODE)
             self.kill()
             status = await asyncio.shield(self._exit)
         if self._stderr_reader is not None:
@@ -199,7 +202,9 @@ class AgentLink:
         return status
 
     async def wait_for_shell_exit(self, startup_output: str = "") -> ssh.ShellExit:
-        """Wait as `wait_for_exit` does, and return what `ssh.explain_failure` needs."""
+        """Wait for ssh or srun to exit, as `wait_for_exit` does, and return its exit status and
+        last output for an error message.
+        """
         status = await self.wait_for_exit()
         signal_name = status.cause if status.signal else ""
         return ssh.ShellExit(status.code, signal_name, self.stderr, startup_output)
@@ -207,7 +212,7 @@ class AgentLink:
     async def close(self) -> None:
         """End the agent's input, and kill the local process if it stays. Closing twice is safe."""
         await self.channel.close()
-        if self._watcher is not None:
+        if self._exit_watcher is not None:
             await self.wait_for_exit()
         if self._stderr_transport is not None:
             self._stderr_transport.close()

@@ -147,7 +147,7 @@ _MUTUALLY_EXCLUSIVE_FIELDS = (
 )
 """If the command line sets one field of a group, the environment sets none of that group."""
 
-_ADVICE_BY_NON_SCRIPT = {
+_ADVICE_BY_MISTAKEN_SCRIPT = {
     r".*\.toml": "a job file goes after --job",
     r"[\w.]+:\w+": "a function or class goes after --entry",
     r"(.*/)?python[\d.]*": (
@@ -182,10 +182,10 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
     if any(use.flag.field == "help" for use in uses):
         return LaunchOptions(help=True)
 
-    values = _convert_values(uses, problems)
-    values |= _read_environment(values, program, env, problems)
+    values = _parse_flag_values(uses, problems)
+    values |= _read_flags_from_environment(values, program, env, problems)
     entry = _choose_entry(values, program, problems)
-    problems += _find_contradictions(values)
+    problems += _find_conflicting_flags(values)
     if "env" in values:
         values["env"] = _resolve_env_assignments(values["env"], env, problems)
     if values.get("preload") == ("none",):
@@ -230,7 +230,7 @@ def _scan_command_line(
             uses += _expand_switches(flag, name, attached_value, problems)
         elif attached_value is not None:
             uses.append(_FlagUse(flag, name, attached_value))
-        elif words and _can_be_value(words[0]):
+        elif words and _can_be_flag_value(words[0]):
             uses.append(_FlagUse(flag, name, words.pop(0)))
         else:
             problems.append(f"{name}: needs a value, {flag.metavar}")
@@ -250,7 +250,7 @@ def _split_flag(word: str) -> tuple[str, str | None]:
     return word[:2], word[2:].removeprefix("=")
 
 
-def _can_be_value(word: str) -> bool:
+def _can_be_flag_value(word: str) -> bool:
     name, _ = _split_flag(word)
     return word != "--" and name not in FLAGS_BY_NAME
 
@@ -275,7 +275,7 @@ def _expand_switches(
     return uses
 
 
-def _convert_values(uses: Sequence[_FlagUse], problems: list[str]) -> dict[str, Any]:
+def _parse_flag_values(uses: Sequence[_FlagUse], problems: list[str]) -> dict[str, Any]:
     """Parse the value of each use, and return the values by field."""
     values: dict[str, Any] = {}
     for flag, spelling, text in uses:
@@ -288,12 +288,12 @@ def _convert_values(uses: Sequence[_FlagUse], problems: list[str]) -> dict[str, 
                 problems.append(f"{as_written}: {error}")
                 continue
         if flag.many:
-            value = _add_to_earlier_uses(flag, values, value)
+            value = _accumulate_repeated_flag(flag, values, value)
         values[flag.field] = value
     return values
 
 
-def _add_to_earlier_uses(flag: Flag, values: Mapping[str, Any], value: Any) -> Any:
+def _accumulate_repeated_flag(flag: Flag, values: Mapping[str, Any], value: Any) -> Any:
     """Combine the value of a repeatable flag with its earlier ones: add numbers, append items."""
     if isinstance(value, int):
         return values.get(flag.field, 0) + value
@@ -321,7 +321,7 @@ def _resolve_env_assignments(
 # The environment
 
 
-def _read_environment(
+def _read_flags_from_environment(
     values: Mapping[str, Any], program: Sequence[str], env: Mapping[str, str], problems: list[str]
 ) -> dict[str, Any]:
     """Return the values that the environment gives to fields which the command line left open."""
@@ -338,13 +338,13 @@ def _read_environment(
     for flag in FLAGS:
         if flag.field in settled_fields:
             continue
-        variable = _find_variable(flag, env)
+        variable = _find_env_variable_for_flag(flag, env)
         if variable is not None:
-            uses += _read_variable(flag, variable, env, problems)
-    return _convert_values(uses, problems)
+            uses += _read_flag_from_env_variable(flag, variable, env, problems)
+    return _parse_flag_values(uses, problems)
 
 
-def _find_variable(flag: Flag, env: Mapping[str, str]) -> str | None:
+def _find_env_variable_for_flag(flag: Flag, env: Mapping[str, str]) -> str | None:
     """Return the name of the first variable in `env` that sets `flag`."""
     is_worker = "RUNTIME_GLOBAL_RANK" in env
     for prefix in ("RUNTIME_", "PET_"):
@@ -358,13 +358,13 @@ def _find_variable(flag: Flag, env: Mapping[str, str]) -> str | None:
     return None
 
 
-def _read_variable(
+def _read_flag_from_env_variable(
     flag: Flag, variable: str, env: Mapping[str, str], problems: list[str]
 ) -> list[_FlagUse]:
     """Translate an environment variable into uses of its flag."""
     text = env[variable].strip()
     if flag.convert is not None:
-        words = _split_words(text) if flag.many else [text]
+        words = _split_shell_words(text) if flag.many else [text]
         if flag.field == "env":
             # RUNTIME_ENV=production is meant for another program. So a bare name counts only if
             # there is a variable of that name.
@@ -382,7 +382,7 @@ def _read_variable(
     return [_FlagUse(opposite_switch, variable, None)]
 
 
-def _split_words(text: str) -> list[str]:
+def _split_shell_words(text: str) -> list[str]:
     """Split `text` as a shell would, or at whitespace if its quotes are unbalanced."""
     import shlex
 
@@ -432,7 +432,7 @@ def _parse_program(values: Mapping[str, Any], program: list[str], problems: list
         if not is_module_name(target):
             problems.append(f"-m {target}: must be the dotted name of a module")
         return Entry("module", target, args)
-    for pattern, advice in _ADVICE_BY_NON_SCRIPT.items():
+    for pattern, advice in _ADVICE_BY_MISTAKEN_SCRIPT.items():
         if re.fullmatch(pattern, target):
             problems.append(f"{target}: {advice}")
     return Entry("script", target, args)
@@ -452,7 +452,7 @@ def _parse_object_entry(text: str, problems: list[str]) -> Entry | None:
     return entry
 
 
-def _find_contradictions(values: Mapping[str, Any]) -> list[str]:
+def _find_conflicting_flags(values: Mapping[str, Any]) -> list[str]:
     """Return a message for each combination of flags that makes no sense."""
     problems = []
     if "job_file" in values:
@@ -489,7 +489,7 @@ def _find_contradictions(values: Mapping[str, Any]) -> list[str]:
 # Help
 
 _MIN_HELP_WIDTH = 60
-_HELP_COLUMN = 30
+_HELP_TEXT_COLUMN = 30
 """The column at which the description of each flag begins."""
 _USAGE = """\
 usage: {command} [options] script.py [its arguments]
@@ -507,7 +507,7 @@ def format_help(width: int = 100, command: str = "python -m runtime.launch") -> 
     """Return the text of `--help` for a terminal of `width` columns."""
     import textwrap
 
-    description_width = max(_MIN_HELP_WIDTH, width) - _HELP_COLUMN
+    description_width = max(_MIN_HELP_WIDTH, width) - _HELP_TEXT_COLUMN
     lines = [_USAGE.format(command=command).rstrip()]
     for title, flags in FLAGS_BY_SECTION.items():
         lines += ["", f"{title}:"]
@@ -515,8 +515,8 @@ def format_help(width: int = 100, command: str = "python -m runtime.launch") -> 
             heading = f"  {', '.join(flag.spellings)} {flag.metavar}".rstrip()
             description = textwrap.wrap(flag.help, description_width, break_long_words=False)
             # A short heading leaves room for the description to begin on the same line.
-            if len(heading) < _HELP_COLUMN:
-                heading = heading.ljust(_HELP_COLUMN) + description.pop(0)
+            if len(heading) < _HELP_TEXT_COLUMN:
+                heading = heading.ljust(_HELP_TEXT_COLUMN) + description.pop(0)
             lines.append(heading)
-            lines += [" " * _HELP_COLUMN + line for line in description]
+            lines += [" " * _HELP_TEXT_COLUMN + line for line in description]
     return "\n".join(lines) + "\n"

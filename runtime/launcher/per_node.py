@@ -19,7 +19,7 @@ from runtime.plan.plan import Facts, Plan
 
 _DEFAULT_RDZV_PORT = 29400
 _DEFAULT_MASTER_PORT = 29500
-_DEFAULT_TIMEOUTS_S = {"join_timeout": 600.0, "last_call_timeout": 30.0}
+_DEFAULT_RDZV_TIMEOUTS_S = {"join_timeout": 600.0, "last_call_timeout": 30.0}
 
 
 def is_selected(options: LaunchOptions, env: Mapping[str, str]) -> bool:
@@ -31,7 +31,7 @@ def is_selected(options: LaunchOptions, env: Mapping[str, str]) -> bool:
 
 
 def get_endpoint(options: LaunchOptions) -> tuple[str, int]:
-    """Return the host and the port at which the nodes meet."""
+    """Return the host and the port of the rendezvous, where the nodes find each other."""
     if options.rdzv_endpoint is None:
         return options.master_addr or "127.0.0.1", options.master_port or _DEFAULT_MASTER_PORT
     match = re.fullmatch(r"\[?(?P<host>.*?)\]?(?::(?P<port>\d+))?", options.rdzv_endpoint)
@@ -56,7 +56,7 @@ def get_timeout(
             return options.join_timeout
         text = text or options.rdzv_conf.get("timeout")
     if text is None:
-        return _DEFAULT_TIMEOUTS_S[name]
+        return _DEFAULT_RDZV_TIMEOUTS_S[name]
     if not re.fullmatch(r"\d+(\.\d*)?", text):
         raise ConfigError(f"--rdzv-conf {name}={text}: must be a number of seconds")
     return float(text)
@@ -109,7 +109,9 @@ def describe_missing_hosts(options: LaunchOptions, plan: Plan, env: Mapping[str,
 
 
 def _uses_rendezvous(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    """Return whether the options name a place to meet, and we do not know the hosts otherwise."""
+    """Return whether the nodes find each other at a rendezvous: the options name its address or a
+    node rank, and neither they nor Slurm list the hosts.
+    """
     if not (options.rdzv_endpoint or options.master_addr or options.node_rank is not None):
         return False
     if options.hosts or options.hostfile or options.launcher == slurm.NAME:

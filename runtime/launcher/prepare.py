@@ -183,7 +183,7 @@ def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> 
     for path in options.env_files:
         env |= parse_env_file(facts.files[path], path, {**facts.env, **env})
     env |= options.env
-    roles = {name: _apply_options(role, options) for name, role in job.roles.items()}
+    roles = {name: _apply_options_to_role(role, options) for name, role in job.roles.items()}
     return replace(job, name=options.name or job.name, roles=roles, global_env=env)
 
 
@@ -215,7 +215,7 @@ def _derive_job_name(role: RoleSpec) -> str:
     return os.path.basename(role.entry.target.rstrip("/")).removesuffix(".py")
 
 
-def _apply_options(role: RoleSpec, options: LaunchOptions) -> RoleSpec:
+def _apply_options_to_role(role: RoleSpec, options: LaunchOptions) -> RoleSpec:
     """Return the role with those settings replaced that the command line gives."""
     env = role.env
     if role.kind == "elastic":

@@ -74,7 +74,7 @@ class Launcher:
         self._setup_timeout: asyncio.Timeout | None = None
         """`stop` lets this expire, to interrupt the steps before the session."""
         self._session: LaunchSession | None = None
-        self._early_outcome: Outcome | None = None
+        self._outcome_before_session: Outcome | None = None
         """The outcome of a launch that was stopped before it had a session."""
 
     @property
@@ -89,14 +89,14 @@ class Launcher:
         `ConfigError` and `HostsFailed` are raised only before any worker has been started.
         """
         try:
-            delay_s = 0 if self._early_outcome else None
+            delay_s = 0 if self._outcome_before_session else None
             async with asyncio.timeout(delay_s) as self._setup_timeout:
                 self._session = await self._set_up_session(listener)
-            return self._early_outcome or await self._session.run()
+            return self._outcome_before_session or await self._session.run()
         except TimeoutError:
-            if self._early_outcome is None:
+            if self._outcome_before_session is None:
                 raise
-            return self._early_outcome
+            return self._outcome_before_session
         finally:
             self._setup_timeout = None
             self.abandon()
@@ -109,13 +109,16 @@ class Launcher:
         """Ask the workers to stop, or kill them. `run` then returns within a bounded time."""
         if self._session is not None:
             self._session.stop(code, reason, force=force, grace_s=grace_s)
-        elif self._early_outcome is None:
-            self._early_outcome = Outcome(code, reason, self._job_id)
+        elif self._outcome_before_session is None:
+            self._outcome_before_session = Outcome(code, reason, self._job_id)
             if self._setup_timeout is not None:
                 self._setup_timeout.reschedule(0)
 
     def abandon(self) -> None:
-        """Break all links now. Each host then cleans up by itself."""
+        """Close the links to all agents at once, without stopping the job first.
+
+        Each host then cleans up by itself.
+        """
         for link in self._links:
             link.kill()
 
@@ -125,7 +128,11 @@ class Launcher:
             self._session.announce_suspension()
 
     def hold(self, held: bool) -> None:
-        """Set whether a `driven` job stays up after its own drivers return. At first it does."""
+        """Set whether a job that is driven by the launching program stays up after its driver roles
+        have returned.
+
+        By default it does.
+        """
         assert self._session is not None
         self._session.hold(held)
 
@@ -215,7 +222,7 @@ class Launcher:
         if self.options.sync is not None:
             hosts = await _sync_files(hosts, self.options.sync, settings, unreachable)
         self._links = await dial_all(hosts, settings, self._start_local_agent, unreachable)
-        self._facts = _add_host_facts(self._facts, self._links, unreachable)
+        self._facts = _add_handshake_results_to_facts(self._facts, self._links, unreachable)
 
         try:
             plan = plan_launch(self.options, self._facts)
@@ -298,10 +305,12 @@ async def _sync_files(
     return hosts
 
 
-def _add_host_facts(
+def _add_handshake_results_to_facts(
     facts: Facts, links: Sequence[AgentLink], unreachable: Sequence[HostFailure]
 ) -> Facts:
-    """Return `facts` with what the handshakes have revealed, and with the hosts that are lost."""
+    """Return `facts`, extended by what each host has reported in its handshake, and by the hosts
+    that could not be reached.
+    """
     hellos = {link.host.name: link.hello for link in links if link.hello}
     return replace(
         facts,

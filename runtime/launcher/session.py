@@ -64,12 +64,15 @@ from runtime.status.screens import describe_start
 
 _KILL_TIMEOUT_S = 3.0
 """How long agents get to clean up after the job, or their links, have been killed."""
-_EXIT_TIMEOUT_S = 5.0
+_AGENT_EXIT_TIMEOUT_S = 5.0
 """How long an agent's process gets to exit after its final report."""
-_LEAVE_TIMEOUT_S = 3.0
+_AGENT_LEAVE_TIMEOUT_S = 3.0
 """How long the other agents get to leave once the job has ended."""
-_VERDICT_WAIT_S = 2.0
-"""For this part of `_LEAVE_TIMEOUT_S`, they may wait to learn of the end from the master."""
+_WAIT_FOR_MASTER_OUTCOME_S = 2.0
+"""How long the remaining agents may wait for the master to tell them the job's outcome.
+
+It is a part of `_AGENT_LEAVE_TIMEOUT_S`.
+"""
 _STOP_MARGIN_S = 8.0
 """How long an agent may take to stop beyond the time that its workers were given."""
 _PING_INTERVAL_S = 1.0
@@ -121,12 +124,12 @@ class LaunchSession(aio.Service):
             last_message_at = math.inf if link.hello is None else now
             self._agents.append(AgentState(node, link, assignment, last_message_at))
         self._first_agent = self._agents[0]
-        self._assignment = self._first_agent.assignment
-        self._has_joined = self._assignment.node_rank < 0
+        self._first_assignment = self._first_agent.assignment
+        self._has_joined_existing_job = self._first_assignment.node_rank < 0
         """This launcher's only host has joined an existing job."""
 
         # The job's progress.
-        self._has_begun = False
+        self._has_job_begun = False
         self._is_draining = False
         self._is_detaching = False
         self._restart_count = 0
@@ -135,16 +138,16 @@ class LaunchSession(aio.Service):
         """The workers on the hosts that this launcher has started."""
         for host in job.hosts:
             self._expected_workers.update(format_actor_name(*worker) for worker in host.ranks)
-        self._first_stop: tuple[int, str] | None = None
+        self._first_stop_request: tuple[int, str] | None = None
         """The exit code and the reason of the first call of `stop`."""
         self._job_over = asyncio.Event()
 
         # The control plane, as node indices. An index beyond our agents is a host that has joined.
         self._master = 0
-        self._master_view = 0
+        self._master_view_number = 0
         self._voters = [0]
         """This is empty while the voters of a new master are not known yet."""
-        self._voters_view = 0
+        self._voters_view_number = 0
         self._master_commands: dict[tuple[type, int | None], _MasterCommand] = {}
         """The commands that were sent to the master. A new master gets them again."""
 
@@ -156,9 +159,9 @@ class LaunchSession(aio.Service):
         async with self:
             for agent in self._agents:
                 agent.link.channel.send(FrameKind.JOB, pickle.dumps(agent.assignment, protocol=5))
-                self.spawn(self._receive_from(agent), f"agent of {agent.name}")
-            if self._first_stop is not None:
-                self.stop(*self._first_stop)
+                self.spawn(self._receive_from_agent(agent), f"agent of {agent.name}")
+            if self._first_stop_request is not None:
+                self.stop(*self._first_stop_request)
             if len(self._agents) > 1 or not self._first_agent.link.local:
                 self.spawn(self._ping_agents(), "ping")
 
@@ -168,7 +171,7 @@ class LaunchSession(aio.Service):
                     agent.link.disown()
                 return None
             await self._dismiss_remaining_agents()
-            exits = [agent.link.wait_for_exit(_EXIT_TIMEOUT_S) for agent in self._agents]
+            exits = [agent.link.wait_for_exit(_AGENT_EXIT_TIMEOUT_S) for agent in self._agents]
             await asyncio.gather(*exits)
         outcome = self._build_outcome()
         await self._store_outcome(outcome)
@@ -180,9 +183,9 @@ class LaunchSession(aio.Service):
         self, code: int, reason: str, *, force: bool = False, grace_s: float | None = None
     ) -> None:
         """Ask the workers to stop, or kill them. The first call's code and reason count."""
-        if self._first_stop is None:
-            self._first_stop = (code, reason)
-        code, reason = self._first_stop
+        if self._first_stop_request is None:
+            self._first_stop_request = (code, reason)
+        code, reason = self._first_stop_request
         if not (self.running and self._tasks):
             return  # `run` calls this again once it has sent the assignments.
         if force:
@@ -190,22 +193,24 @@ class LaunchSession(aio.Service):
             timeout_s = _KILL_TIMEOUT_S
         else:
             self._send_to_master(StopCommand(reason, code, grace_s))
-            timeout_s = (grace_s or self._assignment.shutdown_timeout_s) + _STOP_MARGIN_S
-        self.spawn(self._enforce_stop(timeout_s, force), "enforce stop")
+            timeout_s = (grace_s or self._first_assignment.shutdown_timeout_s) + _STOP_MARGIN_S
+        self.spawn(self._end_session_after_timeout(timeout_s, force), "enforce stop")
 
     def hold(self, held: bool) -> None:
         """Tell the master whether the job stays up after its own drivers have returned."""
         self._send_to_master(HoldCommand(held))
 
     def announce_suspension(self) -> None:
-        """Tell the agents that the launcher is about to fall silent without being dead."""
-        self._broadcast(SuspendedCommand())
+        """Tell the agents that the launcher is about to be suspended, so that they do not take its
+        silence for its death.
+        """
+        self._send_to_all_agents(SuspendedCommand())
 
-    async def _enforce_stop(self, timeout_s: float, force: bool) -> None:
+    async def _end_session_after_timeout(self, timeout_s: float, force: bool) -> None:
         """End the session after a timeout, even if an agent or the listener hangs."""
         await asyncio.sleep(timeout_s)
         if self._is_draining and not force:  # A checkpoint is still being written.
-            await asyncio.sleep(self._assignment.drain_timeout_s)
+            await asyncio.sleep(self._first_assignment.drain_timeout_s)
         for agent in self._agents:
             agent.link.kill()
         await asyncio.sleep(_KILL_TIMEOUT_S)
@@ -221,13 +226,13 @@ class LaunchSession(aio.Service):
         )
         receiver.send(command)
 
-    def _broadcast(self, command: JobCommand) -> None:
+    def _send_to_all_agents(self, command: JobCommand) -> None:
         for agent in self._agents:
             agent.send(command)
 
     # Events
 
-    async def _receive_from(self, agent: AgentState) -> None:
+    async def _receive_from_agent(self, agent: AgentState) -> None:
         """Handle the frames of one agent until its link has ended."""
         clock = asyncio.get_running_loop().time
         try:
@@ -268,18 +273,22 @@ class LaunchSession(aio.Service):
                 await self._register_job(event)
             # The launcher of a host that has joined knows only that host. When that becomes
             # master, its agent keeps the record of the whole job (`agent/record.py`).
-            case HostsEvent() if not self._has_joined:
-                await self._update_hosts(event)
-            case MasterEvent() if event.view > self._master_view:
+            case HostsEvent() if not self._has_joined_existing_job:
+                await self._update_hosts_in_record(event)
+            case MasterEvent() if event.view > self._master_view_number:
                 self._follow_new_master(event)
-            case VotersEvent() if event.view >= self._voters_view and not self._has_joined:
-                self._voters_view = event.view
+            case VotersEvent() if (
+                event.view >= self._voters_view_number and not self._has_joined_existing_job
+            ):
+                self._voters_view_number = event.view
                 self._voters = event.voters
                 self._finish_if_over()
-            case BegunEvent() if not self._has_begun:
-                self._has_begun = True
+            case BegunEvent() if not self._has_job_begun:
+                self._has_job_begun = True
                 self._detach_if_ready()
-                if not self._has_joined:  # For a host that joins, the job began long ago.
+                if (
+                    not self._has_joined_existing_job
+                ):  # For a host that joins, the job began long ago.
                     await self._listener(LaunchEvent("begun", describe_start(self.job)))
             case StartedEvent():
                 self._started_workers.add(event.name)
@@ -312,11 +321,13 @@ class LaunchSession(aio.Service):
         return f"{agent.name}: " if len(self._agents) > 1 else ""
 
     def _follow_new_master(self, event: MasterEvent) -> None:
-        """Note the new master, and repeat the commands that the old one may have taken with it."""
-        self._master_view = event.view
+        """Record which agent is the new master, and send it the commands that may have been lost
+        with the old master.
+        """
+        self._master_view_number = event.view
         self._master = event.node
-        if self._voters_view < event.view:
-            self._voters_view = event.view
+        if self._voters_view_number < event.view:
+            self._voters_view_number = event.view
             self._voters = []
         for command in list(self._master_commands.values()):
             self._send_to_master(command)
@@ -330,7 +341,7 @@ class LaunchSession(aio.Service):
 
     async def _handle_lost_link(self, agent: AgentState) -> None:
         """Tell the master that an agent's link has ended without a final report."""
-        status = await agent.link.wait_for_exit(_EXIT_TIMEOUT_S)
+        status = await agent.link.wait_for_exit(_AGENT_EXIT_TIMEOUT_S)
         if not agent.link_failure:
             agent.link_failure = describe_link_exit(agent.link, status)
         if agent.link.local:
@@ -340,7 +351,7 @@ class LaunchSession(aio.Service):
 
     async def _ping_agents(self) -> None:
         """Ping all agents each second, and kill the link to any that has fallen silent."""
-        timeout_s = self._assignment.settings.coordinator.heartbeat_timeout_ms / 1000
+        timeout_s = self._first_assignment.settings.coordinator.heartbeat_timeout_ms / 1000
         # If we run on a host of the job, the pipe to that agent reveals our death. Our silence then
         # means nothing: the launching program may just be in a debugger.
         is_silence_fatal = not any(agent.link.local for agent in self._agents)
@@ -367,7 +378,7 @@ class LaunchSession(aio.Service):
 
     async def _register_job(self, event: ListeningEvent) -> None:
         """Complete and store the job's record, so that commands can find the job."""
-        if self._assignment.traceless:
+        if self._first_assignment.traceless:
             return
         first_host, *other_hosts = self.job.hosts
         first_host = first_host._replace(log_dir=event.log_dir, process=event.process)
@@ -379,7 +390,7 @@ class LaunchSession(aio.Service):
         record = jobs.encode_record(self.job)
         self._first_agent.send(RegisterCommand(record, written=self._first_agent.link.local))
 
-    async def _update_hosts(self, event: HostsEvent) -> None:
+    async def _update_hosts_in_record(self, event: HostsEvent) -> None:
         """Update the record after hosts have joined or were lost, or workers have moved."""
         known_host_count = len(self.job.hosts)
         self.job = jobs.apply_nodes(self.job, event.nodes)
@@ -393,9 +404,11 @@ class LaunchSession(aio.Service):
                 await run_on_disk(jobs.extend, self.job, timeout_s=_DISK_TIMEOUT_S)
 
     async def _store_outcome(self, outcome: Outcome) -> None:
-        """Store the outcome on this machine, unless the job may go on without our hosts."""
+        """Store the job's outcome on this machine, unless the job may still run on hosts that this
+        launcher did not start.
+        """
         is_registered = bool(self.job.peer)
-        if is_registered and not self._list_possible_successors():
+        if is_registered and not self._list_hosts_that_may_continue_job():
             with suppress(OSError):
                 await run_on_disk(
                     jobs.remember_outcome, self.job, outcome, timeout_s=_DISK_TIMEOUT_S
@@ -405,23 +418,23 @@ class LaunchSession(aio.Service):
 
     def _detach_if_ready(self) -> None:
         """Tell the agents of a `--detach` job to go on alone, once all expected workers run."""
-        if not self._assignment.detached or self._is_detaching or self._first_stop:
+        if not self._first_assignment.detached or self._is_detaching or self._first_stop_request:
             return
-        if self._has_begun and self._expected_workers <= self._started_workers:
+        if self._has_job_begun and self._expected_workers <= self._started_workers:
             self._is_detaching = True
-            self._broadcast(DetachCommand())
+            self._send_to_all_agents(DetachCommand())
 
     def _is_detached(self) -> bool:
         """Return whether the job runs on, and every remaining agent knows that we leave."""
         return (
-            self._find_verdict() is None
+            self._find_report_with_outcome() is None
             and any(agent.is_detached for agent in self._agents)
             and all(agent.is_detached or agent.done.is_set() for agent in self._agents)
         )
 
     # The end
 
-    def _find_verdict(self) -> EndEvent | None:
+    def _find_report_with_outcome(self) -> EndEvent | None:
         """Return a final report that has the job's outcome. The master's wins over others."""
         verdicts = []
         for agent in self._agents:
@@ -436,7 +449,7 @@ class LaunchSession(aio.Service):
             agent.node in self._voters for agent in done_agents if agent.loss_cause
         )
         has_lost_majority = bool(self._voters) and 2 * lost_voter_count >= len(self._voters)
-        verdict = self._find_verdict()
+        verdict = self._find_report_with_outcome()
         has_master_decided = verdict is not None and verdict.decides
         are_all_done = len(done_agents) == len(self._agents)
         if has_master_decided or has_lost_majority or are_all_done or self._is_detached():
@@ -445,12 +458,12 @@ class LaunchSession(aio.Service):
     async def _dismiss_remaining_agents(self) -> None:
         """Tell the agents that still run to leave, and kill the links of those that do not."""
         remaining = [agent for agent in self._agents if not agent.done.is_set()]
-        verdict = self._find_verdict()
+        verdict = self._find_report_with_outcome()
         if verdict is None:
             command = LeaveCommand("the control plane is lost", after_s=0.0)
         else:
             # The agents learn of the end from the master, unless it could not tell them.
-            after_s = 0.0 if verdict.undecided else _VERDICT_WAIT_S
+            after_s = 0.0 if verdict.undecided else _WAIT_FOR_MASTER_OUTCOME_S
             command = LeaveCommand("the job has ended", after_s)
         for agent in remaining:
             # Do not wait for a lost host. If it comes back, it cleans up by itself.
@@ -460,29 +473,31 @@ class LaunchSession(aio.Service):
 
         waits = [self.spawn(agent.done.wait(), f"end of {agent.name}") for agent in remaining]
         if waits:
-            await asyncio.wait(waits, timeout=_LEAVE_TIMEOUT_S)
+            await asyncio.wait(waits, timeout=_AGENT_LEAVE_TIMEOUT_S)
         for agent in remaining:
             if not agent.done.is_set():
                 agent.link.kill()
 
     def _build_outcome(self) -> Outcome:
-        """Return the agents' verdict, or else explain why the job has ended without one."""
+        """Return the job's outcome as the agents have reported it, or else an outcome that explains
+        why none has.
+        """
         outcome = Outcome(
             job_id=self.job.job_id, job_name=self.job.name, restarts=self._restart_count
         )
         for agent in self._agents:
-            if isinstance(agent.final_report, RefusedEvent) and not self._has_begun:
+            if isinstance(agent.final_report, RefusedEvent) and not self._has_job_begun:
                 detail = self._format_host_prefix(agent) + agent.final_report.text
                 return replace(outcome, code=USAGE, summary="could not start", detail=detail)
 
-        verdict = self._find_verdict()
+        verdict = self._find_report_with_outcome()
         if verdict is not None and verdict.outcome is not None:
             return verdict.outcome
 
-        code, summary = self._first_stop or (HOST_LOST, "lost a host")
+        code, summary = self._first_stop_request or (HOST_LOST, "lost a host")
         loss = explain_master_loss(self._agents, self._voters)
         detail = loss.text
-        successors = self._list_possible_successors()
+        successors = self._list_hosts_that_may_continue_job()
         if successors:
             command = f"{report.get_own_command()} status {self.job.job_id}"
             detail += f". The job may go on at {', '.join(successors)}: `{command}` tells"
@@ -495,9 +510,11 @@ class LaunchSession(aio.Service):
             quorum_lost=loss.is_quorum_lost,
         )
 
-    def _list_possible_successors(self) -> list[str]:
-        """Return the hosts that have joined and may carry the job on, now that ours are gone."""
-        has_ended = self._find_verdict() is not None
+    def _list_hosts_that_may_continue_job(self) -> list[str]:
+        """Return the hosts that joined later, and that may keep the job running now that this
+        launcher's hosts are gone.
+        """
+        has_ended = self._find_report_with_outcome() is not None
         needs_this_machine = any(agent.link.local for agent in self._agents)
         if has_ended or needs_this_machine or len(self.job.hosts) < VOTER_COUNT:
             return []

@@ -20,11 +20,14 @@ from runtime.plan.plan import Host
 NAME = "slurm"
 """The value of `--hosts` and `--launcher` that selects Slurm."""
 
-_NODELIST = "SLURM_JOB_NODELIST"
-_HET_NODELIST_PREFIX = "SLURM_JOB_NODELIST_HET_GROUP_"
+_NODELIST_VARIABLE = "SLURM_JOB_NODELIST"
+_HETEROGENEOUS_NODELIST_PREFIX = "SLURM_JOB_NODELIST_HET_GROUP_"
 """A heterogeneous allocation has one such variable for each of its parts."""
 _MAX_STEP_ID = 0xFFFFFFF0
-"""Higher ids belong to batch scripts and to the shell of `salloc`, which are not real steps."""
+"""The highest id of a real Slurm step.
+
+Higher ids belong to batch scripts and to the shell of `salloc`.
+"""
 _SRUN_COMMAND = (
     "srun",
     "--nodes=1",
@@ -36,7 +39,7 @@ _SRUN_COMMAND = (
     "--job-name=runtime",
     "--quiet",
 )
-_UNSET_FOR_AGENTS = (
+_SRUN_VARIABLES_TO_UNSET = (
     "SLURM_GPUS_PER_TASK",
     "SLURM_NTASKS_PER_GPU",
     "SLURM_TRES_PER_TASK",
@@ -47,7 +50,10 @@ _UNSET_FOR_AGENTS = (
     "SLURM_CPUS_PER_GPU",
     "SLURM_EXACT",
 )
-"""`srun` reads options from these, but an agent needs its whole node and unaltered output."""
+"""The variables that are removed before `srun` starts an agent.
+
+`srun` reads options from them, but an agent needs its whole node and unaltered output.
+"""
 
 
 def uses_allocation(options: LaunchOptions, env: Mapping[str, str]) -> bool:
@@ -55,8 +61,10 @@ def uses_allocation(options: LaunchOptions, env: Mapping[str, str]) -> bool:
 
     Raise `ConfigError` for `--hosts slurm` outside an allocation, and in a heterogeneous one.
     """
-    is_in_allocation = _NODELIST in env
-    het_nodelists = [env[name] for name in sorted(env) if name.startswith(_HET_NODELIST_PREFIX)]
+    is_in_allocation = _NODELIST_VARIABLE in env
+    het_nodelists = [
+        env[name] for name in sorted(env) if name.startswith(_HETEROGENEOUS_NODELIST_PREFIX)
+    ]
     if options.hosts == NAME and not (is_in_allocation or het_nodelists):
         raise ConfigError(
             "--hosts slurm: this is no Slurm allocation (SLURM_JOB_NODELIST is not set); "
@@ -76,7 +84,7 @@ def uses_allocation(options: LaunchOptions, env: Mapping[str, str]) -> bool:
 
 def needs_submission(options: LaunchOptions, env: Mapping[str, str]) -> bool:
     """Return whether the user asked for Slurm outside an allocation, so that `sbatch` must run."""
-    is_in_allocation = _NODELIST in env or f"{_HET_NODELIST_PREFIX}0" in env
+    is_in_allocation = _NODELIST_VARIABLE in env or f"{_HETEROGENEOUS_NODELIST_PREFIX}0" in env
     return options.launcher == NAME and not is_in_allocation
 
 
@@ -93,7 +101,10 @@ def is_follower(options: LaunchOptions, env: Mapping[str, str]) -> bool:
 
 
 def is_one_of_several_tasks(env: Mapping[str, str]) -> bool:
-    """Return whether our step has several tasks. We then own only a share of this node."""
+    """Return whether this launcher runs in a Slurm step with several tasks.
+
+    It then owns only a share of its node.
+    """
     return env.get("SLURM_STEP_NUM_TASKS", "1") != "1"
 
 
@@ -119,7 +130,7 @@ def list_allocated_hosts(options: LaunchOptions, env: Mapping[str, str]) -> tupl
     if len(counts) != len(hosts):
         raise ConfigError(
             f"SLURM_TASKS_PER_NODE={tasks_per_node} counts tasks on {len(counts)} nodes, "
-            f"but {_NODELIST}={env[_NODELIST]} names {len(hosts)}"
+            f"but {_NODELIST_VARIABLE}={env[_NODELIST_VARIABLE]} names {len(hosts)}"
         )
     return tuple(replace(host, slots=count) for host, count in zip(hosts, counts, strict=True))
 
@@ -129,7 +140,7 @@ def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, s
 
     Raise `ConfigError` for `--detach`, because whatever `srun` starts ends with it.
     """
-    if options.launcher == "ssh" or _NODELIST not in env:
+    if options.launcher == "ssh" or _NODELIST_VARIABLE not in env:
         return False
     allocated_names = {host.name for host in _list_allocation_nodes(env)}
     remote_names = {host.name for host in hosts if not host.local}
@@ -146,13 +157,13 @@ def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, s
 def build_srun_argv(host: Host, command: str) -> list[str]:
     """Return the local command that runs the shell command `command` on an allocated node."""
     argv = ["env"]
-    for variable in _UNSET_FOR_AGENTS:
+    for variable in _SRUN_VARIABLES_TO_UNSET:
         argv += ["-u", variable]
     return [*argv, *_SRUN_COMMAND, f"--nodelist={host.name}", "sh", "-c", command]
 
 
 def _list_allocation_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
-    return parse_hosts(env[_NODELIST], _NODELIST)
+    return parse_hosts(env[_NODELIST_VARIABLE], _NODELIST_VARIABLE)
 
 
 def _list_step_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:

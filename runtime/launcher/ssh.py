@@ -17,15 +17,15 @@ from typing import Literal, NamedTuple
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 
-SSH_ERROR = 255
+SSH_ERROR_EXIT_CODE = 255
 """The exit code of ssh itself: the host was not reached, or the connection has ended."""
 COMMAND_NOT_FOUND = 127
 COMMAND_NOT_EXECUTABLE = 126
 NO_PACKAGE = "none"
-"""A marker has this in place of a version if the host's package `runtime` is not ours."""
+"""What a host prints in place of a version if its package `runtime` is not this project."""
 
 _MARKER = "runtime-agent"
-_FIXED_OPTIONS = (
+_FIXED_SSH_OPTIONS = (
     "BatchMode=yes",
     "ControlMaster=no",
     "ControlPath=none",
@@ -34,7 +34,7 @@ _FIXED_OPTIONS = (
 )
 """The user's `--ssh-args` cannot override these options."""
 
-_FORWARDED_NAMES = (
+_FORWARDED_ENV_NAMES = (
     "PATH",
     "LD_LIBRARY_PATH",
     "LIBRARY_PATH",
@@ -42,7 +42,7 @@ _FORWARDED_NAMES = (
     "CONDA_PREFIX",
     "SLURM_CPUS_PER_TASK",
 )
-_FORWARDED_PREFIXES = (
+_FORWARDED_ENV_PREFIXES = (
     "PYTHON",
     "CUDA",
     "TORCH",
@@ -60,7 +60,7 @@ _FORWARDED_PREFIXES = (
     "RUNTIME_",
 )
 
-_REASON_BY_PATTERN = {
+_ADVICE_BY_SSH_ERROR_PATTERN = {
     r"REMOTE HOST IDENTIFICATION HAS CHANGED": (
         "its host key is not the one that is known here: "
         "another machine answers, or it was set up anew"
@@ -73,8 +73,10 @@ _REASON_BY_PATTERN = {
     ),
 }
 """Common errors of ssh, and the advice that we give for each."""
-_BUSY_PATTERN = r"kex_exchange_identification: |Connection (closed|reset) by "
-_JUMP_HOST_PATTERN = r"kex_exchange_identification: |stdio forwarding failed|.* UNKNOWN port 65535"
+_BUSY_SERVER_PATTERN = r"kex_exchange_identification: |Connection (closed|reset) by "
+_JUMP_HOST_FAILURE_PATTERN = (
+    r"kex_exchange_identification: |stdio forwarding failed|.* UNKNOWN port 65535"
+)
 """ssh adds such lines when a jump host has failed. The line before them has the cause."""
 
 
@@ -122,7 +124,7 @@ def build_ssh_prefix(host: Host, settings: DialSettings, connect_s: float) -> li
     # ssh uses the first value of each option. So the user's arguments come after the options that
     # they must not override, and before those that they may.
     argv = ["ssh", "-T"]
-    for option in _FIXED_OPTIONS:
+    for option in _FIXED_SSH_OPTIONS:
         argv += ["-o", option]
     argv += settings.ssh_args
     for option in default_options:
@@ -162,8 +164,9 @@ def build_remote_command(
     return shlex.join(words)
 
 
-def announce_package(root: str, token: str, code: str) -> str:
-    """Return `code` with a second marker before it, which has the version of the host's package.
+def prepend_package_version_marker(root: str, token: str, code: str) -> str:
+    """Return Python code that prints a marker line with the version of the host's package
+    `runtime`, and then runs `code`.
 
     That is the package in `root`, or else the installed one. Its modules may differ from ours, but
     every version has `runtime.__version__`.
@@ -192,7 +195,7 @@ def select_forwarded_env(env: Mapping[str, str]) -> dict[str, str]:
     forwarded = {
         name: value
         for name, value in env.items()
-        if name in _FORWARDED_NAMES or name.startswith(_FORWARDED_PREFIXES)
+        if name in _FORWARDED_ENV_NAMES or name.startswith(_FORWARDED_ENV_PREFIXES)
     }
     # Each host decides for itself which of its devices are visible.
     forwarded.pop("CUDA_VISIBLE_DEVICES", None)
@@ -203,7 +206,7 @@ def select_forwarded_env(env: Mapping[str, str]) -> dict[str, str]:
 
 
 class ShellExit(NamedTuple):
-    """The evidence of how ssh, or the command that it started, has ended."""
+    """The exit status and the last output of ssh, or of the command that it started."""
 
     code: int
     signal: str
@@ -218,7 +221,7 @@ def explain_failure(host: str, shell_exit: ShellExit, python: str, root: str) ->
     last_line = find_last_line(shell_exit.stderr)
     if shell_exit.signal:
         return HostFailure(host, f"ssh was ended by {shell_exit.signal}", unreachable=True)
-    if shell_exit.code == SSH_ERROR:
+    if shell_exit.code == SSH_ERROR_EXIT_CODE:
         return HostFailure(host, _explain_ssh_error(host, shell_exit.stderr), unreachable=True)
 
     # The dynamic loader also exits with "not found" when a shared library is missing.
@@ -249,9 +252,9 @@ def explain_failure(host: str, shell_exit: ShellExit, python: str, root: str) ->
     return HostFailure(host, reason)
 
 
-def is_busy(failure: HostFailure) -> bool:
+def is_server_busy(failure: HostFailure) -> bool:
     """Return whether the host or a jump host may just have too many logins (`MaxStartups`)."""
-    return failure.unreachable and re.match(_BUSY_PATTERN, failure.reason) is not None
+    return failure.unreachable and re.match(_BUSY_SERVER_PATTERN, failure.reason) is not None
 
 
 def find_last_line(lines: Sequence[str]) -> str:
@@ -262,10 +265,10 @@ def find_last_line(lines: Sequence[str]) -> str:
 def _explain_ssh_error(host: str, stderr: Sequence[str]) -> str:
     """Return advice for a common error of ssh, or else its most telling line."""
     text = "\n".join(stderr)
-    for pattern, reason in _REASON_BY_PATTERN.items():
+    for pattern, reason in _ADVICE_BY_SSH_ERROR_PATTERN.items():
         match = re.search(pattern, text)
         if match:
             return reason.format(host=host, **match.groupdict())
-    telling_lines = [line for line in stderr if not re.match(_JUMP_HOST_PATTERN, line)]
+    telling_lines = [line for line in stderr if not re.match(_JUMP_HOST_FAILURE_PATTERN, line)]
     last_line = find_last_line(telling_lines or stderr)
     return last_line.removeprefix("ssh: ") or "ssh gave up without a word"

@@ -33,8 +33,12 @@ from runtime.processes import spawn
 from runtime.processes.watch import ChildWatcher
 
 _MAX_CONCURRENT_COPIES = 8
-_SHELL_ERRORS = (ssh.COMMAND_NOT_EXECUTABLE, ssh.COMMAND_NOT_FOUND, ssh.SSH_ERROR)
-"""With these exit codes the copying has not even begun."""
+_SHELL_ERROR_EXIT_CODES = (
+    ssh.COMMAND_NOT_EXECUTABLE,
+    ssh.COMMAND_NOT_FOUND,
+    ssh.SSH_ERROR_EXIT_CODE,
+)
+"""The exit codes which mean that the command for copying could not even be started."""
 
 _CompletedProcess = subprocess.CompletedProcess[bytes]
 
@@ -104,7 +108,7 @@ async def _copy_to_host(host: Host, folder: str, settings: DialSettings) -> Host
         result = await _run_process(build_rsync_argv(host, folder, settings))
     # rsync fails if the host lacks it, or if a login shell prints into its protocol, and it does
     # not always say which. So try tar after every failure except that of ssh itself.
-    if result is None or result.returncode not in (0, ssh.SSH_ERROR):
+    if result is None or result.returncode not in (0, ssh.SSH_ERROR_EXIT_CODE):
         try:
             result = await _copy_with_tar(host, folder, settings)
         except OSError as error:
@@ -176,7 +180,7 @@ def _explain_failed_copy(
 ) -> HostFailure:
     """Explain in one line why a command of the copy has failed."""
     lines = [line.strip() for line in result.stderr.decode(errors="replace").splitlines()]
-    if result.returncode in _SHELL_ERRORS:
+    if result.returncode in _SHELL_ERROR_EXIT_CODES:
         ssh_lines = tuple(line for line in lines if not line.startswith("rsync"))
         shell_exit = ShellExit(result.returncode, "", ssh_lines)
         python = host.python or settings.python

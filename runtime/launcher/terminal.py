@@ -27,7 +27,7 @@ _STOP_SIGNALS = (
     signal.SIGQUIT,
     *spawn.WARNING_SIGNALS,
 )
-_REMINDER_INTERVAL_S = 2.0
+_REMAINING_WORKERS_INTERVAL_S = 2.0
 """While the job stops, the workers that still run are listed at most this often."""
 _DEFAULT_WIDTH = 100
 _MAX_WIDTH = 120
@@ -47,7 +47,7 @@ class _Terminal:
         self._running_workers: set[str] = set()
         self._signal_count = 0
         self._has_scheduler_warning = False
-        self._signalled = asyncio.Event()
+        self._signal_received = asyncio.Event()
 
     async def run(self) -> int:
         """Run the job, show how it ended, and return its exit code."""
@@ -63,15 +63,15 @@ class _Terminal:
                 self._print_unless_quiet(_describe_detached_job(self._launcher.job))
                 return 0
             duration = format_duration(loop.time() - started_at)
-            self._print(report.format_failure_box(outcome, _measure_width(), duration))
+            self._print(report.format_failure_box(outcome, _measure_failure_box_width(), duration))
             if not outcome.code:
                 self._print_unless_quiet(_describe_finished_job(outcome, duration))
             return outcome.code
         finally:
             # The job is over, so a signal now only ends the wait for a slow reader.
             for number in _STOP_SIGNALS:
-                loop.add_signal_handler(number, self._signalled.set)
-            await self._console.close(hurry=self._signalled)
+                loop.add_signal_handler(number, self._signal_received.set)
+            await self._console.close(hurry=self._signal_received)
 
     def _install_signal_handlers(self, loop: asyncio.AbstractEventLoop) -> None:
         is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
@@ -103,7 +103,7 @@ class _Terminal:
         if is_from_slurm or number in spawn.WARNING_SIGNALS:
             self._has_scheduler_warning = True
         self._signal_count += 1
-        self._signalled.set()
+        self._signal_received.set()
 
         name = "Ctrl-C" if is_ctrl_c else number.name
         reason = f"stopped by {name}"
@@ -133,10 +133,10 @@ class _Terminal:
 
     async def _report_remaining_workers(self) -> None:
         """List the workers that still run after a signal, whenever that list has changed."""
-        await self._signalled.wait()
+        await self._signal_received.wait()
         last_reported: list[str] = []
         while True:
-            await asyncio.sleep(_REMINDER_INTERVAL_S)
+            await asyncio.sleep(_REMAINING_WORKERS_INTERVAL_S)
             remaining = sorted(self._running_workers)
             if remaining and remaining != last_reported:
                 last_reported = remaining
@@ -174,7 +174,7 @@ def _describe_detached_job(job: JobRecord) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _measure_width() -> int:
+def _measure_failure_box_width() -> int:
     """Return the number of columns that the failure box may use."""
     try:
         columns = os.get_terminal_size(sys.stderr.fileno()).columns

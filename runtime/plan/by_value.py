@@ -38,35 +38,37 @@ from runtime.plan.code.fingerprints import (
     Fingerprint,
     Fingerprinter,
     UnsendableError,
-    name_global,
+    describe_global,
 )
-from runtime.plan.code.modules import Deferred, has_name
+from runtime.plan.code.modules import Deferred, is_found_under_own_name
 from runtime.wire import values
 
 log = logging.getLogger(__name__)
 
-_Reduced = tuple[Any, ...]
+_ReduceTuple = tuple[Any, ...]
 _Fingerprints = dict[str, Fingerprint]
 
-_NOT_ATTRIBUTES = ("_abc_impl", "__slotnames__")
-"""The keys in cloudpickle's state of a class that are no attributes of the user's."""
+_INTERNAL_CLASS_STATE_KEYS = ("_abc_impl", "__slotnames__")
+"""The keys in cloudpickle's state of a class that Python has added, and the user did not define."""
 
 _edition_numbers = itertools.count(1)
 
 
 class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
-    """A pickler that sends code as a copy, which changes nothing that the receiver has."""
+    """A pickler that sends functions and classes as copies, without updating those that the
+    receiver already has.
+    """
 
     # Most values hold no code, so these are made on first use.
     _cached_arrival: Deferred | None = None
     _cached_fingerprinter: Fingerprinter | None = None
-    _cells: dict[int, tuple[CellType, CellType]] | None = None
+    _empty_cells_by_id: dict[int, tuple[CellType, CellType]] | None = None
     """By `id`, each cell of a closure, with the empty one that is sent in its place."""
 
     @property
     def _arrival(self) -> Deferred:
         if self._cached_arrival is None:
-            self._cached_arrival = Deferred(_begin_arrival, self._find_late_folders())
+            self._cached_arrival = Deferred(_begin_arrival, self._find_added_path_folders())
         return self._cached_arrival
 
     @property
@@ -87,27 +89,29 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
             return sources.reduce_code(value, self._arrival)
         if kind is ModuleType:
             return self._reduce_module(value)
-        if resolvers.is_node(kind):
+        if resolvers.is_omegaconf_node_type(kind):
             return self._reduce_config_node(value)
         return NotImplemented
 
     def _reduce_definition(self, value: Any) -> Any:
         """Reduce a function or a class: by name if the receiver has it, or else by value."""
-        if self._goes_by_name(value):
+        if self._is_pickled_by_name(value):
             return self._reduce_by_name(value.__module__, value.__qualname__)
         module = sys.modules.get(value.__module__)
-        if modules.is_loaded_by_hand(module) and has_name(value):
+        if modules.is_unimportable_module(module) and is_found_under_own_name(value):
             cloudpickle.register_pickle_by_value(module)
         reduced = super().reducer_override(value)
         if reduced is NotImplemented or len(reduced) < 6:  # A built-in type, such as NoneType.
             return reduced
-        arrivals.known.add(value)
+        arrivals.transferred_definitions.add(value)
         if type(value) is FunctionType:
             return self._reduce_function(value, reduced)
         return self._reduce_class(value, reduced)
 
-    def _reduce_function(self, function: FunctionType, reduced: _Reduced) -> _Reduced:
-        """Change cloudpickle's reduction of a function, so that its `Arrival` rebuilds it."""
+    def _reduce_function(self, function: FunctionType, reduced: _ReduceTuple) -> _ReduceTuple:
+        """Adapt cloudpickle's reduce tuple for a function, so that the receiver's `Arrival`
+        rebuilds the function and merges its globals.
+        """
         make, arguments, state, _, _, fill = reduced
         _, slots = state
         if function.__closure__:
@@ -118,18 +122,18 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
             slots["__defaults__"] = tuple(
                 map(modules.refer_to_process_state, slots["__defaults__"])
             )
-        library = modules.find_library(function)
-        if reducers.is_dispatcher(function):
+        library = modules.find_library_of_function(function)
+        if reducers.is_singledispatch_function(function):
             make = reducers.make_dispatcher
             arguments = ()
             fill = reducers.fill_dispatcher
-            state = reducers.describe_dispatcher(function)
+            state = reducers.get_singledispatch_state(function)
         elif library is not None:
             # A library's closure, such as a decorator's wrapper, uses the receiver's own library.
             slots["_cloudpickle_submodules"] = []
             arguments = (arguments[0], Deferred(modules.get_globals, library), *arguments[2:])
         else:
-            description = self._describe_function(function, slots["__globals__"])
+            description = self._fingerprint_function_globals(function, slots["__globals__"])
             if description is not None:
                 header, fingerprints = description
                 making = (self._arrival, header, make, arguments)
@@ -138,29 +142,38 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         return make, arguments, (Arrival.fill_copy, self._arrival, fill, state), None, None, _fill
 
     def _find_empty_cell(self, cell: CellType) -> CellType:
-        """Give all closures of one variable the same cell. cloudpickle gives each its own."""
-        if self._cells is None:
-            self._cells = {}
-        _, empty = self._cells.setdefault(id(cell), (cell, CellType()))
+        """Return the empty closure cell to pickle in place of `cell`.
+
+        All closures of one variable get the same one, whereas cloudpickle gives each its own.
+        """
+        if self._empty_cells_by_id is None:
+            self._empty_cells_by_id = {}
+        _, empty = self._empty_cells_by_id.setdefault(id(cell), (cell, CellType()))
         return empty
 
-    def _reduce_class(self, cls: type, reduced: _Reduced) -> _Reduced:
-        """Change cloudpickle's reduction of a class, so that its `Arrival` rebuilds it."""
+    def _reduce_class(self, cls: type, reduced: _ReduceTuple) -> _ReduceTuple:
+        """Adapt cloudpickle's reduce tuple for a class, so that the receiver's `Arrival` rebuilds
+        the class and merges its attributes.
+        """
         if tensorclasses.is_tensorclass(cls):
             reduced = tensorclasses.undecorate(cls, reduced)
         elif not issubclass(cls, enum.Enum):
             attributes, _ = reduced[2]
-            attributes.update(_find_repeated_attributes(cls))
+            attributes.update(_find_attributes_repeated_from_bases(cls))
         make, arguments, state, _, _, fill = reduced
         attributes, _ = state
         for name, value in attributes.items():
             attributes[name] = modules.refer_to_process_state(value)
-        own = {name: value for name, value in attributes.items() if name not in _NOT_ATTRIBUTES}
-        fingerprints = self._describe_class(cls, own)
-        edition = _find_edition(cls, fingerprints)
+        own = {
+            name: value
+            for name, value in attributes.items()
+            if name not in _INTERNAL_CLASS_STATE_KEYS
+        }
+        fingerprints = self._fingerprint_class_attributes(cls, own)
+        edition = _find_class_edition(cls, fingerprints)
         filling = (Arrival.fill_class, self._arrival, fill, state, fingerprints, edition)
         file = getattr(sys.modules.get(cls.__module__), "__file__", None)
-        if file is not None and cls.__module__ != "__main__" and has_name(cls):
+        if file is not None and cls.__module__ != "__main__" and is_found_under_own_name(cls):
             making = (cls.__module__, file, cls.__qualname__, make, arguments)
             return arrivals.make_class_of_file, making, filling, None, None, _fill
         return make, arguments, filling, None, None, _fill
@@ -172,7 +185,7 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _reduce_by_name(self, module_name: str, qualname: str) -> Any:
         """Leave an importable object to pickle, unless the receiver's path lacks its folder."""
-        folders = self._find_late_folders()
+        folders = self._find_added_path_folders()
         if folders and modules.is_in_folders(module_name, folders):
             return modules.import_late, (folders, module_name, qualname)
         return NotImplemented
@@ -180,11 +193,11 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _reduce_config_node(self, node: Any) -> Any:
         """Reduce a part of an OmegaConf config together with the resolvers that it calls."""
         sendable = {}
-        for name, resolver in resolvers.find_used(node).items():
+        for name, resolver in resolvers.find_used_resolvers(node).items():
             try:
                 self._fingerprinter.take(resolver, f"the OmegaConf resolver {name!r}")
             except UnsendableError as error:
-                resolvers.warn_of_unsendable(name, str(error))
+                resolvers.warn_of_unsendable_resolver(name, str(error))
             else:
                 sendable[name] = resolver
         if not sendable:
@@ -192,24 +205,31 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         make, arguments, *rest = node.__reduce_ex__(self.proto)
         return resolvers.make_node, (sendable, make, arguments), *rest
 
-    def _goes_by_name(self, value: Any) -> bool:
-        """Return whether the receiver has `value`. The ranks of a script share its `__main__`."""
-        return has_name(value) and value not in arrivals.known
+    def _is_pickled_by_name(self, value: Any) -> bool:
+        """Return whether a function or class is pickled by name, because the receiver has it too.
 
-    def _find_late_folders(self) -> modules.LateFolders:
+        All ranks of a script have the same `__main__`.
+        """
+        return is_found_under_own_name(value) and value not in arrivals.transferred_definitions
+
+    def _find_added_path_folders(self) -> modules.AddedPathFolders:
         return ()
 
-    def _describe_function(
+    def _fingerprint_function_globals(
         self, function: FunctionType, used: dict[str, Any]
     ) -> tuple[FunctionHeader, _Fingerprints] | None:
         """Return what the receiver needs to merge the globals `used`, or None to send a copy."""
         return None
 
-    def _describe_class(self, cls: type, attributes: dict[str, Any]) -> _Fingerprints | None:
-        """Return what the receiver needs to update `cls`, or None if it must not."""
+    def _fingerprint_class_attributes(
+        self, cls: type, attributes: dict[str, Any]
+    ) -> _Fingerprints | None:
+        """Return the hashes by which the receiver finds the changed attributes of `cls`, or None if
+        it must not update the class from them.
+        """
         if cls in arrivals.class_digests:
             return None
-        return self._fingerprinter.take_attributes(cls, attributes)
+        return self._fingerprinter.fingerprint_attributes(cls, attributes)
 
 
 class Pickler(_CopyingPickler):
@@ -218,19 +238,19 @@ class Pickler(_CopyingPickler):
     No other process has its `__main__`, and its changes replace the values that workers have.
     """
 
-    def _goes_by_name(self, value: Any) -> bool:
+    def _is_pickled_by_name(self, value: Any) -> bool:
         return modules.is_importable(value)
 
-    def _find_late_folders(self) -> modules.LateFolders:
-        return modules.find_late_folders()
+    def _find_added_path_folders(self) -> modules.AddedPathFolders:
+        return modules.find_added_path_folders()
 
     def _reduce_module(self, module: ModuleType) -> Any:
-        if modules.is_loaded_by_hand(module) and module.__name__ in sys.modules:
+        if modules.is_unimportable_module(module) and module.__name__ in sys.modules:
             cloudpickle.register_pickle_by_value(module)
             return NotImplemented
         return super()._reduce_module(module)
 
-    def _describe_function(
+    def _fingerprint_function_globals(
         self, function: FunctionType, used: dict[str, Any]
     ) -> tuple[FunctionHeader, _Fingerprints] | None:
         """Fingerprint the globals `used`, so that the receiver takes only the changed ones."""
@@ -238,29 +258,39 @@ class Pickler(_CopyingPickler):
         if "__name__" not in namespace or variables.is_made_by_dataclass(function):
             return None
         fingerprints = {
-            name: self._fingerprinter.take(value, name_global(function, name))
+            name: self._fingerprinter.take(value, describe_global(function, name))
             for name, value in used.items()
         }
         qualname = function.__qualname__
         digest = None
-        if function.__module__ == "__main__" and qualname.isidentifier() and has_name(function):
+        if (
+            function.__module__ == "__main__"
+            and qualname.isidentifier()
+            and is_found_under_own_name(function)
+        ):
             digest, _ = self._fingerprinter.take(function, f"the function {qualname}")
-        origin = (_name_process(os.getpid()), namespace["__name__"], namespace.get("__file__"))
+        origin = (
+            _get_unique_process_name(os.getpid()),
+            namespace["__name__"],
+            namespace.get("__file__"),
+        )
         shares_globals = self._fingerprinter.uses_assigned_global(function)
         return FunctionHeader(origin, shares_globals, qualname, digest), fingerprints
 
-    def _describe_class(self, cls: type, attributes: dict[str, Any]) -> _Fingerprints:
-        return self._fingerprinter.take_attributes(cls, attributes)
+    def _fingerprint_class_attributes(self, cls: type, attributes: dict[str, Any]) -> _Fingerprints:
+        return self._fingerprinter.fingerprint_attributes(cls, attributes)
 
 
 class _ChildPickler(_CopyingPickler):
     """The pickler for a worker's child processes. It passes the program's changes on to them."""
 
-    def _describe_function(
+    def _fingerprint_function_globals(
         self, function: FunctionType, used: dict[str, Any]
     ) -> tuple[FunctionHeader, _Fingerprints] | None:
-        """Pass on the hashes with which the function has arrived in this worker."""
-        record = arrivals.get_record(function)
+        """Return the hashes of the function's globals as this worker has received them, so that a
+        child process takes only the changed ones.
+        """
+        record = arrivals.get_origin_and_hashes(function)
         if record is None:
             return None
         origin, digests = record
@@ -268,7 +298,9 @@ class _ChildPickler(_CopyingPickler):
         header = FunctionHeader(origin, shares_globals, function.__qualname__, None)
         return header, {name: (digests.get(name, b""), None) for name in used}
 
-    def _describe_class(self, cls: type, attributes: dict[str, Any]) -> _Fingerprints | None:
+    def _fingerprint_class_attributes(
+        self, cls: type, attributes: dict[str, Any]
+    ) -> _Fingerprints | None:
         digests = arrivals.class_digests.get(cls)
         if digests is None:
             return None
@@ -276,23 +308,29 @@ class _ChildPickler(_CopyingPickler):
 
 
 def enable(*, program: bool = False) -> None:
-    """Send code by value from now on. A worker needs to once it has received some."""
+    """Make this process pickle functions and classes by value from now on.
+
+    A worker needs that once it has received such code. `program` is true in the program that drives
+    the job.
+    """
     if program:
         values.PICKLER = Pickler
     elif values.PICKLER is not Pickler:
         values.PICKLER = _CopyingPickler
         forking_pickler: Any = ForkingPickler
-        forking_pickler.reducer_override = staticmethod(_reduce_for_child)
+        forking_pickler.reducer_override = staticmethod(_reduce_for_child_process)
 
 
-def _begin_arrival(late_folders: modules.LateFolders) -> Arrival:
+def _begin_arrival(late_folders: modules.AddedPathFolders) -> Arrival:
     """Prepare the receiver for a pickle that has code. This runs when it is unpickled."""
     enable()
-    modules.add_folders(late_folders)  # For the `import` statements inside of functions.
-    return Arrival(_name_process(os.getpid()), is_program=values.PICKLER is Pickler)
+    modules.add_folders_to_sys_path(
+        late_folders
+    )  # For the `import` statements inside of functions.
+    return Arrival(_get_unique_process_name(os.getpid()), is_program=values.PICKLER is Pickler)
 
 
-def _find_repeated_attributes(cls: type) -> dict[str, Any]:
+def _find_attributes_repeated_from_bases(cls: type) -> dict[str, Any]:
     """Return the attributes that `cls` sets to the same object as a base. cloudpickle drops them.
 
     Python's own attributes, such as `__slots__`, are left to it.
@@ -306,34 +344,49 @@ def _find_repeated_attributes(cls: type) -> dict[str, Any]:
     return repeated
 
 
-def _find_edition(cls: type, fingerprints: _Fingerprints | None) -> Edition | None:
-    """Return a new edition of a class of this process, or the last that came of another's."""
+def _find_class_edition(cls: type, fingerprints: _Fingerprints | None) -> Edition | None:
+    """Return the `Edition`, or version, under which `cls` is sent.
+
+    A class defined in this process gets a new one, and a received class keeps the one that it came
+    with.
+    """
     if fingerprints is None or cls in arrivals.class_digests:
-        return arrivals.editions.get(cls)
+        return arrivals.class_editions.get(cls)
     digests = {name: digest for name, (digest, _) in fingerprints.items()}
     return Edition(next(_edition_numbers), digests)
 
 
 def _fill(definition: Any, filling: tuple[Any, ...]) -> None:
-    """Call a method of the `Arrival`. Pickle gives a state setter only these two arguments."""
+    """Set the state of an unpickled function or class by calling a method of `Arrival`.
+
+    `filling` has the method and its arguments, since pickle passes a state setter only two values.
+    """
     method, arrival, *arguments = filling
     method(arrival, definition, *arguments)
 
 
 @functools.cache
-def _name_process(pid: int) -> str:
+def _get_unique_process_name(pid: int) -> str:
     """Return a name that no other process has, not even a fork of this one."""
     return uuid.uuid4().hex
 
 
-def _reduce_for_child(value: Any) -> Any:
-    """Send what has arrived by value on by value, unless `multiprocessing` can find it by name."""
+def _reduce_for_child_process(value: Any) -> Any:
+    """Pickle a function or class that was received by value for a `multiprocessing` child.
+
+    It is sent by value again, unless the child has inherited it and can find it by name.
+    """
     definition = value.__wrapped__ if type(value) is functools._lru_cache_wrapper else value
-    if not isinstance(definition, type | FunctionType) or definition not in arrivals.known:
+    if (
+        not isinstance(definition, type | FunctionType)
+        or definition not in arrivals.transferred_definitions
+    ):
         return NotImplemented
     # By name, a forked child uses the globals that it has inherited, and none is pickled.
-    can_go_by_name = has_name(value) and get_spawning_popen() is None
-    if can_go_by_name and all(map(_is_up_to_date, multiprocessing.active_children())):
+    can_go_by_name = is_found_under_own_name(value) and get_spawning_popen() is None
+    if can_go_by_name and all(
+        map(_has_inherited_all_received_code, multiprocessing.active_children())
+    ):
         return NotImplemented
     is_worker = multiprocessing.parent_process() is None
     stream = io.BytesIO()
@@ -343,19 +396,19 @@ def _reduce_for_child(value: Any) -> Any:
     except Exception as error:
         if not can_go_by_name:
             raise
-        _warn_of_inherited(value.__qualname__, str(error))
+        _warn_that_child_uses_inherited_code(value.__qualname__, str(error))
         return NotImplemented
     return pickle.loads, (stream.getvalue(),)
 
 
-def _is_up_to_date(child: Any) -> bool:
-    """Return whether `child` has inherited everything that has arrived here."""
+def _has_inherited_all_received_code(child: Any) -> bool:
+    """Return whether `child` was forked after this process last received new or changed code."""
     method = getattr(child, "_start_method", None) or multiprocessing.get_start_method()
     return method == "fork" and child not in arrivals.outdated_children
 
 
 @functools.cache
-def _warn_of_inherited(name: str, reason: str) -> None:
+def _warn_that_child_uses_inherited_code(name: str, reason: str) -> None:
     log.warning(
         "%s cannot be sent to a child process (%s). A forked child uses it as it was at the fork: "
         "if the program has sent or changed it since, make the pool anew",

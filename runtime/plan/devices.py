@@ -19,26 +19,27 @@ from runtime.plan.placement import HostCapacity
 MASK_VARIABLE = "CUDA_VISIBLE_DEVICES"
 SHARE_TOLERANCE = 1e-6
 """The rounding error that is allowed when shares are added up, so that three thirds fit."""
-_DEVICE_NUMBER = r"\s*\+?0*([0-9]{1,9})"
+_DEVICE_NUMBER_PATTERN = r"\s*\+?0*([0-9]{1,9})"
 """CUDA reads a number at the start of each word of a mask, and ignores the rest of the word."""
-_HOSTS_SHOWN = 8
+_MAX_HOSTS_IN_ERROR = 8
 """How many hosts an error lists."""
 
 RankPlaces = dict[str, list[tuple[str, list[str]]]]
 """By role and rank, the worker's host and its devices there."""
-_Shares = dict[str, float]
+_FreeShareByDevice = dict[str, float]
 """By device, how much of it is free."""
-_Group = list[tuple[str, list[str]]]
+_WorkerGroupDevices = list[tuple[str, list[str]]]
 """The role and the devices of each worker of one group, with its collocated partners."""
 
 
 def parse_mask(mask: str, installed: int | None = None) -> list[str]:
-    """Return the devices that CUDA shows under a mask, on a host with `installed` GPUs.
+    """Return the devices that CUDA shows for a value of `CUDA_VISIBLE_DEVICES`, on a host with
+    `installed` GPUs.
 
     The list ends at the first word that names no device. It is empty if a device is named twice.
     """
     has_uuids = mask.startswith(("GPU-", "MIG-"))
-    pattern = f"({mask[:4]}.+)" if has_uuids else _DEVICE_NUMBER
+    pattern = f"({mask[:4]}.+)" if has_uuids else _DEVICE_NUMBER_PATTERN
     devices: list[str] = []
     for word in mask.split(","):
         match = re.match(pattern, word)
@@ -57,12 +58,17 @@ def parse_mask(mask: str, installed: int | None = None) -> list[str]:
 
 
 def get_device_request(role: RoleSpec) -> float:
-    """Return how many devices each worker of a role needs. It is 0 if the role sets the mask."""
+    """Return how many devices each worker of a role needs.
+
+    It is 0 if the role sets `CUDA_VISIBLE_DEVICES` itself.
+    """
     return 0 if MASK_VARIABLE in role.env else role.resource.accelerator
 
 
 def compute_masks(job: JobSpec, places: RankPlaces) -> dict[tuple[str, int], str]:
-    """Return, by role and rank, the masks of the workers that were given devices."""
+    """Return, by role and rank, the `CUDA_VISIBLE_DEVICES` of each worker that was given
+    devices.
+    """
     if job.device_type == "CPU":
         return {}  # Its devices are slots, whose numbers mean nothing to CUDA.
     masks = {}
@@ -90,12 +96,12 @@ def divide_devices(job: JobSpec, capacities: Sequence[HostCapacity]) -> RankPlac
 
     Each group goes to the first host that has enough left. Raise `ConfigError` if none has.
     """
-    free: dict[str, _Shares] = {}
+    free: dict[str, _FreeShareByDevice] = {}
     for host in capacities:
         free[host.name] = {device: 1.0 - host.taken.get(device, 0) for device in host.devices}
 
     places: RankPlaces = {}
-    for roles in _list_collocated_sets(job):
+    for roles in _list_collocated_role_sets(job):
         allowed = HostCapacity.select_for_role(capacities, roles[0].name)
         hosts = [host.name for host in allowed if host.devices]
         if not hosts or not _count_group_devices(roles):
@@ -112,7 +118,7 @@ def divide_devices(job: JobSpec, capacities: Sequence[HostCapacity]) -> RankPlac
     return places
 
 
-def _list_collocated_sets(job: JobSpec) -> list[list[RoleSpec]]:
+def _list_collocated_role_sets(job: JobSpec) -> list[list[RoleSpec]]:
     """Return the sets of roles that are placed together, in the order in which they are placed.
 
     Elastic roles come first, both among the sets and in each. Then come the largest groups.
@@ -136,7 +142,11 @@ def _count_group_devices(roles: Iterable[RoleSpec]) -> float:
 
 
 def _place_groups(
-    roles: Sequence[RoleSpec], hosts: Sequence[str], free: dict[str, _Shares], *, apart: bool
+    roles: Sequence[RoleSpec],
+    hosts: Sequence[str],
+    free: dict[str, _FreeShareByDevice],
+    *,
+    apart: bool,
 ) -> RankPlaces:
     """Place all groups of one role, or of collocated roles, and take their devices out of `free`.
 
@@ -156,7 +166,7 @@ def _place_groups(
         if not groups_left:
             break
         target_count = ceil(groups_left / hosts_left) if is_even else groups_left
-        groups, remaining = _fill_host(roles, target_count, free[host], apart=apart)
+        groups, remaining = _fit_groups_on_host(roles, target_count, free[host], apart=apart)
         if is_even and len(groups) < target_count:
             continue
         free_afterwards[host] = remaining
@@ -166,20 +176,20 @@ def _place_groups(
             places[name].append((host, devices))
 
     if groups_left:
-        raise ConfigError(_describe_shortage(roles, {host: free[host] for host in hosts}))
+        raise ConfigError(_describe_device_shortage(roles, {host: free[host] for host in hosts}))
     free.update(free_afterwards)
     return places
 
 
-def _fill_host(
-    roles: Sequence[RoleSpec], target_count: int, free: _Shares, *, apart: bool
-) -> tuple[list[_Group], _Shares]:
+def _fit_groups_on_host(
+    roles: Sequence[RoleSpec], target_count: int, free: _FreeShareByDevice, *, apart: bool
+) -> tuple[list[_WorkerGroupDevices], _FreeShareByDevice]:
     """Return up to `target_count` groups that fit on one host, and what is free there then."""
-    groups: list[_Group] = []
+    groups: list[_WorkerGroupDevices] = []
     ranks_per_device = {role.name: Counter[str]() for role in roles}
     while len(groups) < target_count:
         remaining = dict(free)
-        group: _Group = []
+        group: _WorkerGroupDevices = []
         group_devices: set[str] = set()
         for role in roles:
             # NCCL refuses two ranks on one GPU, so an elastic role avoids all of its own devices.
@@ -200,9 +210,12 @@ def _fill_host(
 
 
 def take_devices(
-    amount: float, free: _Shares, avoid: Counter[str], prefer: set[str]
+    amount: float, free: _FreeShareByDevice, avoid: Counter[str], prefer: set[str]
 ) -> list[str] | None:
-    """Take whole devices, and then a fraction of one, out of `free`. Return None if it has too few.
+    """Allocate `amount` devices from `free`, first whole ones and then a fraction of one, and
+    return them.
+
+    Return None if too little is free.
 
     The devices that `avoid` counts least go first, and among them those in `prefer`. Then the
     fullest go first, so that the others stay whole.
@@ -220,7 +233,9 @@ def take_devices(
     return taken
 
 
-def _describe_shortage(roles: Sequence[RoleSpec], free: Mapping[str, _Shares]) -> str:
+def _describe_device_shortage(
+    roles: Sequence[RoleSpec], free: Mapping[str, _FreeShareByDevice]
+) -> str:
     """Describe how many devices these roles need, and how many each host has left."""
     requests = []
     for role in roles:
@@ -233,8 +248,8 @@ def _describe_shortage(roles: Sequence[RoleSpec], free: Mapping[str, _Shares]) -
     for host, shares in free.items():
         free_count = abs(round(sum(shares.values()), 2))  # Without `abs` it may be shown as -0.
         offers.append(f"{host} {free_count:g} of {len(shares)}")
-    if len(offers) > _HOSTS_SHOWN:
-        offers[_HOSTS_SHOWN:] = ["…"]
+    if len(offers) > _MAX_HOSTS_IN_ERROR:
+        offers[_MAX_HOSTS_IN_ERROR:] = ["…"]
 
     return (
         f"not enough devices for role {' and '.join(requests)}: {needed:.3g} are needed; "

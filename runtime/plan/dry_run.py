@@ -17,13 +17,13 @@ def format_as_json(plan: Plan) -> str:
     """Return a JSON object with the "job", its "hosts", and the "launches" of its workers."""
     document = {
         "job": {"id": plan.job_id, **_convert_for_json(asdict(plan.job))},
-        "hosts": [_convert_host(host) for host in plan.hosts],
-        "launches": [_convert_launch(launch) for launch in plan.launches],
+        "hosts": [_convert_host_to_json(host) for host in plan.hosts],
+        "launches": [_convert_launch_to_json(launch) for launch in plan.launches],
     }
     return json.dumps(document, indent=2)
 
 
-def _convert_host(host: Host) -> dict[str, Any]:
+def _convert_host_to_json(host: Host) -> dict[str, Any]:
     """Return the fields of a host that are set. Its slots are shown even if they are not known."""
     return {
         name: _convert_for_json(value)
@@ -32,7 +32,7 @@ def _convert_host(host: Host) -> dict[str, Any]:
     }
 
 
-def _convert_launch(launch: Launch) -> dict[str, Any]:
+def _convert_launch_to_json(launch: Launch) -> dict[str, Any]:
     return {
         "host": launch.info.host,
         "role": launch.info.role,
@@ -84,7 +84,7 @@ def _format_host(host: Host) -> str:
 def _format_role(role: RoleSpec, launches: list[Launch], has_spares: bool) -> list[str]:
     """Return the lines of one role. The variables that all its workers share are shown once."""
     size = _format_count(len(launches), "worker")
-    restart = _format_restart(role.restart, has_spares)
+    restart = _format_restart_policy(role.restart, has_spares)
     title = f"role {role.name}: {role.kind}, {size}, restart {restart}"
     if not role.driver:
         title += ", no driver"
@@ -113,7 +113,7 @@ def _find_shared_env(launches: list[Launch]) -> dict[str, str]:
     return shared_env
 
 
-def _format_restart(restart: Restart, has_spares: bool) -> str:
+def _format_restart_policy(restart: Restart, has_spares: bool) -> str:
     """Describe in a few words when a role is restarted."""
     if restart.policy == "never":
         words = "never"

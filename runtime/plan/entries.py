@@ -18,25 +18,32 @@ from typing import Literal, NamedTuple
 from runtime.job import JobSpec, RoleSpec
 from runtime.job.validation import raise_problems
 
-_MOST_FILES = 64
+_MAX_SCANNED_FILES = 64
 """How many of a project's files are read for one entry."""
-_MOST_BYTES = 1 << 20
+_MAX_SCANNED_BYTES_PER_FILE = 1 << 20
 """How much of each file is read."""
 
-_IMPORT = (
+_IMPORT_PATTERN = (
     r"(?:^|;)[ \t]*"
     r"(?:from[ \t]+(?P<package>[\w.]+)[ \t]+)?"
     r"import[ \t]*(?P<names>\([^)]*|[ \t][\w., ]*)"
 )
-_SETS_VARIABLE = (
+_SETS_ENV_VARIABLE_PATTERN = (
     r"environ(?:\[[^\]\n]*\] *\+?=[^=]| *\|=|\.(?:setdefault|update|pop)\()"
     r"|del \S*environ"
     r"|(?:putenv|load_dotenv)\("
 )
-_COMMENT = r"(?P<comment>^[ \t]*#.*)"
-_STATEMENT = f"(?m){_IMPORT}|{_SETS_VARIABLE}|{_COMMENT}"
-"""This matches comment lines too, so that what stands in them is passed over."""
-_NEEDS_TORCH = r"(torch\w*|transformers|\w*lightning|accelerate|deepspeed|trl|peft)\b"
+_COMMENT_PATTERN = r"(?P<comment>^[ \t]*#.*)"
+_RELEVANT_STATEMENT_PATTERN = (
+    f"(?m){_IMPORT_PATTERN}|{_SETS_ENV_VARIABLE_PATTERN}|{_COMMENT_PATTERN}"
+)
+"""This matches an import, or a statement that sets an environment variable.
+
+It also matches comment lines, so that their content is skipped.
+"""
+_TORCH_IMPORTING_PACKAGE_PATTERN = (
+    r"(torch\w*|transformers|\w*lightning|accelerate|deepspeed|trl|peft)\b"
+)
 """This matches the packages that import torch."""
 
 _ADVICE_BY_TYPO = {
@@ -47,15 +54,15 @@ _ADVICE_BY_TYPO = {
         "give the script and each of its arguments as a word of its own, without `python`"
     ),
 }
-"""By the pattern of a script's name that is not found, what has probably gone wrong."""
+"""The advice for a script that is not found, by a pattern that its mistyped name matches."""
 
-_Action = Literal["imports torch", "sets variable"]
+_PreloadRelevantAction = Literal["imports torch", "sets variable"]
 
 
 class _SourceFinding(NamedTuple):
     """Something that a line of source does, and that matters for preloading torch."""
 
-    action: _Action
+    action: _PreloadRelevantAction
     is_certain: bool
     """Whether the line surely runs. An indented one may not."""
 
@@ -79,7 +86,7 @@ def check_entries(job: JobSpec, cwd: str) -> JobSpec:
     return replace(job, roles=roles)
 
 
-def _choose_preload(role: RoleSpec, actions: set[_Action]) -> tuple[str, ...]:
+def _choose_preload(role: RoleSpec, actions: set[_PreloadRelevantAction]) -> tuple[str, ...]:
     """Return the modules that the zygote is to import for a role."""
     is_forked = role.python is None and role.start_method == "fork"
     # A torch that is loaded already would miss the variables that the entry sets.
@@ -90,8 +97,12 @@ def _choose_preload(role: RoleSpec, actions: set[_Action]) -> tuple[str, ...]:
     return ()
 
 
-def _inspect_entry(role: RoleSpec, folder: str) -> set[_Action]:
-    """Return what an entry seems to do until torch is loaded, or raise `LookupError`."""
+def _inspect_entry(role: RoleSpec, folder: str) -> set[_PreloadRelevantAction]:
+    """Guess whether a role's program imports torch, and whether it sets environment variables
+    before that.
+
+    Raise `LookupError` if the program is not found.
+    """
     entry = role.entry
     if not os.path.isdir(folder):
         raise LookupError(f"workdir {role.workdir}: no such directory")
@@ -106,10 +117,12 @@ def _inspect_entry(role: RoleSpec, folder: str) -> set[_Action]:
     return _collect_actions_before_torch_import(_find_entry_module(module, folder), folder)
 
 
-def _inspect_pickled_code(code: bytes) -> set[_Action]:
-    """Guess what an entry does that is sent by value, from the names in its pickle."""
-    actions: set[_Action] = set()
-    if re.search(_NEEDS_TORCH.encode(), code):
+def _inspect_pickled_code(code: bytes) -> set[_PreloadRelevantAction]:
+    """Guess from the names in a pickled function or class whether it imports torch or sets
+    environment variables.
+    """
+    actions: set[_PreloadRelevantAction] = set()
+    if re.search(_TORCH_IMPORTING_PACKAGE_PATTERN.encode(), code):
         actions.add("imports torch")
     if b"environ" in code:
         actions.add("sets variable")
@@ -124,7 +137,7 @@ def _find_script(target: str, folder: str) -> str:
     script = os.path.join(folder, target)
     if not os.path.exists(script):
         shown = target if re.fullmatch(r"\S+", target) else repr(target)
-        raise LookupError(f"script {shown}: no such file{_suggest_correction(target)}")
+        raise LookupError(f"script {shown}: no such file{_suggest_script_correction(target)}")
     if os.path.isdir(script):
         script = f"{script}/__main__.py"
         if not os.path.exists(script):
@@ -132,7 +145,7 @@ def _find_script(target: str, folder: str) -> str:
     return script
 
 
-def _suggest_correction(script: str) -> str:
+def _suggest_script_correction(script: str) -> str:
     """Return advice to append to the error for a missing script, or "" if there is none."""
     for pattern, advice in _ADVICE_BY_TYPO.items():
         if re.search(pattern, script):
@@ -169,7 +182,7 @@ def find_module_files(module: str, path: Sequence[str], *, installed: bool = Tru
     for part in module.split("."):
         spec = PathFinder.find_spec(part, path)
         if spec is None and installed and not files:
-            spec = _find_installed(part)
+            spec = _find_installed_module(part)
         if spec is None:
             break
         files.append(spec.origin or "")
@@ -177,7 +190,7 @@ def find_module_files(module: str, path: Sequence[str], *, installed: bool = Tru
     return files
 
 
-def _find_installed(name: str) -> ModuleSpec | None:
+def _find_installed_module(name: str) -> ModuleSpec | None:
     """Ask each of this interpreter's finders for a top-level module."""
     for finder in sys.meta_path:
         spec = finder.find_spec(name, None)
@@ -189,9 +202,14 @@ def _find_installed(name: str) -> ModuleSpec | None:
 # -- reading source -----------------------------------------------------------------------------
 
 
-def _collect_actions_before_torch_import(files: list[str], folder: str) -> set[_Action]:
-    """Return what these files do up to the point at which torch is surely loaded."""
-    actions: set[_Action] = set()
+def _collect_actions_before_torch_import(
+    files: list[str], folder: str
+) -> set[_PreloadRelevantAction]:
+    """Return whether these files import torch or set environment variables, as a set of actions.
+
+    The scan ends where torch is certainly imported.
+    """
+    actions: set[_PreloadRelevantAction] = set()
     for finding in _scan_files(files, folder, visited=set()):
         actions.add(finding.action)
         if finding.action == "imports torch" and finding.is_certain:
@@ -200,12 +218,16 @@ def _collect_actions_before_torch_import(files: list[str], folder: str) -> set[_
 
 
 def _scan_files(files: list[str], folder: str, visited: set[str]) -> Iterator[_SourceFinding]:
-    """Yield what these files do in the order of their source, following imports within `folder`."""
+    """Yield the torch imports and the settings of environment variables in these files, in source
+    order.
+
+    Imports are followed within `folder`.
+    """
     for file in files:
-        if file in visited or len(visited) >= _MOST_FILES:
+        if file in visited or len(visited) >= _MAX_SCANNED_FILES:
             continue
         visited.add(file)
-        for statement in re.finditer(_STATEMENT, _read_source(file)):
+        for statement in re.finditer(_RELEVANT_STATEMENT_PATTERN, _read_source(file)):
             if statement["comment"] is not None:
                 continue
             is_certain = not statement[0][0].isspace()
@@ -219,7 +241,9 @@ def _scan_files(files: list[str], folder: str, visited: set[str]) -> Iterator[_S
 def _scan_import(
     statement: re.Match[str], file: str, folder: str, visited: set[str]
 ) -> Iterator[_SourceFinding]:
-    """Yield what the modules do that one import statement of `file` names."""
+    """Yield the torch imports and the settings of environment variables in the modules that one
+    import statement of `file` names.
+    """
     package = statement["package"] or ""
     leading_dots = len(package) - len(package.lstrip("."))
     for item in re.sub(r"\(|#.*", "", statement["names"]).split(","):
@@ -227,7 +251,7 @@ def _scan_import(
         if package:
             name = f"{package}.{name}"
 
-        if re.match(_NEEDS_TORCH, name):
+        if re.match(_TORCH_IMPORTING_PACKAGE_PATTERN, name):
             yield _SourceFinding("imports torch", is_certain=True)
         elif name.partition(".")[0] != "runtime":
             if leading_dots:
@@ -248,6 +272,6 @@ def _read_source(file: str) -> str:
     """Return the beginning of a file, or "" if it cannot be read."""
     try:
         with open(file, encoding="utf-8-sig", errors="replace") as source:
-            return source.read(_MOST_BYTES)
+            return source.read(_MAX_SCANNED_BYTES_PER_FILE)
     except OSError:
         return ""

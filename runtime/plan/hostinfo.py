@@ -19,8 +19,8 @@ _SIOCGIFCONF = 0x8912
 """The ioctl that lists the IPv4 addresses of all interfaces (`man 7 netdevice`)."""
 _IFREQ_FORMAT = "16sH2x4s16x"
 """One record of that list: the interface's name, the address family and the address."""
-_MOST_IPV4_ADDRESSES = 1024
-_LOOPBACK_NETWORK = 127
+_MAX_IPV4_ADDRESSES = 1024
+_LOOPBACK_FIRST_BYTE = 127
 """The first byte of IPv4's loopback addresses."""
 _SCOPE_HOST = "10"
 """The scope of a loopback address in /proc/net/if_inet6."""
@@ -70,7 +70,7 @@ def list_interfaces() -> list[tuple[str, str]]:
 
 def _list_ipv4_addresses() -> list[tuple[str, str]]:
     """Ask the kernel for the interface and the address of each IPv4 address but the loopback's."""
-    records = array.array("B", bytes(struct.calcsize(_IFREQ_FORMAT) * _MOST_IPV4_ADDRESSES))
+    records = array.array("B", bytes(struct.calcsize(_IFREQ_FORMAT) * _MAX_IPV4_ADDRESSES))
     pointer, capacity = records.buffer_info()
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         result = fcntl.ioctl(any_socket, _SIOCGIFCONF, struct.pack("iP", capacity, pointer))
@@ -78,7 +78,7 @@ def _list_ipv4_addresses() -> list[tuple[str, str]]:
 
     addresses = []
     for name, family, address in struct.iter_unpack(_IFREQ_FORMAT, records[:used_bytes].tobytes()):
-        if family == socket.AF_INET and address[0] != _LOOPBACK_NETWORK:
+        if family == socket.AF_INET and address[0] != _LOOPBACK_FIRST_BYTE:
             addresses.append((name.rstrip(b"\0").decode(), socket.inet_ntop(family, address)))
     return addresses
 

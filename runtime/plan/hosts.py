@@ -27,30 +27,33 @@ JOB_KEY_VARIABLE = "RUNTIME_JOB_KEY"
 
 # These patterns are compiled only when they are first used, since most launches name no host.
 _HOST_NAME_PATTERN = r"[A-Za-z0-9_]([A-Za-z0-9_.-]*[A-Za-z0-9_])?"
-_IPV6 = r"[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?"
-_NAME_OR_IPV6 = f"{_HOST_NAME_PATTERN}|{_IPV6}"
-_HOST_WORD = (
+_IPV6_PATTERN = r"[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[A-Za-z0-9_.-]+)?"
+_NAME_OR_IPV6_PATTERN = f"{_HOST_NAME_PATTERN}|{_IPV6_PATTERN}"
+_HOST_SPEC_PATTERN = (
     r"((?P<user>[^@:\[\]]+)@)?"
     r"(?P<name>\[[0-9A-Fa-f:.]*:[0-9A-Fa-f:.]*(%[^\]]*)?\]|([^:\[\]]|\[[^\]:]*\])+)"
     r"(:(?P<slots>.*))?"
 )
 """This matches "[user@]name[:slots]"."""
-_SELECTION_ITEM = r"(?P<name>\[[^\]]*:[^\]]*\]|[^:]+)(:(?P<slots>\d+(,\d+)*))?"
+_SELECTION_ITEM_PATTERN = r"(?P<name>\[[^\]]*:[^\]]*\]|[^:]+)(:(?P<slots>\d+(,\d+)*))?"
 """This matches "name[:slot,slot]"."""
 _HOST_RANGE_PATTERN = r"\[([^\]]*)\]"
-_OUTSIDE_BRACKETS = r"(?![^\[]*\])"
+_OUTSIDE_BRACKETS_LOOKAHEAD = r"(?![^\[]*\])"
 """After a separator, this keeps it from matching inside a range or an IPv6 address."""
-_COMMENT_START = r"(?<![,;])#|#\s"
-"""A "#" at the start of a spreadsheet's cell, as in "#N/A", begins no comment."""
-_TITLE_ROW = r"(?i)sep=|hosts|nodes|hostname|(host|node)(s| ?name)? (slots|gpus)"
-"""This matches the first row of a spreadsheet."""
-_NUMBERED_OR_TOTAL_ROW = r"(?i)\d+( .*)?|(total|sum) \d+"
+_COMMENT_START_PATTERN = r"(?<![,;])#|#\s"
+"""This matches the "#" that begins a comment in a host file.
 
-_PROBLEMS_SHOWN = 20
+One at the start of a spreadsheet's cell, as in "#N/A", does not match.
+"""
+_SPREADSHEET_HEADER_PATTERN = r"(?i)sep=|hosts|nodes|hostname|(host|node)(s| ?name)? (slots|gpus)"
+"""This matches the first row of a spreadsheet."""
+_NUMBERED_OR_TOTAL_ROW_PATTERN = r"(?i)\d+( .*)?|(total|sum) \d+"
+
+_MAX_PROBLEMS_IN_ERROR = 20
 _HOSTS_SYNTAX = "allowed are HOST, HOST:SLOTS and USER@HOST, with ranges as gpu[01-04,07]"
 _LOOPBACK_NAMES = frozenset({"localhost", "localhost.localdomain", "ip6-localhost", "::1"})
 
-_Selection = dict[str, frozenset[int] | None]
+_SelectedSlotsByHost = dict[str, frozenset[int] | None]
 """By host, the slots that `--include` or `--exclude` names. None means the whole host."""
 
 
@@ -73,9 +76,9 @@ def parse_hosts(text: str, source: str = "--hosts") -> tuple[Host, ...]:
     """
     hosts: list[Host] = []
     item_by_name: dict[str, int] = {}
-    for number, word in enumerate(re.split("," + _OUTSIDE_BRACKETS, text), 1):
+    for number, word in enumerate(re.split("," + _OUTSIDE_BRACKETS_LOOKAHEAD, text), 1):
         try:
-            new_hosts = _parse_host_word(word.strip())
+            new_hosts = _parse_host_spec(word.strip())
         except ValueError as error:
             raise ConfigError(f"{source} {text!r}: {error}; {_HOSTS_SYNTAX}") from None
         for host in new_hosts:
@@ -88,21 +91,21 @@ def parse_hosts(text: str, source: str = "--hosts") -> tuple[Host, ...]:
     return tuple(hosts)
 
 
-def _parse_host_word(word: str) -> list[Host]:
+def _parse_host_spec(word: str) -> list[Host]:
     """Read "[user@]name[:slots]", where the name may be a range. Raise `ValueError`."""
     if not word:
         raise ValueError("an empty name")
     _, _, address = word.rpartition("@")
-    if word.count(":") > 1 and re.fullmatch(_IPV6, address):
+    if word.count(":") > 1 and re.fullmatch(_IPV6_PATTERN, address):
         raise ValueError(f"an IPv6 address goes in brackets, as [{address}]")
-    match = re.fullmatch(_HOST_WORD, word)
+    match = re.fullmatch(_HOST_SPEC_PATTERN, word)
     if match is None:
         raise ValueError(f"{word!r} is no host")
 
     slots = None
     if match["slots"] is not None:
         slots = _parse_count("slots", match["slots"])
-    if match["name"].startswith("[") and re.fullmatch(_IPV6, match["name"][1:-1]):
+    if match["name"].startswith("[") and re.fullmatch(_IPV6_PATTERN, match["name"][1:-1]):
         return [Host(match["name"][1:-1], slots, user=match["user"])]
 
     names = expand_range(match["name"])
@@ -149,19 +152,21 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
     hosts: list[Host] = []
     line_by_name: dict[str, int] = {}
     for number, line in enumerate(text.splitlines(), 1):
-        words = _split_line(line)
-        is_title_row = not hosts and re.fullmatch(_TITLE_ROW, " ".join(words))
+        words = _split_hostfile_line(line)
+        is_title_row = not hosts and re.fullmatch(_SPREADSHEET_HEADER_PATTERN, " ".join(words))
         if not words or is_title_row:
             continue
         try:
-            new_hosts = _parse_line(words)
+            new_hosts = _parse_hostfile_line(words)
         except ValueError as error:
             problems.append(f"{source}:{number}: {error} (in {line.strip()!r})")
             continue
         for host in new_hosts:
             key = host.name.lower()
             if key in line_by_name:
-                problems.append(f"{source}:{number}: {_describe_repeat(host, line_by_name[key])}")
+                problems.append(
+                    f"{source}:{number}: {_describe_duplicate_host(host, line_by_name[key])}"
+                )
             else:
                 line_by_name[key] = number
         hosts += new_hosts
@@ -169,14 +174,16 @@ def parse_hostfile(text: str, source: str) -> tuple[Host, ...]:
 
     if not hosts and not problems:
         problems.append(f"{source}: no host in it; one host a line is needed, as: worker-0 slots=8")
-    if len(problems) > _PROBLEMS_SHOWN:
-        problems[_PROBLEMS_SHOWN:] = [f"{source}: and {len(problems) - _PROBLEMS_SHOWN} more"]
+    if len(problems) > _MAX_PROBLEMS_IN_ERROR:
+        problems[_MAX_PROBLEMS_IN_ERROR:] = [
+            f"{source}: and {len(problems) - _MAX_PROBLEMS_IN_ERROR} more"
+        ]
     if problems:
         raise ConfigError("\n".join(problems))
     return tuple(hosts)
 
 
-def _describe_repeat(host: Host, first_line: int) -> str:
+def _describe_duplicate_host(host: Host, first_line: int) -> str:
     problem = f"{host.name} is named twice; first on line {first_line}"
     if host.slots is None:
         # Some schedulers write one line for each slot.
@@ -184,20 +191,20 @@ def _describe_repeat(host: Host, first_line: int) -> str:
     return problem
 
 
-def _split_line(line: str) -> list[str]:
+def _split_hostfile_line(line: str) -> list[str]:
     """Return the words of a line without its comment. The cells of a spreadsheet are words too."""
-    text = re.split(_COMMENT_START, line)[0].replace('"', "")
+    text = re.split(_COMMENT_START_PATTERN, line)[0].replace('"', "")
     text = re.sub(r"\s*=\s*", "=", text)
-    return re.sub("[,;]" + _OUTSIDE_BRACKETS, " ", text).split()
+    return re.sub("[,;]" + _OUTSIDE_BRACKETS_LOOKAHEAD, " ", text).split()
 
 
-def _parse_line(words: Sequence[str]) -> list[Host]:
+def _parse_hostfile_line(words: Sequence[str]) -> list[Host]:
     """Read the words of one line: a host or a range, and then its options. Raise `ValueError`."""
-    if re.fullmatch(_NUMBERED_OR_TOTAL_ROW, " ".join(words)):
+    if re.fullmatch(_NUMBERED_OR_TOTAL_ROW_PATTERN, " ".join(words)):
         raise ValueError(
             "a line is a host's name, then its slots; leave out row numbers and totals"
         )
-    hosts = _parse_host_word(words[0])
+    hosts = _parse_host_spec(words[0])
     options: dict[str, Any] = {}
     for word in words[1:]:
         key, text = _split_option(word)
@@ -244,7 +251,7 @@ def _parse_port(key: str, text: str) -> int:
 
 
 def _parse_address(key: str, text: str) -> str:
-    if not re.fullmatch(_NAME_OR_IPV6, text):
+    if not re.fullmatch(_NAME_OR_IPV6_PATTERN, text):
         raise ValueError(f"{key} must be a host name or an address, not {text!r}")
     return text
 
@@ -318,12 +325,12 @@ def _keep_slots(host: Host, slots: frozenset[int] | None) -> Host:
     return replace(host, slots=len(slots), devices=tuple(sorted(slots)))
 
 
-def _parse_selection(text: str, hosts: Sequence[Host], flag: str) -> _Selection:
+def _parse_selection(text: str, hosts: Sequence[Host], flag: str) -> _SelectedSlotsByHost:
     """Read the value of `--include` or `--exclude`, and check it against the hosts."""
     source = f"{flag} {text}"
     known = {host.name: host for host in hosts}
-    selection: _Selection = {}
-    for item in re.split("@" + _OUTSIDE_BRACKETS, text.strip()):
+    selection: _SelectedSlotsByHost = {}
+    for item in re.split("@" + _OUTSIDE_BRACKETS_LOOKAHEAD, text.strip()):
         try:
             names, slots = _parse_selection_item(item)
         except ValueError:
@@ -345,12 +352,12 @@ def _parse_selection(text: str, hosts: Sequence[Host], flag: str) -> _Selection:
 
 def _parse_selection_item(item: str) -> tuple[list[str], frozenset[int] | None]:
     """Return the names and the slots of an item such as "h2:0,2". Raise `ValueError`."""
-    match = re.fullmatch(_SELECTION_ITEM, item)
+    match = re.fullmatch(_SELECTION_ITEM_PATTERN, item)
     if match is None:
         raise ValueError(item)
     is_ipv6 = ":" in match["name"]
     names = [match["name"][1:-1]] if is_ipv6 else expand_range(match["name"])
-    if not all(re.fullmatch(_NAME_OR_IPV6, name) for name in names):
+    if not all(re.fullmatch(_NAME_OR_IPV6_PATTERN, name) for name in names):
         raise ValueError(item)
     if not match["slots"]:
         return names, None
@@ -381,10 +388,10 @@ def is_local(name: str, own_names: Iterable[str]) -> bool:
     full_names = {own_name.lower() for own_name in own_names}
     if name in full_names:
         return True
-    return any(name == full.partition(".")[0] for full in full_names if not _is_address(full))
+    return any(name == full.partition(".")[0] for full in full_names if not _is_ip_address(full))
 
 
-def _is_address(name: str) -> bool:
+def _is_ip_address(name: str) -> bool:
     return ":" in name or re.fullmatch(r"\d+(\.\d+){3}", name) is not None
 
 

@@ -105,9 +105,9 @@ def _place_elastic_role(
     if role.nproc_per_node is not None:
         counts = [role.nproc_per_node] * len(hosts)
     elif all(free is None for free in free_slots):
-        counts = _divide_evenly(role, len(hosts))
+        counts = _divide_ranks_evenly(role, len(hosts))
     else:
-        counts = _fill_slots(role, free_slots)
+        counts = _fill_hosts_in_order(role, free_slots)
 
     ranks: list[str] = []
     for host, free, count in zip(hosts, free_slots, counts, strict=True):
@@ -134,14 +134,14 @@ def _count_free_slots(host: HostCapacity, used_slots: Mapping[str, int]) -> int 
     return max(0, host.slots - used_slots[host.name])
 
 
-def _divide_evenly(role: RoleSpec, host_count: int) -> list[int]:
+def _divide_ranks_evenly(role: RoleSpec, host_count: int) -> list[int]:
     """Return how many ranks each host gets if the groups are divided as evenly as possible."""
     groups_each, extra_groups = divmod(role.total // role.per_group, host_count)
     group_counts = [groups_each + 1] * extra_groups + [groups_each] * (host_count - extra_groups)
     return [groups * role.per_group for groups in group_counts]
 
 
-def _fill_slots(role: RoleSpec, free_slots: Sequence[int | None]) -> list[int]:
+def _fill_hosts_in_order(role: RoleSpec, free_slots: Sequence[int | None]) -> list[int]:
     """Return how many ranks each host gets if the hosts are filled in turn with whole groups."""
     counts = []
     ranks_left = role.total

@@ -35,7 +35,7 @@ def make_plan(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> Plan:
     hosts = _select_used_hosts(job, hosts)
     _check_gpus_exist(job, hosts, facts)
     job, places = arrange_roles(job, compute_capacities(job, hosts, facts))
-    hosts_by_role = _drop_devices(places)
+    hosts_by_role = _extract_hosts_by_role(places)
     actors = list_actors(job, {name: hosts_by_role[name] for name in job.roles})
 
     # A worker that has no devices of its own sees those of its host.
@@ -91,19 +91,21 @@ def arrange_roles(job: JobSpec, capacities: Sequence[HostCapacity]) -> tuple[Job
 
     Raise `ConfigError` if the roles do not fit.
     """
-    roles = {name: _size_role(job, role, capacities) for name, role in job.roles.items()}
+    roles = {
+        name: _fit_elastic_role_to_hosts(job, role, capacities) for name, role in job.roles.items()
+    }
     job = replace(job, roles=roles)
 
     # Roles that ask for devices go where those are. The other roles are placed around them.
     places_on_devices = divide_devices(job, capacities)
-    hosts_by_role = place_roles(job, capacities, _drop_devices(places_on_devices))
+    hosts_by_role = place_roles(job, capacities, _extract_hosts_by_role(places_on_devices))
     places: RankPlaces = {}
     for name, hosts in hosts_by_role.items():
         places[name] = places_on_devices.get(name) or [(host, []) for host in hosts]
     return job, places
 
 
-def _drop_devices(places: RankPlaces) -> dict[str, list[str]]:
+def _extract_hosts_by_role(places: RankPlaces) -> dict[str, list[str]]:
     """Return, by role, only the host of each rank."""
     hosts_by_role = {}
     for name, ranks in places.items():
@@ -111,7 +113,9 @@ def _drop_devices(places: RankPlaces) -> dict[str, list[str]]:
     return hosts_by_role
 
 
-def _size_role(job: JobSpec, role: RoleSpec, capacities: Sequence[HostCapacity]) -> RoleSpec:
+def _fit_elastic_role_to_hosts(
+    job: JobSpec, role: RoleSpec, capacities: Sequence[HostCapacity]
+) -> RoleSpec:
     """Limit an elastic role to the hosts that there are for it, and count its workers."""
     if role.kind == "simple":
         return role
@@ -173,7 +177,8 @@ def compute_capacities(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> lis
 
 
 def compute_host_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
-    """Return the mask of the devices that `--include` or `--exclude` has picked on a host.
+    """Return the `CUDA_VISIBLE_DEVICES` for the devices that `--include` or `--exclude` has picked
+    on a host.
 
     Return None if neither has picked any there.
     """
@@ -183,13 +188,15 @@ def compute_host_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
 
 
 def _check_gpus_exist(job: JobSpec, hosts: Sequence[Host], facts: Facts) -> None:
-    """Raise `ConfigError` if the job demands GPUs, and no host has any or is said to."""
+    """Raise `ConfigError` if the job demands GPUs, but no host has any, either detected or declared
+    by the user.
+    """
     if job.device_type != "GPU" or job.device_per_node:
         return
     if any(host.slots or _get_gpu_count(host, facts) != 0 for host in hosts):
         return
     name = hosts[0].name
-    mask = _get_mask(job, hosts[0], facts)
+    mask = _get_cuda_visible_devices(job, hosts[0], facts)
     mask_note = "" if mask is None else f" ({MASK_VARIABLE}={mask})"
     raise ConfigError(
         f'device_type = "GPU", but no GPU is found on {name}{mask_note}; '
@@ -207,7 +214,7 @@ def _get_gpu_count(host: Host, facts: Facts) -> int | None:
     return gpu_count
 
 
-def _get_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
+def _get_cuda_visible_devices(job: JobSpec, host: Host, facts: Facts) -> str | None:
     """Return the `CUDA_VISIBLE_DEVICES` that holds on a host: the job's, or else the host's own."""
     if MASK_VARIABLE in job.global_env:
         return job.global_env[MASK_VARIABLE]
@@ -217,19 +224,22 @@ def _get_mask(job: JobSpec, host: Host, facts: Facts) -> str | None:
 
 
 def _list_devices(job: JobSpec, host: Host, facts: Facts) -> list[str]:
-    """Return the devices that the job may use on a host. Without GPUs, its slots stand for them."""
-    mask = _get_mask(job, host, facts)
+    """Return the devices that the job may use on a host.
+
+    On a host without GPUs, each slot counts as one device.
+    """
+    mask = _get_cuda_visible_devices(job, host, facts)
     if host.devices is not None:
-        return _list_picked_devices(host.name, host.devices, mask)
+        return _list_included_devices(host.name, host.devices, mask)
 
     if job.device_type == "CPU":
         if mask is not None:
             return []
-        return _number_devices(job.device_per_node or host.slots or 0)
+        return _list_device_numbers(job.device_per_node or host.slots or 0)
 
     gpu_count = _get_gpu_count(host, facts)
     if mask is None:
-        devices = _number_devices(gpu_count or host.slots or job.device_per_node or 0)
+        devices = _list_device_numbers(gpu_count or host.slots or job.device_per_node or 0)
     elif gpu_count and MASK_VARIABLE not in job.global_env:
         devices = parse_mask(mask)[:gpu_count]  # The GPUs were counted under this mask.
     else:
@@ -237,11 +247,11 @@ def _list_devices(job: JobSpec, host: Host, facts: Facts) -> list[str]:
     return devices[: host.slots][: job.device_per_node]
 
 
-def _number_devices(count: int) -> list[str]:
+def _list_device_numbers(count: int) -> list[str]:
     return [str(number) for number in range(count)]
 
 
-def _list_picked_devices(host: str, slots: Sequence[int], mask: str | None) -> list[str]:
+def _list_included_devices(host: str, slots: Sequence[int], mask: str | None) -> list[str]:
     """Return the devices of `--include host:0,2`, whose numbers count within the host's mask."""
     if mask is None:
         return [str(slot) for slot in slots]

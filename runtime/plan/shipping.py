@@ -13,7 +13,7 @@ from runtime.job import Entry
 from runtime.plan.by_value import Pickler
 from runtime.plan.code import modules
 
-_LARGEST_MIB = 64
+_MAX_PICKLE_MIB = 64
 """The size limit of a pickled entry or config."""
 
 
@@ -41,9 +41,9 @@ def pickle_for_workers(value: Any) -> bytes:
             "the role (an operator: in open()), not in a global that it uses"
         ) from error
     size = stream.tell()
-    if size > _LARGEST_MIB << 20:
+    if size > _MAX_PICKLE_MIB << 20:
         raise ValueError(
-            f"has {size >> 20} MiB with the globals that it uses, at most {_LARGEST_MIB}; "
+            f"has {size >> 20} MiB with the globals that it uses, at most {_MAX_PICKLE_MIB}; "
             "load models and data inside the role, or pass them in a call"
         )
     return stream.getvalue()
@@ -58,6 +58,6 @@ def get_import_path() -> tuple[str, ...]:
     for folder in map(os.path.abspath, sys.path):
         if re.search(r"/python\d+\.zip$", folder):
             continue
-        is_pythons_own = folder.startswith(modules.PYTHONS_FOLDERS)
+        is_pythons_own = folder.startswith(modules.PYTHON_LIBRARY_FOLDERS)
         path.append("" if is_pythons_own else folder)
     return tuple(path)

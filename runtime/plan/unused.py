@@ -13,7 +13,7 @@ from runtime.job import JobSpec
 
 log = logging.getLogger(__name__)
 
-_ONLY_RECORDED = ("cpu", "memory", "disk")
+_UNENFORCED_RESOURCES = ("cpu", "memory", "disk")
 """The resources that a role may ask for, and that nothing reserves or limits."""
 
 
@@ -21,7 +21,7 @@ def warn_of_resources(job: JobSpec) -> None:
     """Warn if a role asks for resources that are neither reserved nor limited."""
     resources = [role.resource for role in job.roles.values()]
     asked = []
-    for kind in _ONLY_RECORDED:
+    for kind in _UNENFORCED_RESOURCES:
         if any(getattr(resource, kind) for resource in resources):
             asked.append(kind)
     if asked:
@@ -32,7 +32,7 @@ def warn_of_resources(job: JobSpec) -> None:
 
 
 def warn_of_settings(config: Config) -> None:
-    """Warn if the settings ask for saves at an interval."""
+    """Warn if the settings ask for saves at an interval, since the runtime does not act on that."""
     if config.checkpoint.interval_steps != CheckpointConfig().interval_steps:
         _warn_once(
             "[checkpoint] interval_steps: no effect. A checkpoint is saved only when your loop "

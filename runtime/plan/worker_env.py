@@ -16,7 +16,7 @@ from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Facts
 from runtime.processes.tunables import make_tunables
 
-_TASK_VARIABLES = {
+_SCHEDULER_TASK_VARIABLES = {
     "SLURM_PROCID",
     "SLURM_LOCALID",
     "SLURM_NODEID",
@@ -36,7 +36,9 @@ _TASK_VARIABLES = {
 }
 """The variables that say which task of `srun` or `mpirun` the launcher or an agent is."""
 
-_NOT_INHERITED = IDENTITY_ENV | _TASK_VARIABLES | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY"}
+_UNINHERITED_VARIABLES = (
+    IDENTITY_ENV | _SCHEDULER_TASK_VARIABLES | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY"}
+)
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
 
 
@@ -99,7 +101,9 @@ def _make_default_env(workers_on_host: int, facts: Facts) -> dict[str, str]:
 def _make_identity_env(
     role: RoleSpec, info: ActorInfo, node_count: int, job_id: str
 ) -> dict[str, str]:
-    """Return the variables that say who a worker is: torchrun's, counted per role, and ours."""
+    """Return the variables that identify a worker: those of torchrun, with ranks counted per role,
+    and the runtime's own.
+    """
     max_restarts = 0 if role.restart.policy == "never" else role.restart.max
     return {
         "RANK": str(info.rank),
@@ -126,8 +130,10 @@ def _make_identity_env(
 def make_worker_env(
     planned: Mapping[str, str], inherited: Mapping[str, str], start: WorkerStart
 ) -> dict[str, str]:
-    """Return a worker's whole environment: the inherited, the planned, and that of this start."""
-    env = {name: value for name, value in inherited.items() if name not in _NOT_INHERITED}
+    """Return a worker's whole environment: the inherited variables, those of the plan, and those
+    that are known only when it starts.
+    """
+    env = {name: value for name, value in inherited.items() if name not in _UNINHERITED_VARIABLES}
     env.update(planned)
     env["TORCHELASTIC_RESTART_COUNT"] = str(start.incarnation)
     env["RUNTIME_INCARNATION"] = str(start.incarnation)

@@ -113,7 +113,7 @@ class AdminEndpoint:
         self, envelope: AdminEnvelope, request: ProcessesRequest
     ) -> ProcessesAnswer:
         """Kill the job's processes if the request says so, wait, and list those that still run."""
-        tree = _find_agent_tree(*envelope.process)
+        tree = _find_agent_process_tree(*envelope.process)
         if tree:
             # Remember them, because once the agent has exited, nothing leads to the others.
             self._processes = tree
@@ -159,7 +159,7 @@ def _answer_from_files(
             return logfiles.read(folder, request.query, request.positions, set(request.ranks))
 
 
-def _find_agent_tree(pid: int, start_time: int) -> list[ProcessInfo]:
+def _find_agent_process_tree(pid: int, start_time: int) -> list[ProcessInfo]:
     """Return the agent, then its reaper and its descendants. Return none if the agent is gone."""
     agent = proctable.read_process(pid)
     # The start time reveals whether another process has got the agent's pid.
@@ -174,7 +174,7 @@ def _find_agent_tree(pid: int, start_time: int) -> list[ProcessInfo]:
 
 
 def _kill_exact_process(process: ProcessInfo) -> None:
-    """Kill exactly this process, and never one that has got its pid since."""
+    """Kill a process, unless it has exited and another process has reused its pid."""
     with (
         suppress(ProcessLookupError),
         open(syscalls.pidfd_open(process.pid), "rb", buffering=0) as pidfd,

@@ -35,9 +35,9 @@ from runtime.status.report import Outcome
 if TYPE_CHECKING:
     from runtime.control.membership.records import JobNode
 
-_FORMAT = 3
+_RECORD_FORMAT_VERSION = 3
 _RECORD_FILE = "endpoint.json"
-_LEARNED_FILE = "learned.json"
+_LEARNED_HOSTS_FILE = "learned.json"
 _MAX_RECORD_BYTES = 16 * 1024 * 1024
 
 
@@ -49,7 +49,7 @@ def read(job_id: str) -> JobRecord:
     folder = find_folder(job_id)
     job = _read_record_file(os.path.join(folder, _RECORD_FILE), job_id)
     with suppress(ConfigError):
-        learned = _read_record_file(os.path.join(folder, _LEARNED_FILE), job_id)
+        learned = _read_record_file(os.path.join(folder, _LEARNED_HOSTS_FILE), job_id)
         return merge(job, learned)
     return job
 
@@ -100,7 +100,7 @@ def describe_ambiguity(id_or_name: str | None, matches: list[JobRecord]) -> str:
 
 def find_folder(job_id: str) -> str:
     """Return the folder with the job's newest record, or the preferred folder if there is none."""
-    folders = _list_possible_folders(job_id)
+    folders = _list_possible_job_folders(job_id)
     paths = [os.path.join(folder, _RECORD_FILE) for folder in folders]
     existing_paths = list(filter(os.path.exists, paths))
     if not existing_paths:
@@ -118,15 +118,18 @@ def is_here(host: JobHost) -> bool:
 
 def register(job: JobRecord, home: str = "") -> None:
     """Write a job's record below `home`, by default the first of `list_homes`. Raise `OSError`."""
-    folder = _make_folder(job.job_id, home)
+    folder = _make_job_folder(job.job_id, home)
     _write_private_json(os.path.join(folder, _RECORD_FILE), encode_record(job))
 
 
 def extend(job: JobRecord) -> None:
-    """Store what `job` adds to this machine's record of it. Raise `OSError` or `ConfigError`."""
+    """Store the new hosts and host losses in `job` beside this machine's record of the job.
+
+    Raise `OSError` or `ConfigError`.
+    """
     stored = read(job.job_id)
-    if adds_to(stored, job):
-        path = os.path.join(find_folder(job.job_id), _LEARNED_FILE)
+    if has_new_host_information(stored, job):
+        path = os.path.join(find_folder(job.job_id), _LEARNED_HOSTS_FILE)
         _write_private_json(path, encode_record(merge(job, stored)))
 
 
@@ -150,7 +153,7 @@ def claim_id(job_id: str, home: str) -> IO[bytes] | None:
 
     Return None if another launcher holds the lock.
     """
-    lock = open(os.path.join(_make_folder(job_id, home), "lock"), "ab")  # noqa: SIM115
+    lock = open(os.path.join(_make_job_folder(job_id, home), "lock"), "ab")  # noqa: SIM115
     with suppress(OSError):  # Some file systems have no locks.
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -162,7 +165,7 @@ def claim_id(job_id: str, home: str) -> IO[bytes] | None:
 
 def open_agent_log(job_id: str, home: str = "") -> IO[bytes]:
     """Open the file that takes the standard error of a detached job's agent. Raise `OSError`."""
-    path = os.path.join(_make_folder(job_id, home), "agent.log")
+    path = os.path.join(_make_job_folder(job_id, home), "agent.log")
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     return open(fd, "ab")
 
@@ -185,7 +188,7 @@ def merge(job: JobRecord, other: JobRecord) -> JobRecord:
     return job._replace(hosts=tuple(hosts))
 
 
-def adds_to(job: JobRecord, other: JobRecord) -> bool:
+def has_new_host_information(job: JobRecord, other: JobRecord) -> bool:
     """Return whether `other` knows of a host, or of the loss of one, that `job` does not."""
     return merge(job, other) != job
 
@@ -213,7 +216,7 @@ def apply_nodes(job: JobRecord, nodes: Sequence[JobNode | Any]) -> JobRecord:
 def encode_record(job: JobRecord) -> dict[str, Any]:
     """Convert a record to its stored form."""
     hosts = [host._asdict() for host in job.hosts]
-    return job._asdict() | {"format": _FORMAT, "hosts": hosts}
+    return job._asdict() | {"format": _RECORD_FORMAT_VERSION, "hosts": hosts}
 
 
 def decode_record(stored: dict[str, Any]) -> JobRecord:
@@ -258,8 +261,12 @@ def read_outcome(job: JobRecord) -> EndedJob | None:
 
 
 def find_stored_outcome(log_folder: str, peer: str, job_id: str) -> EndedJob | None:
-    """Look for the outcome of the job with this `peer` in its log folder, and then in the homes."""
-    for folder in (log_folder, *_list_possible_folders(job_id)):
+    """Return a job's stored outcome from its log folder, or else from the folders that may hold its
+    record.
+
+    `peer` is the `JobRecord.peer` of the job.
+    """
+    for folder in (log_folder, *_list_possible_job_folders(job_id)):
         end = read_stored_outcome(folder, peer)
         if end is not None:
             return end
@@ -267,8 +274,11 @@ def find_stored_outcome(log_folder: str, peer: str, job_id: str) -> EndedJob | N
 
 
 def store_outcome_in_home(outcome: Outcome, peer: str, home: str) -> None:
-    """Store an outcome below `home`, as when the log folder is full. Raise `OSError`."""
-    store_outcome(outcome, peer, _make_folder(outcome.job_id, home))
+    """Store a job's outcome in its record folder below `home`.
+
+    This serves when the log folder is full, for example. Raise `OSError`.
+    """
+    store_outcome(outcome, peer, _make_job_folder(outcome.job_id, home))
 
 
 def remember_outcome(job: JobRecord, outcome: Outcome, ended_at: float | None = None) -> None:
@@ -289,7 +299,7 @@ def remember_outcome(job: JobRecord, outcome: Outcome, ended_at: float | None = 
 # Files and folders
 
 
-def _list_possible_folders(job_id: str) -> list[str]:
+def _list_possible_job_folders(job_id: str) -> list[str]:
     return [os.path.join(home, "jobs", job_id) for home in list_homes()]
 
 
@@ -301,7 +311,7 @@ def _list_job_ids() -> set[str]:
     return job_ids
 
 
-def _make_folder(job_id: str, home: str) -> str:
+def _make_job_folder(job_id: str, home: str) -> str:
     """Create the job's private folder below `home`, and return its path."""
     folder = os.path.join(home or list_homes()[0], "jobs", job_id)
     os.makedirs(os.path.dirname(folder), mode=0o700, exist_ok=True)

@@ -18,15 +18,18 @@ from typing import NamedTuple
 STREAMS = ("stdout", "stderr")
 BATCH_BYTES = 512 * 1024
 """One read returns at most this many bytes."""
-_PIECE_BYTES = 64 * 1024
+_MAX_BYTES_PER_FILE_READ = 64 * 1024
 """One read takes at most this many bytes from each file, so that no file crowds out the others."""
 _MAX_SEARCH_BYTES = 64 * 1024 * 1024
 """The search for a file's last lines goes back at most this far from its end."""
-_PATH_PATTERN = r"attempt_(?P<attempt>\d+)/(?P<role>[^/]+)/(?P<rank>\d+)/(?P<stream>\w+)\.log"
+_LOG_PATH_PATTERN = r"attempt_(?P<attempt>\d+)/(?P<role>[^/]+)/(?P<rank>\d+)/(?P<stream>\w+)\.log"
 
 
 class LogQuery(NamedTuple):
-    """A selection of output. A `role` or `rank` of None selects all roles or all ranks."""
+    """A filter that says which workers' logs to read.
+
+    A `role` or `rank` of None selects all roles or all ranks.
+    """
 
     role: str | None = None
     rank: int | None = None
@@ -36,7 +39,7 @@ class LogQuery(NamedTuple):
 
 
 class LogPiece(NamedTuple):
-    """The bytes of one log file that follow those which were read before."""
+    """Newly read bytes of one log file, which continue where the previous read has ended."""
 
     role: str
     rank: int
@@ -47,7 +50,9 @@ class LogPiece(NamedTuple):
 
 @dataclass(frozen=True)
 class LogBatch:
-    """The result of one read."""
+    """The pieces of log files that one call of `read` returns, with the positions for the next
+    call.
+    """
 
     pieces: list[LogPiece]
     positions: dict[str, int]
@@ -78,7 +83,7 @@ def read(
 
     `ranks` limits the output to these (role, rank) pairs, for a folder that several hosts share.
     """
-    files = list(_find_files(folder, query, ranks))
+    files = list(_find_log_files(folder, query, ranks))
     files.sort(key=lambda file: (file.attempt, file.modified_at))
     if positions is None:
         positions = _find_start_positions(folder, files, query.lines)
@@ -90,12 +95,12 @@ def read(
     for file in files:
         start = new_positions.get(file.path, 0)
         unread_bytes = file.size - start
-        size = min(unread_bytes, _PIECE_BYTES, free_bytes)
+        size = min(unread_bytes, _MAX_BYTES_PER_FILE_READ, free_bytes)
         if size < unread_bytes:
             has_more = True
         if size <= 0:
             continue
-        data = _read_range(os.path.join(folder, file.path), start, size)
+        data = _read_byte_range(os.path.join(folder, file.path), start, size)
         if not data:
             continue
         free_bytes -= len(data)
@@ -106,18 +111,18 @@ def read(
 
 def list_attempts(folder: str) -> set[tuple[str, int, int]]:
     """Return each (role, rank, attempt) that has a log in `folder`, which may begin with "~"."""
-    files = _find_files(os.path.expanduser(folder), LogQuery(), None)
+    files = _find_log_files(os.path.expanduser(folder), LogQuery(), None)
     return {(file.role, file.rank, file.attempt) for file in files}
 
 
-def _find_files(
+def _find_log_files(
     folder: str, query: LogQuery, ranks: Collection[tuple[str, int]] | None
 ) -> Iterator[_FileInfo]:
     """Yield the log files that both `query` and `ranks` select."""
     role_glob = "*" if query.role is None else glob.escape(query.role)
     rank_glob = "*" if query.rank is None else str(query.rank)
     for path in glob.iglob(f"attempt_*/{role_glob}/{rank_glob}/*.log", root_dir=folder):
-        match = re.fullmatch(_PATH_PATTERN, path)
+        match = re.fullmatch(_LOG_PATH_PATTERN, path)
         if match is None or match["stream"] not in query.streams:
             continue
         role = match["role"]
@@ -160,8 +165,8 @@ def _find_last_lines(path: str, size: int, line_count: int) -> tuple[int, int]:
     found_count = 0
     block_end = size
     while block_end > 0 and size - block_end < _MAX_SEARCH_BYTES:
-        block_start = max(0, block_end - _PIECE_BYTES)
-        block = _read_range(path, block_start, block_end - block_start)
+        block_start = max(0, block_end - _MAX_BYTES_PER_FILE_READ)
+        block = _read_byte_range(path, block_start, block_end - block_start)
         if block_end == size:
             block = block.removesuffix(b"\n")  # The file's last line feed begins no new line.
         line_feed = block.rfind(b"\n")
@@ -174,7 +179,7 @@ def _find_last_lines(path: str, size: int, line_count: int) -> tuple[int, int]:
     return block_end, found_count + 1
 
 
-def _read_range(path: str, start: int, size: int) -> bytes:
+def _read_byte_range(path: str, start: int, size: int) -> bytes:
     try:
         with open(path, "rb", buffering=0) as file:
             return os.pread(file.fileno(), size, start)

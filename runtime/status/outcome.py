@@ -21,9 +21,9 @@ if TYPE_CHECKING:
     from runtime.control.membership.messages import JobEnd
 
 FILE_NAME = "outcome.json"
-_FORMAT = 2
+_FILE_FORMAT_VERSION = 2
 """The format of the file. A file without this number has format 1."""
-_SUMMARY_BY_CODE = {
+_SUMMARY_BY_EXIT_CODE = {
     USAGE: "could not start",
     HOST_LOST: "lost a host",
     TIMED_OUT: "ran longer than --timeout",
@@ -59,8 +59,8 @@ def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death]
         return replace(base, code=end.code, summary=summary, failures=failures, detail=end.reason)
 
     outcome = replace(base, code=end.code, checkpoints=tuple(end.checkpoints))
-    if end.code in _SUMMARY_BY_CODE:
-        return replace(outcome, summary=_SUMMARY_BY_CODE[end.code], detail=end.reason)
+    if end.code in _SUMMARY_BY_EXIT_CODE:
+        return replace(outcome, summary=_SUMMARY_BY_EXIT_CODE[end.code], detail=end.reason)
     return replace(outcome, summary=end.reason, detail="")
 
 
@@ -72,7 +72,7 @@ def store_outcome(outcome: Outcome, peer: str, folder: str = "") -> None:
     path = os.path.join(folder or outcome.log_dir, FILE_NAME)
     temporary_path = path + ".new"
     with open(temporary_path, "w", encoding="utf-8") as file:
-        json.dump({"format": _FORMAT, "peer": peer, **asdict(outcome)}, file, indent=1)
+        json.dump({"format": _FILE_FORMAT_VERSION, "peer": peer, **asdict(outcome)}, file, indent=1)
     os.replace(temporary_path, path)
 
 

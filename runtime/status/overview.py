@@ -30,7 +30,9 @@ def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> Job
         name=record.name,
         started=record.started,
         since=now - job.since_s,
-        hosts=tuple(_build_host_status(answer, node) for node in _index_nodes(job).values()),
+        hosts=tuple(
+            _build_host_status(answer, node) for node in _index_nodes_by_host_name(job).values()
+        ),
         reason=job.reason,
         log_dir=record.log_dir,
     )
@@ -47,7 +49,7 @@ def group_workers_by_role(
         if isinstance(report, HostProcesses):
             processes |= {process.name: process for process in report.workers}
 
-    nodes = _index_nodes(answer.job)
+    nodes = _index_nodes_by_host_name(answer.job)
     workers_by_role: dict[str, list[WorkerStatus]] = {}
     for actor in answer.job.members:
         process = processes.get(actor.name)
@@ -56,8 +58,11 @@ def group_workers_by_role(
     return workers_by_role
 
 
-def _index_nodes(job: MembershipStatus) -> dict[str, JobNode]:
-    """Return the job's nodes by host name. A host that was lost and came back has its newest."""
+def _index_nodes_by_host_name(job: MembershipStatus) -> dict[str, JobNode]:
+    """Return the job's nodes by host name.
+
+    For a host that was lost and came back, return its newest node.
+    """
     return {node.name: node for node in job.nodes}
 
 

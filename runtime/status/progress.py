@@ -18,11 +18,11 @@ import msgpack
 
 from runtime.plan.worker_spec import WorkerSpec
 
-_HEADER = struct.Struct("II")
+_RECORD_HEADER = struct.Struct("II")
 """The record's length and checksum. The checksum reveals a read that overlapped a write."""
-_FILE_BYTES = 16 * 1024
+_PROGRESS_FILE_BYTES = 16 * 1024
 _MAX_METRICS = 64
-_MAX_NAME_LENGTH = 48
+_MAX_METRIC_NAME_LENGTH = 48
 _MAX_STEP = (1 << 64) - 2
 _READ_ATTEMPTS = 3
 
@@ -33,15 +33,15 @@ class ProgressFile:
     def __init__(self, spec: WorkerSpec) -> None:
         self._metrics: dict[str, float] = {}
         # Do not truncate the file: another thread or a forked process may have it mapped.
-        with open(_get_path(spec), "a+b") as file:
+        with open(_get_progress_file_path(spec), "a+b") as file:
             # Allocate the space now. Otherwise a full disk would cause a SIGBUS later.
-            os.posix_fallocate(file.fileno(), 0, _FILE_BYTES)
-            self._page = mmap.mmap(file.fileno(), _FILE_BYTES)
+            os.posix_fallocate(file.fileno(), 0, _PROGRESS_FILE_BYTES)
+            self._mapped_file = mmap.mmap(file.fileno(), _PROGRESS_FILE_BYTES)
 
     def write(self, step: int | None, metrics: Mapping[str, Any]) -> None:
         """Store the step, and update the given metrics. Skip values that are not single numbers."""
         for full_name, value in metrics.items():
-            name = full_name[:_MAX_NAME_LENGTH]
+            name = full_name[:_MAX_METRIC_NAME_LENGTH]
             if name in self._metrics or len(self._metrics) < _MAX_METRICS:
                 with suppress(Exception):
                     number = value.item() if hasattr(value, "item") else value
@@ -50,17 +50,20 @@ class ProgressFile:
             step = min(step, _MAX_STEP)
         progress = {"step": step, "metrics": dict(self._metrics)}
         record = msgpack.packb(progress, unicode_errors="replace")
-        header = _HEADER.pack(len(record), crc32(record))
-        self._page[: _HEADER.size + len(record)] = header + record
+        header = _RECORD_HEADER.pack(len(record), crc32(record))
+        self._mapped_file[: _RECORD_HEADER.size + len(record)] = header + record
 
 
 def read_progress(spec: WorkerSpec) -> dict[str, Any]:
     """Return the "step" and "metrics" of a local worker, or `{}` if it has not reported any."""
-    with suppress(OSError, struct.error), open(_get_path(spec), "rb", buffering=0) as file:
+    with (
+        suppress(OSError, struct.error),
+        open(_get_progress_file_path(spec), "rb", buffering=0) as file,
+    ):
         for _ in range(_READ_ATTEMPTS):
-            page = os.pread(file.fileno(), _FILE_BYTES, 0)
-            size, checksum = _HEADER.unpack_from(page)
-            record = page[_HEADER.size : _HEADER.size + size]
+            page = os.pread(file.fileno(), _PROGRESS_FILE_BYTES, 0)
+            size, checksum = _RECORD_HEADER.unpack_from(page)
+            record = page[_RECORD_HEADER.size : _RECORD_HEADER.size + size]
             if size and crc32(record) == checksum:
                 return dict(msgpack.unpackb(record))
     return {}
@@ -72,5 +75,5 @@ def read_steps(specs: Iterable[WorkerSpec]) -> dict[str, int]:
     return {name: step for name, step in steps.items() if step is not None}
 
 
-def _get_path(spec: WorkerSpec) -> str:
+def _get_progress_file_path(spec: WorkerSpec) -> str:
     return spec.address.removeprefix("ipc://") + ".step"

@@ -22,12 +22,12 @@ from runtime.status.columns import clip, count_columns, sanitize, wrap
 if TYPE_CHECKING:
     from runtime.control.membership.events import ActorsRestarting
 
-MAX_FOLLOW_ONS = 16
-"""The box lists at most this many failures after the first."""
-_MIN_WIDTH = 40
+MAX_LATER_FAILURES = 16
+"""The report of a failed job lists at most this many failures after the first."""
+_MIN_BOX_WIDTH = 40
 _LABEL_WIDTH = 10
 _MAX_TRACEBACK_LINES = 60
-_MAX_LAST_LINES = 20
+_MAX_LAST_OUTPUT_LINES = 20
 _MAX_LINE_LENGTH = 2000
 _MAX_CAUSE_WIDTH = 200
 _HINT_BY_SIGNAL = {
@@ -136,8 +136,8 @@ def format_failure_box(outcome: Outcome, width: int = 80, duration: str = "") ->
     """
     if not outcome.code:
         return ""
-    width = max(_MIN_WIDTH, width)
-    lines = [_format_title(f" job {_name_job(outcome)} {outcome.summary} ", width)]
+    width = max(_MIN_BOX_WIDTH, width)
+    lines = [_format_title(f" job {_format_job_id_and_name(outcome)} {outcome.summary} ", width)]
     if outcome.detail:
         lines += wrap(outcome.detail, width)
     lines += format_checkpoint_lines(outcome)
@@ -147,7 +147,7 @@ def format_failure_box(outcome: Outcome, width: int = 80, duration: str = "") ->
         lines += _format_first_failure(outcome.failures[0], width)
         log_dir = outcome.failures[0].log_dir or log_dir
     if log_dir:
-        lines.append(_add_label("logs", sanitize(log_dir)))
+        lines.append(_prefix_with_label("logs", sanitize(log_dir)))
     lines += _format_later_failures(outcome.failures[1:], width)
 
     if duration:
@@ -159,10 +159,10 @@ def format_failure_box(outcome: Outcome, width: int = 80, duration: str = "") ->
 
 def format_checkpoint_lines(outcome: Outcome) -> list[str]:
     """Return the lines that say whether checkpoints were committed while the job stopped."""
-    return [f"checkpoint {_format_unwrapped(line)}" for line in outcome.checkpoints]
+    return [f"checkpoint {_format_unwrapped_line(line)}" for line in outcome.checkpoints]
 
 
-def _name_job(outcome: Outcome) -> str:
+def _format_job_id_and_name(outcome: Outcome) -> str:
     if outcome.job_name and outcome.job_id and outcome.job_name != outcome.job_id:
         return f"{outcome.job_id} ({outcome.job_name})"
     return outcome.job_id or outcome.job_name or "?"
@@ -182,7 +182,7 @@ def _format_first_failure(failure: Death, width: int) -> list[str]:
     exception = ""
     if failure.error:
         exception = _summarize_exception(failure.error)
-        lines.append(_add_label("cause", _format_unwrapped(exception)))
+        lines.append(_prefix_with_label("cause", _format_unwrapped_line(exception)))
         if failure.signal:
             lines += _format_field("then", _explain_exit(failure), width)
     else:
@@ -194,7 +194,7 @@ def _format_first_failure(failure: Death, width: int) -> list[str]:
         frames = traceback.removesuffix(f"\n{exception}")
         lines += _format_block("traceback", _shorten_traceback(frames))
     last_lines = _drop_traceback_lines(failure.last_lines, traceback)
-    return lines + _format_block("last lines", _shorten_last_lines(last_lines))
+    return lines + _format_block("last lines", _shorten_last_output_lines(last_lines))
 
 
 def _format_later_failures(failures: Sequence[Death], width: int) -> list[str]:
@@ -202,13 +202,13 @@ def _format_later_failures(failures: Sequence[Death], width: int) -> list[str]:
     if not failures:
         return []
     lines = []
-    for failure in failures[:MAX_FOLLOW_ONS]:
+    for failure in failures[:MAX_LATER_FAILURES]:
         line = f"{failure.name} on {failure.host}: {describe_cause(failure)}"
         if failure.at:
             line += f" at {_format_time(failure.at)}"
         lines.append(line)
-    if len(failures) > MAX_FOLLOW_ONS:
-        lines.append(f"… and {len(failures) - MAX_FOLLOW_ONS} more")
+    if len(failures) > MAX_LATER_FAILURES:
+        lines.append(f"… and {len(failures) - MAX_LATER_FAILURES} more")
     return ["after it", *(clip(f"  {line}", width) for line in lines)]
 
 
@@ -224,7 +224,10 @@ def _summarize_exception(error: Mapping[str, str]) -> str:
 
 
 def _explain_exit(failure: Death) -> str:
-    """Describe how a process exited, with the agent's evidence or else the signal's usual cause."""
+    """Describe how a worker's process exited.
+
+    Add what the agent has found out about the cause, or else the usual cause of the signal.
+    """
     explanation = describe_cause(failure)
     if failure.signal:
         explanation = f"killed by {failure.cause} (signal {failure.signal})"
@@ -256,8 +259,8 @@ def _shorten_traceback(text: str) -> list[str]:
     return [*lines[:head_count], f"  … {dropped_count} lines more …", *lines[-tail_count:]]
 
 
-def _shorten_last_lines(lines: list[str]) -> list[str]:
-    dropped_count = len(lines) - _MAX_LAST_LINES
+def _shorten_last_output_lines(lines: list[str]) -> list[str]:
+    dropped_count = len(lines) - _MAX_LAST_OUTPUT_LINES
     if dropped_count <= 0:
         return lines
     return [f"… {dropped_count} lines more in the log", *lines[dropped_count:]]
@@ -275,10 +278,13 @@ def _format_title(title: str, width: int) -> str:
 def _format_field(label: str, text: str, width: int) -> list[str]:
     """Wrap `text` into a column to the right of `label`."""
     first_line, *other_lines = wrap(text, width - _LABEL_WIDTH - 1)
-    return [_add_label(label, first_line), *(_add_label("", line) for line in other_lines)]
+    return [
+        _prefix_with_label(label, first_line),
+        *(_prefix_with_label("", line) for line in other_lines),
+    ]
 
 
-def _add_label(label: str, text: str) -> str:
+def _prefix_with_label(label: str, text: str) -> str:
     return f"{label:<{_LABEL_WIDTH}} {text}"
 
 
@@ -286,10 +292,10 @@ def _format_block(heading: str, lines: Sequence[str]) -> list[str]:
     """Indent `lines` below a heading. Without lines there is no heading either."""
     if not lines:
         return []
-    return [heading, *(f"  {_format_unwrapped(line)}" for line in lines)]
+    return [heading, *(f"  {_format_unwrapped_line(line)}" for line in lines)]
 
 
-def _format_unwrapped(line: str) -> str:
+def _format_unwrapped_line(line: str) -> str:
     """Sanitize a line that users may want to copy. Cut it only if it is extremely long."""
     if len(line) > _MAX_LINE_LENGTH:
         line = f"{line[:_MAX_LINE_LENGTH]} … {len(line) - _MAX_LINE_LENGTH} more"

@@ -40,9 +40,9 @@ _COLOUR_BY_STATE = {
 _MIN_COLUMN_WIDTH = 8
 _COLUMN_GAP = "  "
 _MAX_BOX_WIDTH = 120
-_JOB_TITLES = ("job", "name", "stage", "started", "hosts", "code", "command")
-_HOST_TITLES = ("host", "agent", "heartbeat", "")
-_WORKER_TITLES = ("worker", "host", "pid", "state", "restarts", "step", "metrics", "cause")
+_JOB_COLUMN_TITLES = ("job", "name", "stage", "started", "hosts", "code", "command")
+_HOST_COLUMN_TITLES = ("host", "agent", "heartbeat", "")
+_WORKER_COLUMN_TITLES = ("worker", "host", "pid", "state", "restarts", "step", "metrics", "cause")
 
 
 class ListedJob(NamedTuple):
@@ -77,8 +77,8 @@ def format_status(status: JobStatus, now: float, width: int = 80, *, colour: boo
     details = {
         "started": _format_date(status.started),
         "reason": status.reason,
-        "exit code": _format_optional(status.exit_code),
-        "restarts": _format_optional(status.restarts or None),
+        "exit code": _format_optional_int(status.exit_code),
+        "restarts": _format_optional_int(status.restarts or None),
     }
     if not status.roles:
         details["hosts"] = ", ".join(host.host for host in status.hosts)
@@ -93,8 +93,8 @@ def format_status(status: JobStatus, now: float, width: int = 80, *, colour: boo
         worker_rows: list[tuple[str, ...]] = []
         for workers in status.roles.values():
             worker_rows += map(_build_worker_row, workers)
-        lines += ["", *format_table(_HOST_TITLES, host_rows, width)]
-        lines += ["", *format_table(_WORKER_TITLES, worker_rows, width, colour)]
+        lines += ["", *format_table(_HOST_COLUMN_TITLES, host_rows, width)]
+        lines += ["", *format_table(_WORKER_COLUMN_TITLES, worker_rows, width, colour)]
     return "\n".join(lines) + "\n"
 
 
@@ -140,7 +140,7 @@ def format_job_list(
 ) -> str:
     """Format a table with one line for each job."""
     rows = [_build_job_row(job, now) for job in jobs]
-    return "\n".join(format_table(_JOB_TITLES, rows, width, colour)) + "\n"
+    return "\n".join(format_table(_JOB_COLUMN_TITLES, rows, width, colour)) + "\n"
 
 
 def format_table(
@@ -160,7 +160,7 @@ def format_table(
     for row in zip(*columns, strict=True):
         cells = []
         for cell, cell_width in zip(row, widths, strict=True):
-            cells.append(_colour_by_state(_fit_cell(cell, cell_width), cell, colour))
+            cells.append(_colour_by_state(_pad_or_clip_cell(cell, cell_width), cell, colour))
         lines.append(_COLUMN_GAP.join(cells).rstrip())
     return lines
 
@@ -207,7 +207,7 @@ def _format_headline(status: JobStatus, now: float, colour: bool) -> str:
 
 
 def _build_host_row(host: HostStatus, is_only_host: bool) -> tuple[str, ...]:
-    """Return the cells below `_HOST_TITLES`."""
+    """Return one host's row of the status table, in the order of `_HOST_COLUMN_TITLES`."""
     duties = {
         "master": host.master,
         "voter": host.voter and not host.master,
@@ -220,26 +220,26 @@ def _build_host_row(host: HostStatus, is_only_host: bool) -> tuple[str, ...]:
     heartbeat = ""
     if host.last_heartbeat_s is not None:
         heartbeat = f"{host.last_heartbeat_s:.0f} s ago"
-    return host.host, _format_optional(host.pid), heartbeat, remark
+    return host.host, _format_optional_int(host.pid), heartbeat, remark
 
 
 def _build_worker_row(worker: WorkerStatus) -> tuple[str, ...]:
-    """Return the cells below `_WORKER_TITLES`."""
+    """Return one worker's row of the status table, in the order of `_WORKER_COLUMN_TITLES`."""
     metrics = [f"{name}={_format_metric(value)}" for name, value in worker.metrics.items()]
     return (
         worker.name,
         worker.host,
-        _format_optional(worker.pid),
+        _format_optional_int(worker.pid),
         worker.state,
-        _format_optional(worker.restart_count or None),
-        _format_optional(worker.step),
+        _format_optional_int(worker.restart_count or None),
+        _format_optional_int(worker.step),
         " ".join(metrics),
         worker.cause,
     )
 
 
 def _build_job_row(entry: ListedJob, now: float) -> tuple[str, ...]:
-    """Return the cells below `_JOB_TITLES`."""
+    """Return one job's row of the job list, in the order of `_JOB_COLUMN_TITLES`."""
     job = entry.job
     hosts = job.host_names[0]
     other_host_count = len(set(job.host_names)) - 1
@@ -261,7 +261,7 @@ def _narrow_columns(widths: list[int], table_width: int) -> list[int]:
     return [first_width, *other_widths]
 
 
-def _fit_cell(cell: str, width: int) -> str:
+def _pad_or_clip_cell(cell: str, width: int) -> str:
     if len(cell) <= width:
         return cell.ljust(width)
     return cell[: width - 1] + "…"
@@ -273,7 +273,7 @@ def _colour_by_state(text: str, state: str, use_colour: bool) -> str:
     return text
 
 
-def _format_optional(value: int | None) -> str:
+def _format_optional_int(value: int | None) -> str:
     return "" if value is None else str(value)
 
 

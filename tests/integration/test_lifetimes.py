@@ -77,7 +77,7 @@ def test_a_program_that_stands_still_keeps_its_groups_and_pipelines(run):
         running = pipeline.submit(blocking=False)
         # Shorter than each standstill below, and long enough for an agent on a busy machine.
         admin_client.ANSWER_TIMEOUT_S = 3.0
-        job_client._WAIT_S = 0.1
+        job_client._SHORT_WAIT_S = 0.1
         time.sleep(2.1)  # the question with the usual limits ends
         ctypes.PyDLL(None).usleep(3_500_000)  # this keeps the interpreter lock
         with subprocess.Popen(

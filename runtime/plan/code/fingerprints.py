@@ -26,22 +26,25 @@ from runtime.wire.sharded import ShardError
 log = logging.getLogger(__name__)
 
 Fingerprint = tuple[bytes, int | None]
-"""A value's hash, and a number that it has in common with the values that share a part with it."""
+"""A value's hash and its group number. Values that share a mutable object have the same group."""
 
 _SCALAR_TYPES = frozenset({type(None), bool, int, float, str})
 """The types whose values contain no other objects."""
 _MUTABLE_TYPE_NAMES = frozenset(
     {"list", "dict", "set", "bytearray", "deque", "ndarray", "Tensor", "Parameter"}
 )
-"""The types whose sharing matters. Other objects are found by their `__dict__`."""
+"""The mutable types by which two values count as sharing an object.
+
+Instances of other classes are noticed through their `__dict__`.
+"""
 
 _DATACLASS_ATTRIBUTES = frozenset(
     {"__annotations__", "__dataclass_fields__", "__dataclass_params__", "__match_args__"}
 )
 """Class attributes that stay as they were defined. Hashing them would slow each dataclass down."""
 
-_LARGEST_CHOSEN_SEED = 2**96
-"""NumPy draws 128 bits for a generator that is given no seed."""
+_MAX_USER_CHOSEN_SEED = 2**96
+"""A larger seed is taken to be NumPy's own: it draws 128 bits for a generator without a seed."""
 
 _class_tokens = weakref.WeakKeyDictionary[type, bytes]()
 """For each class that is sent by value, random bytes that stand for it in hashes."""
@@ -58,18 +61,23 @@ class _HashedValue(NamedTuple):
     """The value is kept alive, so that no other object gets its `id`."""
     digest: bytes
     children: list[tuple[str, Any]]
-    """The values that it leads to, each with the words for it in an error."""
+    """The functions and globals that the value refers to, each with its description for error
+    messages.
+    """
     group: int | None = None
 
 
 class Fingerprinter:
-    """The maker of all fingerprints of one sending. It hashes each value only once."""
+    """A hasher of the globals and class attributes in one pickle.
+
+    It hashes each value only once.
+    """
 
     def __init__(self) -> None:
-        self._hashed: dict[int, _HashedValue] = {}
-        self._parts: dict[int, tuple[Any, int]] = {}
+        self._hashed_values_by_id: dict[int, _HashedValue] = {}
+        self._mutable_parts_by_id: dict[int, tuple[Any, int]] = {}
         """Each mutable part that was seen, with its group, by `id`."""
-        self._assigned: dict[int, set[str]] = {}
+        self._assigned_globals_by_namespace: dict[int, set[str]] = {}
         """The globals that functions assign, by the `id` of their namespace."""
 
     def take(self, value: Any, place: str) -> Fingerprint:
@@ -84,9 +92,11 @@ class Fingerprinter:
             if id(reached) not in visited:
                 visited.add(id(reached))
                 waiting.extend(hashed.children)
-        return digest.digest()[:16], self._hashed[id(value)].group
+        return digest.digest()[:16], self._hashed_values_by_id[id(value)].group
 
-    def take_attributes(self, cls: type, attributes: dict[str, Any]) -> dict[str, Fingerprint]:
+    def fingerprint_attributes(
+        self, cls: type, attributes: dict[str, Any]
+    ) -> dict[str, Fingerprint]:
         """Return the fingerprint of each of the `attributes` of `cls`."""
         fingerprints: dict[str, Fingerprint] = {}
         is_simple = _is_simple_dataclass(cls)
@@ -103,26 +113,28 @@ class Fingerprinter:
     def uses_assigned_global(self, function: FunctionType) -> bool:
         """Return whether `function` uses a global that any function of its module assigns."""
         namespace = function.__globals__
-        names = variables.find_names(function.__code__)
-        if not names.used or modules.find_library(function):
+        names = variables.find_global_names(function.__code__)
+        if not names.used or modules.find_library_of_function(function):
             return False
-        if id(namespace) not in self._assigned:
-            self._assigned[id(namespace)] = variables.find_assigned(namespace)
-        assigned = self._assigned[id(namespace)]
+        if id(namespace) not in self._assigned_globals_by_namespace:
+            self._assigned_globals_by_namespace[id(namespace)] = variables.find_assigned_globals(
+                namespace
+            )
+        assigned = self._assigned_globals_by_namespace[id(namespace)]
         assigned.update(names.assigned)  # The search misses what a decorator hides.
         return not assigned.isdisjoint(names.used)
 
     def _hash_once(self, value: Any, place: str) -> _HashedValue:
         """Hash a value unless that was done before. An error names `place`."""
-        if id(value) not in self._hashed:
+        if id(value) not in self._hashed_values_by_id:
             try:
-                self._hashed[id(value)] = self._hash_value(value, place)
+                self._hashed_values_by_id[id(value)] = self._hash_value(value, place)
             except (ShardError, RecursionError):
                 raise
             except Exception as error:
                 kind = values.format_class_name(type(value))
                 raise UnsendableError(f"{place} ({kind}): {error}") from error
-        return self._hashed[id(value)]
+        return self._hashed_values_by_id[id(value)]
 
     def _hash_value(self, value: Any, place: str) -> _HashedValue:
         if type(value) in _SCALAR_TYPES:
@@ -132,13 +144,15 @@ class Fingerprinter:
         _warn_if_unseeded(value, place)
         hasher = _Hasher()
         digest = hasher.hash(value)
-        return _HashedValue(value, digest, hasher.functions, self._find_group(hasher))
+        return _HashedValue(value, digest, hasher.functions, self._find_sharing_group(hasher))
 
     def _hash_function(self, function: FunctionType) -> _HashedValue:
-        """Hash a function's definition. Its globals become its children."""
+        """Hash a function's code, defaults and closure, and list its globals to be hashed
+        separately.
+        """
         hasher = _Hasher()
-        if reducers.is_dispatcher(function):
-            digest = hasher.hash(reducers.describe_dispatcher(function))
+        if reducers.is_singledispatch_function(function):
+            digest = hasher.hash(reducers.get_singledispatch_state(function))
             return _HashedValue(function, digest, hasher.functions)
         used = variables.read_globals(function)
         definition = (
@@ -151,19 +165,27 @@ class Fingerprinter:
             vars(function),
         )
         digest = hasher.hash(definition)
-        children = [(name_global(function, name), value) for name, value in used.items()]
+        children = [(describe_global(function, name), value) for name, value in used.items()]
         return _HashedValue(function, digest, hasher.functions + children)
 
-    def _find_group(self, hasher: _Hasher) -> int | None:
-        """Return the group of the first value that shares a part with the one just hashed."""
+    def _find_sharing_group(self, hasher: _Hasher) -> int | None:
+        """Return the group number of the value just hashed.
+
+        It is that of an earlier value with which it shares a mutable object, or else a new one.
+        Return None if it has no mutable parts.
+        """
         pickled = hasher.memo.copy().values()
         parts = [part for _, part in pickled if type(part).__name__ in _MUTABLE_TYPE_NAMES]
         if not parts:
             return None
-        earlier = (self._parts[id(part)][1] for part in parts if id(part) in self._parts)
-        group = next(earlier, len(self._hashed))
+        earlier = (
+            self._mutable_parts_by_id[id(part)][1]
+            for part in parts
+            if id(part) in self._mutable_parts_by_id
+        )
+        group = next(earlier, len(self._hashed_values_by_id))
         for part in parts:
-            self._parts.setdefault(id(part), (part, group))
+            self._mutable_parts_by_id.setdefault(id(part), (part, group))
         return group
 
 
@@ -200,7 +222,7 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
                 return NotImplemented
             self.functions.append((f"the function {value.__qualname__}", value))
             return bytes, ()
-        if kind is ModuleType and modules.is_loaded_by_hand(value):
+        if kind is ModuleType and modules.is_unimportable_module(value):
             content = {name: item for name, item in vars(value).items() if name[:2] != "__"}
             return bytes, (), content
         reducer = reducers.find_reducer(kind)
@@ -220,8 +242,8 @@ def _is_simple_dataclass(cls: type) -> bool:
     return True
 
 
-def name_global(function: FunctionType, name: str) -> str:
-    """Return the words for a global of `function` in a message."""
+def describe_global(function: FunctionType, name: str) -> str:
+    """Return a phrase such as "the global x of train" for use in messages."""
     return f"the global {name} of {function.__qualname__}"
 
 
@@ -236,7 +258,7 @@ def _warn_if_unseeded(value: Any, place: str) -> None:
     if values.format_class_name(type(value)) != "numpy.random._generator.Generator":
         return
     entropy = getattr(value.bit_generator.seed_seq, "entropy", None)
-    if isinstance(entropy, int) and entropy > _LARGEST_CHOSEN_SEED:
+    if isinstance(entropy, int) and entropy > _MAX_USER_CHOSEN_SEED:
         _warn_of_copied_generator(place)
 
 

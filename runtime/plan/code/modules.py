@@ -17,19 +17,19 @@ import cloudpickle
 
 from runtime.plan.entries import find_module_files
 
-PYTHONS_FOLDERS = (
+PYTHON_LIBRARY_FOLDERS = (
     os.path.dirname(os.__file__),
     *site.getsitepackages(),
     site.getusersitepackages(),
 )
 """Where the standard library and the installed packages are."""
 
-_LIBRARY_PREFIXES = tuple(os.path.join(folder, "") for folder in PYTHONS_FOLDERS)
+_LIBRARY_PREFIXES = tuple(os.path.join(folder, "") for folder in PYTHON_LIBRARY_FOLDERS)
 
-_FIRST_PATH = frozenset(map(os.path.abspath, sys.path))
+_INITIAL_SYS_PATH = frozenset(map(os.path.abspath, sys.path))
 """`sys.path` before this process has started any worker. Every worker gets at least these."""
 
-_PROCESS_STATE = (
+_PER_PROCESS_OBJECTS = (
     ("os", "environ"),
     ("os", "environb"),
     ("sys", "path"),
@@ -40,14 +40,19 @@ _PROCESS_STATE = (
 """Objects of which each process has its own, and which scripts import by name."""
 
 _PICKLING_MODULES = ("builtins", "cloudpickle.", "runtime.plan.")
-"""Modules that every pickle of code names many times, and that need no closer look."""
+"""The modules that are always taken to be importable.
 
-_STREAMS = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__")
+Every pickle of code names them many times, so they are not checked.
+"""
 
-_loaded_by_hand = weakref.WeakKeyDictionary[ModuleType, bool]()
+_STANDARD_STREAM_NAMES = ("stdin", "stdout", "stderr", "__stdin__", "__stdout__", "__stderr__")
 
-LateFolders = tuple[tuple[str, bool], ...]
-"""Folders, each with whether it stands before Python's own folders in `sys.path`."""
+_is_unimportable_by_module = weakref.WeakKeyDictionary[ModuleType, bool]()
+
+AddedPathFolders = tuple[tuple[str, bool], ...]
+"""The folders that were added to `sys.path` after start-up, each with whether it stands before
+Python's own folders.
+"""
 
 
 class Deferred:
@@ -60,7 +65,7 @@ class Deferred:
         return self._call
 
 
-def has_name(value: Any) -> bool:
+def is_found_under_own_name(value: Any) -> bool:
     """Return whether a function or class can be found under its own name in its module."""
     try:
         return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
@@ -70,15 +75,15 @@ def has_name(value: Any) -> bool:
 
 def is_importable(value: Any) -> bool:
     """Return whether a worker can import a function or class by its name."""
-    if not has_name(value) or value.__module__ == "__main__":
+    if not is_found_under_own_name(value) or value.__module__ == "__main__":
         return False
     if value.__module__.startswith(_PICKLING_MODULES):
         return True
     module = sys.modules[value.__module__]
-    return not is_loaded_by_hand(module) and not _is_registered(value.__module__)
+    return not is_unimportable_module(module) and not _is_registered_by_value(value.__module__)
 
 
-def _is_registered(module_name: str) -> bool:
+def _is_registered_by_value(module_name: str) -> bool:
     """Return whether cloudpickle was asked to send a module, or its package, by value."""
     for registered in cloudpickle.list_registry_pickle_by_value():
         if f"{module_name}.".startswith(f"{registered}."):
@@ -92,7 +97,7 @@ def is_installed(module: object) -> bool:
     return isinstance(file, str) and file.startswith(_LIBRARY_PREFIXES)
 
 
-def find_library(function: FunctionType) -> str | None:
+def find_library_of_function(function: FunctionType) -> str | None:
     """Return the name of the installed module whose globals `function` uses, if there is one."""
     name = function.__globals__.get("__name__")
     module = sys.modules.get(name) if name and name != "__main__" else None
@@ -101,16 +106,16 @@ def find_library(function: FunctionType) -> str | None:
     return None
 
 
-def is_loaded_by_hand(module: object) -> bool:
+def is_unimportable_module(module: object) -> bool:
     """Return whether `module` is Python code that an `import` of its name would not give."""
     if type(module) is not ModuleType:
         return False
-    if module not in _loaded_by_hand:
-        _loaded_by_hand[module] = _is_off_the_path(module)
-    return _loaded_by_hand[module]
+    if module not in _is_unimportable_by_module:
+        _is_unimportable_by_module[module] = _is_off_the_import_path(module)
+    return _is_unimportable_by_module[module]
 
 
-def _is_off_the_path(module: ModuleType) -> bool:
+def _is_off_the_import_path(module: ModuleType) -> bool:
     """Return whether no worker would get this module by importing its name."""
     name = module.__name__
     has_run_python_code = "__builtins__" in vars(module)
@@ -126,28 +131,28 @@ def _is_off_the_path(module: ModuleType) -> bool:
     # A package may make submodules of its own when it is imported.
     is_made_by_package = bool(files_on_path) and file is None
     # Workers still have a folder that has left this process's path.
-    was_on_the_path = len(find_module_files(name, sorted(_FIRST_PATH))) > name.count(".")
+    was_on_the_path = len(find_module_files(name, sorted(_INITIAL_SYS_PATH))) > name.count(".")
     return not is_made_by_package and not was_on_the_path
 
 
-def find_late_folders() -> LateFolders:
+def find_added_path_folders() -> AddedPathFolders:
     """Return the folders that have joined `sys.path` since workers may have been started."""
-    return _find_late_folders(tuple(sys.path))
+    return _find_added_path_folders(tuple(sys.path))
 
 
 @functools.lru_cache(maxsize=1)
-def _find_late_folders(path: tuple[str, ...]) -> LateFolders:
+def _find_added_path_folders(path: tuple[str, ...]) -> AddedPathFolders:
     late = []
     comes_first = True
     for folder in map(os.path.abspath, path):
-        if folder not in _FIRST_PATH:
+        if folder not in _INITIAL_SYS_PATH:
             late.append((folder, comes_first))
-        elif folder.startswith(PYTHONS_FOLDERS):
+        elif folder.startswith(PYTHON_LIBRARY_FOLDERS):
             comes_first = False
     return tuple(late)
 
 
-def is_in_folders(module_name: str, folders: LateFolders) -> bool:
+def is_in_folders(module_name: str, folders: AddedPathFolders) -> bool:
     """Return whether a module was imported from one of `folders`."""
     module = sys.modules.get(module_name)
     file = getattr(module, "__file__", None)
@@ -158,26 +163,28 @@ def is_in_folders(module_name: str, folders: LateFolders) -> bool:
     return any(file.startswith(os.path.join(folder, package)) for folder, _ in folders)
 
 
-def add_folders(folders: LateFolders) -> None:
-    """Add to `sys.path` those of a sender's late folders that it lacks."""
+def add_folders_to_sys_path(folders: AddedPathFolders) -> None:
+    """Add to this process's `sys.path` the folders that the sender has added to its own, unless
+    they are there already.
+    """
     missing = [(folder, comes_first) for folder, comes_first in folders if folder not in sys.path]
     if missing:
         sys.path[:0] = [folder for folder, comes_first in missing if comes_first]
         sys.path.extend(folder for folder, comes_first in missing if not comes_first)
 
 
-def import_late(folders: LateFolders, module_name: str, qualname: str) -> Any:
+def import_late(folders: AddedPathFolders, module_name: str, qualname: str) -> Any:
     """Import a module that may lie in one of `folders`. Return it, or its attribute `qualname`."""
     module = sys.modules.get(module_name)
     if module is None or not hasattr(module, qualname.partition(".")[0]):
-        add_folders(folders)
+        add_folders_to_sys_path(folders)
         if module is None:
             importlib.invalidate_caches()  # Its file may be newer than the listing of its folder.
         module = _import_or_explain(folders, module_name, qualname)
     return attrgetter(qualname)(module) if qualname else module
 
 
-def _import_or_explain(folders: LateFolders, module_name: str, qualname: str) -> ModuleType:
+def _import_or_explain(folders: AddedPathFolders, module_name: str, qualname: str) -> ModuleType:
     """Import a module, or raise an error that names the folders which only the sender has."""
     try:
         return importlib.import_module(module_name)
@@ -192,7 +199,7 @@ def _import_or_explain(folders: LateFolders, module_name: str, qualname: str) ->
 
 
 def get_attribute(module_name: str, name: str) -> Any:
-    """Return this process's own `module_name.name`."""
+    """Import the module `module_name` in this process, and return its attribute `name`."""
     return getattr(importlib.import_module(module_name), name)
 
 
@@ -202,17 +209,23 @@ def get_globals(module_name: str) -> dict[str, Any]:
 
 
 def refer_to_process_state(value: Any) -> Any:
-    """Return what arrives as the receiver's own `os.environ` or the like, or else `value`."""
+    """Replace a per-process object such as `os.environ` with a reference that unpickles as the
+    receiver's own.
+
+    Return any other value as it is.
+    """
     if value is None or type(value) in (FunctionType, str, int, float):
         return value
-    for module_name, name in _PROCESS_STATE:
+    for module_name, name in _PER_PROCESS_OBJECTS:
         if value is getattr(sys.modules.get(module_name), name, None):
             return Deferred(get_attribute, module_name, name)
     return value
 
 
 def reduce_module_subclass(module: Any) -> Any:
-    """Reduce a module of a class of its own, such as `torch._dynamo.config`, to the receiver's."""
+    """Pickle an instance of a `ModuleType` subclass, such as `torch._dynamo.config`, by name, so
+    that the receiver imports its own.
+    """
     name = module.__name__
     if sys.modules.get(name) is not module:
         return NotImplemented
@@ -220,15 +233,17 @@ def reduce_module_subclass(module: Any) -> Any:
 
 
 def reduce_stream(stream: Any) -> Any:
-    """Reduce `sys.stdout` and its like, whatever a notebook has put there, to the receiver's."""
-    for name in _STREAMS:
+    """Pickle a standard stream such as `sys.stdout` as a reference to the receiver's own, even if a
+    notebook has replaced it.
+    """
+    for name in _STANDARD_STREAM_NAMES:
         if stream is getattr(sys, name):
             return get_attribute, ("sys", name)
     return NotImplemented
 
 
 def reduce_method(method: Any) -> Any:
-    """Reduce `random.randint` and its like to the receiver's own.
+    """Pickle a library function such as `random.randint` as a reference to the receiver's own.
 
     Such a function is a method of a hidden object of its library, which pickle would copy.
     """

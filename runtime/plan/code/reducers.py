@@ -15,17 +15,17 @@ from runtime.wire import sharded
 from runtime.wire.sharded import Reducer
 
 _SINGLEDISPATCH_WRAPPER_CODE = functools.singledispatch(repr).__code__  # type: ignore[attr-defined]
-_DISPATCHER_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
+_SINGLEDISPATCH_ATTRIBUTES = ("register", "dispatch", "registry", "_clear_cache")
 
 # A bare `object()` cannot be weakly referred to, so the few that travel are kept for good.
-_sentinels: dict[bytes, object] = {}
-_sentinel_tokens: dict[object, bytes] = {}
+_sentinels_by_token: dict[bytes, object] = {}
+_tokens_by_sentinel: dict[object, bytes] = {}
 
 
 @functools.lru_cache(maxsize=1024)
 def find_reducer(kind: type) -> Reducer | None:
     """Return the reducer for objects of `kind`, if there is one. It may give `NotImplemented`."""
-    reducer = _REDUCERS.get(kind) or sharded.find_reducer(kind)
+    reducer = _REDUCERS_BY_TYPE.get(kind) or sharded.find_reducer(kind)
     if reducer is None and issubclass(kind, io.TextIOBase):
         return modules.reduce_stream
     if reducer is None and issubclass(kind, ModuleType) and kind is not ModuleType:
@@ -48,36 +48,38 @@ def _make_lru_cache(function: Callable[..., Any], parameters: dict[str, Any]) ->
     return functools.lru_cache(**parameters)(function)
 
 
-def _reduce_missing(_: object) -> Any:
-    """Reduce `dataclasses.MISSING`, the mark of a field without default, to the receiver's."""
+def _reduce_dataclasses_missing(_: object) -> Any:
+    """Pickle `dataclasses.MISSING`, which marks a field without a default, as a reference to the
+    receiver's own.
+    """
     return modules.get_attribute, ("dataclasses", "MISSING")
 
 
 def _reduce_sentinel(sentinel: object) -> Any:
     """Make an `object()` arrive as the same one each time, so that `is` works on it."""
-    token = _sentinel_tokens.setdefault(sentinel, uuid.uuid4().bytes)
-    _sentinels[token] = sentinel
+    token = _tokens_by_sentinel.setdefault(sentinel, uuid.uuid4().bytes)
+    _sentinels_by_token[token] = sentinel
     return _find_sentinel, (token,)
 
 
 def _find_sentinel(token: bytes) -> object:
-    sentinel = _sentinels.setdefault(token, object())
-    _sentinel_tokens[sentinel] = token
+    sentinel = _sentinels_by_token.setdefault(token, object())
+    _tokens_by_sentinel[sentinel] = token
     return sentinel
 
 
-def is_dispatcher(function: FunctionType) -> bool:
+def is_singledispatch_function(function: FunctionType) -> bool:
     """Return whether `functools.singledispatch` has made `function`."""
     return function.__code__ is _SINGLEDISPATCH_WRAPPER_CODE
 
 
-def describe_dispatcher(dispatcher: Any) -> tuple[dict[type, Any], dict[str, Any]]:
+def get_singledispatch_state(dispatcher: Any) -> tuple[dict[type, Any], dict[str, Any]]:
     """Return the implementations and the attributes of a `singledispatch` function."""
     attributes = {name: getattr(dispatcher, name) for name in ("__module__", "__doc__")}
     attributes["__name__"] = dispatcher.__name__
     attributes["__qualname__"] = dispatcher.__qualname__
     for name, value in vars(dispatcher).items():
-        if name not in _DISPATCHER_ATTRIBUTES:
+        if name not in _SINGLEDISPATCH_ATTRIBUTES:
             attributes[name] = value
     return dict(dispatcher.registry), attributes
 
@@ -88,7 +90,7 @@ def make_dispatcher() -> Any:
 
 
 def fill_dispatcher(dispatcher: Any, description: tuple[dict[type, Any], dict[str, Any]]) -> None:
-    """Give `dispatcher` what `describe_dispatcher` has returned."""
+    """Restore the implementations and the attributes of a `singledispatch` function."""
     implementations, attributes = description
     for kind, implementation in implementations.items():
         dispatcher.register(kind, implementation)
@@ -96,10 +98,10 @@ def fill_dispatcher(dispatcher: Any, description: tuple[dict[type, Any], dict[st
         setattr(dispatcher, name, value)
 
 
-_REDUCERS: dict[type, Reducer] = {
+_REDUCERS_BY_TYPE: dict[type, Reducer] = {
     functools.cached_property: _reduce_cached_property,
     functools._lru_cache_wrapper: _reduce_lru_cache,
-    type(dataclasses.MISSING): _reduce_missing,
+    type(dataclasses.MISSING): _reduce_dataclasses_missing,
     object: _reduce_sentinel,
     MethodType: modules.reduce_method,
     BuiltinMethodType: modules.reduce_method,

@@ -19,11 +19,11 @@ from runtime.plan.code.arrivals import Arrival
 
 def reduce_code(code: CodeType, arrival: Any) -> tuple[Any, ...]:
     """Reduce a code object. `arrival` is the stand-in for the receiver's `Arrival`."""
-    return _make_code, (arrival, marshal.dumps(code), _read_cell(code.co_filename, code))
+    return _make_code, (arrival, marshal.dumps(code), _read_notebook_source(code.co_filename, code))
 
 
 @functools.lru_cache(1024)
-def _read_cell(file: str, code: CodeType) -> list[str]:
+def _read_notebook_source(file: str, code: CodeType) -> list[str]:
     """Return the lines of a definition in a notebook's cell, or none for one in a file."""
     match linecache.cache.get(file):
         case (_, None, lines, _):

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from runtime.plan.code import modules, variables
 
-_OPTION_ATTRIBUTES = {
+_DECORATOR_OPTION_ATTRIBUTES = {
     "autocast": "_autocast",
     "frozen": "_frozen",
     "nocast": "_nocast",
@@ -29,7 +29,7 @@ _OPTION_ATTRIBUTES = {
 
 
 class _Definition(NamedTuple):
-    """The parts of a class that the decorator reads and then replaces."""
+    """The parts of a class that the `tensorclass` decorator reads and then replaces."""
 
     body: dict[str, Any]
     options: dict[str, Any]
@@ -42,7 +42,9 @@ def is_tensorclass(cls: type) -> bool:
 
 
 def undecorate(cls: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Return cloudpickle's reduction of `cls` without what the decorator has added."""
+    """Return cloudpickle's reduce tuple for `cls`, without what the `tensorclass` decorator has
+    added.
+    """
     make, (metaclass, *arguments), (attributes, slots), _, _, fill = reduced
     fields = {field.name: field for field in dataclasses.fields(cls)}
     written = {
@@ -68,23 +70,23 @@ def _read_definition(cls: Any) -> _Definition:
         body["__init__"] = own_init
     options = {
         option: getattr(cls, attribute)
-        for option, attribute in _OPTION_ATTRIBUTES.items()
+        for option, attribute in _DECORATOR_OPTION_ATTRIBUTES.items()
         if getattr(cls, attribute, None)
     }
     return _Definition(body, options, getattr(cls, "_type_hints", None))
 
 
 def _is_written_by_user(name: str, value: Any) -> bool:
-    if name not in _list_added_names():
+    if name not in _list_attributes_added_by_decorator():
         return True
     function = next(variables.unwrap(value), None)
     if function is None or variables.is_made_by_dataclass(value):
         return False  # Data of the decorator's, or a method that `dataclasses` has compiled.
-    return modules.find_library(function) is None
+    return modules.find_library_of_function(function) is None
 
 
 @functools.cache
-def _list_added_names() -> frozenset[str]:
+def _list_attributes_added_by_decorator() -> frozenset[str]:
     """Return the names of the attributes that the decorator adds to every class."""
     tensordict = importlib.import_module("tensordict")
     empty = tensordict.tensorclass(type("Empty", (), {"__annotations__": {}}))

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 from runtime.plan.code import modules
 
 _GLOBAL_ASSIGNMENT_OPCODES = ("STORE_GLOBAL", "DELETE_GLOBAL")
-_MOST_WRAPPERS = 16
+_MAX_WRAPPER_DEPTH = 16
 
 
 class GlobalNames(NamedTuple):
@@ -24,7 +24,7 @@ class GlobalNames(NamedTuple):
 
 
 @functools.lru_cache(maxsize=4096)
-def find_names(code: CodeType) -> GlobalNames:
+def find_global_names(code: CodeType) -> GlobalNames:
     """Return the globals that `code` uses, and those among them that it assigns or deletes."""
     used = set()
     assigned = set()
@@ -35,22 +35,22 @@ def find_names(code: CodeType) -> GlobalNames:
             used.add(instruction.argval)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            inner = find_names(constant)
+            inner = find_global_names(constant)
             used.update(inner.used)
             assigned.update(inner.assigned)
     return GlobalNames(tuple(sorted(used | assigned)), frozenset(assigned))
 
 
 def read_globals(function: FunctionType) -> dict[str, Any]:
-    """Return the globals that travel with `function`."""
-    if modules.find_library(function):
+    """Return the globals that are pickled together with `function`."""
+    if modules.find_library_of_function(function):
         return {}
     namespace = function.__globals__
-    names = [name for name in find_names(function.__code__).used if name in namespace]
+    names = [name for name in find_global_names(function.__code__).used if name in namespace]
     return {name: modules.refer_to_process_state(namespace[name]) for name in names}
 
 
-def find_assigned(namespace: dict[str, Any]) -> set[str]:
+def find_assigned_globals(namespace: dict[str, Any]) -> set[str]:
     """Return the globals that the functions and classes in a module's `namespace` assign.
 
     A function that is running, such as `main`, is the program's own, and does not count.
@@ -64,11 +64,11 @@ def find_assigned(namespace: dict[str, Any]) -> set[str]:
     for member in members:
         functions.extend(unwrap(member))
     own_code = [function.__code__ for function in functions if function.__globals__ is namespace]
-    assigning = [code for code in own_code if find_names(code).assigned]
+    assigning = [code for code in own_code if find_global_names(code).assigned]
     assigned: set[str] = set()
     for code in assigning:
         if not _is_running(code):
-            assigned.update(find_names(code).assigned)
+            assigned.update(find_global_names(code).assigned)
     return assigned
 
 
@@ -84,7 +84,7 @@ def is_made_by_dataclass(member: Any) -> bool:
 
 def unwrap(member: Any) -> Iterator[FunctionType]:
     """Yield the functions that a function, property or decorated method consists of."""
-    for _ in range(_MOST_WRAPPERS):
+    for _ in range(_MAX_WRAPPER_DEPTH):
         kind = type(member)
         if kind is FunctionType:
             yield member

@@ -36,7 +36,7 @@ while sys.argv[1] == "stays" or os.getppid() == parent:
 @pytest.fixture(autouse=True)
 def quick(tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr(job_client, "_WAIT_S", 0.5)
+    monkeypatch.setattr(job_client, "_SHORT_WAIT_S", 0.5)
 
 
 def job(*hosts: JobHost) -> JobRecord:

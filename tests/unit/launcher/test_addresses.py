@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from runtime.launcher.addresses import (
-    MOST_CANDIDATES,
+    MAX_CANDIDATE_ADDRESSES,
     Candidate,
     ChosenAddresses,
     list_candidates,
@@ -85,7 +85,7 @@ def test_iface_keeps_interfaces_networks_and_addresses(
 def test_a_host_with_very_many_addresses_is_tried_at_the_best_of_them() -> None:
     found = [("v6", f"2a00::{n:x}") for n in range(1, 99)] + [("eth0", "10.0.0.1")]
     tried = list_candidates(found)
-    assert len(tried) == MOST_CANDIDATES
+    assert len(tried) == MAX_CANDIDATE_ADDRESSES
     assert tried[0].address == "10.0.0.1"
 
 

@@ -14,7 +14,7 @@ from runtime.launcher.ssh import (
     build_remote_command,
     build_ssh_argv,
     explain_failure,
-    is_busy,
+    is_server_busy,
     parse_marker,
     select_forwarded_env,
 )
@@ -237,4 +237,4 @@ def test_every_ending_has_its_reason_in_one_line(
     ],
 )
 def test_a_host_that_turns_us_away_before_it_knows_us_may_be_busy(reason: str, busy: bool) -> None:
-    assert is_busy(HostFailure("h1", reason, unreachable=True)) == busy
+    assert is_server_busy(HostFailure("h1", reason, unreachable=True)) == busy

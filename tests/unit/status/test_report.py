@@ -16,7 +16,7 @@ from runtime.control.failures import Death
 from runtime.control.membership.events import ActorsRestarting
 from runtime.processes.spawn import ExitStatus, name_signal
 from runtime.status.report import (
-    MAX_FOLLOW_ONS,
+    MAX_LATER_FAILURES,
     Outcome,
     describe_cause,
     describe_restart,
@@ -126,7 +126,7 @@ def test_long_things_are_cut_with_a_mark_and_never_in_silence() -> None:
     assert "RecursionError: deep" in text
     assert "… 442 lines more …" in text
     assert "… 70 lines more in the log" in text
-    assert text.endswith(f"  … and {40 - MAX_FOLLOW_ONS} more\nexit code  1")
+    assert text.endswith(f"  … and {40 - MAX_LATER_FAILURES} more\nexit code  1")
     assert len(text.splitlines()) < 120
 
 

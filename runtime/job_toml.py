@@ -1,4 +1,4 @@
-"""Read a `JobSpec` from a `job.toml`, or from the same table as a `JobBuilder` fills it.
+"""Read a `JobSpec` from a `job.toml`, or from the equal table that a `JobBuilder` makes.
 
 This module checks the type of each key, and `job/validation.py` whether the values fit each other.
 All mistakes come in one `ConfigError`, each with its key, its value and what is allowed.
@@ -286,7 +286,10 @@ def _format_wrong_value(value: Any) -> str:
 
 
 def _read_role(name: str, table: Any, problems: list[str]) -> tuple[RoleSpec, bool]:
-    """Return the role, with defaults for wrong values, and whether its size keys were valid."""
+    """Read one role, with defaults in place of wrong values.
+
+    Also return whether its kind and its counts were readable, so that they can be validated.
+    """
     prefix = f"roles.{name}."
     if not isinstance(table, dict):
         problems.append(

@@ -67,7 +67,7 @@ _WAIT_AFTER_KILL_S = 1.0
 """How long a master waits for the job's end after it has had all workers killed."""
 
 _FINAL_REPORT_TIMEOUT_S = 0.7
-"""The time that an agent which leaves spends on telling the master so."""
+"""How long a leaving agent waits for the master to learn that it leaves."""
 
 _OTHER_AGENTS_REPORT_TIMEOUT_S = 2.5
 """How long the master waits for the final reports of the other agents."""

@@ -49,7 +49,10 @@ class SafeFuture(concurrent.futures.Future[T]):
     def __init__(self) -> None:
         super().__init__()
         self._decisions: dict[str, Any] = {}
-        """Each key's first entry decides. The outcome is `_CANCELLED_OUTCOME` or (value, error)."""
+        """Whether the work has started, and how it has ended. The first thread to set a key wins.
+
+        The outcome is `_CANCELLED_OUTCOME` or (value, error).
+        """
         self._wake_functions: list[Callable[[Any], object]] = []
         """Functions that wake waiting threads. They may be called more than once."""
 

@@ -174,9 +174,9 @@ class Broadcast:
     def _release_held_back_calls(
         self, holds: Sequence[OutgoingCall], replacements: dict[str, OutgoingCall]
     ) -> None:
-        """Let the later calls leave that were waiting for the relayed broadcast.
+        """Send the calls that were held back until the relayed broadcast had ended.
 
-        If `replacements` has a direct call that repeats the broadcast to a member, it leaves first.
+        If the broadcast must be repeated to a member, its call in `replacements` is sent first.
         """
         for hold in holds:
             hold.route.end_broadcast(hold, replacements.get(hold.route.name))

@@ -419,7 +419,7 @@ class Caller:
     async def _recover_from_lost_link(
         self, peer: str, routes: list[Route], calls: list[OutgoingCall], reason: str
     ) -> None:
-        """Fail or resend the `calls` whose link has ended, and let their `routes` go on."""
+        """Fail or resend the `calls` whose link has ended, and then reopen their `routes`."""
         cause = await self._locator.fetch_exit_cause(peer)
         undecided = [call for call in calls if cause is None and _depends_on_callee_liveness(call)]
         if not undecided:

@@ -77,7 +77,7 @@ class RoleGroup(Sequence[RoleActor]):
         idempotent: bool = False,
         return_exceptions: bool = False,
     ) -> RoleGroup:
-        """Return the same members, whose calls have these options and no others.
+        """Return a copy of this group whose calls have these options, and no others.
 
         `timeout` is a deadline in seconds. If a member dies before it answers, an `idempotent` call
         is sent again to its next process, up to `retry` times. With `return_exceptions`, failures

@@ -37,8 +37,8 @@ TransmitFunction = Callable[[OutgoingCall, Link], None]
 SEND_WINDOW_BYTES = 16 * 1024**2
 """No call leaves while this many bytes are in flight to its callee.
 
-The size of the call itself plays no part. Small calls count until they are answered, and their
-handlers may wait for a large one, as `generate` does for weights.
+A call may leave even if it is larger than the room that is left. Otherwise a large call, such as
+new weights, could wait for ever behind small calls whose handlers are waiting for those weights.
 """
 
 

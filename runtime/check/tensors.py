@@ -186,7 +186,7 @@ class _TensorHolder:
 
 
 def _use_own_device() -> torch.device:
-    """Select the device as for a rank of any job. A host with one GPU has two workers on it."""
+    """Select and return this worker's GPU, or the CPU. Two workers share a host's only GPU."""
     return torch.device(rank_setup.select_gpu(context.get_identity()))
 
 

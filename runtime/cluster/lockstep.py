@@ -44,7 +44,7 @@ _GATE_CALL_OPTIONS = CallOptions(parent="a step")
 _STEP_REPORT_CALL_OPTIONS = CallOptions(timeout=2.0, parent="a step")
 
 
-class _Pause(NamedTuple):
+class _PauseRequest(NamedTuple):
     """The request to one rank not to begin a step that was cancelled."""
 
     answer: asyncio.Future[Any]
@@ -66,7 +66,7 @@ class GroupStep:
         self.unanswered_ranks = set(ranks)
         self.failures: dict[int, str] = {}
         """The cause for each rank in which the step has failed."""
-        self.pauses: dict[int, _Pause] = {}
+        self.pauses: dict[int, _PauseRequest] = {}
         """The ranks whose call was cancelled and is held back, until all run it or none does."""
         self.unfinished_ranks: list[int] = []
         """The ranks for which a failed rank holds its later calls."""
@@ -175,7 +175,7 @@ class Lockstep:
             self.note_answer(step, rank, _CANCELLED_TEXT)
         elif rank not in step.pauses:
             # The pause is sent now, so that it arrives before any later call of the program.
-            step.pauses[rank] = _Pause(self._call_gate(rank, "pause", step.number), calls)
+            step.pauses[rank] = _PauseRequest(self._call_gate(rank, "pause", step.number), calls)
             self._ensure_step_monitor(step)
 
     async def _reset_gates(self, ranks: Sequence[int]) -> None:

@@ -1,4 +1,4 @@
-"""Gives each operator and service its `self.ctx`, with its place in the pipeline and its calls."""
+"""Give each operator and service its `self.ctx`, which names it and lets it call services."""
 
 from __future__ import annotations
 

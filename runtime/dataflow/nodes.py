@@ -125,7 +125,7 @@ def _describe_expected_operator(node: GraphNode) -> str:
 def check_keywords(node: GraphNode, options: Sequence[str]) -> None:
     """Raise `MisuseError` if the operator does not take the keywords that are passed on to it.
 
-    The message suggests those of `options` that a misspelt keyword may have meant.
+    `options` are the pipeline's own keywords. The message suggests one for a misspelt keyword.
     """
     if not node.kwargs:
         return

@@ -302,7 +302,7 @@ class OrderedCursor(Cursor):
         return not taken and (self.in_step or not position)
 
     def _is_position_valid_for_all_ranks(self) -> bool:
-        """Return whether any number of ranks could resume from the position alone."""
+        """Return whether the current position lets a job resume with any number of ranks."""
         _, taken = self.get_position()
         return self._is_between_steps() or (self.world == 1 and not taken)
 

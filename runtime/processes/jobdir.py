@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from runtime.errors import ConfigError
 
-ADDRESS_LIMIT = 107
+MAX_SOCKET_PATH_BYTES = 107
 """The longest path of a unix socket, in bytes."""
 
 _MAX_FILE_NAME_LENGTH = 24
@@ -26,13 +26,13 @@ def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
     """
     runtime_dir = env.get("XDG_RUNTIME_DIR", "")
     longest_path = len(runtime_dir) + len(f"/runtime-{token}/") + _MAX_FILE_NAME_LENGTH
-    if longest_path <= ADDRESS_LIMIT and _is_writable(runtime_dir):
+    if longest_path <= MAX_SOCKET_PATH_BYTES and _is_writable(runtime_dir):
         return os.path.join(runtime_dir, f"runtime-{token}")
 
     suffix = f"/runtime-{os.getuid()}/{token}"
     candidates = ["/tmp"]
     tmpdir = env.get("TMPDIR", "")
-    if len(tmpdir + suffix) + _MAX_FILE_NAME_LENGTH < ADDRESS_LIMIT:
+    if len(tmpdir + suffix) + _MAX_FILE_NAME_LENGTH < MAX_SOCKET_PATH_BYTES:
         candidates.append(tmpdir)
     return choose_temp_folder(*candidates) + suffix
 

@@ -15,7 +15,7 @@ LONGEST_LINE = 16 * 1024 * 1024
 _LINE_CONTINUES_MARK = b" [line continues]\n"
 
 _MAX_PROMPT_BYTES = 4096
-"""Longer text without a line feed is not shown before its line has ended."""
+"""The longest output without a line feed that is shown at once, as a prompt must be."""
 
 _TAIL_BYTES = 64 * 1024
 

@@ -196,7 +196,7 @@ class WelcomeAnswer(Payload):
     hello: dict[str, Any]
     """The fields of the first host's `Hello`. It is empty if the job cannot take more hosts."""
     slots: int | None
-    """The first host's slots."""
+    """How many workers the job's first host has room for."""
     assignment: bytes
     """The pickled `Assignment`, with those fields that are the same for all hosts."""
 

@@ -40,10 +40,12 @@ class DispatchTable(dict[type, Reducer]):
         cpu_reducer = _find_cpu_reducer(kind)
         if cpu_reducer is None:
             return self._fallback[kind]
-        return functools.partial(cpu_reducer, reduce=self._fallback.get(kind, _reduce_as_usual))
+        return functools.partial(
+            cpu_reducer, reduce=self._fallback.get(kind, _reduce_with_pickles_default)
+        )
 
 
-def _reduce_as_usual(value: Any) -> Any:
+def _reduce_with_pickles_default(value: Any) -> Any:
     return value.__reduce_ex__(_PICKLE_PROTOCOL)
 
 

@@ -191,7 +191,7 @@ def _stop_gang(job: JobState, role: Role) -> None:
 
 
 def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
-    """Let actors that no host has room for wait for one to join, and give up after the timeout."""
+    """Wait for a new host to join, since the `stuck` actors fit on none. Give up at the timeout."""
     if not stuck or (role.kind == "simple" and _has_shrinking_collocated_role(job, role)):
         role.deadline = None
         return

@@ -238,5 +238,5 @@ def _exit_with_failure() -> None:
     # handlers run after all of that, the last registered first.
     libc = ctypes.CDLL(None)
     at_c_exit = libc["__cxa_atexit"]
-    at_c_exit(libc._exit_state, ctypes.c_void_p(1), None)
+    at_c_exit(libc._exit, ctypes.c_void_p(1), None)
     at_c_exit(libc.fflush, None, None)

@@ -1,0 +1,90 @@
+"""Declare a *look*: what the workers of a job are doing at one moment, as their agents see it."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import field
+
+from runtime.base.messages import Payload
+from runtime.diagnosis.worker_state import ThreadStack, WorkerState
+
+ProcessState = Literal["running", "asleep", "stopped", "in the kernel", "gone"]
+StackSource = Literal["watcher", "py-spy", "signal", "none"]
+
+
+class WorkerActivity(Payload):
+    """What an agent knows about a worker without disturbing it.
+
+    *Progress* is a new step, a completed collective, a served call or a moved queue item.
+    """
+
+    name: str
+    role: str
+    rank: int
+    host: str
+    pid: int
+    incarnation: int = 0
+    age_s: float = 0.0
+    """How long the process has been running."""
+    step: int | None = None
+    step_age_s: float | None = None
+    """How long ago the step has changed."""
+    step_time_s: float | None = None
+    """How long a step usually takes."""
+    idle_s: float | None = None
+    """How long ago the worker has made progress. It is None before the first progress."""
+    usual_gap_s: float = 0.0
+    """The usual time between two signs of progress."""
+    longest_gap_s: float = 0.0
+    """The longest time between two signs of progress so far, outside of phases."""
+    pulse_age_s: float | None = None
+    """How long ago the watcher has run. It is None if the worker has no watcher."""
+    output_age_s: float | None = None
+    """How long ago the worker has printed something, if that is known."""
+    is_waiting: bool = False
+    phase: str = ""
+    phase_s: float = 0.0
+    """How long the worker has been in `phase`."""
+    phase_timeout_s: float | None = None
+    cpu_percent: float = 0.0
+    """The recent CPU use of the process. 100 is one core."""
+    memory_bytes: int = 0
+
+
+class ChildLook(Payload):
+    """A process that a worker has started, such as a DataLoader's worker or vLLM's engine."""
+
+    pid: int
+    name: str
+    process_state: ProcessState
+    cpu_percent: float = 0.0
+    stacks: tuple[ThreadStack, ...] = ()
+    stack_problem: str = ""
+    """Why there are no stacks."""
+
+
+class WorkerLook(Payload):
+    """One worker at one moment."""
+
+    activity: WorkerActivity
+    process_state: ProcessState
+    kernel_function: str = ""
+    """Where the process sleeps in the kernel (its "wchan"), if it is stopped or in the kernel."""
+    state: WorkerState = field(default_factory=WorkerState)
+    """The watcher's answer. Without one, it has only stacks, or nothing."""
+    stack_source: StackSource = "none"
+    """Where the stacks come from. Anything but "watcher" means that the watcher gave no answer."""
+    stack_problem: str = ""
+    """Why there are no stacks."""
+    children: tuple[ChildLook, ...] = ()
+
+
+class JobLook(Payload):
+    """All workers of a job at one moment. A program that is attached to the job is not in it."""
+
+    workers: list[WorkerLook]
+    silent_hosts: dict[str, list[str]] = field(default_factory=dict)
+    """The names of the workers on each host whose agent has not answered."""
+    exited: list[str] = field(default_factory=list)
+    """The names of the workers that have ended, and are not being started again."""

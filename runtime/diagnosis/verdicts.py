@@ -1,0 +1,78 @@
+"""Declare a *verdict*: whether a job stands still, who is waited for, and by whom.
+
+The fields are the keys of `peer-runtime why --json` and of the event log, so their names must stay.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from msgspec import field
+
+from runtime.base.messages import Payload
+from runtime.base.wait_records import QueueLevel
+from runtime.diagnosis.worker_state import StackFrame
+
+VerdictKind = Literal["none", "busy", "slow", "hang", "mismatch", "deadlock", "failed"]
+
+
+class Culprit(Payload, omit_defaults=False):
+    """A worker that the others wait for, or that is slow, or that has failed first."""
+
+    worker: str
+    host: str
+    pid: int | None
+    state: str
+    """What the process is doing, such as "asleep", "holds the GIL" or "stopped"."""
+    file: str | None = None
+    """The file of the innermost frame of the user's own code. `line` and `function` go with it."""
+    line: int | None = None
+    function: str | None = None
+    detail: str = ""
+    """What else was seen, such as "no CPU, same line in 3 looks"."""
+    frames: tuple[StackFrame, ...] = ()
+    """The frames of the user's own code, with the innermost first."""
+
+
+class WorkerWait(Payload, omit_defaults=False):
+    """What one worker waits for."""
+
+    worker: str
+    kind: str
+    what: str
+    on: list[str]
+    """The workers that it waits for."""
+    seconds: float
+    frame: StackFrame | None = None
+    """The innermost frame of the user's own code at which it waits."""
+
+
+class SlowRank(Payload, omit_defaults=False):
+    """A rank that keeps arriving last at the collectives of its process group."""
+
+    worker: str
+    host: str
+    last_share: float
+    """The share of the awaited collectives in which it came last, from 0 to 1."""
+    cost: float
+    """The share of the time that the others lose by waiting for it, from 0 to 1."""
+
+
+class Verdict(Payload, omit_defaults=False):
+    """What some looks at a job mean."""
+
+    verdict: VerdictKind
+    culprits: list[Culprit] = field(default_factory=list)
+    waits: list[WorkerWait] = field(default_factory=list)
+    summary: str = ""
+    """The verdict in a few words, such as "no progress for 62 s (a step takes 1.4 s)"."""
+    roles: list[str] = field(default_factory=list)
+    """The roles that stand still."""
+    seconds: float = 0.0
+    """How long they have made no progress."""
+    is_guess: bool = False
+    """Whether the culprits were chosen only because their stacks differ from the others'."""
+    notes: list[str] = field(default_factory=list)
+    """Further sentences for the user, such as why torch's flight recorder was not used."""
+    slow_ranks: list[SlowRank] = field(default_factory=list)
+    queues: list[QueueLevel] = field(default_factory=list)

@@ -1,0 +1,120 @@
+"""Declare what a worker's watcher thread reports about its own process.
+
+These are dataclasses and not messages, since a plain script must not have to import msgspec.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
+
+
+@dataclass(frozen=True)
+class Pulse:
+    """The counters that a watcher writes once a second, and that its agent reads from a file."""
+
+    at: float
+    """The `time.monotonic()` of the writing. If it is old, Python cannot run in the worker."""
+    calls_served: int = 0
+    items_moved: int = 0
+    """How many items this worker has put into queues and got from them."""
+    collectives_done: int = 0
+    """How many collectives this worker has completed, in all its process groups."""
+    is_waiting: bool = False
+    """Whether the worker is in a collective, or has another open wait."""
+    phase: str = ""
+    """The name of the innermost `Worker.phase` that is open, or "" if there is none."""
+    phase_since: float = 0.0
+    """The `time.monotonic()` at which that phase began."""
+    phase_timeout_s: float | None = None
+
+
+@dataclass(frozen=True)
+class StackFrame:
+    """One frame of a Python stack."""
+
+    file: str
+    line: int
+    function: str
+    code: str = ""
+    """The text of the line, if it is known. Only frames of the user's code have it."""
+    is_user: bool = False
+    """Whether this is the user's own code, and not a library's, Python's or this package's."""
+
+
+@dataclass(frozen=True)
+class ThreadStack:
+    """The stack of one thread, or of one asyncio task."""
+
+    name: str
+    frames: tuple[StackFrame, ...]
+    """The frames, with the innermost first."""
+    thread: int = 0
+    """The thread's `threading.get_ident()`, or 0 for a task or if it is not known."""
+    is_main: bool = False
+    is_task: bool = False
+    holds_gil: bool = False
+    """True only if the thread is known to hold the GIL."""
+
+
+@dataclass(frozen=True)
+class Collective:
+    """One collective operation that a rank has entered, according to torch's flight recorder."""
+
+    number: int
+    """The operation's place in the sequence of its process group."""
+    operation: str
+    """The operation's name without its backend, such as "all_reduce"."""
+    input_sizes: tuple[tuple[int, ...], ...] = ()
+    input_types: tuple[str, ...] = ()
+    seconds: float = 0.0
+    """How long ago the rank entered it."""
+    frame: StackFrame | None = None
+    """The innermost frame of the user's code that has started it, if that was recorded."""
+
+
+@dataclass(frozen=True)
+class ProcessGroupState:
+    """Where one rank stands in the collectives of one process group."""
+
+    name: str
+    """Torch's name for the group. It is the same on all members, but not unique in a job."""
+    description: str
+    """What to call the group on the screen, such as "the default group"."""
+    members: tuple[int, ...]
+    """The ranks of the members, counted in the default group."""
+    own_rank: int
+    """This worker's rank in the default group."""
+    world: str = ""
+    """A text that is equal on all ranks of one default group, and differs between such groups."""
+    last_entered: int = 0
+    """The number of the last collective that this rank has entered, or 0 if there was none."""
+    open_collectives: tuple[Collective, ...] = ()
+    """The collectives that this rank has entered and not completed, with the oldest first."""
+
+
+@dataclass(frozen=True)
+class WorkerState:
+    """What a watcher answers when it is asked for a look."""
+
+    stacks: tuple[ThreadStack, ...] = ()
+    waits: tuple[OpenWait, ...] = ()
+    """The waits for this package. Those for collectives follow from `groups`."""
+    served_calls: tuple[ServedCall, ...] = ()
+    queues: tuple[QueueLevel, ...] = ()
+    """The queues that this worker owns."""
+    groups: tuple[ProcessGroupState, ...] = ()
+    recorder_problem: str = ""
+    """Why `groups` is missing or incomplete although the worker uses `torch.distributed`."""
+    gpu_memory_bytes: int | None = None
+    """The memory that torch has reserved on the worker's GPU, if CUDA has been started."""
+
+
+@dataclass(frozen=True)
+class Arrivals:
+    """When one rank has entered the recent collectives of one process group."""
+
+    group: ProcessGroupState
+    entered_at: tuple[tuple[int, float], ...]
+    """The number of each collective, and the time of day on the worker's host in seconds."""

@@ -50,6 +50,8 @@ class WorkerActivity(Payload):
     cpu_percent: float = 0.0
     """The recent CPU use of the process. 100 is one core."""
     memory_bytes: int = 0
+    waiting_for: str = ""
+    """What the worker was waiting for at its last pulse. It is "" if that pulse is old."""
 
 
 class ChildLook(Payload):

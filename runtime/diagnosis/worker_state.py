@@ -28,6 +28,8 @@ class Pulse:
     phase_since: float = 0.0
     """The `time.monotonic()` at which that phase began."""
     phase_timeout_s: float | None = None
+    waiting_for: str = ""
+    """The `what` of the worker's oldest wait, or "a collective", or "" if it does not wait."""
 
 
 @dataclass(frozen=True)

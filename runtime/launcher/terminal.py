@@ -12,13 +12,13 @@ import sys
 
 from runtime.base import aio
 from runtime.base.logs import configure_logging
+from runtime.base.phrases import format_duration
 from runtime.launcher.console import Console
 from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
 from runtime.processes import spawn
 from runtime.status import report
 from runtime.status.records import JobRecord
-from runtime.status.screens import format_duration
 
 _STOP_SIGNALS = (
     signal.SIGINT,

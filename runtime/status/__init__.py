@@ -8,7 +8,7 @@ through which commands and programs reach a job on one of its hosts.
     its status            overview; progress carries each worker's step and metrics
     its logs              logfiles reads them, and logprint prints them
     its end               outcome builds and stores it, and report formats the failure box
-    text for terminals    screens, columns
+    text for terminals    screens
 
 The client of the admin endpoint is `launcher/job_client.py`.
 """

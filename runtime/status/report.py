@@ -15,9 +15,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING
 
+from runtime.base.columns import clip, count_columns, sanitize, wrap
 from runtime.control.failures import Death
 from runtime.errors import join_names
-from runtime.status.columns import clip, count_columns, sanitize, wrap
 
 if TYPE_CHECKING:
     from runtime.control.membership.events import ActorsRestarting

@@ -12,6 +12,7 @@ from datetime import datetime
 from math import isfinite
 from typing import Any, NamedTuple
 
+from runtime.base.phrases import format_duration
 from runtime.errors import join_names
 from runtime.status import report
 from runtime.status.records import (
@@ -163,20 +164,6 @@ def format_table(
             cells.append(_colour_by_state(_pad_or_clip_cell(cell, cell_width), cell, colour))
         lines.append(_COLUMN_GAP.join(cells).rstrip())
     return lines
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration in its two largest units, such as "12 s", "3 min 5 s" or "4 d 3 h"."""
-    minutes, whole_seconds = divmod(max(0, int(seconds)), 60)
-    hours, minutes = divmod(minutes, 60)
-    days, hours = divmod(hours, 24)
-    if days:
-        return f"{days} d {hours} h"
-    if hours:
-        return f"{hours} h {minutes} min"
-    if minutes:
-        return f"{minutes} min {whole_seconds} s"
-    return f"{whole_seconds} s"
 
 
 def to_json_data(value: Any) -> Any:

@@ -221,7 +221,7 @@ _TESTED_WITH_ANOTHER = {
     "runtime/plan/job_setup.py": "plan/test_plan.py",
     "runtime/plan/planning.py": "plan/test_plan.py",
     "runtime/plan/worker_env.py": "plan/test_plan.py",
-    "runtime/status/columns.py": "status/test_screens.py",
+    "runtime/base/columns.py": "status/test_screens.py",
     "runtime/check/records.py": "check/test_judging.py",
     "runtime/check/judging_hosts.py": "check/test_judging.py",
     "runtime/check/judging_jobs.py": "check/test_judging.py",

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from runtime.base.phrases import format_duration
 from runtime.control.failures import Death
 from runtime.status import report, screens
 from runtime.status.records import (
@@ -141,4 +142,4 @@ def test_a_status_can_be_json() -> None:
     [(-1, "0 s"), (59.9, "59 s"), (60, "1 min 0 s"), (7500, "2 h 5 min"), (90000, "1 d 1 h")],
 )
 def test_a_time_is_told_in_two_units(seconds: float, words: str) -> None:
-    assert screens.format_duration(seconds) == words
+    assert format_duration(seconds) == words

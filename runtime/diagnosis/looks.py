@@ -7,7 +7,7 @@ from typing import Literal
 from msgspec import field
 
 from runtime.base.messages import Payload
-from runtime.diagnosis.worker_state import ThreadStack, WorkerState
+from runtime.diagnosis.worker_state import Arrivals, ThreadStack, WorkerState
 
 ProcessState = Literal["running", "asleep", "stopped", "in the kernel", "gone"]
 StackSource = Literal["watcher", "py-spy", "signal", "none"]
@@ -52,6 +52,17 @@ class WorkerActivity(Payload):
     memory_bytes: int = 0
     waiting_for: str = ""
     """What the worker was waiting for at its last pulse. It is "" if that pulse is old."""
+    progress_count: int = 0
+    """In how many of the agent's samples, about one a second, the worker had made progress.
+
+    The collectives of a set-up, such as DDP's constructor, give only a few. The end of a phase is
+    not counted here.
+    """
+    step_count: int = 0
+    """In how many of those samples the step was new."""
+    collectives_done: int = 0
+    calls_served: int = 0
+    items_moved: int = 0
 
 
 class ChildLook(Payload):
@@ -90,3 +101,14 @@ class JobLook(Payload):
     """The names of the workers on each host whose agent has not answered."""
     exited: list[str] = field(default_factory=list)
     """The names of the workers that have ended, and are not being started again."""
+
+
+class HostArrivals(Payload):
+    """When the workers of one host have entered their recent collectives, by that host's clock."""
+
+    workers: dict[str, list[Arrivals]]
+    """The answer of each worker, by its name. A worker that has not answered is missing."""
+    clock_ahead_s: float = 0.0
+    """How far the host's clock is ahead of that of the agent that has asked."""
+    clock_error_s: float = 0.0
+    """By how much `clock_ahead_s` can be wrong, in either direction."""

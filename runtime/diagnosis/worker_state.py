@@ -94,6 +94,11 @@ class ProcessGroupState:
     """The number of the last collective that this rank has entered, or 0 if there was none."""
     open_collectives: tuple[Collective, ...] = ()
     """The collectives that this rank has entered and not completed, with the oldest first."""
+    is_last_entered_known: bool = True
+    """False if newer collectives of other groups have pushed this group's out of the recorder.
+
+    `last_entered` is then 0, and the rank has been in no collective of this group for a long time.
+    """
 
 
 @dataclass(frozen=True)

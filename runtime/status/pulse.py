@@ -1,0 +1,137 @@
+"""Pass each worker's *pulse* to its agent through a small memory-mapped file.
+
+The file has two records. The watcher thread overwrites the counters once a second. The thread that
+begins or ends a phase overwrites the phases itself, since it may not let the watcher run again for
+a long time.
+
+Every worker imports this module as it starts, so it must stay light.
+"""
+
+from __future__ import annotations
+
+import marshal
+import mmap
+import os
+import struct
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+from zlib import crc32
+
+if TYPE_CHECKING:
+    from runtime.diagnosis.worker_state import Pulse
+    from runtime.plan.worker_spec import WorkerSpec
+
+PULSE_INTERVAL_S = 1.0
+MAX_PHASE_NAME_LENGTH = 200
+_MAX_WAIT_DESCRIPTION_LENGTH = 80
+
+PhaseRecord = tuple[str, float, float | None]
+"""A phase's name, the `time.monotonic()` at which it began, and its timeout in seconds."""
+
+_RECORD_HEADER = struct.Struct("II")
+"""A record's length and checksum. The checksum reveals a read that overlapped a write."""
+_COUNTERS_OFFSET = 0
+_PHASES_OFFSET = 1024
+_PULSE_FILE_BYTES = 4096
+_READ_ATTEMPTS = 5
+
+
+class PulseFile:
+    """The file to which this worker writes its pulse. Creating it may raise `OSError`."""
+
+    def __init__(self, spec: WorkerSpec) -> None:
+        self._path = _locate_pulse_file(spec)
+        with open(self._path, "a+b", buffering=0) as file:
+            # Allocate the space now. Otherwise a full disk would cause a SIGBUS later.
+            os.posix_fallocate(file.fileno(), 0, _PULSE_FILE_BYTES)
+            self._mapped_file = mmap.mmap(file.fileno(), _PULSE_FILE_BYTES)
+        self.write_phases(None, None)
+        self.write_counters()
+
+    def write_counters(
+        self,
+        calls_served: int = 0,
+        items_moved: int = 0,
+        collectives_done: int = 0,
+        *,
+        is_waiting: bool = False,
+        waiting_for: str = "",
+    ) -> None:
+        """Store these fields of the `Pulse`, together with the present time."""
+        counters = {
+            "at": time.monotonic(),
+            "calls_served": calls_served,
+            "items_moved": items_moved,
+            "collectives_done": collectives_done,
+            "is_waiting": is_waiting,
+            "waiting_for": waiting_for[:_MAX_WAIT_DESCRIPTION_LENGTH],
+        }
+        self._write_record(_COUNTERS_OFFSET, counters)
+
+    def write_phases(self, innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> None:
+        """Store the innermost open phase, and the open phase whose timeout runs out first."""
+        self._write_record(_PHASES_OFFSET, (innermost, first_due))
+
+    def remove(self) -> None:
+        """Remove the file, which tells the agent that this worker has no watcher any more."""
+        with suppress(OSError):
+            os.unlink(self._path)
+
+    def _write_record(self, offset: int, values: Any) -> None:
+        record = marshal.dumps(values)
+        data = _RECORD_HEADER.pack(len(record), crc32(record)) + record
+        self._mapped_file[offset : offset + len(data)] = data
+
+
+def read_pulse(spec: WorkerSpec) -> Pulse | None:
+    """Return the last pulse of a local worker, or None if it has no watcher.
+
+    The pulse names the innermost phase, unless another open phase has outlasted its timeout.
+    """
+    from runtime.diagnosis.worker_state import Pulse  # Its dataclasses take milliseconds to make.
+
+    with suppress(OSError), open(_locate_pulse_file(spec), "rb", buffering=0) as file:
+        for _ in range(_READ_ATTEMPTS):
+            page = os.pread(file.fileno(), _PULSE_FILE_BYTES, 0)
+            counters = _parse_record(page, _COUNTERS_OFFSET)
+            phases = _parse_record(page, _PHASES_OFFSET)
+            if counters is not None and phases is not None:
+                name, since, timeout_s = _choose_phase(*phases)
+                counters["waiting_for"] = _replace_surrogates(counters["waiting_for"])
+                return Pulse(
+                    **counters,
+                    phase=_replace_surrogates(name),
+                    phase_since=since,
+                    phase_timeout_s=timeout_s,
+                )
+    return None
+
+
+def _parse_record(page: bytes, offset: int) -> Any:
+    """Return the values of the record at `offset`, or None if it is missing or half written."""
+    start = offset + _RECORD_HEADER.size
+    if len(page) < start:
+        return None
+    size, checksum = _RECORD_HEADER.unpack_from(page, offset)
+    record = page[start : start + size]
+    if not size or crc32(record) != checksum:
+        return None
+    return marshal.loads(record)
+
+
+def _choose_phase(innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> PhaseRecord:
+    if first_due is not None:
+        _, since, timeout_s = first_due
+        if timeout_s is not None and time.monotonic() > since + timeout_s:
+            return first_due
+    return innermost or ("", 0.0, None)
+
+
+def _replace_surrogates(text: str) -> str:
+    """Replace lone surrogates, which no message can carry, with question marks."""
+    return text.encode(errors="replace").decode()
+
+
+def _locate_pulse_file(spec: WorkerSpec) -> str:
+    return spec.address.removeprefix("ipc://") + ".pulse"

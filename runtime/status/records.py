@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from runtime.base.extended_tuple import ExtendedTuple
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.quorum import VOTER_COUNT
 from runtime.status.report import Outcome
@@ -135,8 +136,8 @@ class MissingJob(NamedTuple):
     """No host that could be asked knows of the job, so too many voters seem to be gone."""
 
 
-class WorkerStatus(NamedTuple):
-    """The status of one worker of a job."""
+class _WorkerStatusTuple(NamedTuple):
+    """The items of a `WorkerStatus`. Programs may unpack them, so their number must stay."""
 
     name: str
     role: str
@@ -155,8 +156,48 @@ class WorkerStatus(NamedTuple):
     """The last value of each metric that the worker has reported."""
 
 
-class HostStatus(NamedTuple):
-    """The status of one host of a job. `pid` is that of its agent."""
+class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
+    """The status of one worker of a job. What is not known is None or empty.
+
+    `stuck_s` is how long ago the worker last made progress: a step, a collective, a served call or
+    a queue item. It is None before the first progress, and for a worker that merely has no work.
+
+    These attributes are no items of the tuple, so unpacking and comparing leave them out:
+
+    - `step_age_s` is how long ago `step` changed, and `step_time_s` how long a step usually takes.
+    - `phase` is the name of the open `Worker.phase`, and `phase_s` how long it has been open.
+    - `waits_for` says what the worker waits for. Once that has lasted a few seconds, `wait_s` says
+      how long, and `waits_on` names the workers that can end the wait.
+    - `cpu_percent` (100 is one core) and `memory_bytes` are those of the worker's own process.
+    - `gpus` has the numbers that `nvidia-smi` gives to the worker's GPUs. `gpu_percent` is how busy
+      they are, with anybody's work. `gpu_memory_bytes` is what the worker and its children hold.
+    """
+
+    step_age_s: float | None = None
+    step_time_s: float | None = None
+    phase: str = ""
+    phase_s: float | None = None
+    waits_for: str = ""
+    waits_on: tuple[str, ...] = ()
+    wait_s: float | None = None
+    cpu_percent: float | None = None
+    memory_bytes: int | None = None
+    gpus: tuple[int, ...] = ()
+    gpu_percent: float | None = None
+    gpu_memory_bytes: int | None = None
+
+
+class GpuStatus(NamedTuple):
+    """The use of one GPU by all programs, according to `nvidia-smi`. What it omits is None."""
+
+    number: int
+    percent: float | None
+    used_bytes: int | None
+    total_bytes: int | None
+
+
+class _HostStatusTuple(NamedTuple):
+    """The items of a `HostStatus`. Programs may unpack them, so their number must stay."""
 
     host: str
     pid: int | None
@@ -169,13 +210,14 @@ class HostStatus(NamedTuple):
     voter: bool = False
 
 
-class JobStatus(NamedTuple):
-    """The status of a job, with its workers by role and its hosts.
+class HostStatus(ExtendedTuple, _HostStatusTuple):
+    """The status of one host of a job. `pid` is that of its agent."""
 
-    `stage` is "starting", "running", "stopping", "finished", "failed", "lost" (the control plane
-    is gone and has left no outcome) or "unknown" (no host that would know can be reached). `since`
-    is when that stage began, in seconds since the epoch, or 0 if that is not known.
-    """
+    gpus: tuple[GpuStatus, ...] = ()
+
+
+class _JobStatusTuple(NamedTuple):
+    """The items of a `JobStatus`. Programs may unpack them, so their number must stay."""
 
     stage: str
     exit_code: int | None
@@ -188,3 +230,18 @@ class JobStatus(NamedTuple):
     hosts: tuple[HostStatus, ...] = ()
     reason: str = ""
     log_dir: str = ""
+
+
+class JobStatus(ExtendedTuple, _JobStatusTuple):
+    """The status of a job, with its workers by role and its hosts.
+
+    `stage` is "starting", "running", "stopping", "finished", "failed", "lost" (the control plane
+    is gone and has left no outcome) or "unknown" (no host that would know can be reached). `since`
+    is when that stage began, in seconds since the epoch, or 0 if that is not known.
+
+    Two attributes are no items of the tuple. While the job runs, `verdict` is "none", "busy",
+    "slow", "hang", "mismatch" or "deadlock", and `verdict_line` says the same in words.
+    """
+
+    verdict: str = "none"
+    verdict_line: str = ""

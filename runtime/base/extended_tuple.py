@@ -1,0 +1,51 @@
+"""Add fields to a named tuple without making the tuple longer, as `os.stat_result` does."""
+
+from __future__ import annotations
+
+from inspect import Parameter, Signature, signature
+from typing import Any, Self
+
+
+class ExtendedTuple:
+    """A mixin whose subclass adds fields to a named tuple, as annotated attributes with defaults.
+
+    The added fields are given by keyword and read by name. `_asdict`, `_replace`, `repr` and
+    pickle include them. Unpacking, indexing and comparing do not, so programs that do those things
+    keep working.
+    """
+
+    def __init_subclass__(cls) -> None:
+        """Have `help` and `inspect.signature` show the fields, and not `*items, **fields`."""
+        named_tuple = next(base for base in cls.__mro__ if "_fields" in vars(base))
+        parameters = list(signature(named_tuple).parameters.values())
+        for name in cls._list_added_fields():
+            parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=getattr(cls, name)))
+        cls.__signature__ = Signature(parameters)  # type: ignore[attr-defined]
+
+    def __new__(cls, *items: Any, **fields: Any) -> Self:
+        added = {name: fields.pop(name) for name in cls._list_added_fields() if name in fields}
+        instance = super().__new__(cls, *items, **fields)
+        vars(instance).update(added)
+        return instance
+
+    @classmethod
+    def _list_added_fields(cls) -> list[str]:
+        names: list[str] = []
+        for base in reversed(cls.__mro__):
+            if issubclass(base, ExtendedTuple):
+                names += base.__annotations__
+        return names
+
+    def _asdict(self) -> dict[str, Any]:
+        added = {name: getattr(self, name) for name in self._list_added_fields()}
+        return {**super()._asdict(), **added}  # type: ignore[misc]
+
+    def _replace(self, **fields: Any) -> Self:
+        added = {name: fields.pop(name) for name in self._list_added_fields() if name in fields}
+        copy: Self = super()._replace(**fields)  # type: ignore[misc]
+        vars(copy).update(vars(self) | added)
+        return copy
+
+    def __repr__(self) -> str:
+        fields = ", ".join(f"{name}={value!r}" for name, value in self._asdict().items())
+        return f"{type(self).__name__}({fields})"

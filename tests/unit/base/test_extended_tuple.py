@@ -1,0 +1,37 @@
+"""A named tuple with added fields is still the tuple that it was."""
+
+import copy
+import pickle
+
+import pytest
+
+from runtime.status.records import WorkerStatus
+
+ITEMS = ("t-0", "t", 0, "h1", 7, "running", None, 0, 0.1, 4, None, "", {})
+
+
+def test_unpacking_and_comparing_leave_the_added_fields_out():
+    worker = WorkerStatus(*ITEMS, cpu_percent=50.0)
+    assert tuple(worker) == ITEMS
+    assert worker == WorkerStatus(*ITEMS)
+    assert (worker.cpu_percent, worker.phase) == (50.0, "")
+
+
+def test_copies_keep_the_added_fields():
+    worker = WorkerStatus(*ITEMS, cpu_percent=50.0)
+    copies = [
+        pickle.loads(pickle.dumps(worker)),
+        copy.deepcopy(worker),
+        worker._replace(step=4),
+        WorkerStatus(**worker._asdict()),
+    ]
+    assert [repr(other) for other in copies] == [repr(worker)] * 4
+    assert "cpu_percent=50.0" in repr(worker)
+    assert worker._replace(phase="evaluation").phase == "evaluation"
+
+
+def test_an_unknown_field_is_refused():
+    with pytest.raises(TypeError, match="cpu"):
+        WorkerStatus(*ITEMS, cpu=1)
+    with pytest.raises(ValueError, match="cpu"):
+        WorkerStatus(*ITEMS)._replace(cpu=1)

@@ -125,3 +125,5 @@ class Arrivals:
     group: ProcessGroupState
     entered_at: tuple[tuple[int, float], ...]
     """The number of each collective, and the time of day on the worker's host in seconds."""
+    operations: tuple[tuple[str, int], ...] = ()
+    """For each of those, its name, such as "gloo:all_reduce", and the elements in its input."""

@@ -63,6 +63,8 @@ class WorkerActivity(Payload):
     collectives_done: int = 0
     calls_served: int = 0
     items_moved: int = 0
+    serving_s: float | None = None
+    """How long ago the oldest unanswered call arrived, or None if there is no such call."""
 
 
 class ChildLook(Payload):

@@ -30,6 +30,8 @@ class Pulse:
     phase_timeout_s: float | None = None
     waiting_for: str = ""
     """The `what` of the worker's oldest wait, or "a collective", or "" if it does not wait."""
+    serving_s: float | None = None
+    """How long before `at` the oldest unanswered call arrived, or None if there is no such call."""
 
 
 @dataclass(frozen=True)

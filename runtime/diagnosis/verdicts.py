@@ -45,6 +45,10 @@ class WorkerWait(Payload, omit_defaults=False):
     seconds: float
     frame: StackFrame | None = None
     """The innermost frame of the user's own code at which it waits."""
+    detail: str = ""
+    """Words that follow `what` on a screen, such as "of the default group" or "(0 of 64)"."""
+    count: int = 1
+    """How many equal waits this stands for. `seconds` is then that of the oldest."""
 
 
 class SlowRank(Payload, omit_defaults=False):

@@ -1,0 +1,173 @@
+"""Tell whether a strand that others wait for is busy or stuck, and describe what was seen."""
+
+from __future__ import annotations
+
+from runtime.base.phrases import format_duration
+from runtime.diagnosis import stack_clues
+from runtime.diagnosis.looks import ChildLook, WorkerLook
+from runtime.diagnosis.observations import EXITED, ObservedWorker
+from runtime.diagnosis.stack_clues import Frames
+from runtime.diagnosis.strands import Strand
+from runtime.diagnosis.verdicts import Culprit
+from runtime.diagnosis.worker_state import StackFrame
+
+# Answering the looks costs a sleeping worker a few percent of a core.
+_COMPUTING_CPU_PERCENT = 20.0
+_IDLE_CPU_PERCENT = 5.0
+_RECENT_OUTPUT_S = 30.0
+
+
+def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
+    """Return what shows that a strand is busy, such as "prints", or "" if nothing does.
+
+    `stalled_s` is how long the others have been waiting.
+    """
+    worker = strand.worker
+    activity = worker.activity
+    if worker.is_halted or _is_phase_overdue(worker):
+        return ""
+    if activity.phase:
+        return f"is in the phase '{activity.phase}'"
+    if strand.is_communicating or strand.own_waits or worker.collectives:
+        # NCCL and gloo may spin while they wait, and a long wait prints a warning.
+        return ""
+    if stack_clues.has_moved_on(trace_frames(strand)):
+        return "its stack changes"
+    if worker.is_frozen:
+        return ""
+    if worker.has_made_progress:
+        # The progress, output and CPU time of a server may all come from its other calls.
+        is_old_call = strand.call is not None and strand.call.seconds >= worker.observed_s
+        return "" if is_old_call else "makes progress"
+
+    # What a worker has printed just before it got stuck is no sign of work.
+    recent_s = min(_RECENT_OUTPUT_S, stalled_s / 2)
+    if activity.output_age_s is not None and activity.output_age_s < recent_s:
+        return "prints"
+    if _is_computing(worker):
+        return "computes"
+    child = _find_stuck_child(strand)
+    is_child_stuck = child is not None and child.cpu_percent < _COMPUTING_CPU_PERCENT
+    if not is_child_stuck and all(map(_has_computing_child, worker.looks)):
+        return "a child process computes"
+    return ""
+
+
+def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
+    """Describe a strand's process and line. `remark` is added to what was seen."""
+    worker = strand.worker
+    activity = worker.activity
+    frames = stack_clues.list_user_frames(strand.frames)
+    if strand.own_stack is not None and strand.own_stack is not strand.stack:
+        frames += stack_clues.list_user_frames(strand.own_stack.frames)
+    details = _list_details(strand)
+    child = _find_stuck_child(strand)
+    if child is not None:
+        frames = _list_child_frames(child) + frames
+        details.append(f"waits for its child {child.name} (pid {child.pid}, {child.process_state})")
+
+    culprit = Culprit(
+        worker=worker.name,
+        host=activity.host,
+        pid=activity.pid or None,
+        state=_describe_process(worker),
+        detail=", ".join(filter(None, [*details, remark])),
+        frames=frames,
+    )
+    if frames:
+        culprit.file = frames[0].file
+        culprit.line = frames[0].line
+        culprit.function = frames[0].function
+    return culprit
+
+
+def trace_frames(strand: Strand) -> list[Frames]:
+    """Return the strand's frames in each look that has them."""
+    if strand.stack is None:
+        return []
+    return [stack.frames for stack in strand.worker.trace_stack(strand.stack)]
+
+
+def explain_missing_lines(strand: Strand) -> str:
+    """Say why the line of a strand or of the child that it waits for is unknown, or return ""."""
+    look = strand.worker.looks[-1]
+    if not strand.frames and look.stack_problem:
+        return f"{strand.worker.name} has no stack: {look.stack_problem}"
+    if stack_clues.is_waiting_for_child(strand.frames) and _find_stuck_child(strand) is None:
+        for child in look.children:
+            if child.stack_problem:
+                return f"the children of {strand.worker.name} have no stacks: {child.stack_problem}"
+    return ""
+
+
+def _describe_process(worker: ObservedWorker) -> str:
+    process_state = worker.looks[-1].process_state
+    if worker.absence:
+        return worker.absence
+    if process_state == "gone":
+        return EXITED
+    if worker.is_frozen and process_state in ("running", "asleep"):
+        return "holds the GIL"
+    return process_state
+
+
+def _list_details(strand: Strand) -> list[str]:
+    worker = strand.worker
+    activity = worker.activity
+    look = worker.looks[-1]
+    if worker.is_halted:
+        return []
+    details = []
+    if look.process_state == "in the kernel" and look.kernel_function:
+        details.append(f"at {look.kernel_function}")
+    if activity.cpu_percent < _IDLE_CPU_PERCENT:
+        details.append("no CPU")
+    else:
+        details.append(f"{activity.cpu_percent:.0f} % CPU")
+
+    lines = [stack_clues.find_user_frame(frames) for frames in trace_frames(strand)]
+    if strand.is_idle:
+        details.append("runs none of your code")
+    elif len(lines) > 1 and len(set(lines)) == 1 and lines[0] is not None:
+        details.append(f"same line in {len(lines)} looks")
+    if _is_phase_overdue(worker):
+        limit = format_duration(activity.phase_timeout_s or 0)
+        details.append(f"the phase '{activity.phase}' is over its limit of {limit}")
+    return details
+
+
+def _is_phase_overdue(worker: ObservedWorker) -> bool:
+    activity = worker.activity
+    timeout_s = activity.phase_timeout_s
+    return bool(activity.phase) and timeout_s is not None and activity.phase_s > timeout_s
+
+
+def _is_computing(worker: ObservedWorker) -> bool:
+    lowest_percent = min(look.activity.cpu_percent for look in worker.looks)
+    # On a crowded host, a process that computes gets only a small share of a core.
+    is_always_running = all(look.process_state == "running" for look in worker.looks)
+    if is_always_running and len(worker.looks) > 1:
+        return lowest_percent >= _IDLE_CPU_PERCENT
+    return lowest_percent >= _COMPUTING_CPU_PERCENT
+
+
+def _has_computing_child(look: WorkerLook) -> bool:
+    return any(child.cpu_percent >= _COMPUTING_CPU_PERCENT for child in look.children)
+
+
+def _find_stuck_child(strand: Strand) -> ChildLook | None:
+    """Return the child process that a strand waits for, if it is stopped or in the user's code."""
+    if not stack_clues.is_waiting_for_child(strand.frames):
+        return None
+    children = strand.worker.looks[-1].children
+    stopped = [child for child in children if child.process_state == "stopped"]
+    in_user_code = [child for child in children if _list_child_frames(child)]
+    return min(stopped or in_user_code, key=lambda child: child.cpu_percent, default=None)
+
+
+def _list_child_frames(child: ChildLook) -> tuple[StackFrame, ...]:
+    """Return the frames of the user's code that a child's main thread has entered itself."""
+    for stack in child.stacks:
+        if stack.is_main or len(child.stacks) == 1:
+            return stack_clues.list_user_frames(stack_clues.drop_inherited_frames(stack.frames))
+    return ()

@@ -1,0 +1,109 @@
+"""Search a graph of waits for the strands that can go on, and for the ends of all other waits."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from typing import TypeVar
+
+from runtime.diagnosis.strands import Strand
+from runtime.diagnosis.wait_graph import Blockers, WaitEdge
+
+Vertex = TypeVar("Vertex", bound=Hashable)
+EdgesByStrand = Mapping[Strand, Sequence[WaitEdge]]
+
+
+def find_stuck_ends(edges: EdgesByStrand, busy: Iterable[Strand]) -> list[list[Strand]]:
+    """Return where the waits end that the `busy` strands will not resolve.
+
+    Each end is a list: either of one strand that waits for nobody, or of the strands of a circle.
+    """
+    successors = _link_vertices(edges)
+    free_vertices = _find_free_vertices(successors, busy)
+    stuck_successors = {
+        vertex: [target for target in targets if target not in free_vertices]
+        for vertex, targets in successors.items()
+        if vertex not in free_vertices
+    }
+    return [
+        [vertex for vertex in component if isinstance(vertex, Strand)]
+        for component in find_closed_components(stuck_successors)
+    ]
+
+
+def _link_vertices(edges: EdgesByStrand) -> dict[Strand | Blockers, Sequence[Strand | Blockers]]:
+    """Link each strand to the blockers of its waits, and those to their strands."""
+    successors: dict[Strand | Blockers, Sequence[Strand | Blockers]] = {}
+    for strand, own_edges in edges.items():
+        all_blockers = [edge.blockers for edge in own_edges if edge.blockers.strands]
+        successors[strand] = all_blockers
+        for blockers in all_blockers:
+            successors[blockers] = blockers.strands
+    return successors
+
+
+def _find_free_vertices(
+    successors: Mapping[Strand | Blockers, Sequence[Strand | Blockers]], busy: Iterable[Strand]
+) -> set[Strand | Blockers]:
+    """Return the vertices whose waits will end once the busy strands have done their work."""
+    predecessors = defaultdict(list)
+    needed_counts = {}
+    for vertex, targets in successors.items():
+        is_any_enough = isinstance(vertex, Blockers) and vertex.is_any_enough
+        needed_counts[vertex] = 1 if is_any_enough else len(targets)
+        for target in targets:
+            predecessors[target].append(vertex)
+
+    free_vertices: set[Strand | Blockers] = set(busy)
+    pending = list(free_vertices)
+    while pending:
+        for waiter in predecessors[pending.pop()]:
+            needed_counts[waiter] -= 1
+            if needed_counts[waiter] == 0 and waiter not in free_vertices:
+                free_vertices.add(waiter)
+                pending.append(waiter)
+    return free_vertices
+
+
+def find_closed_components(successors: Mapping[Vertex, Sequence[Vertex]]) -> list[list[Vertex]]:
+    """Return the strongly connected components that no edge leaves, by Kosaraju's algorithm."""
+    predecessors: dict[Vertex, list[Vertex]] = {vertex: [] for vertex in successors}
+    for vertex, targets in successors.items():
+        for target in targets:
+            predecessors[target].append(vertex)
+
+    visited: set[Vertex] = set()
+    finishing_order = []
+    for vertex in successors:
+        finishing_order += _walk_depth_first(successors, vertex, visited)
+
+    visited = set()
+    closed_components = []
+    for vertex in reversed(finishing_order):
+        component = _walk_depth_first(predecessors, vertex, visited)
+        members = set(component)
+        if component and all(members.issuperset(successors[member]) for member in component):
+            closed_components.append(component)
+    return closed_components
+
+
+def _walk_depth_first(
+    successors: Mapping[Vertex, Sequence[Vertex]], start: Vertex, visited: set[Vertex]
+) -> list[Vertex]:
+    """Visit what `start` leads to, and return the new vertices, each after its successors."""
+    if start in visited:
+        return []
+    visited.add(start)
+    finished = []
+    # A chain of waits can be longer than Python's limit on recursion.
+    path: list[tuple[Vertex, Iterator[Vertex]]] = [(start, iter(successors[start]))]
+    while path:
+        vertex, targets = path[-1]
+        target = next((target for target in targets if target not in visited), None)
+        if target is None:
+            finished.append(vertex)
+            path.pop()
+        else:
+            visited.add(target)
+            path.append((target, iter(successors[target])))
+    return finished

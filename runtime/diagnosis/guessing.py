@@ -1,0 +1,48 @@
+"""Guess from stacks alone which ranks hold up the others, where no recorded wait tells it."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import TypeVar
+
+from runtime.diagnosis import stack_clues
+from runtime.diagnosis.strands import Strand
+
+T = TypeVar("T")
+
+
+def guess_culprits(strands: Sequence[Strand]) -> list[Strand]:
+    """Return the strands that differ from the others. If all are alike, return them all."""
+    frozen = [strand for strand in strands if strand.worker.is_frozen]
+    not_waiting = [
+        strand for strand in strands if not strand.is_communicating and not strand.own_waits
+    ]
+    # A rank that has exited may just have finished its work. A stopped one is a better guess.
+    frozen_and_present = [strand for strand in frozen if not strand.worker.has_exited]
+    candidates = frozen_and_present or frozen or not_waiting or strands
+
+    strands_by_place = defaultdict(list)
+    for strand in candidates:
+        strands_by_place[_identify_place(strand)].append(strand)
+    fewest = min(map(len, strands_by_place.values()), default=0)
+    return [strand for same in strands_by_place.values() if len(same) == fewest for strand in same]
+
+
+def list_minority(sides: Sequence[Sequence[T]]) -> list[T]:
+    """Return the members of all sides but the largest, or of all sides if none is the largest."""
+    ordered_sides = sorted(sides, key=len)
+    if len(ordered_sides) > 1 and len(ordered_sides[-1]) > len(ordered_sides[-2]):
+        ordered_sides.pop()
+    return [member for side in ordered_sides for member in side]
+
+
+def _identify_place(strand: Strand) -> tuple[tuple[str, int], ...]:
+    """Return the functions and lines of a stack. Files are left out, as hosts' paths may differ."""
+    if strand.worker.is_frozen:
+        return ()
+    frames = strand.frames
+    if stack_clues.is_blocked(frames):
+        # Such library code often wakes up to poll, so its lines differ by chance.
+        frames = stack_clues.list_user_frames(frames)
+    return tuple((frame.function, frame.line) for frame in frames)

@@ -1,0 +1,319 @@
+"""Turn some looks at a job into a verdict.
+
+The waits are followed from the roles that stand still to where they end. What is found there
+decides, in this order:
+
+    ranks in one collective with different operations or inputs    mismatch
+    strands that wait for each other in a circle                   deadlock
+    strands that wait for nobody, and show no sign of work         hang
+    only strands that show a sign of work                          busy
+
+Where no wait leads to anybody, the stacks of the stalled roles are compared.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+
+from runtime.base.phrases import fold_names, format_duration
+from runtime.diagnosis import stack_clues
+from runtime.diagnosis.collectives import Attendance, describe_input
+from runtime.diagnosis.culprits import (
+    describe_culprit,
+    explain_missing_lines,
+    find_sign_of_work,
+    trace_frames,
+)
+from runtime.diagnosis.graph_search import find_stuck_ends
+from runtime.diagnosis.guessing import guess_culprits, list_minority
+from runtime.diagnosis.looks import JobLook
+from runtime.diagnosis.observations import ObservedWorker, observe_workers
+from runtime.diagnosis.strands import Strand
+from runtime.diagnosis.verdicts import Verdict, VerdictKind, WorkerWait
+from runtime.diagnosis.wait_graph import WaitGraph, list_waits
+
+_NAME_LIMIT = 4
+_DIFFERENT_COLLECTIVES = "deadlock, the ranks are in different collectives"
+_GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
+_NOBODY_IS_LATE_NOTE = (
+    "all ranks have entered the collective, so no rank is late: suspect the network or a GPU, "
+    "and run nvidia-smi and ncclras on the hosts"
+)
+
+
+def judge(looks: Sequence[JobLook], stalled_roles: Collection[str]) -> Verdict:
+    """Say whom the `stalled_roles` are waiting for. `looks` has one or more, the oldest first.
+
+    Without stalled roles the verdict is "none", and lists the present waits and queues.
+    """
+    graph = WaitGraph(observe_workers(looks))
+    roles = sorted(role for role in stalled_roles if role in graph.workers_by_role)
+    verdict = _StalledJob(graph, roles).judge() if roles else None
+    if verdict is None:
+        verdict = Verdict("none", waits=list_waits(looks[-1]), summary="nothing stands still")
+    verdict.queues = list(graph.queues.values())
+    return verdict
+
+
+class _StalledJob:
+    """The waits that begin in the roles that stand still."""
+
+    def __init__(self, graph: WaitGraph, roles: list[str]) -> None:
+        self._graph = graph
+        self._roles = roles
+        self._stalled_workers = [worker for role in roles for worker in graph.workers_by_role[role]]
+        outside_edges = [
+            edge for worker in self._stalled_workers for edge in graph.make_outside_edges(worker)
+        ]
+        first_strands = [graph.get_strand(worker) for worker in self._stalled_workers]
+        first_strands += [strand for edge in outside_edges for strand in edge.blockers.strands]
+        self._edges_by_strand = graph.follow(first_strands)
+
+        self._edges = list(outside_edges)
+        for edges in self._edges_by_strand.values():
+            self._edges += edges
+        all_blockers = dict.fromkeys(edge.blockers for edge in self._edges)
+        self._awaited = {strand for blockers in all_blockers for strand in blockers.strands}
+        self._certainly_awaited = {
+            strand
+            for blockers in all_blockers
+            if not blockers.is_guess
+            for strand in blockers.strands
+        }
+        self._attendances = list(
+            dict.fromkeys(edge.attendance for edge in self._edges if edge.attendance)
+        )
+        self._seconds = self._measure_stall()
+
+    def judge(self) -> Verdict | None:
+        """Return the verdict, or None if the stalled roles merely have nothing to do."""
+        for attendance in self._attendances:
+            if len(attendance.list_sides()) > 1:
+                return self._report_mismatch(attendance)
+
+        busy = [
+            strand
+            for strand in self._edges_by_strand
+            if not self._waits_for_somebody(strand) and find_sign_of_work(strand, self._seconds)
+        ]
+        stuck = []
+        circles = []
+        for end in find_stuck_ends(self._edges_by_strand, busy):
+            if not self._waits_for_somebody(end[0]):
+                stuck += end
+                continue
+            # A strand that only may be waiting is more likely stuck by itself than in a circle.
+            doubtful = [strand for strand in end if not self._is_certainly_waiting(strand)]
+            stuck += doubtful
+            if not doubtful:
+                circles.append(end)
+        if circles:
+            return self._report_deadlock([strand for circle in circles for strand in circle])
+
+        awaited = [strand for strand in stuck if strand in self._awaited]
+        working = [strand for strand in awaited if find_sign_of_work(strand, self._seconds)]
+        if len(working) < len(awaited):
+            return self._report_awaited(list(set(awaited).difference(working)))
+        working += [strand for strand in busy if strand in self._awaited]
+        if working:
+            return self._report_busy(working)
+        return self._judge_by_stacks()
+
+    def _waits_for_somebody(self, strand: Strand) -> bool:
+        return any(edge.blockers.strands for edge in self._edges_by_strand[strand])
+
+    def _is_certainly_waiting(self, strand: Strand) -> bool:
+        return any(edge.is_certain for edge in self._edges_by_strand[strand])
+
+    def _report_awaited(self, strands: list[Strand]) -> Verdict:
+        """Report the stuck strands at which the waits end."""
+        # A strand that is idle, or waits for somebody unknown, is probably a victim of the others.
+        suspects = [
+            strand
+            for strand in strands
+            if not strand.is_idle and not self._is_certainly_waiting(strand)
+        ]
+        if not suspects and all(self._is_in_unrecorded_collective(strand) for strand in strands):
+            guessed = guess_culprits(strands)
+            return self._report_hang(guessed, is_guess=len(guessed) < len(strands))
+        suspects = suspects or strands
+        is_guess = self._certainly_awaited.isdisjoint(suspects)
+        return self._report_hang(suspects, is_guess=is_guess)
+
+    def _is_in_unrecorded_collective(self, strand: Strand) -> bool:
+        return strand.is_communicating and not strand.worker.collectives
+
+    def _judge_by_stacks(self) -> Verdict | None:
+        """Judge roles in which no wait leads to another worker."""
+        if self._attendances:
+            return self._report_hang([], is_guess=False)
+        strands = [self._graph.get_strand(worker) for worker in self._stalled_workers]
+        strands = [strand for strand in strands if not strand.is_idle]
+        if not any(strand.is_communicating or strand.own_waits for strand in strands):
+            strands = [strand for strand in strands if not strand.worker.has_exited]
+        if not strands:
+            return None
+
+        guessed = guess_culprits(strands)
+        busy = [strand for strand in guessed if find_sign_of_work(strand, self._seconds)]
+        if not any(strand.worker.is_frozen for strand in guessed):
+            # CPU use is left out here, because ranks that wait for a GPU or for NCCL spin.
+            busy += [strand for strand in strands if stack_clues.has_moved_on(trace_frames(strand))]
+        if busy:
+            return self._report_busy(busy)
+        are_all_alike = len(guessed) == len(strands) and len(set(map(_get_line, strands))) == 1
+        are_all_waiting = all(self._edges_by_strand[strand] for strand in guessed)
+        if are_all_alike and are_all_waiting and len(strands) > 1:
+            return self._report_hang([], is_guess=False)
+        return self._report_hang(guessed, is_guess=not are_all_alike)
+
+    def _report_hang(self, strands: list[Strand], *, is_guess: bool) -> Verdict:
+        summary = f"no progress for {format_duration(self._seconds)}"
+        step_times = [worker.activity.step_time_s for worker in self._stalled_workers]
+        step_time_s = next(filter(None, step_times), None)
+        if step_time_s is not None:
+            summary += f" (a step takes {_format_step_time(step_time_s)})"
+        strands = _sort_by_rank(strands)
+        verdict = self._make_verdict("hang", summary, strands)
+        verdict.is_guess = is_guess
+        if is_guess:
+            verdict.notes.insert(0, _GUESS_NOTE)
+        verdict.notes += self._explain_dead_ends(strands)
+        verdict.notes += list(filter(None, map(explain_missing_lines, strands)))[:1]
+        return verdict
+
+    def _explain_dead_ends(self, culprits: list[Strand]) -> list[str]:
+        """Say why the waits of the culprits, or all waits if there is none, lead to nobody."""
+        edges = [edge for strand in culprits for edge in self._edges_by_strand[strand]]
+        notes = []
+        for edge in edges if culprits else self._edges:
+            if edge.blockers.strands:
+                continue
+            if edge.attendance is None:
+                notes.append(f"it is not known who should end the wait for {edge.wait.what}")
+            elif edge.attendance.unknown_ranks:
+                rank = edge.attendance.unknown_ranks[0]
+                notes.append(f"it is not known which process is rank {rank} {edge.wait.detail}")
+            else:
+                notes.append(_NOBODY_IS_LATE_NOTE)
+        return list(dict.fromkeys(notes))[:2]
+
+    def _report_mismatch(self, attendance: Attendance) -> Verdict:
+        collectives = {worker.name: entered for worker, entered in attendance.inside.items()}
+        summary = _DIFFERENT_COLLECTIVES
+        if len({collective.operation for collective in collectives.values()}) == 1:
+            summary = "deadlock, the ranks give one collective different sizes or types"
+            for edge in self._edges:
+                if edge.attendance is attendance:
+                    edge.wait.detail += f" with {describe_input(collectives[edge.wait.worker])}"
+
+        sides = attendance.list_sides()
+        minority = [self._graph.get_strand(worker) for worker in list_minority(sides)]
+        verdict = self._make_verdict("mismatch", summary, minority)
+        _move_to_front(verdict.waits, [worker for side in sides for worker in side])
+        if len(minority) == len(attendance.inside):
+            verdict.notes.append("no side has the most ranks, so all of them are named")
+        return verdict
+
+    def _report_deadlock(self, circle: list[Strand]) -> Verdict:
+        """Report the members of a circle, beginning with those whose wait is the rarest."""
+        waits = {strand: self._edges_by_strand[strand][0].wait for strand in circle}
+        counts_by_line = Counter(map(_get_line, circle))
+        counts_by_subject = Counter((wait.what, wait.detail) for wait in waits.values())
+
+        def count_alike(strand: Strand) -> tuple[int, int]:
+            wait = waits[strand]
+            return counts_by_line[_get_line(strand)], counts_by_subject[wait.what, wait.detail]
+
+        circle = sorted(_sort_by_rank(circle), key=count_alike)
+        summary = "deadlock, the workers wait for each other"
+        if all(wait.kind == "collective" for wait in waits.values()):
+            summary = _DIFFERENT_COLLECTIVES
+        verdict = self._make_verdict("deadlock", summary, circle)
+        _move_to_front(verdict.waits, [strand.worker for strand in circle])
+        return verdict
+
+    def _report_busy(self, strands: list[Strand]) -> Verdict:
+        strands = _sort_by_rank(strands)
+        names = {strand.worker.name for strand in strands}
+        activity = strands[0].worker.activity
+        function = stack_clues.find_lasting_function(trace_frames(strands[0]))
+        seconds = self._seconds
+        if activity.phase:
+            place = f"in the phase '{activity.phase}'"
+            seconds = activity.phase_s
+        elif function and function != "<module>":
+            place = f"in {function}()"
+        else:
+            place = "busy"
+        verb = "has" if len(names) == 1 else "have"
+        summary = (
+            f"{fold_names(names, _NAME_LIMIT)} {verb} been {place} for {format_duration(seconds)}"
+        )
+        waiter_count = len({edge.wait.worker for edge in self._edges} - names)
+        if waiter_count:
+            summary += "; 1 waits" if waiter_count == 1 else f"; {waiter_count} wait"
+        return self._make_verdict("busy", summary, strands)
+
+    def _make_verdict(self, kind: VerdictKind, summary: str, strands: list[Strand]) -> Verdict:
+        culprits = {}
+        for strand in strands:
+            if strand.worker not in culprits:
+                remark = find_sign_of_work(strand, self._seconds) if kind == "busy" else ""
+                culprits[strand.worker] = describe_culprit(strand, remark)
+        # Two strands of one worker can have the same wait.
+        waits = {(edge.wait.worker, edge.wait.what, edge.wait.detail): edge for edge in self._edges}
+        problems = (strand.worker.state.recorder_problem for strand in self._edges_by_strand)
+        notes = [
+            f"only stacks show the collectives here: {problem}"
+            for problem in dict.fromkeys(filter(None, problems))
+        ]
+        return Verdict(
+            kind,
+            culprits=list(culprits.values()),
+            waits=[edge.wait for edge in waits.values()],
+            summary=summary,
+            roles=self._roles,
+            seconds=self._seconds,
+            notes=notes[:1],
+        )
+
+    def _measure_stall(self) -> float:
+        """Return how long the stalled roles have made no progress."""
+        idle_times = []
+        for role in self._roles:
+            times = [worker.activity.idle_s for worker in self._graph.workers_by_role[role]]
+            known_times = [seconds for seconds in times if seconds is not None]
+            if known_times:
+                idle_times.append(min(known_times))
+        wait_times = [edge.wait.seconds for edge in self._edges]
+        ages = [worker.activity.age_s for worker in self._stalled_workers]
+        return max(idle_times or wait_times or ages)
+
+
+def _get_line(strand: Strand) -> tuple[str, int] | None:
+    frame = stack_clues.find_user_frame(strand.frames)
+    return (frame.function, frame.line) if frame else None
+
+
+def _sort_by_rank(strands: Iterable[Strand]) -> list[Strand]:
+    """Sort strands by role and rank. Of one worker's strands, the oldest call comes first."""
+
+    def get_position(strand: Strand) -> tuple[str, int, float]:
+        activity = strand.worker.activity
+        return activity.role, activity.rank, -strand.call.seconds if strand.call else 0.0
+
+    return sorted(strands, key=get_position)
+
+
+def _move_to_front(waits: list[WorkerWait], workers: Sequence[ObservedWorker]) -> None:
+    """Sort `waits` so that those of `workers` come first, in that order."""
+    positions = {worker.name: position for position, worker in enumerate(workers)}
+    waits.sort(key=lambda wait: positions.get(wait.worker, len(workers)))
+
+
+def _format_step_time(seconds: float) -> str:
+    if seconds < 10:
+        return f"{seconds:.2g} s"
+    return format_duration(seconds)

@@ -1,0 +1,278 @@
+"""Format a verdict for a terminal: as the box of a launch, and as the answer of `why`.
+
+Workers that are alike share a row, and rows beyond a limit are counted. So any verdict fits one
+screen. The user's text is escaped where the rows are laid out, in `_lay_out`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from pathlib import PurePosixPath
+from typing import NamedTuple
+
+from runtime.base.columns import clip, count_columns, wrap
+from runtime.base.phrases import fold_names, format_duration
+from runtime.diagnosis.escaping import escape_for_terminal
+from runtime.diagnosis.verdicts import Culprit, SlowRank, Verdict, WorkerWait
+from runtime.diagnosis.wait_graph import describe_level
+from runtime.diagnosis.worker_state import StackFrame
+
+WIDTH = 100
+MAX_LINES = 24
+_MAX_LABEL_WIDTH = 28
+_MAX_LINES_PER_ROW = 2
+_MAX_RANGES = 4
+_MAX_CULPRIT_GROUPS = 3
+_MAX_FRAMES = 4
+_MAX_NOTES = 3
+_MAX_SLOW_RANKS = 2
+_MAX_QUEUES = 3
+_CULPRIT_LABELS = {"busy": "busy", "failed": "failed", "slow": "slow"}
+
+
+class _ScreenRow(NamedTuple):
+    label: str
+    text: str
+    max_lines: int = _MAX_LINES_PER_ROW
+    ending: str = ""
+    """The end of the text, which gets a line of its own if the whole does not fit into one."""
+
+
+def format_verdict(verdict: Verdict, title: str, next_step: str = "") -> str:
+    """Return the box for a job that stands still, or one line if it is only busy or slow.
+
+    `title` names the job, as in "job 3f2a (sft)". `next_step` says what happens to it now.
+    The text does not end with a line break.
+    """
+    headline = f"{title}: {verdict.summary}"
+    if verdict.verdict in ("none", "busy", "slow"):
+        return _fit_line(headline, 2 * WIDTH)
+
+    last_rows = _list_remark_rows(verdict)
+    if next_step:
+        last_rows.append(_ScreenRow("next", next_step))
+    if verdict.verdict in ("mismatch", "deadlock"):
+        first_rows = []
+        wait_rows = _list_wait_rows(verdict.waits)
+    else:
+        first_rows = _list_culprit_rows(verdict)
+        wait_rows = [
+            row._replace(label="waiting", text=f"{row.label} {row.text}")
+            for row in _list_wait_rows(verdict.waits)
+        ]
+    top = f"══ {_fit_line(headline, WIDTH - 6)} ══"
+    top += "═" * (WIDTH - count_columns(top))
+    body = _fit_rows(first_rows, wait_rows, last_rows, MAX_LINES - 2)
+    return "\n".join([top, *body, "═" * WIDTH])
+
+
+def format_why(verdict: Verdict, job_name: str) -> str:
+    """Return the answer of `peer-runtime why`: each wait, and then where the waits end.
+
+    The text does not end with a line break.
+    """
+    summary = verdict.summary
+    if verdict.verdict == "hang" and verdict.roles:
+        summary = (
+            f"no progress in {', '.join(verdict.roles)} for {format_duration(verdict.seconds)}"
+        )
+    last_rows = []
+    if verdict.verdict not in ("mismatch", "deadlock", "slow"):
+        last_rows += _list_culprit_rows(verdict)
+    if verdict.verdict in ("none", "slow"):
+        last_rows += _list_queue_rows(verdict)
+    last_rows += _list_remark_rows(verdict)
+    headline = wrap(escape_for_terminal(f"{job_name}: {summary}"), WIDTH)[:_MAX_LINES_PER_ROW]
+    body = _fit_rows([], _list_wait_rows(verdict.waits), last_rows, MAX_LINES - len(headline))
+    return "\n".join([*headline, *body])
+
+
+# Culprits
+
+
+def _list_culprit_rows(verdict: Verdict) -> list[_ScreenRow]:
+    """Return the state and the frames of each group of culprits that are alike."""
+    culprits_by_place = defaultdict(list)
+    for culprit in verdict.culprits:
+        culprits_by_place[culprit.state, culprit.function, culprit.line].append(culprit)
+    groups = list(culprits_by_place.values())
+
+    label = _CULPRIT_LABELS.get(verdict.verdict, "waited for" if verdict.waits else "stuck")
+    if verdict.is_guess:
+        label = "probably"
+    frame_limit = _MAX_FRAMES if len(groups) == 1 else 1
+    rows = []
+    for group in groups[:_MAX_CULPRIT_GROUPS]:
+        rows.append(_ScreenRow(label, _describe_culprits(group)))
+        rows += [_ScreenRow("", line, 1) for line in _list_frame_lines(group[0])[:frame_limit]]
+    others = [culprit.worker for group in groups[_MAX_CULPRIT_GROUPS:] for culprit in group]
+    if others:
+        rows.append(_ScreenRow(label, f"at other lines: {fold_names(others, _MAX_RANGES)}", 1))
+    return rows
+
+
+def _describe_culprits(culprits: Sequence[Culprit]) -> str:
+    first = culprits[0]
+    text = fold_names([culprit.worker for culprit in culprits], _MAX_RANGES)
+    hosts = {culprit.host for culprit in culprits if culprit.host}
+    if hosts:
+        text += f" on {fold_names(hosts, 2)}"
+    if len(culprits) == 1 and first.pid:
+        text += f", pid {first.pid}"
+    return f"{text}: {', '.join(filter(None, (first.state, first.detail)))}"
+
+
+def _list_frame_lines(culprit: Culprit) -> list[str]:
+    """Return a line for each of a culprit's frames. The innermost also shows its code."""
+    frames = culprit.frames
+    if not frames and culprit.file:
+        frames = (StackFrame(culprit.file, culprit.line or 0, culprit.function or "?"),)
+    lines = [_format_frame(frame) for frame in frames[:_MAX_FRAMES]]
+    if frames and frames[0].code:
+        lines[0] += f"    {frames[0].code.strip()}"
+    return lines
+
+
+def _format_frame(frame: StackFrame) -> str:
+    return f"{PurePosixPath(frame.file).name}:{frame.line} in {frame.function}"
+
+
+# Waits
+
+
+def _list_wait_rows(waits: Sequence[WorkerWait]) -> list[_ScreenRow]:
+    """Return one row for each set of equal waits, labelled with the workers that wait."""
+    waits_by_subject = defaultdict(list)
+    for wait in waits:
+        line = (wait.frame.function, wait.frame.line) if wait.frame else None
+        waits_by_subject[wait.kind, wait.what, wait.detail, line].append(wait)
+    rows = []
+    for equal_waits in waits_by_subject.values():
+        names = fold_names([wait.worker for wait in equal_waits], _MAX_RANGES)
+        text, ending = _describe_waits(equal_waits)
+        rows.append(_ScreenRow(names, text, ending=ending))
+    return rows
+
+
+def _describe_waits(waits: Sequence[WorkerWait]) -> tuple[str, str]:
+    """Describe equal waits in two parts, between which the line may be broken."""
+    first = waits[0]
+    # Equal waits mostly share one list of names, which may be long.
+    name_lists = {id(wait.on): wait.on for wait in waits}
+    awaited = {name for names in name_lists.values() for name in names}
+    awaited_names = fold_names(awaited, _MAX_RANGES)
+    subject = f"{first.what} {first.detail}".rstrip()
+    place = f" at {_format_frame(first.frame)}" if first.frame else ""
+
+    if first.kind == "collective":
+        if awaited:
+            return f"in {subject}{place},", f"held up by {awaited_names}"
+        return f"in {subject}", place.lstrip()
+
+    text = "waits for " if len({wait.worker for wait in waits}) == 1 else "wait for "
+    text += subject
+    if awaited and awaited_names not in first.what:
+        text += f", {_introduce_awaited(first)} {awaited_names}"
+    duration = format_duration(max(wait.seconds for wait in waits))
+    count = sum(wait.count for wait in waits)
+    if first.kind == "call" and count > 1:
+        return f"{text},", f"{count} calls, the oldest for {duration}{place}"
+    return f"{text},", f"for {duration}{place}"
+
+
+def _introduce_awaited(wait: WorkerWait) -> str:
+    """Return the words that stand before the names of the workers that a wait is for."""
+    if wait.kind in ("queue get", "queue put") and not wait.detail:
+        return "owned by"  # The owner has not told the queue's level and its users.
+    words_by_kind = {
+        "call": "served by",
+        "queue get": "filled by",
+        "queue put": "emptied by",
+        "barrier": "not reached by",
+        "lock": "held by",
+    }
+    return words_by_kind.get(wait.kind, "from")
+
+
+# Queues, slow ranks and notes
+
+
+def _list_queue_rows(verdict: Verdict) -> list[_ScreenRow]:
+    rows = [
+        _ScreenRow("queue", f"'{queue.name}' of {queue.owner}: {describe_level(queue)}", 1)
+        for queue in verdict.queues[:_MAX_QUEUES]
+    ]
+    if len(verdict.queues) > _MAX_QUEUES:
+        rows.append(_ScreenRow("queue", f"… and {len(verdict.queues) - _MAX_QUEUES} more", 1))
+    return rows
+
+
+def _list_remark_rows(verdict: Verdict) -> list[_ScreenRow]:
+    label = "slow" if verdict.verdict in ("none", "slow", "busy") else "before that"
+    slow_ranks = verdict.slow_ranks[:_MAX_SLOW_RANKS]
+    rows = [_ScreenRow(label, _describe_slow_rank(slow_rank), 1) for slow_rank in slow_ranks]
+    return rows + [_ScreenRow("note", note) for note in verdict.notes[:_MAX_NOTES]]
+
+
+def _describe_slow_rank(slow_rank: SlowRank) -> str:
+    return (
+        f"{slow_rank.worker} on {slow_rank.host} came last in {100 * slow_rank.last_share:.0f} % "
+        f"of the collectives, and cost {100 * slow_rank.cost:.0f} %"
+    )
+
+
+# Layout
+
+
+def _fit_rows(
+    first_rows: list[_ScreenRow],
+    wait_rows: list[_ScreenRow],
+    last_rows: list[_ScreenRow],
+    max_lines: int,
+) -> list[str]:
+    """Lay out all rows, and leave out as many of the waits as it takes to fit `max_lines`."""
+    shown_count = min(len(wait_rows), max_lines)
+    while True:
+        # The first waits are those of the stalled roles, and the last ones lead to the culprit.
+        head_count = (shown_count + 1) // 2
+        tail_start = len(wait_rows) - (shown_count - head_count)
+        middle_rows = wait_rows[:head_count]
+        if shown_count < len(wait_rows):
+            text = f"… {len(wait_rows) - shown_count} more waits, which `why --json` lists"
+            middle_rows.append(_ScreenRow("", text, 1))
+        lines = _lay_out([*first_rows, *middle_rows, *wait_rows[tail_start:], *last_rows])
+        if len(lines) <= max_lines or shown_count == 0:
+            return lines[:max_lines]
+        excess_rows = (len(lines) - max_lines) // _MAX_LINES_PER_ROW
+        shown_count = max(0, shown_count - max(1, excess_rows))
+
+
+def _lay_out(rows: Sequence[_ScreenRow]) -> list[str]:
+    """Escape the rows, and wrap their texts into a column to the right of the labels."""
+    labels = [_fit_line(row.label, _MAX_LABEL_WIDTH) for row in rows]
+    indent = max(map(count_columns, labels), default=0) + 2
+    text_width = WIDTH - indent
+    lines = []
+    for label, row in zip(labels, rows, strict=True):
+        pieces = _wrap_row(row, text_width)
+        lines.append(label + " " * (indent - count_columns(label)) + pieces[0])
+        lines += [" " * indent + piece for piece in pieces[1:]]
+    return lines
+
+
+def _wrap_row(row: _ScreenRow, width: int) -> list[str]:
+    # This cut spares us from wrapping a huge text of which only the beginning is shown.
+    whole_text = f"{row.text} {row.ending}"[: 2 * row.max_lines * width]
+    lines = wrap(escape_for_terminal(whole_text), width)
+    if len(lines) > 1 and row.ending and len(row.text) <= width:
+        return [_fit_line(row.text, width), _fit_line(row.ending, width)]
+    if len(lines) > row.max_lines:
+        kept_count = row.max_lines - 1
+        lines[kept_count:] = [clip(" ".join(lines[kept_count:]), width)]
+    return lines
+
+
+def _fit_line(text: str, width: int) -> str:
+    """Return `text` escaped, and clipped to `width` columns."""
+    return clip(escape_for_terminal(text[: 2 * width]), width)

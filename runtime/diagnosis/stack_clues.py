@@ -1,0 +1,127 @@
+"""Tell from a stack what kind of thing a thread is doing, and where the user's code stands."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import takewhile
+
+from runtime.diagnosis.worker_state import StackFrame
+
+Frames = Sequence[StackFrame]
+"""The frames of one stack, with the innermost first."""
+
+_TORCH_DISTRIBUTED_PATHS = ("/torch/distributed/", "/torch/nn/parallel/distributed.py")
+_BLOCKING_PATHS = (
+    "/threading.py",
+    "/selectors.py",
+    "/subprocess.py",
+    "/multiprocessing/",
+    "/concurrent/futures/",
+)
+_CHILD_PROCESS_PATHS = (
+    "/torch/utils/data/",
+    "/multiprocessing/",
+    "/subprocess.py",
+    "/concurrent/futures/",
+)
+# Torch wraps its functions in decorators and dispatchers, which add a few frames.
+_WRAPPER_DEPTH = 3
+
+
+def list_user_frames(frames: Frames) -> tuple[StackFrame, ...]:
+    """Return the frames of the user's own code, with the innermost first."""
+    return tuple(frame for frame in frames if frame.is_user)
+
+
+def find_user_frame(frames: Frames) -> StackFrame | None:
+    """Return the innermost frame of the user's own code, if there is one."""
+    return next((frame for frame in frames if frame.is_user), None)
+
+
+def find_torch_function(frames: Frames) -> str:
+    """Return the function that a thread in `torch.distributed` or in a backward pass is in."""
+    if is_in_backward(frames):
+        return "backward"
+    return frames[0].function
+
+
+def is_in_torch_distributed(frames: Frames) -> bool:
+    """Return whether the thread is in one of torch's functions that talk to other ranks."""
+    return _is_in_library(frames[:_WRAPPER_DEPTH], _TORCH_DISTRIBUTED_PATHS)
+
+
+def is_in_backward(frames: Frames) -> bool:
+    """Return whether the thread is in a backward pass, at whose end DDP waits for other ranks."""
+    return _is_in_library(frames[:1], ["/torch/autograd/"])
+
+
+def is_blocked(frames: Frames) -> bool:
+    """Return whether the thread waits for another thread, task or process of its worker."""
+    return _is_in_library(frames[:1], _BLOCKING_PATHS) or is_in_idle_event_loop(frames)
+
+
+def is_blocked_in_this_package(frames: Frames) -> bool:
+    """Return whether the user's code has called this package, and that call has not returned."""
+    return _is_in_library(frames, ["/runtime/"]) and find_user_frame(frames) is not None
+
+
+def is_waiting_for_child(frames: Frames) -> bool:
+    """Return whether the thread seems to wait for a child process, as a DataLoader does."""
+    return is_blocked(frames) and _is_in_library(frames, _CHILD_PROCESS_PATHS)
+
+
+def is_waiting_for_thread(frames: Frames) -> bool:
+    """Return whether the thread waits for the end of another thread, or for a result from it."""
+    if _is_in_library(frames, ["/multiprocessing/", "/torch/utils/data/"]):
+        return False
+    if _is_in_library(frames[:_WRAPPER_DEPTH], ["/concurrent/futures/", "/queue.py"]):
+        return True
+    return any(
+        frame.function == "join" and frame.file.endswith("/threading.py")
+        for frame in frames[:_WRAPPER_DEPTH]
+    )
+
+
+def is_in_idle_event_loop(frames: Frames) -> bool:
+    """Return whether the thread runs an event loop in which all tasks are waiting."""
+    # With uvloop, the innermost Python frame is that of asyncio's runner.
+    return _is_in_library(frames[:2], ["/asyncio/base_events.py", "/asyncio/runners.py"])
+
+
+def is_blocking_event_loop(frames: Frames) -> bool:
+    """Return whether the thread runs the user's code in an event loop, so that no task can run."""
+    inner_frames = list(takewhile(lambda frame: "/asyncio/" not in frame.file, frames))
+    return len(inner_frames) < len(frames) and find_user_frame(inner_frames) is not None
+
+
+def drop_inherited_frames(frames: Frames) -> Frames:
+    """Return a child process's frames without those that it has inherited through a fork."""
+    return list(takewhile(lambda frame: "/multiprocessing/process.py" not in frame.file, frames))
+
+
+def has_moved_on(stacks: Sequence[Frames]) -> bool:
+    """Return whether the stacks of one thread at several moments show that it gets ahead.
+
+    A loop that polls and sleeps changes its line, and now and then it is inside the function that
+    polls. That does not count. The thread must have left one function and entered another.
+    """
+    paths = [[(frame.file, frame.function) for frame in reversed(frames)] for frames in stacks]
+    longest_path = max(paths, key=len, default=[])
+    return any(path != longest_path[: len(path)] for path in paths)
+
+
+def find_lasting_function(stacks: Sequence[Frames]) -> str | None:
+    """Return the innermost of the user's functions that a thread was in at all these moments."""
+    paths = [reversed(list_user_frames(frames)) for frames in stacks]
+    function = None
+    for frames_at_depth in zip(*paths, strict=False):
+        if len({(frame.file, frame.function) for frame in frames_at_depth}) > 1:
+            break
+        function = frames_at_depth[0].function
+    return function
+
+
+def _is_in_library(frames: Frames, paths: Sequence[str]) -> bool:
+    """Return whether a file with one of `paths` was entered since the user's code last ran."""
+    library_frames = takewhile(lambda frame: not frame.is_user, frames)
+    return any(path in frame.file for frame in library_frames for path in paths)

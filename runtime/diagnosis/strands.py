@@ -1,0 +1,169 @@
+"""Choose the thread or task of a worker that matters, and the waits that hold it up.
+
+A worker can do several things at once. So waits are followed from strand to strand, not from worker
+to worker. A *strand* is either the handling of one call, or else the worker's main work.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cached_property
+
+from runtime.base.wait_records import OpenWait, ServedCall
+from runtime.diagnosis import stack_clues
+from runtime.diagnosis.observations import ObservedWorker
+from runtime.diagnosis.stack_clues import Frames
+from runtime.diagnosis.worker_state import ThreadStack
+
+
+@dataclass(eq=False)
+class Strand:
+    """The handling of `call` in a worker, or the worker's main work if `call` is None."""
+
+    worker: ObservedWorker
+    call: ServedCall | None = None
+
+    @cached_property
+    def own_stack(self) -> ThreadStack | None:
+        """Return the stack of the thread or task that runs this strand, if it is known."""
+        if self.call is not None:
+            return _find_handler_stack(self.worker, self.call)
+        main_stack = self.worker.main_stack
+        if main_stack is not None and not _is_only_serving(self.worker, main_stack):
+            return main_stack
+        if self.worker.running_calls:
+            return _find_handler_stack(self.worker, self.worker.running_calls[0]) or main_stack
+        return _choose_stack(self.worker, _list_user_stacks(self.worker)) or main_stack
+
+    @cached_property
+    def stack(self) -> ThreadStack | None:
+        """Return the stack that shows where the strand stands.
+
+        That is `own_stack`, unless this only waits for another thread or task of the worker.
+        """
+        own_stack = self.own_stack
+        if own_stack is None or stack_clues.is_blocked_in_this_package(own_stack.frames):
+            return own_stack
+        others = [stack for stack in _list_user_stacks(self.worker) if stack is not own_stack]
+        if stack_clues.is_in_idle_event_loop(own_stack.frames):
+            tasks = [stack for stack in others if stack.is_task]
+            return _choose_stack(self.worker, tasks) or own_stack
+        if stack_clues.is_waiting_for_thread(own_stack.frames):
+            threads = [stack for stack in others if not stack.is_task and not stack.is_main]
+            # If the other threads are at different lines, any of them may be the awaited one.
+            if len({stack_clues.find_user_frame(stack.frames) for stack in threads}) == 1:
+                return threads[0]
+        return own_stack
+
+    @property
+    def frames(self) -> Frames:
+        """Return the frames of `stack`, with the innermost first."""
+        return self.stack.frames if self.stack else ()
+
+    @property
+    def is_idle(self) -> bool:
+        """Return whether the worker is well, and runs none of the user's code."""
+        if not self.worker.answers or self.worker.state.served_calls:
+            return False
+        return stack_clues.find_user_frame(self.frames) is None
+
+    @property
+    def is_communicating(self) -> bool:
+        """Return whether the stack suggests that the strand waits for other ranks."""
+        if self.worker.is_halted:
+            return False
+        if stack_clues.is_in_torch_distributed(self.frames):
+            return True
+        # With a recorder, a backward pass that waits would show as an open collective.
+        return bool(self.worker.state.recorder_problem) and stack_clues.is_in_backward(self.frames)
+
+    @cached_property
+    def own_waits(self) -> list[OpenWait]:
+        """Return the waits for other workers that certainly hold this strand up."""
+        return [wait for wait in self._list_own_waits() if not _is_local_work(wait)]
+
+    def _list_own_waits(self) -> list[OpenWait]:
+        waits = self.worker.waits
+        threads = {stack.thread for stack in (self.own_stack, self.stack) if stack}
+        if self.call is not None:
+            threads.add(self.call.thread)
+        blocking_waits = [wait for wait in waits if wait.thread and wait.thread in threads]
+        if blocking_waits or stack_clues.is_blocking_event_loop(self.frames):
+            return blocking_waits
+
+        task_waits = [wait for wait in waits if not wait.thread]
+        is_in_package = stack_clues.is_blocked_in_this_package(self.frames)
+        if self.call is not None:
+            handler_waits = [wait for wait in task_waits if wait.serving == self.call.method]
+            if handler_waits and (is_in_package or not self.call.thread):
+                return handler_waits
+            # The master reports the waits for barriers and locks, and knows of no handlers.
+            return [wait for wait in task_waits if is_in_package and not wait.serving]
+        is_task = self.stack is not None and self.stack.is_task
+        if is_in_package or is_task or stack_clues.find_user_frame(self.frames) is None:
+            return task_waits
+        return []
+
+    @cached_property
+    def possible_waits(self) -> list[OpenWait]:
+        """Return the waits that may hold this strand up, if none certainly does."""
+        if self._list_own_waits():
+            return []
+        method = self.call.method if self.call else ""
+        waits = [wait for wait in self.worker.waits if wait.serving == method]
+        if stack_clues.is_blocked(self.frames):
+            return waits
+        # The code may be polling the future of a call. Other waits are in the background.
+        return [wait for wait in waits if wait.kind == "call" and not wait.thread]
+
+
+def _is_local_work(wait: OpenWait) -> bool:
+    """Return whether a wait is for the worker's own work, such as loading data or saving it."""
+    return not wait.on and wait.kind in ("checkpoint", "other")
+
+
+def _is_only_serving(worker: ObservedWorker, main_stack: ThreadStack) -> bool:
+    """Return whether the main thread leaves the user's work to other threads and tasks."""
+    if stack_clues.find_user_frame(main_stack.frames) is None:
+        return True
+    if not worker.running_calls or not stack_clues.is_blocked_in_this_package(main_stack.frames):
+        return False
+    return all(wait.serving for wait in worker.waits)
+
+
+def _find_handler_stack(worker: ObservedWorker, call: ServedCall) -> ThreadStack | None:
+    stacks = worker.state.stacks
+    if call.thread:
+        return next((stack for stack in stacks if stack.thread == call.thread), None)
+    # Code that blocks the event loop holds up every async handler, whichever it belongs to.
+    for stack in stacks:
+        if not stack.is_task and stack_clues.is_blocking_event_loop(stack.frames):
+            was_always_blocking = all(
+                stack_clues.is_blocking_event_loop(earlier.frames)
+                for earlier in worker.trace_stack(stack)
+            )
+            if was_always_blocking:
+                return stack
+    user_stacks = _list_user_stacks(worker)
+    handlers = [
+        stack
+        for stack in user_stacks
+        if any(frame.function == call.method for frame in stack.frames)
+    ]
+    return _choose_stack(worker, handlers or [stack for stack in user_stacks if stack.is_task])
+
+
+def _list_user_stacks(worker: ObservedWorker) -> list[ThreadStack]:
+    return [stack for stack in worker.state.stacks if stack_clues.find_user_frame(stack.frames)]
+
+
+def _choose_stack(worker: ObservedWorker, stacks: list[ThreadStack]) -> ThreadStack | None:
+    """Return the stack that is most likely stuck: the steadiest, and of those the deepest."""
+
+    def rate(stack: ThreadStack) -> tuple[int, bool, int]:
+        equal_count = sum(earlier.frames == stack.frames for earlier in worker.trace_stack(stack))
+        # A line that gathers other tasks says less than the lines of those tasks.
+        is_gathering = any(word in stack.frames[0].code for word in ("gather(", "TaskGroup("))
+        return equal_count, not is_gathering, len(stack_clues.list_user_frames(stack.frames))
+
+    return max(stacks, key=rate, default=None)

@@ -1,0 +1,271 @@
+"""Find out whom each wait is for, and follow the waits from strand to strand."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+
+from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
+from runtime.diagnosis import stack_clues
+from runtime.diagnosis.collectives import Attendance, ProcessGroups
+from runtime.diagnosis.guessing import guess_culprits
+from runtime.diagnosis.looks import JobLook
+from runtime.diagnosis.observations import ObservedWorker, observe_workers
+from runtime.diagnosis.strands import Strand
+from runtime.diagnosis.verdicts import WorkerWait
+from runtime.diagnosis.worker_state import Collective, ProcessGroupState
+
+
+@dataclass(eq=False)
+class Blockers:
+    """The strands that a wait is for.
+
+    Equal waits share one object. So 500 ranks that wait for 500 others make 1,000 links in the
+    graph, and not 250,000.
+    """
+
+    strands: list[Strand]
+    is_any_enough: bool = False
+    """Whether any one of the strands can end the wait, as any producer can for a queue."""
+    is_guess: bool = False
+
+    @cached_property
+    def names(self) -> list[str]:
+        """Return the names of the strands' workers."""
+        return list(dict.fromkeys(strand.worker.name for strand in self.strands))
+
+
+@dataclass(eq=False)
+class WaitEdge:
+    """One wait in the graph."""
+
+    wait: WorkerWait
+    blockers: Blockers
+    is_certain: bool = True
+    """False if the worker has this wait, but the strand may be stuck on something else."""
+    attendance: Attendance | None = None
+    """Where the other ranks stand, if the wait is for a collective."""
+
+
+def list_waits(look: JobLook) -> list[WorkerWait]:
+    """Return what each worker is waiting for, and for whom."""
+    graph = WaitGraph(observe_workers([look]))
+    waits = []
+    for worker in graph.workers.values():
+        strand = graph.get_strand(worker)
+        waits += [edge.wait for edge in graph.make_edges(strand, worker.waits)]
+    return waits
+
+
+class WaitGraph:
+    """The waits among the workers of a job."""
+
+    def __init__(self, workers: Mapping[str, ObservedWorker]) -> None:
+        self.workers = workers
+        self.queues: dict[tuple[str, str], QueueLevel] = {
+            (worker.name, queue.name): queue
+            for worker in workers.values()
+            for queue in worker.state.queues
+        }
+        """The job's queues, by their owner and name."""
+        self.workers_by_role: dict[str, list[ObservedWorker]] = defaultdict(list)
+        for worker in workers.values():
+            self.workers_by_role[worker.activity.role].append(worker)
+        self._groups = ProcessGroups(workers)
+        self._strands: dict[tuple[str, int, str], Strand] = {}
+        self._shared_blockers: dict[object, Blockers] = {}
+
+    def get_strand(self, worker: ObservedWorker, call: ServedCall | None = None) -> Strand:
+        """Return the strand that handles `call`, or the worker's main strand."""
+        key = (worker.name, call.thread, call.method) if call else (worker.name, 0, "")
+        if key not in self._strands:
+            self._strands[key] = Strand(worker, call)
+        return self._strands[key]
+
+    def follow(self, first_strands: Iterable[Strand]) -> dict[Strand, list[WaitEdge]]:
+        """Return the waits of these strands and of all that they lead to, the nearest first."""
+        edges_by_strand: dict[Strand, list[WaitEdge]] = {}
+        followed_blockers = set()
+        pending = deque(first_strands)
+        while pending:
+            strand = pending.popleft()
+            if strand in edges_by_strand:
+                continue
+            edges_by_strand[strand] = self._find_edges(strand)
+            for edge in edges_by_strand[strand]:
+                if edge.blockers not in followed_blockers:
+                    followed_blockers.add(edge.blockers)
+                    pending.extend(edge.blockers.strands)
+        return edges_by_strand
+
+    def make_edges(self, strand: Strand, waits: Sequence[OpenWait]) -> list[WaitEdge]:
+        """Return an edge for each open collective of the strand's worker, and for each wait."""
+        edges = [
+            self._make_collective_edge(strand, group, collective)
+            for group, collective in strand.worker.collectives
+        ]
+        return edges + [self._make_wait_edge(strand, wait) for wait in waits]
+
+    def make_outside_edges(self, worker: ObservedWorker) -> list[WaitEdge]:
+        """Return the waits of callers that are no workers, such as the program of a group."""
+        edges = []
+        for caller, calls in worker.calls_by_caller.items():
+            call = max(calls, key=lambda call: call.seconds)
+            if caller not in self.workers and call.seconds >= worker.observed_s:
+                what = f"{worker.activity.role}.{call.method}()"
+                wait = WorkerWait(caller, "call", what, [worker.name], call.seconds)
+                edges.append(WaitEdge(wait, Blockers(self._list_handlers(worker, call))))
+        return edges
+
+    def _find_edges(self, strand: Strand) -> list[WaitEdge]:
+        """Return the waits that hold a strand up."""
+        edges = self.make_edges(strand, strand.own_waits)
+        if strand.call is not None and _is_other_thread_communicating(strand):
+            edges = [edge for edge in edges if edge.attendance is None]
+        for edge in edges:
+            # Another thread of the same worker may hold the lock, or fill the queue.
+            if edge.wait.kind != "call" and edge.blockers.strands == [strand]:
+                edge.is_certain = False
+        if edges:
+            return edges
+        if strand.is_communicating:
+            return [self._guess_edge(strand)]
+        edges = [self._make_wait_edge(strand, wait) for wait in strand.possible_waits]
+        for edge in edges:
+            edge.is_certain = False
+        return [edge for edge in edges if edge.blockers.strands]
+
+    def _make_collective_edge(
+        self, strand: Strand, group: ProcessGroupState, collective: Collective
+    ) -> WaitEdge:
+        attendance = self._groups.check_attendance(group, collective.number)
+        if attendance not in self._shared_blockers:
+            strands = [self.get_strand(worker) for worker in attendance.list_awaited()]
+            self._shared_blockers[attendance] = Blockers(strands, is_guess=not attendance.missing)
+        blockers = self._shared_blockers[attendance]
+        wait = WorkerWait(
+            worker=strand.worker.name,
+            kind="collective",
+            what=f"{collective.operation} #{collective.number}",
+            on=blockers.names,
+            seconds=collective.seconds,
+            frame=collective.frame or stack_clues.find_user_frame(strand.frames),
+            detail=f"of {group.description}",
+        )
+        return WaitEdge(wait, blockers, attendance=attendance)
+
+    def _guess_edge(self, strand: Strand) -> WaitEdge:
+        """Return the edge of a rank that is in `torch.distributed` without a recorded collective.
+
+        Torch does not record gloo's `send` and `recv`, and its recorder may be missing altogether.
+        """
+        role = strand.worker.activity.role
+        key = ("guess", role)
+        if key not in self._shared_blockers:
+            peers = [self.get_strand(peer) for peer in self.workers_by_role[role]]
+            outsiders = [
+                peer for peer in peers if not peer.is_communicating and not peer.worker.collectives
+            ]
+            self._shared_blockers[key] = Blockers(guess_culprits(outsiders), is_guess=True)
+        blockers = self._shared_blockers[key]
+        wait = WorkerWait(
+            worker=strand.worker.name,
+            kind="collective",
+            what=f"{stack_clues.find_torch_function(strand.frames)}()",
+            on=blockers.names,
+            seconds=strand.worker.activity.idle_s or 0.0,
+            frame=stack_clues.find_user_frame(strand.frames),
+        )
+        return WaitEdge(wait, blockers)
+
+    def _make_wait_edge(self, strand: Strand, wait: OpenWait) -> WaitEdge:
+        worker = strand.worker
+        detail = ""
+        if wait.kind == "call":
+            blockers = self._find_callees(worker, wait)
+        elif wait.kind in ("queue get", "queue put"):
+            queue = self._find_queue(worker, wait)
+            blockers = self._find_queue_users(wait, queue)
+            detail = f"({describe_level(queue)})" if queue else ""
+        else:
+            blockers = self._share_blockers(wait.on)
+
+        frames = strand.frames
+        for stack in worker.state.stacks:
+            if wait.thread and stack.thread == wait.thread:
+                frames = stack.frames
+        worker_wait = WorkerWait(
+            worker=worker.name,
+            kind=wait.kind,
+            what=wait.what,
+            on=blockers.names,
+            seconds=wait.seconds,
+            frame=stack_clues.find_user_frame(frames),
+            detail=detail,
+            count=wait.count,
+        )
+        return WaitEdge(worker_wait, blockers)
+
+    def _find_callees(self, caller: ObservedWorker, wait: OpenWait) -> Blockers:
+        strands = []
+        for callee in self._list_workers(wait.on):
+            calls = callee.calls_by_caller.get(caller.name)
+            if calls:
+                # Of several calls from one caller, the awaited one is as old as the wait.
+                call = min(calls, key=lambda call: abs(call.seconds - wait.seconds))
+                strands += self._list_handlers(callee, call)
+            else:
+                strands.append(self.get_strand(callee))
+        return Blockers(strands)
+
+    def _list_handlers(self, callee: ObservedWorker, call: ServedCall) -> list[Strand]:
+        """Return the strand that handles `call`, or the one behind which it waits for its turn."""
+        if call.has_begun:
+            return [self.get_strand(callee, call)]
+        if callee.running_calls and not callee.has_made_progress:
+            return [self.get_strand(callee, callee.running_calls[0])]
+        return [self.get_strand(callee)]
+
+    def _find_queue(self, worker: ObservedWorker, wait: OpenWait) -> QueueLevel | None:
+        owner = wait.on[0] if wait.on else worker.name
+        return self.queues.get((owner, wait.queue))
+
+    def _find_queue_users(self, wait: OpenWait, queue: QueueLevel | None) -> Blockers:
+        """Return the producers for a get, and the consumers for a put."""
+        if queue is None:
+            # Only the owner knows them, and it has given no answer.
+            return self._share_blockers(wait.on)
+        key = (wait.kind, queue.owner, queue.name)
+        if key not in self._shared_blockers:
+            names = queue.producers if wait.kind == "queue get" else queue.consumers
+            users = self._list_workers(names)
+            remaining_users = [user for user in users if not user.has_exited]
+            strands = [self.get_strand(user) for user in remaining_users or users]
+            self._shared_blockers[key] = Blockers(strands, is_any_enough=True)
+        return self._shared_blockers[key]
+
+    def _share_blockers(self, names: tuple[str, ...]) -> Blockers:
+        if names not in self._shared_blockers:
+            strands = [self.get_strand(worker) for worker in self._list_workers(names)]
+            self._shared_blockers[names] = Blockers(strands)
+        return self._shared_blockers[names]
+
+    def _list_workers(self, names: Iterable[str]) -> list[ObservedWorker]:
+        return [self.workers[name] for name in names if name in self.workers]
+
+
+def describe_level(queue: QueueLevel) -> str:
+    """Say how full a queue is, as in "0 of 64"."""
+    if queue.capacity is None:
+        return f"{queue.size} queued"
+    return f"{queue.size} of {queue.capacity}"
+
+
+def _is_other_thread_communicating(strand: Strand) -> bool:
+    """Return whether the worker's open collectives evidently belong to another thread."""
+    if strand.is_communicating:
+        return False
+    stacks = strand.worker.state.stacks
+    return any(stack_clues.is_in_torch_distributed(stack.frames) for stack in stacks)

@@ -1,0 +1,541 @@
+"""Verdicts on made-up looks: one case at a time, and random jobs with a planted culprit."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from runtime.base.wait_records import QueueLevel, ServedCall
+from runtime.diagnosis.judging import judge
+from runtime.diagnosis.looks import ChildLook, JobLook
+from runtime.diagnosis.verdicts import Verdict
+from runtime.diagnosis.worker_state import ThreadStack
+from tests.support.simulated_looks import (
+    BLOCKED,
+    IN_ALL_REDUCE,
+    IN_BACKWARD,
+    IN_EVENT_LOOP,
+    IN_RUNTIME,
+    SimulatedWorker,
+    in_library,
+    in_user_code,
+    make_role,
+    make_trainers,
+    make_waiting_trainers,
+    take_looks,
+)
+
+
+def judge_trainers(workers: list[SimulatedWorker], **absent: Any) -> Verdict:
+    return judge(take_looks(workers, **absent), ["trainer"])
+
+
+def outline(verdict: Verdict) -> tuple[str, dict[str, int | None]]:
+    """Return the kind of a verdict, and the line of each culprit."""
+    return verdict.verdict, {culprit.worker: culprit.line for culprit in verdict.culprits}
+
+
+def connect_by_queue(consumers: list[SimulatedWorker], producers: list[SimulatedWorker]) -> None:
+    """Let the consumers wait for an empty queue, which the first of them owns."""
+    owner = consumers[0]
+    producer_names = tuple(producer.name for producer in producers)
+    owner.queues.append(QueueLevel("samples", owner.name, 0, 64, producer_names))
+    for consumer in consumers:
+        consumer.wait("queue get", [owner.name], queue="samples")
+
+
+# Collectives
+
+
+def test_the_rank_that_has_not_entered_is_named_with_its_line() -> None:
+    verdict = judge_trainers(make_waiting_trainers(4, late=2))
+    (culprit,) = verdict.culprits
+    assert (verdict.verdict, verdict.is_guess, verdict.seconds) == ("hang", False, 62)
+    assert (culprit.worker, culprit.host, culprit.pid) == ("trainer-2", "h0", 1002)
+    assert (culprit.file, culprit.line, culprit.function) == ("/work/train.py", 88, "load_batch")
+    assert (culprit.state, culprit.detail) == ("asleep", "no CPU, same line in 3 looks")
+    assert [(wait.worker, wait.what, wait.on) for wait in verdict.waits] == [
+        (f"trainer-{rank}", "all_reduce #10", ["trainer-2"]) for rank in (0, 1, 3)
+    ]
+
+
+def test_no_majority_is_needed() -> None:
+    trainers = [trainer.run("load_batch", 88) for trainer in make_trainers(3)]
+    trainers[0].enter()
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-1": 88, "trainer-2": 88})
+
+
+def test_a_rank_that_is_stopped_inside_the_collective_is_named() -> None:
+    trainers = [trainer.enter() for trainer in make_trainers(3)]
+    first_look = take_looks(trainers)[0]
+    trainers[1].stop()
+    verdict = judge([first_look, *take_looks(trainers)[1:]], ["trainer"])
+    assert outline(verdict) == ("hang", {"trainer-1": 44})
+    assert verdict.culprits[0].state == "stopped"
+
+
+def test_a_rank_that_holds_the_gil_inside_the_collective_yields_to_a_late_one() -> None:
+    trainers = make_waiting_trainers(4, late=2)
+    trainers[0].hold_gil()
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-2": 88})
+
+
+@pytest.mark.parametrize(
+    ("absent", "state"),
+    [
+        ({"exited": ["trainer-2"]}, "has exited"),
+        ({"silent_hosts": {"h7": ["trainer-2"]}}, "its host does not answer"),
+    ],
+)
+def test_an_absent_rank_is_named(absent: dict[str, Any], state: str) -> None:
+    verdict = judge_trainers(make_waiting_trainers(3, late=2)[:2], **absent)
+    assert [(c.worker, c.state, c.pid) for c in verdict.culprits] == [("trainer-2", state, None)]
+
+
+def test_groups_of_different_worlds_are_kept_apart() -> None:
+    critics = [critic.run("idle", 5) for critic in make_trainers(4, "critic")]
+    verdict = judge_trainers(critics + make_waiting_trainers(4, late=1))
+    assert outline(verdict) == ("hang", {"trainer-1": 88})
+
+
+def test_a_stopped_rank_is_found_in_a_world_of_two_roles() -> None:
+    trainers = make_role("trainer", 2)
+    rollouts = make_role("rollout", 2)
+    for rank, worker in enumerate(trainers + rollouts):
+        worker.join((0, 1, 2, 3)).enter("broadcast")
+        worker.groups["0"] = replace(worker.groups["0"], own_rank=rank, world="shared")
+    rollouts[1].stop()
+    assert outline(judge_trainers(trainers + rollouts)) == ("hang", {"rollout-1": None})
+
+
+def test_a_rank_outside_of_the_job_is_not_given_a_name() -> None:
+    verdict = judge_trainers([trainer.enter() for trainer in make_trainers(3)[:2]])
+    assert outline(verdict) == ("hang", {})
+    assert verdict.notes == ["it is not known which process is rank 2 of the default group"]
+
+
+def test_nobody_is_named_if_all_are_in_the_same_collective() -> None:
+    trainers = [trainer.enter() for trainer in make_trainers(4)]
+    for trainer in trainers:
+        trainer.activity["cpu_percent"] = 100.0
+    verdict = judge_trainers(trainers)
+    assert outline(verdict) == ("hang", {})
+    assert "network or a GPU" in verdict.notes[0]
+
+
+def test_a_rank_that_is_still_in_a_collective_that_the_others_have_left_is_named() -> None:
+    trainers = [trainer.join((0, 1, 2), done=10).enter() for trainer in make_role("trainer", 3)]
+    trainers[1].join((0, 1, 2), done=9).enter(line=40)
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-1": 40})
+
+
+FLOATS = {"input_sizes": ((2, 3),), "input_types": ("Float",)}
+
+
+@pytest.mark.parametrize(
+    ("operation", "odd_one", "is_mismatch"),
+    [
+        ("all_reduce", {"operation": "barrier"}, True),
+        ("all_reduce", {"input_sizes": ((5,),)}, True),
+        ("broadcast", {"input_types": ("Half",)}, True),
+        ("all_reduce", {"input_sizes": ((6,),)}, False),
+        ("all_to_all", {"input_sizes": ((5,),)}, False),
+        ("scatter", {"input_sizes": (), "input_types": ()}, False),
+    ],
+)
+def test_a_mismatch_names_the_smaller_side(
+    operation: str, odd_one: dict[str, Any], is_mismatch: bool
+) -> None:
+    trainers = make_trainers(3)
+    usual: dict[str, Any] = {"operation": operation, **FLOATS}
+    trainers[0].enter(**usual)
+    trainers[1].enter(**usual)
+    trainers[2].enter(line=71, **(usual | odd_one))
+    verdict = judge_trainers(trainers)
+    if is_mismatch:
+        assert outline(verdict) == ("mismatch", {"trainer-2": 71})
+        assert verdict.waits[0].worker == "trainer-2"
+    else:
+        assert outline(verdict) == ("hang", {})
+
+
+def test_a_tied_mismatch_names_both_sides() -> None:
+    first, second = make_trainers(2)
+    verdict = judge_trainers([first.enter("barrier", line=71), second.enter()])
+    assert outline(verdict) == ("mismatch", {"trainer-0": 71, "trainer-1": 44})
+
+
+def test_ranks_in_different_groups_are_a_deadlock_with_the_odd_one_first() -> None:
+    trainers = [trainer.join((0, 1, 2, 3), "1") for trainer in make_trainers(4)]
+    for trainer in trainers:
+        trainer.enter(group="1" if trainer.rank == 2 else "0")
+    verdict = judge_trainers(trainers)
+    assert verdict.verdict == "deadlock"
+    assert [culprit.worker[-1] for culprit in verdict.culprits] == ["2", "0", "1", "3"]
+
+
+# Calls, queues and locks
+
+
+def test_the_line_is_that_of_the_thread_that_serves_the_call() -> None:
+    (trainer,) = make_role("trainer", 1)
+    reward, other = make_role("reward", 2)
+    trainer.wait("call", [reward.name])
+    reward.wait("call", [other.name])
+    reward.serve("ping", "somebody-0", in_user_code("ping", 7), thread=3)
+    reward.serve("score", trainer.name, in_user_code("score", 52))
+    assert outline(judge_trainers([trainer, reward, other])) == ("hang", {"reward-0": 52})
+
+
+def test_a_stuck_handler_is_not_hidden_by_the_other_calls_of_its_server() -> None:
+    (trainer,) = make_role("trainer", 1)
+    (reward,) = make_role("reward", 1)
+    trainer.wait("call", [reward.name])
+    reward.serve("score", trainer.name, in_user_code("score", 52), thread=0)
+    reward.activity = {"idle_s": 0.1, "output_age_s": 0.1, "cpu_percent": 90.0}
+    assert outline(judge_trainers([trainer, reward])) == ("hang", {"reward-0": 52})
+
+
+def test_the_code_that_blocks_an_event_loop_is_blamed_for_its_tasks() -> None:
+    (trainer,) = make_role("trainer", 1)
+    (reward,) = make_role("reward", 1)
+    trainer.wait("call", [reward.name])
+    reward.serve("score", trainer.name, in_user_code("score", 52), thread=0)
+    reward.frames = in_user_code("reload", 60) + in_library("asyncio/events.py", "_run")
+    assert outline(judge_trainers([trainer, reward])) == ("hang", {"reward-0": 60})
+
+
+def test_a_call_that_waits_for_its_turn_leads_to_the_running_one() -> None:
+    (trainer,) = make_role("trainer", 1)
+    (reward,) = make_role("reward", 1)
+    trainer.wait("call", [reward.name])
+    reward.serve("reload", "gone-0", in_user_code("reload", 60))
+    reward.served_calls.append(ServedCall("score", trainer.name, 60, has_begun=False))
+    assert outline(judge_trainers([trainer, reward])) == ("hang", {"reward-0": 60})
+
+
+def test_a_call_from_the_attached_program_names_the_worker_that_has_not_answered() -> None:
+    workers = make_role("trainer", 3)
+    workers[1].serve("step", "program", in_user_code("step", 12))
+    verdict = judge_trainers(workers)
+    assert outline(verdict) == ("hang", {"trainer-1": 12})
+    assert [(wait.worker, wait.on) for wait in verdict.waits] == [("program", ["trainer-1"])]
+
+
+def test_a_background_wait_does_not_excuse_a_stuck_main_thread() -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    (driver,) = make_role("driver", 1)
+    trainers[1].queues.append(QueueLevel("orders", "trainer-1", 0, None, (driver.name,)))
+    trainers[1].wait("queue get", ["trainer-1"], queue="orders", thread=5)
+    assert outline(judge_trainers([*trainers, driver])) == ("hang", {"trainer-1": 88})
+
+
+def test_a_polled_call_is_followed_unless_it_leads_back() -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    (reward,) = make_role("reward", 1)
+    trainers[1].wait("call", [reward.name], thread=0)
+    reward.serve("score", "trainer-1", in_user_code("score", 52))
+    assert outline(judge_trainers([*trainers, reward])) == ("hang", {"reward-0": 52})
+    reward.wait("lock", ["trainer-1"], thread=2)
+    assert outline(judge_trainers([*trainers, reward])) == ("hang", {"trainer-1": 88})
+
+
+def test_a_queue_needs_only_one_producer() -> None:
+    trainers = make_role("trainer", 1)
+    rollouts = make_role("rollout", 2)
+    connect_by_queue(trainers, rollouts)
+    rollouts[0].wait("call", ["trainer-0"])
+    rollouts[1].run("generate", 20)
+    assert outline(judge_trainers(trainers + rollouts)) == ("hang", {"rollout-1": 20})
+    rollouts[1].activity["cpu_percent"] = 100.0
+    assert outline(judge_trainers(trainers + rollouts)) == ("busy", {"rollout-1": 20})
+    rollouts[1].wait("call", ["trainer-0"])
+    verdict = judge_trainers(trainers + rollouts)
+    assert outline(verdict) == ("deadlock", {"trainer-0": 30, "rollout-0": 30, "rollout-1": 30})
+
+
+def test_producers_that_have_exited_are_named_only_if_none_is_left() -> None:
+    trainers = make_role("trainer", 1)
+    rollouts = make_role("rollout", 2)
+    connect_by_queue(trainers, rollouts)
+    verdict = judge_trainers([*trainers, rollouts[1].run("generate", 20)], exited=["rollout-0"])
+    assert outline(verdict) == ("hang", {"rollout-1": 20})
+    verdict = judge_trainers(trainers, exited=["rollout-0", "rollout-1"])
+    assert outline(verdict) == ("hang", {"rollout-0": None, "rollout-1": None})
+
+
+def test_a_queue_whose_owner_does_not_answer_leads_to_the_owner() -> None:
+    trainers = make_role("trainer", 2)
+    rollouts = make_role("rollout", 1)
+    connect_by_queue(trainers, rollouts)
+    trainers[0].stop()
+    assert outline(judge_trainers(trainers + rollouts)) == ("hang", {"trainer-0": None})
+
+
+def test_a_busy_worker_does_not_hide_a_deadlock() -> None:
+    trainers = make_waiting_trainers(3, late=2)
+    trainers[2].activity["cpu_percent"] = 100.0
+    trainers[1].join((0, 1, 2)).wait("lock", ["trainer-0"])
+    assert outline(judge_trainers(trainers)) == ("deadlock", {"trainer-0": 44, "trainer-1": 30})
+
+
+def test_a_wait_counts_only_if_every_look_shows_it() -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    (reward,) = make_role("reward", 1)
+    first_look = take_looks([*trainers, reward])[0]
+    trainers[1].wait("call", [reward.name])
+    verdict = judge([first_look, *take_looks([*trainers, reward])[1:]], ["trainer"])
+    assert [culprit.worker for culprit in verdict.culprits] == ["trainer-1"]
+
+
+# Threads, tasks and children
+
+
+def test_a_stuck_child_gives_its_own_line() -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    in_loader = in_library("torch/utils/data/dataloader.py", "_try_get_data")
+    trainers[1].run("main", 41, in_library("selectors.py", "select") + in_loader)
+    inherited = in_library("multiprocessing/process.py", "run") + in_user_code("main", 41)
+    for pid, frames in enumerate([BLOCKED, in_user_code("__getitem__", 9)]):
+        stack = ThreadStack("MainThread", frames + inherited, is_main=True)
+        trainers[1].children.append(ChildLook(pid, "pt_data_worker", "asleep", stacks=(stack,)))
+    (culprit,) = judge_trainers(trainers).culprits
+    assert [frame.line for frame in culprit.frames] == [9, 41, 1]
+    assert "child pt_data_worker (pid 1, asleep)" in culprit.detail
+
+
+@pytest.mark.parametrize(
+    ("inside", "is_task", "line"),
+    [
+        (BLOCKED + in_library("concurrent/futures/_base.py", "result"), False, 9),
+        (IN_EVENT_LOOP, True, 9),
+        (BLOCKED, False, 41),
+    ],
+)
+def test_a_main_thread_that_waits_for_a_thread_or_task_gives_that_line(
+    inside: Any, is_task: bool, line: int
+) -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    trainers[1].run("main", 41, inside)
+    trainers[1].other_stacks.append(ThreadStack("other", in_user_code("f", 9), is_task=is_task))
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-1": line})
+
+
+# Busy or stuck
+
+
+@pytest.mark.parametrize(
+    ("activity", "kind"),
+    [
+        ({"cpu_percent": 95.0}, "busy"),
+        ({"output_age_s": 2.0}, "busy"),
+        ({"output_age_s": 61.0}, "hang"),
+        ({"idle_s": 0.3}, "busy"),
+        ({"phase": "evaluation", "phase_s": 60.0}, "busy"),
+        ({"phase": "evaluation", "phase_s": 60.0, "phase_timeout_s": 30.0}, "hang"),
+    ],
+)
+def test_signs_of_work(activity: dict[str, Any], kind: str) -> None:
+    trainers = make_waiting_trainers(3, late=0)
+    trainers[0].activity = activity
+    assert outline(judge_trainers(trainers)) == (kind, {"trainer-0": 88})
+
+
+def test_computing_with_the_gil_held_is_a_hang() -> None:
+    trainers = make_waiting_trainers(3, late=0)
+    trainers[0].hold_gil()
+    verdict = judge_trainers(trainers)
+    assert outline(verdict) == ("hang", {"trainer-0": 88})
+    assert verdict.culprits[0].state == "holds the GIL"
+
+
+@pytest.mark.parametrize(
+    ("insides", "summary"),
+    [
+        ([(), in_library("pathlib.py", "exists"), ()], "no progress for 1 min 2 s"),
+        (
+            [in_user_code("load", 3), in_user_code("score", 6), ()],
+            "trainer-0 has been in evaluate() for 1 min 2 s; 2 wait",
+        ),
+    ],
+)
+def test_polling_is_no_work_but_moving_on_is(insides: list[Any], summary: str) -> None:
+    trainers = make_waiting_trainers(3, late=0)
+    looks = []
+    for index, inside in enumerate(insides):
+        trainers[0].run("evaluate", 70 + index, inside)
+        looks.append(JobLook([trainer.look(index) for trainer in trainers]))
+    assert judge(looks, ["trainer"]).summary == summary
+
+
+# Without recorded waits
+
+
+@pytest.mark.parametrize("inside", [IN_ALL_REDUCE, IN_BACKWARD])
+def test_without_a_recorder_the_rank_outside_of_torch_is_guessed(inside: Any) -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    trainers[0].run("main", 44, inside).activity["cpu_percent"] = 100.0
+    for trainer in trainers:
+        trainer.recorder_problem = "torch has no flight recorder"
+    verdict = judge_trainers(trainers)
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-1": 88}), True)
+    assert "guess" in verdict.notes[0]
+    assert "torch has no flight recorder" in verdict.notes[1]
+
+
+@pytest.mark.parametrize("inside", [(), IN_ALL_REDUCE])
+def test_the_smallest_group_of_equal_stacks_is_guessed(inside: Any) -> None:
+    trainers = [trainer.run("main", 44, inside) for trainer in make_role("trainer", 4)]
+    trainers[3].run("save", 71, inside)
+    verdict = judge_trainers(trainers)
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-3": 71}), True)
+
+
+def test_a_rank_in_an_unrecorded_receive_is_no_culprit_beside_a_stuck_one() -> None:
+    trainers = make_waiting_trainers(4, late=0)
+    receiving = in_library("torch/distributed/distributed_c10d.py", "recv")
+    trainers[1].join((0, 1, 2, 3)).run("main", 35, receiving)
+    verdict = judge_trainers(trainers)
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 88}), False)
+
+
+def test_ranks_that_wait_for_a_key_lead_to_the_one_that_does_not() -> None:
+    first, second = make_role("trainer", 2)
+    verdict = judge_trainers([first.run("prepare", 15), second.wait("key", [])])
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 15}), True)
+
+
+def test_a_lone_worker_is_its_own_culprit() -> None:
+    verdict = judge_trainers([make_role("trainer", 1)[0].run("load_batch", 88)])
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 88}), False)
+
+
+def test_idle_servers_and_healthy_jobs_get_no_verdict() -> None:
+    assert outline(judge_trainers(make_role("trainer", 2))) == ("none", {})
+    trainers = make_role("trainer", 1)
+    rollouts = make_role("rollout", 2)
+    connect_by_queue(trainers, rollouts)
+    verdict = judge(take_looks(trainers + rollouts, count=1), [])
+    assert outline(verdict) == ("none", {})
+    assert [wait.on for wait in verdict.waits] == [["rollout-0", "rollout-1"]]
+    assert verdict.queues == trainers[0].queues
+
+
+# Random jobs
+
+
+def plant_chain(rng: random.Random) -> tuple[list[SimulatedWorker], SimulatedWorker]:
+    """Make roles that wait for each other in a chain. Return all workers, and the last link."""
+    roles = ["trainer", "rollout", "reward", "judge"][: rng.randint(1, 4)]
+    workers: list[SimulatedWorker] = []
+    waiter = None
+    for role in roles:
+        members = make_trainers(rng.randint(2, 9), role)
+        link = rng.choice(members)
+        plant_waiting_peers(rng, members, link)
+        if waiter is not None:
+            plant_wait(rng, waiter, link, members)
+        workers += members
+        waiter = link
+    assert waiter is not None
+    return workers, waiter
+
+
+def plant_waiting_peers(
+    rng: random.Random, members: list[SimulatedWorker], link: SimulatedWorker
+) -> None:
+    """Let all members of a role wait for `link`: in a barrier, or through up to two groups."""
+    peers = [member for member in members if member is not link]
+    if rng.random() < 0.3:
+        for peer in peers:
+            peer.wait("barrier", [link.name])
+        return
+    neighbours = rng.sample(peers, rng.randint(0, len(peers)))
+    subgroup = tuple(sorted(member.rank for member in [link, *neighbours]))
+    link.join(subgroup, "1")
+    for peer in peers:
+        if peer in neighbours:
+            peer.join(subgroup, "1").enter("all_gather", "1")
+        else:
+            peer.enter()
+        peer.activity["cpu_percent"] = rng.choice([0.0, 100.0])
+
+
+def plant_wait(
+    rng: random.Random,
+    waiter: SimulatedWorker,
+    link: SimulatedWorker,
+    members: list[SimulatedWorker],
+) -> None:
+    """Let `waiter` wait for `link`, or for any of the `members` of its role."""
+    kind = rng.choice(["call", "lock", "queue get", "queue put"])
+    if kind == "call":
+        waiter.wait("call", [link.name])
+        link.served_calls.append(ServedCall("work", waiter.name, 60, thread=1))
+    elif kind == "lock":
+        waiter.wait("lock", [link.name])
+    else:
+        names = tuple(member.name for member in members)
+        owner = rng.choice([waiter, *members])
+        users = (names, ()) if kind == "queue get" else ((), names)
+        owner.queues.append(QueueLevel(waiter.name, owner.name, 0, 8, *users))
+        waiter.wait("queue get" if kind == "queue get" else "queue put", [owner.name])
+        waiter.waits[-1] = replace(waiter.waits[-1], queue=waiter.name)
+
+
+def add_bystanders(rng: random.Random, workers: list[SimulatedWorker]) -> None:
+    """Add workers that nobody waits for, however odd they look, and shuffle all."""
+    stopped, computing, waiting = make_role("logger", 3)
+    computing.run("plot", 5).activity["cpu_percent"] = 100.0
+    waiting.wait("call", [stopped.stop().name])
+    workers += [stopped, computing, waiting]
+    rng.shuffle(workers)
+
+
+def test_the_planted_culprit_is_found() -> None:
+    for seed in range(300):
+        rng = random.Random(seed)
+        workers, culprit = plant_chain(rng)
+        add_bystanders(rng, workers)
+        culprit.run("stuck", 99)
+        fault = rng.choice(["sleeps", "holds the GIL", "is stopped", "exits", "computes"])
+        absent = {}
+        if fault == "holds the GIL":
+            culprit.hold_gil()
+        elif fault == "is stopped":
+            culprit.stop()
+        elif fault == "exits":
+            workers.remove(culprit)
+            absent["exited"] = [culprit.name]
+        elif fault == "computes":
+            culprit.activity["cpu_percent"] = 100.0
+        kind = "busy" if fault == "computes" else "hang"
+        line = None if fault in ("is stopped", "exits") else 99
+        verdict = judge_trainers(workers, **absent)
+        assert outline(verdict) == (kind, {culprit.name: line}), seed
+        assert not verdict.is_guess, seed
+
+
+def test_a_chain_that_is_closed_is_a_deadlock() -> None:
+    for seed in range(100):
+        rng = random.Random(seed)
+        workers, last_link = plant_chain(rng)
+        first = next(worker for worker in workers if worker is not last_link)
+        last_link.wait("lock", [first.name])
+        add_bystanders(rng, workers)
+        kind, lines = outline(judge_trainers(workers))
+        assert kind == "deadlock", seed
+        assert {first.name, last_link.name} <= lines.keys(), seed
+        assert not any(name.startswith("logger") for name in lines), seed
+
+
+def test_a_chain_may_be_longer_than_the_limit_on_recursion() -> None:
+    trainers = make_role("trainer", 1200)
+    for trainer in trainers[:-1]:
+        trainer.wait("lock", [f"trainer-{trainer.rank + 1}"])
+    trainers[-1].run("stuck", 99, IN_RUNTIME)
+    verdict = judge(take_looks(trainers, count=1), ["trainer"])
+    assert outline(verdict) == ("hang", {"trainer-1199": 99})

@@ -6,4 +6,13 @@ Begin with `looks.py` and `verdicts.py`, which declare the two.
     worker_state    what a worker's watcher thread reports from inside the process
     looks           what the agents add to that from outside
     verdicts        who is waited for, and by whom
+
+`judging.py` makes a verdict from looks, and `screens.py` formats it. The steps between are:
+
+    observations    one record for each worker, with only the waits that last through all looks
+    strands         the thread or task of a worker that matters; stack_clues reads its stack
+    wait_graph      whom each wait is for; collectives compares the ranks of a process group
+    graph_search    where the waits end: at a strand that waits for nobody, or in a circle
+    culprits        whether such a strand is busy or stuck
+    guessing        which stack differs from the others, where no wait leads anywhere
 """

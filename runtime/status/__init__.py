@@ -7,6 +7,8 @@ through which commands and programs reach a job on one of its hosts.
     asking it             messages, admin; door is the endpoint's fixed name for other versions
     its status            overview; progress carries each worker's step and metrics
     its logs              logfiles reads them, and logprint prints them
+    its history           event_log, metric_history (it records curves), and their history_files;
+                          non_finite and explaining say what the events mean
     its end               outcome builds and stores it, and report formats the failure box
     text for terminals    screens
 

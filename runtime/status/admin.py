@@ -1,4 +1,4 @@
-"""Serves a job's admin endpoint on one host: its status, logs and outcome, and requests to stop.
+"""Serves a job's admin endpoint on one host: its status, its files, and requests to stop.
 
 A command on that host calls `AdminEndpoint` directly. A command on another machine starts `main`
 through ssh or srun (`launcher/admin_client.py`). So the endpoint needs no key and no open port:
@@ -16,7 +16,7 @@ from dataclasses import asdict
 from typing import Any, get_args
 
 from runtime.base import syscalls
-from runtime.base.messages import decode, encode, get_tag
+from runtime.base.messages import Payload, decode, encode, get_tag
 from runtime.errors import RuntimeFault, WireError
 from runtime.processes import proctable
 from runtime.processes.awake import timeout_awake
@@ -24,9 +24,14 @@ from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.disks import find_log_folder, run_on_disk
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.proctable import ProcessInfo
-from runtime.status import jobs, logfiles
+from runtime.status import history_files, jobs, logfiles
 from runtime.status.messages import (
     AdminEnvelope,
+    CurvesAnswer,
+    CurvesRequest,
+    EventsAnswer,
+    EventsRequest,
+    FileRequest,
     HostRequest,
     LogsRequest,
     NoAgent,
@@ -38,6 +43,7 @@ from runtime.status.messages import (
     RecordAnswer,
     RecordRequest,
 )
+from runtime.status.metric_history import read_curves
 
 _AGENT_TIMEOUT_S = 8.0
 _REAPER_TIMEOUT_S = 2.0
@@ -135,9 +141,7 @@ class AdminEndpoint:
         return list(filter(proctable.is_alive, self._processes))
 
 
-def _answer_from_files(
-    envelope: AdminEnvelope, request: RecordRequest | OutcomeRequest | LogsRequest
-) -> RecordAnswer | OutcomeAnswer | logfiles.LogBatch | Problem:
+def _answer_from_files(envelope: AdminEnvelope, request: FileRequest) -> Payload | logfiles.LogBatch:
     """Answer a request by reading this host's files. This blocks."""
     match request:
         case RecordRequest():
@@ -157,6 +161,27 @@ def _answer_from_files(
             if not os.path.isdir(folder):
                 return Problem(f"there is no directory {folder}")
             return logfiles.read(folder, request.query, request.positions, set(request.ranks))
+        case EventsRequest():
+            content = history_files.read_file(_locate_history(envelope, request.agent).events)
+            return EventsAnswer(is_found=content is not None, content=content or b"")
+        case CurvesRequest():
+            return _answer_with_curves(_locate_history(envelope, request.agent), request)
+
+
+def _locate_history(envelope: AdminEnvelope, agent: str) -> history_files.HistoryFiles:
+    return history_files.locate_history_files(find_log_folder(envelope.log_dir), agent)
+
+
+def _answer_with_curves(files: history_files.HistoryFiles, request: CurvesRequest) -> Payload:
+    content = history_files.read_file(files.curves)
+    if content is None:
+        # An agent whose workers have reported nothing has only an event log.
+        return CurvesAnswer(is_found=os.path.exists(files.events))
+    try:
+        curves, omitted_count = read_curves(content, request.query)
+    except WireError as error:
+        return Problem(f"{files.curves}: {error}")
+    return CurvesAnswer(is_found=True, curves=curves, omitted=omitted_count)
 
 
 def _find_agent_process_tree(pid: int, start_time: int) -> list[ProcessInfo]:

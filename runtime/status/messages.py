@@ -18,6 +18,7 @@ from runtime.base.messages import Payload, Request
 from runtime.base.version import UNSTATED
 from runtime.control.membership.messages import MembershipStatus
 from runtime.control.membership.records import JobNode
+from runtime.status.curves import Curve, CurveQuery
 from runtime.status.logfiles import LogBatch, LogQuery
 
 
@@ -111,7 +112,36 @@ class ProcessesRequest(Request[ProcessesAnswer], tag="left"):
     """Kill the agent and what it has started before waiting."""
 
 
-HostRequest = OutcomeRequest | RecordRequest | LogsRequest | ProcessesRequest
+class EventsAnswer(Payload):
+    """One agent's event log in its stored form, which `event_log.parse_events` reads."""
+
+    is_found: bool = False
+    content: bytes = b""
+
+
+class EventsRequest(Request[EventsAnswer], tag="events"):
+    """Ask for the event log of an agent, whose name comes from `history_files.name_agent`."""
+
+    agent: str
+
+
+class CurvesAnswer(Payload):
+    """Some curves of one agent's workers, and how many more a limit has left out."""
+
+    is_found: bool = False
+    curves: list[Curve] = field(default_factory=list)
+    omitted: int = 0
+
+
+class CurvesRequest(Request[CurvesAnswer], tag="curves"):
+    """Ask for curves of the workers of an agent, which is named as in an `EventsRequest`."""
+
+    agent: str
+    query: CurveQuery
+
+
+FileRequest = OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest
+HostRequest = FileRequest | ProcessesRequest
 
 
 # Requests that the agent answers

@@ -1,0 +1,179 @@
+"""Keep this host's part of the job's history, which `peer-runtime why` and the dashboard read.
+
+Each agent logs the starts and exits of its own workers. The master's agent also logs what the
+control plane decides: restarts, changes of hosts, and the job's end. `reports.py` adds the metrics.
+"""
+
+from __future__ import annotations
+
+import socket
+import time
+from collections.abc import Callable
+from contextlib import AsyncExitStack, suppress
+
+from runtime.agent.messages import AgentEvent, MessageEvent
+from runtime.agent.reports import NonFiniteAnnouncer, ReportRecorder
+from runtime.agent.session import AgentSession
+from runtime.base import aio
+from runtime.calls.endpoint import Endpoint
+from runtime.control.events import MasterElected
+from runtime.control.failures import Death
+from runtime.control.membership.events import ActorsRestarting, HostsChanged
+from runtime.control.state_machine import Event
+from runtime.errors import RuntimeFault
+from runtime.plan.assignment import Assignment
+from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes import proctable
+from runtime.status.event_log import EventLog, JobEvent
+from runtime.status.history_files import HistoryFiles, locate_history_files, name_agent
+from runtime.status.report import Outcome, describe_cause, describe_restart
+
+_CLOCK_METHOD = "agent.read_job_clock"
+_CLOCK_TIMEOUT_S = 2.0
+
+
+def make_event_log(assignment: Assignment) -> EventLog:
+    """Return this agent's event log. The job's log folder must have been made."""
+    return EventLog(_locate_own_files(assignment).events, assignment.clock_ahead_s)
+
+
+def make_end_event(outcome: Outcome) -> JobEvent:
+    """Return the event of the job's end."""
+    text = f"the job has ended: {outcome.summary}"
+    if outcome.reason not in ("", outcome.summary):
+        text += f" ({outcome.reason})"
+    return JobEvent(kind="end", text=text, exit_code=outcome.code)
+
+
+def _locate_own_files(assignment: Assignment) -> HistoryFiles:
+    # No command can find a traceless job, and adopted ranks have no log folder.
+    if assignment.traceless or assignment.embedded:
+        return HistoryFiles("", "")
+    agent = name_agent(socket.gethostname(), proctable.identify_own_process())
+    return locate_history_files(assignment.log_folder, agent)
+
+
+class HostHistory(aio.Service):
+    """Turns what this agent sees into events and curves. `send_event` reaches the user's screen."""
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        endpoint: Endpoint,
+        session: AgentSession,
+        event_log: EventLog,
+        send_event: Callable[[AgentEvent], None],
+    ) -> None:
+        super().__init__("history")
+        self._assignment = assignment
+        self._endpoint = endpoint
+        self._session = session
+        self._event_log = event_log
+        self._announcer = NonFiniteAnnouncer(
+            endpoint, session.control.get_master, lambda text: send_event(MessageEvent(text))
+        )
+        self._reports = ReportRecorder(
+            _locate_own_files(assignment).curves, event_log, self._announcer
+        )
+        self._parts = AsyncExitStack()
+        self._logged_host_changes: set[tuple[str, int | None]] = set()
+        endpoint.export(_CLOCK_METHOD, self._read_job_clock)
+
+    async def _on_start(self) -> None:
+        for part in (self._announcer, self._reports):
+            await part.start()
+            self._parts.push_async_callback(part.close)
+        # The launcher has compared the clocks of all hosts but those that join later.
+        if self._assignment.node_rank < 0:
+            self.spawn(self._compare_clock_with_master(), "clock")
+
+    async def _on_close(self) -> None:
+        await self._parts.aclose()
+
+    async def wait_until_announced(self) -> None:
+        """Wait, briefly, until the master has what it is to show of this host's workers."""
+        await self._announcer.wait_until_sent()
+
+    # -- this host's workers ----------------------------------------------------------------------
+
+    def note_start(self, spec: WorkerSpec, pid: int) -> None:
+        """Log the start of a worker's process, and begin to follow its reports."""
+        self._reports.follow(spec)
+        text = f"{spec.info.name} has started on {spec.info.host}, pid {pid}"
+        self._event_log.append(_make_worker_event("start", text, spec))
+
+    def note_exit(self, spec: WorkerSpec, death: Death, *, was_stopped: bool) -> None:
+        """Log the exit of a worker's process. `was_stopped` says that it had been asked to end."""
+        step = self._reports.finish(spec)
+        cause = describe_cause(death) if death.error else death.cause
+        if death.exit_code and not was_stopped:
+            event = _make_worker_event("death", f"{death.name} has failed: {cause}", spec)
+        else:
+            verb = "was stopped" if was_stopped else "has ended"
+            event = _make_worker_event("exit", f"{death.name} {verb}: {cause}", spec)
+        event.exit_code = death.exit_code
+        event.step = step
+        self._event_log.append(event)
+
+    def note_adopted_exit(self, spec: WorkerSpec) -> None:
+        """Read the last reports of a rank that another launcher has started."""
+        self._reports.finish(spec)
+
+    # -- the control plane ------------------------------------------------------------------------
+
+    def note_control_event(self, event: Event) -> None:
+        """Log an event of the control plane, if this agent is the master and the event matters."""
+        if not self._session.is_master:
+            return
+        match event:
+            case MasterElected() if event.view > 0:
+                host = self._assignment.host
+                text = f"{host} has become the master"
+                self._event_log.append(JobEvent(kind="master", text=text, host=host))
+            case ActorsRestarting():
+                worker = event.failure.name if event.failure else ""
+                text = describe_restart(event)
+                self._event_log.append(
+                    JobEvent(kind="restart", text=text, worker=worker, role=event.role)
+                )
+            case HostsChanged():
+                self._log_host_changes(event)
+
+    def _log_host_changes(self, change: HostsChanged) -> None:
+        for number, node in enumerate(change.nodes):
+            if node.joined:
+                text = f"host {node.name} has joined"
+                self._log_once(JobEvent(kind="host joined", text=text, host=node.name, node=number))
+            if node.state == "lost" and node.cause:
+                text = f"host {node.name} is lost: {node.cause}"
+                self._log_once(JobEvent(kind="host lost", text=text, host=node.name, node=number))
+
+    def _log_once(self, event: JobEvent) -> None:
+        if (event.kind, event.node) not in self._logged_host_changes:
+            self._logged_host_changes.add((event.kind, event.node))
+            self._event_log.append(event)
+
+    # -- the job's clock --------------------------------------------------------------------------
+
+    async def _read_job_clock(self) -> float:
+        return time.time() - self._event_log.clock_ahead_s
+
+    async def _compare_clock_with_master(self) -> None:
+        """Find out how far this host's clock is ahead. Without an answer, trust the clock."""
+        master = self._session.control.get_master()
+        with suppress(RuntimeFault, TimeoutError):
+            job_time = await self._endpoint.call(master, _CLOCK_METHOD, timeout=_CLOCK_TIMEOUT_S)
+            # Only the answer's way counts, since the call has first had to make a connection.
+            self._event_log.clock_ahead_s = time.time() - job_time
+
+
+def _make_worker_event(kind: str, text: str, spec: WorkerSpec) -> JobEvent:
+    info = spec.info
+    return JobEvent(
+        kind=kind,
+        text=text,
+        worker=info.name,
+        role=info.role,
+        host=info.host,
+        incarnation=spec.incarnation,
+    )

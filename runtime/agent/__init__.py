@@ -32,6 +32,7 @@ The workers of this host:
 The agent and the user's commands:
     admin_server.py         serves the admin endpoint, and the requests of `peer_messages.py`
     record.py               keeps the job's record up to date
+    history.py              logs the job's events; `reports.py` follows the workers' metrics
 """
 
 from typing import Any

@@ -20,6 +20,7 @@ from functools import partial
 
 from runtime.agent import adopted, death_notice, messages
 from runtime.agent.admin_server import AdminServer, make_welcome
+from runtime.agent.history import HostHistory, make_end_event, make_event_log
 from runtime.agent.launcher_connection import LauncherConnection
 from runtime.agent.messages import EndEvent, RefusedEvent
 from runtime.agent.record import RecordKeeper
@@ -43,6 +44,7 @@ from runtime.processes.output import Outputs
 from runtime.processes.ports import refuse_taken_port
 from runtime.processes.starter import Starter
 from runtime.status import jobs
+from runtime.status.event_log import EventLog
 from runtime.status.outcome import build_outcome, store_outcome
 from runtime.status.report import Outcome
 from runtime.transport.host import HostTransport
@@ -120,6 +122,8 @@ class _Agent:
         self._cleanup_plan_fd = cleanup_plan_fd
         self._record_keeper = RecordKeeper()
         self._session: AgentSession | None = None
+        self._event_log = EventLog()
+        self._history: HostHistory | None = None
 
     async def adopt_ranks(self) -> EndEvent | RefusedEvent:
         """Serve workers that another launcher has started, and return the final report."""
@@ -153,7 +157,9 @@ class _Agent:
             log_folder = await make_log_folder(assignment.log_dir, assignment.job_id)
             self._assignment = replace(assignment, log_dir=os.path.dirname(log_folder))
             output_settings = replace(assignment.output, log_dir=log_folder)
+            self._event_log = make_event_log(self._assignment)
             async with (
+                self._event_log,
                 _make_endpoint(assignment) as endpoint,
                 Outputs(output_settings, self._launcher.send_output) as outputs,
             ):
@@ -192,11 +198,16 @@ class _Agent:
         self._session = session
         self._update_cleanup_plan()
         self._record_keeper.first_peer = (master or endpoint).peer
+        history = HostHistory(
+            assignment, endpoint, session, self._event_log, self._launcher.send_event
+        )
+        self._history = history
         supervisor = Supervisor(
             assignment,
             session.control,
             starter=self._starter,
             outputs=outputs,
+            history=history,
             send_event=self._launcher.send_event,
         )
         # A refused admin request does not mean that this host is cut off. So those requests do not
@@ -207,6 +218,7 @@ class _Agent:
         )
         async with (
             session,
+            history,
             supervisor,
             admin_server,
             self._record_keeper,
@@ -221,6 +233,7 @@ class _Agent:
                 )
                 self._launcher.send_event(listening)
             local_end = await self._supervise_workers(session, supervisor)
+            await history.wait_until_announced()
             return await session.exchange_final_reports(local_end), list_local_failures(local_end)
 
     async def _wait_for_master_address(self) -> PeerAddress | None:
@@ -292,6 +305,8 @@ class _Agent:
         """Act on an event of the control plane, and pass it on if it concerns the launcher."""
         session = self._session
         assert session is not None
+        assert self._history is not None
+        self._history.note_control_event(event)
         if isinstance(event, MasterElected | VotersChanged | AgentJoined | HostsChanged):
             self._update_cleanup_plan()
 
@@ -370,6 +385,7 @@ class _Agent:
         )
         outcome = build_outcome(end, base, local_failures)
         if decides:
+            self._event_log.append(make_end_event(outcome))
             await _store_outcome(outcome, self._record_keeper.first_peer)
         elif not is_undecided:
             await self._record_keeper.store_outcome_if_sole_writer(outcome)

@@ -34,6 +34,7 @@ from runtime.agent.exits import (
     explain_memory_excess,
     read_wall_clock,
 )
+from runtime.agent.history import HostHistory
 from runtime.agent.leftovers import Leftovers
 from runtime.agent.messages import AgentEvent, ExitedEvent, MessageEvent, StartedEvent
 from runtime.agent.session import ControlAccess
@@ -98,6 +99,7 @@ class Supervisor(aio.Service):
         *,
         starter: Starter,
         outputs: Outputs,
+        history: HostHistory,
         send_event: Callable[[AgentEvent], None],
     ) -> None:
         super().__init__("supervisor")
@@ -105,6 +107,7 @@ class Supervisor(aio.Service):
         self._ask_control_plane = control.ask
         self._starter = starter
         self._outputs = outputs
+        self._history = history
         self._send_event = send_event
         self._worker_factory = WorkerFactory(
             assignment, control, starter=starter, outputs=outputs, service=self
@@ -272,6 +275,7 @@ class Supervisor(aio.Service):
             process = SupervisedProcess(spec, capture, watcher, Family(pid), oom_kills)
             self._processes[name] = process
             self._captures[name, spec.incarnation] = capture
+            self._history.note_start(spec, pid)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
 
@@ -417,6 +421,8 @@ class Supervisor(aio.Service):
         """Deal with the processes and output that an exited worker has left, and report its exit to
         the launcher and the master.
         """
+        was_stopped = process.has_ended_after_stop(death)
+        self._history.note_exit(process.spec, death, was_stopped=was_stopped)
         if self._has_left_job:
             return
         leftovers_ending = None

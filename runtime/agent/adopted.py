@@ -25,6 +25,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from runtime.agent.history import HostHistory
 from runtime.agent.messages import (
     AgentEvent,
     DrainingEvent,
@@ -50,6 +51,7 @@ from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.jobdir import locate_arena_socket, locate_spec_file
 from runtime.processes.spawn import ExitStatus
+from runtime.status.event_log import EventLog
 from runtime.status.progress import read_steps
 from runtime.transport.unix_listener import UnixListener
 
@@ -88,7 +90,9 @@ async def run(
 
     session = AgentSession(assignment, endpoint, master)
     saves = Saves(assignment.job_dir, session.client.ask, _log_event)
-    async with session, saves, AdoptedRanks(assignment, session.control, send_event) as ranks:
+    history = HostHistory(assignment, endpoint, session, EventLog(), _log_event)
+    ranks = AdoptedRanks(assignment, session.control, history, send_event)
+    async with session, saves, history, ranks:
         ranks.spawn(session.run(ranks), "desired state")
         if is_first:
             send_event(ListeningEvent(endpoint.peer, endpoint.address.address))
@@ -132,12 +136,14 @@ class AdoptedRanks(aio.Service):
         self,
         assignment: Assignment,
         control: ControlAccess,
+        history: HostHistory,
         send_event: Callable[[AgentEvent], None],
     ) -> None:
         super().__init__("adopted ranks")
         assert assignment.embedded is not None
         self._assignment = assignment
         self._control = control
+        self._history = history
         self._send_event = send_event
         self._pids = assignment.embedded.pids
         self._all_actors = assignment.embedded.actors
@@ -183,6 +189,7 @@ class AdoptedRanks(aio.Service):
 
     def _watch_for_exit(self, rank: _AdoptedRank) -> None:
         self._ranks[rank.spec.info.name] = rank
+        self._history.note_start(rank.spec, rank.pid)
         loop = asyncio.get_running_loop()
         if rank.pidfd >= 0:
             loop.add_reader(rank.pidfd, self._handle_exit, rank)
@@ -201,6 +208,8 @@ class AdoptedRanks(aio.Service):
     async def _report_exit(self, rank: _AdoptedRank, status: ExitStatus | None) -> None:
         """Tell the master that a rank has exited, and set `ended` if it was the last one."""
         name = rank.spec.info.name
+        self._history.note_adopted_exit(rank.spec)
+        await self._history.wait_until_announced()
         if status is None:
             report = ReportExit(rank.spec.peer, f"its process {rank.pid} is gone", code=-1)
         else:

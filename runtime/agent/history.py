@@ -7,7 +7,6 @@ control plane decides: restarts, changes of hosts, and the job's end. `reports.p
 from __future__ import annotations
 
 import socket
-import time
 from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 
@@ -156,15 +155,15 @@ class HostHistory(aio.Service):
     # -- the job's clock --------------------------------------------------------------------------
 
     async def _read_job_clock(self) -> float:
-        return time.time() - self._event_log.clock_ahead_s
+        return self._event_log.read_job_clock()
 
     async def _compare_clock_with_master(self) -> None:
         """Find out how far this host's clock is ahead. Without an answer, trust the clock."""
         master = self._session.control.get_master()
         with suppress(RuntimeFault, TimeoutError):
             job_time = await self._endpoint.call(master, _CLOCK_METHOD, timeout=_CLOCK_TIMEOUT_S)
-            # Only the answer's way counts, since the call has first had to make a connection.
-            self._event_log.clock_ahead_s = time.time() - job_time
+            # The error is the time that the answer has travelled.
+            self._event_log.set_job_clock(job_time)
 
 
 def _make_worker_event(kind: str, text: str, spec: WorkerSpec) -> JobEvent:

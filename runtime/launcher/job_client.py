@@ -20,9 +20,12 @@ from typing import Any, TypeVar
 from runtime.base import aio
 from runtime.base.version import VERSION
 from runtime.control.failures import STOPPED
+from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import build_remote_shell, derive_remote_shell, raise_fd_limit
+from runtime.launcher.history_client import fetch_events as fetch_events
+from runtime.launcher.history_client import fetch_metrics as fetch_metrics
 from runtime.launcher.host_search import (
     fetch_record,
     find_admin_host,
@@ -34,6 +37,7 @@ from runtime.launcher.ssh import DialSettings
 from runtime.plan.plan import Host
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.status import jobs, logfiles
+from runtime.status.explaining import explain_end
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.messages import (
     LogsRequest,
@@ -273,6 +277,33 @@ async def wait_for_end(job: JobRecord) -> EndedJob | MissingJob:
         return await _fetch_job_outcome(job, admin)
 
     return await run_on_admin_host(job, wait_on_host)
+
+
+# Why it stands still or has ended
+
+
+async def explain_job(job: JobRecord, *, fresh: bool = True) -> Verdict:
+    """Return the verdict on a job that runs or has ended. Raise `RuntimeFault` if that is unknown.
+
+    `fresh` has the workers of a running job looked at, which takes a few seconds.
+    """
+    found = await fetch_verdict_or_end(job, fresh=fresh)
+    if isinstance(found, Verdict):
+        return found
+    return explain_end(found, await fetch_events(job))
+
+
+async def fetch_verdict_or_end(job: JobRecord, *, fresh: bool) -> Verdict | EndedJob | MissingJob:
+    """Return the verdict on a running job, or else its end. A `MissingJob` is a lost one.
+
+    Raise `RuntimeFault` if it is not known whether the job runs.
+    """
+    state = await query_state(job)
+    if isinstance(state, JobStatus):
+        return Verdict("none", summary=state.stage)
+    if isinstance(state, MissingJob) and state.stage == "unknown":
+        raise RuntimeFault(f"job {job.job_id}: {state.reason}")
+    return state
 
 
 # Restarting and stopping it

@@ -141,7 +141,9 @@ class AdminEndpoint:
         return list(filter(proctable.is_alive, self._processes))
 
 
-def _answer_from_files(envelope: AdminEnvelope, request: FileRequest) -> Payload | logfiles.LogBatch:
+def _answer_from_files(
+    envelope: AdminEnvelope, request: FileRequest
+) -> Payload | logfiles.LogBatch:
     """Answer a request by reading this host's files. This blocks."""
     match request:
         case RecordRequest():

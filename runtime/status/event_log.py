@@ -14,10 +14,10 @@ import json
 import logging
 import math
 import os
-import time
 from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
+from datetime import UTC, datetime
 
 from msgspec.structs import replace
 
@@ -79,7 +79,7 @@ class EventLog(aio.Service):
 
     def __init__(self, path: str = "", clock_ahead_s: float = 0.0) -> None:
         super().__init__("event log")
-        self.clock_ahead_s = clock_ahead_s
+        self._clock_ahead_s = clock_ahead_s
         self._path = path
         self._unwritten: deque[JobEvent] = deque(maxlen=_MAX_UNWRITTEN_EVENTS)
         self._has_lost_events = False
@@ -92,9 +92,17 @@ class EventLog(aio.Service):
             return
         if len(self._unwritten) == _MAX_UNWRITTEN_EVENTS:
             self._has_lost_events = True
-        self._unwritten.append(replace(event, at=event.at or time.time() - self.clock_ahead_s))
+        self._unwritten.append(replace(event, at=event.at or self.read_job_clock()))
         self._is_idle.clear()
         self._has_work.set()
+
+    def read_job_clock(self) -> float:
+        """Return the seconds since the epoch, by the clock of the job's first host."""
+        return datetime.now(UTC).timestamp() - self._clock_ahead_s
+
+    def set_job_clock(self, job_time: float) -> None:
+        """Correct the time of further events, given what the job's clock shows now."""
+        self._clock_ahead_s += self.read_job_clock() - job_time
 
     async def _on_start(self) -> None:
         if self._path:

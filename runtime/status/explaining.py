@@ -11,12 +11,13 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from runtime.base.messages import decode
-from runtime.control.failures import Death
+from runtime.control.failures import HOST_LOST, Death
 from runtime.diagnosis.verdicts import Culprit, Verdict
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
 from runtime.status.event_log import JobEvent
 from runtime.status.non_finite import fold_non_finite_events
+from runtime.status.records import EndedJob, MissingJob
 from runtime.status.report import Outcome, describe_cause
 
 _STALL_VERDICTS = ("busy", "hang", "mismatch", "deadlock")
@@ -24,8 +25,12 @@ _SIGNAL_EXIT_CODES = range(129, 160)
 _ROUTINE_KINDS = ("start", "exit", "end", "gap")
 
 
-def explain_end(outcome: Outcome, events: Sequence[JobEvent]) -> Verdict:
-    """Return the verdict on a job that has ended. `events` may be incomplete, or empty."""
+def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
+    """Return the verdict on a job that has ended or is lost. `events` may be incomplete."""
+    if isinstance(end, MissingJob):
+        outcome = Outcome(HOST_LOST, "is lost", detail=end.reason)
+    else:
+        outcome = end.outcome
     if not outcome.code:
         return Verdict("none", summary=outcome.summary)
 

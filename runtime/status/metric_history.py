@@ -151,7 +151,7 @@ class MetricHistory:
 
 
 def read_curves(content: bytes, query: CurveQuery) -> tuple[list[Curve], int]:
-    """Return the selected curves in one agent's file, as `select_curves` does. Raise `WireError`."""
+    """Select curves of one agent's file, as `select_curves` does. Raise `WireError`."""
     try:
         version = msgspec.msgpack.decode(content, type=_StoredFormat).format
         if version != _FORMAT_VERSION:

@@ -3,8 +3,8 @@
 The worker overwrites the file, which lies beside its socket, and the agent reads it when it needs
 to. So reporting progress sends no message, and what was reported outlives the worker.
 
-The file begins with the *record*: the last step, and the state of each metric. Then comes one *ring*
-for each metric, with its last points, from which the agent makes curves (`metric_history.py`).
+The file begins with the *record*: the last step, and the state of each metric. Then each metric has
+a *ring* with its last points, from which the agent makes curves (`metric_history.py`).
 """
 
 from __future__ import annotations
@@ -102,7 +102,7 @@ class ProgressFile:
                 continue
             try:
                 number = float(value.item() if hasattr(value, "item") else value)
-            except Exception:  # noqa: BLE001, S112 - the value may be any object of the user's
+            except Exception:  # noqa: BLE001 - the value may be any object of the user's
                 continue
             ring = ring or self._add_metric(name, number)
             if ring is not None:

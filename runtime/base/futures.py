@@ -13,13 +13,16 @@ import asyncio
 import concurrent.futures
 import logging
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError, InvalidStateError
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
+
+from runtime.base.wait_records import OpenWait, unite_workers
+from runtime.base.waits import Wait
 
 logger = logging.getLogger(__name__)
 
@@ -175,6 +178,10 @@ class SafeFuture(concurrent.futures.Future[T]):
     def _withdraw(self) -> None:
         """Stop the work behind a future that has been cancelled. It may be called twice."""
 
+    def _list_awaited(self) -> Sequence[OpenWait]:
+        """Return what a wait for this pending future is a wait for. Any thread may ask."""
+        return ()
+
     def _wait(self, timeout: float | None) -> None:
         if not self._done_within(timeout):
             raise TimeoutError
@@ -322,7 +329,8 @@ def wait_for_all(
             future._wake_functions.append(note_done)
             if future.done():
                 note_done(future)
-        return _wait_until_woken(woken, timeout)
+        with Wait(partial(list_awaited, futures)):
+            return _wait_until_woken(woken, timeout)
     finally:
         for future in futures:
             if note_done in future._wake_functions:
@@ -332,6 +340,15 @@ def wait_for_all(
 def wait_for_any(futures: Sequence[SafeFuture[Any]], timeout: float | None = None) -> bool:
     """Wait until one of the futures is done. Return False if the time has run out."""
     return wait_for_all(futures, timeout, or_until=SafeFuture.done)
+
+
+def list_awaited(futures: Iterable[SafeFuture[Any]]) -> list[OpenWait]:
+    """Return what a wait for `futures` is still a wait for. Any thread may ask."""
+    awaited: list[OpenWait] = []
+    for future in list(futures):
+        if not future.done():
+            awaited += future._list_awaited()
+    return unite_workers(awaited)
 
 
 def _wait_until_woken(woken: SimpleQueue[object], seconds: float | None) -> bool:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Iterable
+from dataclasses import dataclass, replace
 from typing import Literal
 
 WaitKind = Literal[
@@ -59,3 +60,38 @@ class QueueLevel:
     """The workers that have put items, or are trying to."""
     consumers: tuple[str, ...] = ()
     """The workers that have got items, or are trying to."""
+
+
+def fold_equal_waits(waits: Iterable[OpenWait]) -> list[OpenWait]:
+    """Replace the waits that differ only in their age by the first of them, with their count."""
+    first_waits: dict[object, OpenWait] = {}
+    counts: dict[object, int] = {}
+    for wait in waits:
+        key = (wait.kind, wait.what, wait.on, wait.queue, wait.thread, wait.serving)
+        first_waits.setdefault(key, wait)
+        counts[key] = counts.get(key, 0) + wait.count
+    return [replace(wait, count=counts[key]) for key, wait in first_waits.items()]
+
+
+def unite_workers(waits: Iterable[OpenWait]) -> list[OpenWait]:
+    """Replace the waits for the same thing by one that is `on` all their workers."""
+    workers_by_subject: dict[tuple[WaitKind, str, str], dict[str, None]] = {}
+    for wait in waits:
+        workers = workers_by_subject.setdefault((wait.kind, wait.what, wait.queue), {})
+        workers.update(dict.fromkeys(wait.on))
+    return [
+        OpenWait(kind, what, on=tuple(workers), queue=queue)
+        for (kind, what, queue), workers in workers_by_subject.items()
+    ]
+
+
+def complete_waits(own: Iterable[OpenWait], at_master: Iterable[OpenWait]) -> tuple[OpenWait, ...]:
+    """Add to a worker's own waits whom they are `on`, from the master's answer to `ListWaits`.
+
+    Only the worker knows whether its code is held up, and in which thread. So a wait that only the
+    master has, such as that of a checkpoint which is written in the background, is left out.
+    """
+    workers_by_subject = {(wait.kind, wait.what): wait.on for wait in unite_workers(at_master)}
+    return tuple(
+        replace(wait, on=workers_by_subject.get((wait.kind, wait.what), wait.on)) for wait in own
+    )

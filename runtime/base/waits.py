@@ -1,49 +1,83 @@
 """Register what this process waits for, and warn about waits that take long.
 
-Code that may block for long opens a `Wait`, and calls its `warn` after `WARN_AFTER_S`:
+Code that is about to block opens a `Wait`. It may call the wait's `warn` after `WARN_AFTER_S`:
 
-    with Wait(lambda: f"step {step} to be saved") as wait:
+    with Wait(lambda: [OpenWait("checkpoint", subject)]) as wait:
         if not saved.wait(waits.WARN_AFTER_S):
-            wait.warn()
+            wait.warn(subject)
             saved.wait()
 
 All ranks of a role usually wait for the same thing, and one warning is enough. So a process warns
 once for equal waits. In a job, `control/wait_warnings.py` also lets only one rank of a role warn.
+
+The watcher thread reads the waits, the served calls and the queue levels when a job stands still.
+It must not depend on any other thread, so nothing here takes a lock or asks an event loop.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
-from typing import Self
+import time
+import weakref
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from threading import get_ident
+from typing import Any, Generic, Self, TypeVar
+
+from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall, fold_equal_waits
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 WARN_AFTER_S = 10.0
 """How long a wait lasts before it is worth a warning."""
 
+AwaitedLister = Callable[[], Sequence[OpenWait]]
+"""Returns what is still awaited. Any thread may call it, and it must not block."""
+
 WarningFilter = Callable[["Wait", Callable[[], None]], None]
 """Takes a long wait and the function that logs its warning, which it calls later or never."""
 
-# Each change of a dict is atomic, so threads and signal handlers need no lock here.
+current_handler: ContextVar[Any] = ContextVar("runtime_rpc_handler", default=None)
+"""The `calls.incoming.IncomingCall` whose handler this code runs in. This layer lies below that."""
+
+# Each change of a dict or a set is atomic, so threads and signal handlers need no lock here.
 _open_waits: dict[Wait, None] = {}
+_long_waits: dict[Wait, None] = {}
+_background_threads: set[int] = set()
 _warning_filters: list[WarningFilter] = []
 
 
 class Wait:
     """One wait of this process, registered from its creation until `end`.
 
-    `describe` returns what is awaited, in words that are the same on every rank that waits for
-    it. It is called only for long waits, so that short ones cost almost nothing.
+    `list_awaited` gives the `kind`, `what`, `on` and `queue` of what is awaited. It is called only
+    when somebody asks, so a wait costs almost nothing. A wait that lists nothing serves only for
+    its warning. Set `is_task` if an asyncio task waits, while its thread goes on.
     """
 
-    __slots__ = ("_describe", "on_end", "subject")
+    __slots__ = (
+        "_handler",
+        "_is_background",
+        "_list_awaited",
+        "_started_at",
+        "_thread",
+        "on_end",
+        "subject",
+    )
 
-    def __init__(self, describe: Callable[[], str]) -> None:
-        self._describe = describe
+    def __init__(self, list_awaited: AwaitedLister = tuple, is_task: bool = False) -> None:
+        self._list_awaited = list_awaited
+        self._started_at = time.monotonic()
+        self._thread = 0 if is_task else get_ident()
+        self._is_background = self._thread in _background_threads
+        self._handler = current_handler.get()
         self.subject: str | None = None
-        """What `describe` returned. It is None until the wait has become long."""
+        """What was passed to `warn`. It is None until the wait has become long."""
         self.on_end: Callable[[], None] | None = None
         """A function that the warning filter wants to be called when the wait ends."""
         _open_waits[self] = None
@@ -53,14 +87,30 @@ class Wait:
         """Return whether the wait has not ended yet."""
         return self in _open_waits
 
-    def warn(self, explanation: str | None = None) -> None:
-        """Warn that the wait is long, unless an equal wait has warned already.
+    def describe(self) -> list[OpenWait]:
+        """Return what is awaited, with the age of this wait and with who is waiting."""
+        seconds = time.monotonic() - self._started_at
+        serving = ""
+        # A task or a thread that a handler has started may outlive it.
+        if self._handler is not None and self._handler.is_handler_running:
+            serving = self._handler.method.name
+        return [
+            replace(awaited, seconds=seconds, thread=self._thread, serving=serving)
+            for awaited in self._list_awaited()
+        ]
 
-        `explanation` replaces the subject in the warning. It may say who is missing.
+    def warn(self, subject: str, explanation: str | None = None) -> None:
+        """Warn that the wait is long, unless a wait with the same `subject` has warned already.
+
+        `subject` says what is awaited, in words that are the same on every rank that waits for it.
+        `explanation` replaces it in the warning, and may say who is missing.
         """
-        subject = self._describe()
-        is_repeated = any(other.subject == subject for other in list(_open_waits))
+        is_repeated = any(other.subject == subject for other in list(_long_waits))
         self.subject = subject
+        _long_waits[self] = None
+        if not self.is_open:  # Another thread has ended it just now.
+            _long_waits.pop(self, None)
+            return
         if is_repeated:
             return
 
@@ -76,6 +126,9 @@ class Wait:
     def end(self) -> None:
         """Take the wait out of the registry. A second call does nothing."""
         _open_waits.pop(self, None)
+        if self.subject is None:
+            return
+        _long_waits.pop(self, None)
         on_end = self.on_end
         if on_end is not None:
             self.on_end = None
@@ -99,10 +152,126 @@ def remove_warning_filter(warning_filter: WarningFilter) -> None:
         _warning_filters.remove(warning_filter)
 
 
-def _forget_parents_waits() -> None:
-    # A forked child has neither the threads that wait nor the loop on which the filter runs.
+# -- waits that do not hold up the user's code ----------------------------------------------------
+
+
+@contextmanager
+def in_background() -> Iterator[None]:
+    """Leave the waits that this thread begins in the block out of `list_open_waits`."""
+    thread = get_ident()
+    if thread in _background_threads:
+        yield
+        return
+    try:
+        _background_threads.add(thread)
+        yield
+    finally:
+        _background_threads.discard(thread)
+
+
+def list_awaited_in_background(thread: int) -> list[OpenWait]:
+    """Return what `thread` waits for in the background. Who waits for that thread awaits it too."""
+    awaited: list[OpenWait] = []
+    for wait in list(_open_waits):
+        if wait._is_background and wait._thread == thread:
+            awaited += wait._list_awaited()
+    return awaited
+
+
+# -- what the watcher reads -----------------------------------------------------------------------
+
+
+class Sources(Generic[T]):
+    """The methods that list records of one kind. Each counts for as long as its object exists."""
+
+    def __init__(self) -> None:
+        self._methods: list[weakref.WeakMethod[Callable[[], list[T]]]] = []
+
+    def add(self, method: Callable[[], list[T]]) -> None:
+        """Add a bound method that any thread may call."""
+        for reference in self._methods.copy():
+            if reference() is None:
+                with suppress(ValueError):  # Another thread has removed it.
+                    self._methods.remove(reference)
+        self._methods.append(weakref.WeakMethod(method))
+
+    def clear(self) -> None:
+        """Forget all methods."""
+        self._methods.clear()
+
+    def list_records(self) -> list[T]:
+        """Call all methods, and return their records."""
+        records: list[T] = []
+        for reference in self._methods.copy():
+            method = reference()
+            if method is not None:
+                records += method()
+        return records
+
+
+@dataclass(slots=True)
+class ProgressCounts:
+    """How much of the user's work this process has done. The runtime's own does not count."""
+
+    calls_served: int = 0
+    """The calls whose handlers have ended, and the items that streaming handlers have yielded."""
+    items_moved: int = 0
+    """The items that this process has put into queues, or got from them."""
+
+
+served_call_sources = Sources[ServedCall]()
+queue_level_sources = Sources[QueueLevel]()
+progress = ProgressCounts()
+
+
+def list_open_waits() -> list[OpenWait]:
+    """Return what the user's code waits for, with the oldest wait first and equal ones folded.
+
+    Whom a barrier, a lock or a checkpoint waits for is known only to the master. See
+    `wait_records.complete_waits`.
+    """
+    return fold_equal_waits(_describe_users_waits())
+
+
+def find_oldest_wait() -> OpenWait | None:
+    """Return the wait of the user's code that has begun first, without describing the others."""
+    return next(_describe_users_waits(), None)
+
+
+def has_open_wait() -> bool:
+    """Return whether the user's code waits for this package."""
+    return find_oldest_wait() is not None
+
+
+def list_served_calls() -> list[ServedCall]:
+    """Return the calls that run in this process, or that wait for their turn."""
+    return served_call_sources.list_records()
+
+
+def list_queue_levels() -> list[QueueLevel]:
+    """Return the queues that this process owns."""
+    return queue_level_sources.list_records()
+
+
+def count_progress() -> tuple[int, int]:
+    """Return how many calls this process has served, and how many queue items it has moved."""
+    return progress.calls_served, progress.items_moved
+
+
+def _describe_users_waits() -> Iterator[OpenWait]:
+    for wait in list(_open_waits):
+        if not wait._is_background:
+            yield from wait.describe()
+
+
+def _forget_parents_state() -> None:
+    # A forked child has neither the threads that wait nor the loops that serve and filter.
     _open_waits.clear()
+    _long_waits.clear()
+    _background_threads.clear()
     _warning_filters.clear()
+    served_call_sources.clear()
+    queue_level_sources.clear()
 
 
-os.register_at_fork(after_in_child=_forget_parents_waits)
+os.register_at_fork(after_in_child=_forget_parents_state)

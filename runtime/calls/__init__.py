@@ -15,7 +15,7 @@ The answer returns by `Callee.on_handler_ended` and `Caller.on_answer`, and sett
 
     what programs call       actor, group, proxy, stub, method (`@rpc`), future, sequence
     calls of many members    gather, balance, batch, broadcast, relay
-    the calling side         outgoing, routes, backpressure, decoding, unfinished
+    the calling side         outgoing, routes, backpressure, decoding, unfinished, awaited
     the serving side         incoming, handler_context, cycles, fence
     streaming calls          stream_producer, stream_consumer
     finding other processes  directory, locator

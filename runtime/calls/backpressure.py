@@ -10,6 +10,8 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
+from runtime.base.wait_records import OpenWait
+from runtime.calls.awaited import list_awaited_windows
 from runtime.calls.future import Future
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.routes import RouteTable
@@ -31,12 +33,15 @@ def wait_for_window(
         callees = ", ".join(routes.list_full(names)[:_MAX_NAMED_CALLEES]) or "nobody"
         return f"room for {size} bytes: {callees} behind with what was sent before"
 
+    def list_awaited() -> list[OpenWait]:
+        return list_awaited_windows(routes.list_full(names))
+
     started_at = time.monotonic()
     is_mailbox_full = mailbox.count_pending() * size * len(names) > MAX_MAILBOX_BYTES
     while is_mailbox_full or routes.list_full(names):
         # The request queues behind all that is in the mailbox, so one round trip empties that.
         is_mailbox_full = False
-        window_opened = Future[None](mailbox, (), describe, lambda _: None)
+        window_opened = Future[None](mailbox, (), describe, lambda _: None, list_awaited)
         mailbox.post(routes.add_window_callback, names, window_opened.settle)
 
         seconds_left = None

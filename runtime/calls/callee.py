@@ -13,17 +13,20 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from itertools import islice
 from typing import Any
 
+from runtime.base import waits
+from runtime.base.wait_records import ServedCall
 from runtime.calls.caller import Caller
 from runtime.calls.cycles import PROBE_METHOD, CycleDetector
 from runtime.calls.directory import CAUSE_UNKNOWN
 from runtime.calls.execution import CallRefused, ExecutionSettings, HandlerExecutor
 from runtime.calls.fence import Fence
 from runtime.calls.handler_context import get_current_call
-from runtime.calls.incoming import CLOSED, IncomingCall
+from runtime.calls.incoming import CLOSED, QUEUED, IncomingCall
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method_table import MethodTable
 from runtime.calls.outgoing import measure_size
@@ -40,6 +43,9 @@ LARGE_CALL_BYTES = 64 * 1024
 
 LARGE_CALL_DELAY_S = 0.005
 """A large call that is answered within this time is spared the notice that it has begun."""
+
+_MAX_LISTED_CALLS = 64
+"""How many calls of one caller `list_served_calls` returns. It is asked every second."""
 
 
 class Callee:
@@ -74,6 +80,7 @@ class Callee:
         self.calls_failed = 0
         methods.add(NEXT_ITEMS_METHOD, self._serve_next_items, raw=True)
         methods.add(PROBE_METHOD, self._serve_deadlock_probe)
+        waits.served_call_sources.add(self.list_served_calls)
 
     # -- receiving calls ------------------------------------------------------------------------
 
@@ -170,6 +177,8 @@ class Callee:
 
     def on_handler_ended(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """Answer `call` with the encoded `value` that its handler returned, or with its `error`."""
+        if call.method.is_users:
+            waits.progress.calls_served += 1
         if call.stream is None:
             self._send_answer(call, value, error)
         elif call.state != CLOSED:
@@ -185,6 +194,8 @@ class Callee:
         was_sent = call.link.send_now(messages.encode(messages.ResultRecord(call.id, *value)))
         if was_sent:
             self._calls_answered_from_thread.append(call)
+            if call.method.is_users:
+                waits.progress.calls_served += 1
         return was_sent
 
     def _send_answer(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
@@ -289,6 +300,27 @@ class Callee:
     def count_open_calls(self) -> int:
         """Count the calls that still expect an answer."""
         return sum(map(len, self._calls.copy().values()))
+
+    def list_served_calls(self) -> list[ServedCall]:
+        """Return the calls whose handlers run, or wait for their turn. Any thread may ask.
+
+        Of a caller with very many calls, only the oldest are returned.
+        """
+        # A sync handler goes on after its caller has given up, and still keeps others waiting.
+        tables: list[Iterable[IncomingCall]] = [self._executor.list_running(), self._casts.copy()]
+        tables += [calls_of_link.copy().values() for calls_of_link in self._calls.copy().values()]
+        calls: dict[IncomingCall, None] = {}
+        for table in tables:
+            oldest_calls = islice(filter(self._is_being_served, table), _MAX_LISTED_CALLS)
+            calls.update(dict.fromkeys(oldest_calls))
+        return [call.describe() for call in calls]
+
+    def _is_being_served(self, call: IncomingCall) -> bool:
+        """Return whether `call` is queued or running, and is not one of the runtime's queries."""
+        waits_for_consumer = call.stream is not None and not call.stream.may_produce
+        if call.method.on_peer_loop or waits_for_consumer:
+            return False
+        return call.is_handler_running or call.state == QUEUED or self._executor.is_posted(call)
 
     def count_queued_calls(self) -> int:
         """Count the calls that wait for their turn."""

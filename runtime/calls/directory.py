@@ -14,6 +14,11 @@ CAUSE_UNKNOWN = "connection lost"
 """The `PeerLostError.cause` of a call whose link has ended while its callee may still live."""
 
 
+def get_actor_name(peer: str) -> str:
+    """Return the name of the actor, such as "trainer-0", whose process is `peer`."""
+    return peer.rpartition(".")[0] or peer
+
+
 class PeerAddress(NamedTuple):
     """The identity of one process, and the address at which it listens."""
 

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
+from threading import get_ident
 from typing import Any, NamedTuple, Protocol
 
 from runtime.base import futures, gpu, limits
@@ -158,6 +159,17 @@ class HandlerExecutor:
     def has_started(self, call: IncomingCall) -> bool:
         """Return whether the handler of `call` is running."""
         return call.state == RUNNING and call not in self._post_time_by_call
+
+    def is_posted(self, call: IncomingCall) -> bool:
+        """Return whether `call` waits for the user loop to begin it. Any thread may ask."""
+        return call in self._post_time_by_call
+
+    def list_running(self) -> list[IncomingCall]:
+        """Return the calls that take up a concurrency slot, even if closed. Any thread may ask."""
+        calls: list[IncomingCall] = []
+        for limit in (self.sync_limit, *self._limit_by_method.copy().values()):
+            calls += limit.running.copy()
+        return calls
 
     def count_queued(self) -> int:
         """Count the calls that wait for a free concurrency slot or for the user loop."""
@@ -388,6 +400,7 @@ class HandlerExecutor:
 
     def _run_sync_handler_on_loop(self, call: IncomingCall) -> None:
         """Run a sync handler on an event loop, and report its result or its error."""
+        call.thread = get_ident()
         self._mark_handler_started(call)
         value: Any = None
         error: BaseException | None = None
@@ -398,6 +411,7 @@ class HandlerExecutor:
             if _is_from_signal(raised):
                 raise
             error = raised
+        call.thread = 0
         self._report_outcome(call, value, error)
         del error  # See `_run_async_handler`.
         self._clean_up_ended_call(call)
@@ -469,6 +483,7 @@ class HandlerExecutor:
         """
         if not limit.start(call):
             return
+        call.thread = get_ident()
         value = None
         error = None
         report = self._on_thread_done
@@ -485,6 +500,7 @@ class HandlerExecutor:
                 report = self._on_deadline_expired
         except BaseException as raised:  # noqa: BLE001 - what a handler raises is for its caller
             error = raised
+        call.thread = 0
         limit.finish(call)
 
         # With no call waiting, this thread has the time to send the answer itself.

@@ -20,6 +20,7 @@ from typing import Any, NoReturn, TypeVar
 
 from runtime.base import gpu, waits
 from runtime.base.futures import SafeFuture, cancel_all
+from runtime.base.wait_records import OpenWait
 from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.outgoing import OutgoingCall
@@ -88,6 +89,49 @@ class _UnreadError:
     __del__ = report
 
 
+class _StandardWaiters(list[Any]):
+    """The list in which `concurrent.futures.wait` and `as_completed` enter themselves as waiters.
+
+    Those functions call no method of a future, so only this list learns of their waits.
+    """
+
+    __slots__ = ("_wait_by_waiter", "future")
+
+    future: weakref.ref[Future[Any]]
+    _wait_by_waiter: dict[Any, waits.Wait]
+
+    def append(self, waiter: Any) -> None:
+        super().append(waiter)
+        future = self.future()
+        assert future is not None
+        if future.done():
+            return
+
+        def list_awaited() -> Sequence[OpenWait]:
+            # The waiter of `as_completed` stays here while the body of its loop runs.
+            is_blocked = bool(waiter.event._cond._waiters)
+            return future._list_awaited() if is_blocked else ()
+
+        if not hasattr(self, "_wait_by_waiter"):
+            self._wait_by_waiter = {}
+            # A waiter that Ctrl-C has interrupted is never removed.
+            future._wake_functions.append(self._end_all_waits)
+        self._wait_by_waiter[waiter] = waits.Wait(list_awaited)
+        if future.done():
+            self._end_all_waits(future)
+
+    def remove(self, waiter: Any) -> None:
+        super().remove(waiter)
+        wait = getattr(self, "_wait_by_waiter", {}).pop(waiter, None)
+        if wait is not None:
+            wait.end()
+
+    def _end_all_waits(self, _future: object) -> None:
+        for wait in list(self._wait_by_waiter.values()):
+            wait.end()
+        self._wait_by_waiter.clear()
+
+
 class Future(SafeFuture[T], SharedAwaitable[T]):
     """The result of a call: a `concurrent.futures.Future` that can also be awaited."""
 
@@ -97,17 +141,23 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         calls: Sequence[OutgoingCall],
         describe: Callable[[], str],
         abandon: Callable[[Sequence[OutgoingCall]], None],
+        list_awaited: waits.AwaitedLister = tuple,
     ) -> None:
         """Create the future of `calls`.
 
-        `describe` says what it waits for, and `abandon(calls)` gives them up, on the peer loop.
+        `describe` says what it waits for in words, and `list_awaited` as data. `abandon(calls)`
+        gives the calls up, on the peer loop.
         """
         super().__init__()
         self._mailbox = mailbox
         self._calls = calls
         self._describe = describe
         self._abandon = abandon
+        self._awaited_lister = list_awaited
         self._unread: _UnreadError | None = None
+        standard_waiters = _StandardWaiters()
+        standard_waiters.future = weakref.ref(self)
+        self._waiters = standard_waiters
 
     # -- for users ------------------------------------------------------------------------------
 
@@ -174,7 +224,9 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         def abandon(_: Sequence[OutgoingCall]) -> None:
             self.cancel()
 
-        derived: Future[U] = Future(self._mailbox, self._calls, self._describe, abandon)
+        derived: Future[U] = Future(
+            self._mailbox, self._calls, self._describe, abandon, self._awaited_lister
+        )
         self.add_done_callback(settle_derived)
         return derived
 
@@ -251,6 +303,9 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             # This is posted even on the loop's thread, since the call may still be in the mailbox.
             self._mailbox.post(self._abandon, self._calls)
 
+    def _list_awaited(self) -> Sequence[OpenWait]:
+        return self._awaited_lister()
+
     def _may_be_signal(self, error: BaseException) -> bool:
         return super()._may_be_signal(error) and not self._mailbox.is_loop_thread()
 
@@ -270,30 +325,30 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         started_at = time.monotonic()
         if handler is not None:
             handler.begin_wait(self._calls)
+        wait = waits.Wait(self._awaited_lister)
         try:
             if timeout is not None and timeout <= waits.WARN_AFTER_S:
                 is_done = self._done_within(timeout)
             else:
                 is_done = self._done_within(waits.WARN_AFTER_S) or self._warn_and_keep_waiting(
-                    timeout
+                    wait, timeout
                 )
         finally:
+            wait.end()
             if handler is not None:
                 handler.end_wait(self._calls)
         if not is_done:
             waited_s = time.monotonic() - started_at
             raise Timeout(f"no result within {timeout:g} s: {self._describe()}", waited_s)
 
-    def _warn_and_keep_waiting(self, timeout: float | None) -> bool:
+    def _warn_and_keep_waiting(self, wait: waits.Wait, timeout: float | None) -> bool:
         """Warn that a blocking wait has become long, and wait for the rest of `timeout`.
 
-        Return whether the future is done. Only long waits enter the registry of waits, so short
-        ones cost nothing.
+        Return whether the future is done.
         """
         seconds_left = None if timeout is None else timeout - waits.WARN_AFTER_S
-        with waits.Wait(self._describe_awaited_calls) as wait:
-            wait.warn(self._describe())
-            return self._done_within(seconds_left)
+        self._warn_of_long_wait(wait)
+        return self._done_within(seconds_left)
 
     def _create_wakeup_future(self) -> asyncio.Future[None]:
         """Return a future of the running loop that is done when this one is."""
@@ -309,6 +364,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
                 wakeup.set_result(None)
 
         def wake_from_any_thread(_: Any) -> None:
+            wait.end()
             if loop is self._mailbox.loop and self._mailbox.is_loop_thread():
                 wake()
                 return
@@ -317,17 +373,15 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             except RuntimeError:
                 logger.debug("the loop that awaited %s is closed", self._describe())
 
-        warning_timer = loop.call_later(waits.WARN_AFTER_S, self._warn_of_long_await)
+        wait = waits.Wait(self._awaited_lister, is_task=True)
+        warning_timer = loop.call_later(waits.WARN_AFTER_S, self._warn_of_long_wait, wait)
         if handler is not None:
             handler.begin_wait(self._calls)
         self.add_done_callback(wake_from_any_thread)
         return wakeup
 
-    def _warn_of_long_await(self) -> None:
-        """Warn that an `await` has become long, and register the wait until the future is done."""
-        wait = waits.Wait(self._describe_awaited_calls)
-        wait.warn(self._describe())
-        self.add_done_callback(lambda _: wait.end())
+    def _warn_of_long_wait(self, wait: waits.Wait) -> None:
+        wait.warn(self._describe_awaited_calls(), self._describe())
 
     def _describe_awaited_calls(self) -> str:
         """Describe the awaited calls without their progress, so equal waits get the same text."""

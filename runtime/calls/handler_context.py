@@ -5,12 +5,13 @@ from __future__ import annotations
 from contextvars import ContextVar
 from typing import TYPE_CHECKING
 
+from runtime.base import waits
 from runtime.errors import MisuseError
 
 if TYPE_CHECKING:
     from runtime.calls.incoming import IncomingCall
 
-current_handler: ContextVar[IncomingCall | None] = ContextVar("runtime_rpc_handler", default=None)
+current_handler: ContextVar[IncomingCall | None] = waits.current_handler
 """The call whose handler this code runs in, or None outside of handlers."""
 
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from runtime.base.wait_records import ServedCall
+from runtime.calls.directory import get_actor_name
 from runtime.calls.method_table import ExportedMethod
 from runtime.calls.outgoing import OutgoingCall
 from runtime.transport.base import Link
@@ -23,6 +26,7 @@ class IncomingCall:
     __slots__ = (
         "_on_wait",
         "_waits",
+        "arrived_at",
         "deadline",
         "has_timer",
         "id",
@@ -36,6 +40,7 @@ class IncomingCall:
         "state",
         "stream",
         "task",
+        "thread",
     )
 
     def __init__(
@@ -58,6 +63,7 @@ class IncomingCall:
         self._on_wait = on_wait
         self.origin = ""
         """The process on whose behalf the caller relays this call, or "" if there is none."""
+        self.arrived_at = time.monotonic()
         self.state = QUEUED
         self.reports_start = False
         """True if the caller is sent a notice when the handler begins."""
@@ -70,6 +76,8 @@ class IncomingCall:
         """The `StreamProducer` of a streaming call."""
         self.task: Any = None
         """The asyncio task of an async handler, while it runs."""
+        self.thread = 0
+        """The `threading.get_ident()` of the thread that runs a sync handler, while it does."""
         self._waits: dict[int, list[Sequence[OutgoingCall]]] = {}
         """The lists of calls that the handler waits for, with one entry for each waiter.
 
@@ -80,6 +88,21 @@ class IncomingCall:
     def peer(self) -> str:
         """Return the id of the calling process."""
         return self.link.peer
+
+    @property
+    def is_handler_running(self) -> bool:
+        """Return whether the handler has begun and not ended. Any thread may ask."""
+        return self.task is not None or self.thread != 0
+
+    def describe(self) -> ServedCall:
+        """Describe the call for the diagnosis of a job that stands still. Any thread may ask."""
+        return ServedCall(
+            method=self.method.name,
+            caller=get_actor_name(self.origin or self.peer),
+            seconds=time.monotonic() - self.arrived_at,
+            has_begun=self.is_handler_running,
+            thread=self.thread,
+        )
 
     def list_waits(self) -> list[Sequence[OutgoingCall]]:
         """Return the calls that the handler waits for, as one sequence for each of its waits."""

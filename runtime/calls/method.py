@@ -38,7 +38,11 @@ class RpcOptions(NamedTuple):
     thread: bool = True
 
 
-class PeerLoopRpcOptions(RpcOptions):
+class RuntimeRpcOptions(RpcOptions):
+    """The options of a function that is marked with `runtime_rpc`."""
+
+
+class PeerLoopRpcOptions(RuntimeRpcOptions):
     """The options of a function that is marked with `peer_loop_rpc`."""
 
 
@@ -137,6 +141,11 @@ def rpc(
         return _mark_as_rpc(function, RpcOptions(rpc_name, export, concurrency, pickle, thread))
 
     return decorate
+
+
+def runtime_rpc(name: str) -> Callable[[F], F]:
+    """Mark a handler of the runtime's own. It runs as a user's does, but counts as no progress."""
+    return lambda function: _mark_as_rpc(function, RuntimeRpcOptions(name))
 
 
 def peer_loop_rpc(name: str) -> Callable[[F], F]:

@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from runtime.calls.method import (
     PeerLoopRpcOptions,
     RpcOptions,
+    RuntimeRpcOptions,
     get_qualified_name,
     get_rpc_options,
     is_internal,
@@ -38,6 +39,8 @@ class ExportedMethod(NamedTuple):
     """False for a sync function that runs on an event loop."""
     on_peer_loop: bool = False
     """True for a handler of the runtime's own, which does not go to the user loop."""
+    is_users: bool = True
+    """False for any handler of the runtime's own. Serving its calls is not the job's progress."""
 
 
 class MethodTable:
@@ -89,6 +92,7 @@ class MethodTable:
             is_generator=is_async_generator or inspect.isgeneratorfunction(function),
             thread=options.thread,
             on_peer_loop=isinstance(options, PeerLoopRpcOptions) or is_internal(name),
+            is_users=not isinstance(options, RuntimeRpcOptions) and not is_internal(name),
         )
         self._methods[name] = method
         return method

@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from runtime.calls import role_owners, submit
+from runtime.calls.awaited import list_awaited_calls
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future, exit_if_orphaned
 from runtime.calls.outgoing import OutgoingCall, measure_size
@@ -84,6 +85,7 @@ class StreamBuffer(Generic[T]):
         """The futures that consumers wait for while the buffer is empty."""
         self._is_closed = False
         self.describe = partial(submit.describe_wait, endpoint.caller, method, target, self.calls)
+        self._list_awaited = partial(list_awaited_calls, method, self.calls)
 
     # -- for the sources ------------------------------------------------------------------------
 
@@ -180,7 +182,7 @@ class StreamBuffer(Generic[T]):
         cancelled_wakeups = [wakeup for wakeup in self._wakeup_futures.copy() if wakeup.done()]
         self._wakeup_futures.difference_update(cancelled_wakeups)
         wakeup: Future[None] = Future(
-            self.endpoint.mailbox, self.calls, self.describe, lambda _: None
+            self.endpoint.mailbox, self.calls, self.describe, lambda _: None, self._list_awaited
         )
         self._wakeup_futures.add(wakeup)
         # The event may have happened before the peer loop could see this future.

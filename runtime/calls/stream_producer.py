@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Generator
 from contextvars import Context, copy_context
 from typing import Any
 
+from runtime.base import waits
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import measure_size
 from runtime.wire.codec import Encoded, join_payloads
@@ -89,6 +90,7 @@ class StreamProducer:
         self._answer_items_request()
 
     def _count_produced_item(self, item: Encoded) -> None:
+        waits.progress.calls_served += 1
         self._items_produced += 1
         self._bytes_produced += measure_size(*item)
 

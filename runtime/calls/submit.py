@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 
 from runtime.base import limits
 from runtime.base.checks import check_int, check_seconds
+from runtime.calls.awaited import list_awaited_calls
 from runtime.calls.caller import Caller
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
@@ -80,7 +81,8 @@ def create_future(
     """Create the future of `calls`. That list is still empty: `start_call` fills it on the loop."""
     caller = endpoint.caller
     describe = partial(describe_wait, caller, method, target, calls)
-    return Future(endpoint.mailbox, calls, describe, caller.abandon_all)
+    list_awaited = partial(list_awaited_calls, method, calls)
+    return Future(endpoint.mailbox, calls, describe, caller.abandon_all, list_awaited)
 
 
 def make_settler(future: Future[Any]) -> AnswerCallback:

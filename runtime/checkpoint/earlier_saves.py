@@ -13,6 +13,7 @@ from collections.abc import Callable
 
 from runtime.agent.save_messages import pack_line
 from runtime.base import waits
+from runtime.base.wait_records import OpenWait
 from runtime.checkpoint.identity import SaverIdentity, identify_saver
 from runtime.control.commits.messages import WaitForSaves
 from runtime.errors import CheckpointError
@@ -64,7 +65,8 @@ def _wait_while_busy(is_busy: Callable[[], bool], path: str) -> None:
     """Poll until `is_busy` is false. Warn of a long wait, and give up at the timeout."""
     started = time.monotonic()
     has_warned = False
-    with waits.Wait(lambda: f"a save of an earlier process to {path}") as wait:
+    subject = f"a save of an earlier process to {path}"
+    with waits.Wait(lambda: [OpenWait("checkpoint", subject)]) as wait:
         while is_busy():
             waited_s = time.monotonic() - started
             if waited_s > _WAIT_TIMEOUT_S:
@@ -73,5 +75,5 @@ def _wait_while_busy(is_busy: Callable[[], bool], path: str) -> None:
                 )
             if waited_s > waits.WARN_AFTER_S and not has_warned:
                 has_warned = True
-                wait.warn()
+                wait.warn(subject)
             time.sleep(_POLL_INTERVAL_S)

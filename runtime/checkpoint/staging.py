@@ -197,15 +197,14 @@ class Stager:
 
     def _wait_for_save(self, save: _StartedSave) -> None:
         subject = f"step {save.step} to be saved to {self._path}"
-        with waits.Wait(lambda: subject) as wait:
+        with waits.Wait() as wait:
             if wait_for_any([save.ended], waits.WARN_AFTER_S):
                 return
             if identify_saver().world > 1:
-                wait.warn(
-                    f"{subject}: the storage is slow, or a rank is missing ({EVERY_RANK_ADVICE})"
-                )
+                hint = f"the storage is slow, or a rank is missing ({EVERY_RANK_ADVICE})"
+                wait.warn(subject, f"{subject}: {hint}")
             else:
-                wait.warn()
+                wait.warn(subject)
             wait_for_any([save.ended], None)
 
     def _make_save_order(

@@ -17,6 +17,7 @@ from runtime.agent import peer_messages
 from runtime.base import futures
 from runtime.base.messages import decode_answer, encode
 from runtime.calls import context, submit
+from runtime.calls.awaited import list_awaited_calls
 from runtime.calls.directory import PeerAddress
 from runtime.calls.future import Future
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
@@ -101,7 +102,11 @@ class GroupCaller:
 
         It fails with the first error of any of them, and cancelling it cancels all.
         """
-        combined = submit.create_future(self._endpoint, method, self._role, [])
+        describe = partial(submit.describe_wait, self._endpoint.caller, method, self._role, ())
+        list_awaited = partial(futures.list_awaited, tied_futures)
+        combined: Future[Any] = Future(
+            self._endpoint.mailbox, (), describe, lambda _: None, list_awaited
+        )
 
         def on_done(future: Future[Any]) -> None:
             """Settle `combined` if this future decides it."""
@@ -149,7 +154,10 @@ class GroupCaller:
         outgoing: list[OutgoingCall] = []
         describe = partial(submit.describe_wait, caller, method, self._actor_names[rank], outgoing)
         abandon = caller.abandon_all if step is None else partial(self.lockstep.cancel, step, rank)
-        future: Future[Any] = Future(self._endpoint.mailbox, outgoing, describe, abandon)
+        list_awaited = partial(list_awaited_calls, method, outgoing)
+        future: Future[Any] = Future(
+            self._endpoint.mailbox, outgoing, describe, abandon, list_awaited
+        )
         future.add_done_callback(partial(self._forget_call, rank))
         return _RankCall(rank, step, future, outgoing)
 

@@ -21,11 +21,11 @@ from typing import Any
 from runtime.base import gpu, ranks
 from runtime.base.messages import decode, encode
 from runtime.calls import user_loop
-from runtime.calls.method import peer_loop_rpc, rpc
+from runtime.calls.method import peer_loop_rpc, runtime_rpc
 from runtime.calls.proxy import export_rpc_method
 from runtime.cluster import compression, distributed, messages
 from runtime.cluster.hosted_object import HostedObject
-from runtime.cluster.messages import GroupSettings, GroupSetup, WorkerActivity, WorkerSetup
+from runtime.cluster.messages import GroupSettings, GroupSetup, InspectAnswer, WorkerSetup
 from runtime.cluster.step_gate import StepGate
 from runtime.cluster.usage import UsageMeter
 from runtime.errors import MisuseError
@@ -62,7 +62,7 @@ class GroupWorker:
         if self._hosted_object is not None:
             self._hosted_object.close()
 
-    @rpc(messages.LOAD_METHOD)
+    @runtime_rpc(messages.LOAD_METHOD)
     def load(self, class_reference: str | bytes, encoded_setup: object) -> None:
         """Set this worker's variables, load the user's class, and select the GPU.
 
@@ -85,7 +85,7 @@ class GroupWorker:
         if self._settings.compression and ranks.get_rank() == 0:
             compression.expect_use()
 
-    @rpc(messages.CREATE_METHOD)
+    @runtime_rpc(messages.CREATE_METHOD)
     def create(self, args: Any, kwargs: Any) -> list[str]:
         """Run the constructor, export the object's methods, and return their names."""
         own_gpu = gpu.get_selected()
@@ -105,22 +105,22 @@ class GroupWorker:
             export_rpc_method(name, peer_loop_rpc(name)(method))
         return names
 
-    @rpc(messages.JOIN_METHOD)
+    @runtime_rpc(messages.JOIN_METHOD)
     def join(self) -> None:
         """Form the group's process group, or connect the one that the constructor has made."""
         distributed.ensure_connected()
 
     @peer_loop_rpc(messages.INSPECT_METHOD)
     def inspect(self) -> object:
-        """Return a `WorkerActivity`: which call has been running for longest, and where it is."""
+        """Return a `InspectAnswer`: which call has been running for longest, and where it is."""
         call = self._hosted_object.find_oldest_call() if self._hosted_object else None
         if call is None:
-            return encode(WorkerActivity(has_process_group=process_group.is_member()))
+            return encode(InspectAnswer(has_process_group=process_group.is_member()))
         frames = call.extract_user_frames()
         # torch does not count the user's own `init_process_group` before it has returned.
         is_joining = any(frame.name == "init_process_group" for frame in frames)
         stack = "".join(traceback.format_list(frames))
-        activity = WorkerActivity(
+        activity = InspectAnswer(
             has_process_group=is_joining or process_group.is_member(),
             busy_s=time.monotonic() - call.started_at,
             stack=f"in {call.method}()\n{stack}",

@@ -51,7 +51,7 @@ class GroupSetup(Payload):
     """Whether two of the workers have the same GPU."""
 
 
-class WorkerActivity(Payload):
+class InspectAnswer(Payload):
     """The answer of `INSPECT_METHOD`: the call that has been running for longest."""
 
     has_process_group: bool

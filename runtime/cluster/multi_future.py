@@ -9,7 +9,7 @@ from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from typing import Any
 
-from runtime.base import futures
+from runtime.base import futures, waits
 from runtime.base.aio import signal_first_done
 from runtime.calls.future import Future
 from runtime.cluster import lockstep
@@ -99,7 +99,8 @@ class MultiWorkerFuture(list[Future[Any]]):
             future.add_done_callback(on_done)
         try:
             if self.futures:
-                await signal_first_done(all_done_or_failed).wait()
+                with waits.Wait(partial(futures.list_awaited, self.futures), is_task=True):
+                    await signal_first_done(all_done_or_failed).wait()
             if self.done():
                 return self.result()
             # After a failure, `result` may block while it waits for the other ranks.

@@ -7,7 +7,7 @@ from copy import copy
 from functools import partial
 from typing import Any
 
-from runtime.base.futures import cancel_all
+from runtime.base.futures import cancel_all, list_awaited
 from runtime.calls import batch, gather, submit
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
@@ -56,7 +56,9 @@ class LockstepRoleGroup(RoleGroup):
             cancel_all(rank_futures)
 
         mailbox = self._endpoint.mailbox
-        combined: Future[list[Any]] = Future(mailbox, (), describe, abandon)
+        combined: Future[list[Any]] = Future(
+            mailbox, (), describe, abandon, partial(list_awaited, rank_futures)
+        )
         members = [actor.info for actor in self]
         answers = gather.GroupAnswers(combined, members, name, self._return_exceptions)
         mailbox.run(_forward_answers, rank_futures, answers)

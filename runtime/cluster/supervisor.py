@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeVar
 from runtime.agent.peer_messages import ReleasePort
 from runtime.api import implicit_job
 from runtime.api.roles import build_add_request
-from runtime.base import futures
+from runtime.base import futures, waits
 from runtime.base.messages import decode, encode
 from runtime.base.threads import start_daemon
 from runtime.calls import context, unfinished
@@ -31,7 +31,7 @@ from runtime.cluster.builder import WorkerBuilder
 from runtime.cluster.bundles import Bundles
 from runtime.cluster.calls import CallPart, GroupCaller
 from runtime.cluster.layout import GroupLayout
-from runtime.cluster.messages import GroupSettings, GroupSetup, WorkerActivity, WorkerUsage
+from runtime.cluster.messages import GroupSettings, GroupSetup, InspectAnswer, WorkerUsage
 from runtime.cluster.multi_future import MultiWorkerFuture
 from runtime.control.directory import ListNames
 from runtime.control.membership.messages import (
@@ -265,15 +265,17 @@ class GroupSupervisor:
         except RuntimeFault:
             return False
 
-    def _fetch_worker_activities(self) -> list[WorkerActivity | None]:
-        return self._query_all_ranks(messages.INSPECT_METHOD, WorkerActivity)
+    def _fetch_worker_activities(self) -> list[InspectAnswer | None]:
+        return self._query_all_ranks(messages.INSPECT_METHOD, InspectAnswer)
 
     def _query_all_ranks(self, method: str, answer_type: type[T]) -> list[T | None]:
         """Call a method that all ranks answer at once. A rank that does not gives None."""
         self._check_not_closed()
         workers = RoleGroup(self.name).options(timeout=_ANSWER_TIMEOUT_S, return_exceptions=True)
         answers: list[T | None] = []
-        for answer in workers.call(method).result():
+        with waits.in_background():
+            results = workers.call(method).result()
+        for answer in results:
             if isinstance(answer, Exception):
                 answers.append(None)
             else:

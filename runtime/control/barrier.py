@@ -14,6 +14,7 @@ from __future__ import annotations
 from typing import Any, NamedTuple
 
 from runtime.base.messages import Payload, decode, encode
+from runtime.base.wait_records import OpenWait
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import (
     CallId,
@@ -22,6 +23,7 @@ from runtime.control.state_machine import (
     Fail,
     Reply,
     StateMachine,
+    WaitReason,
 )
 from runtime.errors import BarrierBroken, MisuseError, join_names
 
@@ -46,6 +48,10 @@ class ArriveAtBarrier(ControlRequest[BarrierPassed], tag="arrive"):
     name: str
     role: str | None = None
     """The scope: a role, `EVERYBODY`, or None for the caller's own role."""
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait at the barrier, as one `on` the missing members."""
+        return OpenWait("barrier", f"barrier {self.name!r}", on)
 
 
 class _BarrierId(NamedTuple):
@@ -127,20 +133,20 @@ class Barrier(StateMachine):
             self._withdraw_arrival(call)
         return []
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         """Name the members that a caller waits for."""
         if call not in self._arrival_by_call:
             return None
         barrier, _ = self._arrival_by_call[call]
         members = self._get_members_of_scope(barrier.scope)
         arrivals = self._arrivals[barrier]
-        missing = [
-            _describe_member(member) for name, member in members.items() if name not in arrivals
-        ]
-        return (
+        missing = tuple(name for name in members if name not in arrivals)
+        descriptions = [_describe_member(members[name]) for name in missing]
+        why = (
             f"{_describe_barrier(barrier)}: {len(arrivals)} of {len(members)} have arrived, "
-            f"waiting for {join_names(missing)}"
+            f"waiting for {join_names(descriptions)}"
         )
+        return WaitReason(why, ArriveAtBarrier(barrier.name).describe_wait(on=missing))
 
     def dump(self) -> dict[str, Any]:
         """Return the members and the arrivals as plain data."""

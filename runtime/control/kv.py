@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 from runtime.base.messages import AnswerT, Payload, decode, encode, get_tag
+from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import (
     CallId,
     Changed,
@@ -65,6 +66,11 @@ class WatchKey(_KeyRequest[StoredValue], tag="watch"):
     read_only = True
 
     since: int = 0
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the key. Nobody knows which worker will set it."""
+        event = "change" if self.since else "appear"
+        return OpenWait("key", f"key {self.key!r} to {event}", on)
 
 
 class PutKey(_KeyRequest[PutAnswer], tag="put"):
@@ -152,10 +158,8 @@ class KvStore(StateMachine):
         stored = self._read_key(request.key, now)
         if stored.version != request.since:
             return [Reply(call, stored)]
-        awaited = "change" if request.since else "appear"
-        return [
-            Later(_make_key_topic(request.key), f"waiting for key {request.key!r} to {awaited}")
-        ]
+        awaited = request.describe_wait()
+        return [Later(_make_key_topic(request.key), f"waiting for {awaited.what}", awaited)]
 
     def _put_key(self, request: PutKey, call: CallId, now: float) -> list[Effect]:
         """Store a value under a new version, and set or clear the key's expiry."""

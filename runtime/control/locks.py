@@ -6,7 +6,16 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from runtime.base.messages import AnswerT, decode, encode
-from runtime.control.state_machine import CallId, ControlRequest, Effect, Reply, StateMachine
+from runtime.base.wait_records import OpenWait
+from runtime.calls.directory import get_actor_name
+from runtime.control.state_machine import (
+    CallId,
+    ControlRequest,
+    Effect,
+    Reply,
+    StateMachine,
+    WaitReason,
+)
 
 
 class _LockRequest(ControlRequest[AnswerT]):
@@ -21,6 +30,10 @@ class _LockRequest(ControlRequest[AnswerT]):
 
 class AcquireLock(_LockRequest[int], tag="acquire"):
     """Waits for a lock. The answer is a fencing number, which rises with each holder."""
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the lock, as one `on` its holder."""
+        return OpenWait("lock", f"lock {self.name!r}", on)
 
 
 class ReleaseLock(_LockRequest[None], tag="release"):
@@ -67,12 +80,14 @@ class Locks(StateMachine):
         """End all claims of a lost process."""
         return self._remove_claims_on_all_locks(lambda claim: claim.call.client == peer)
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         """Name the holder of the lock that a caller waits for."""
         for name, claims in self._claims_by_lock.items():
-            if any(claim.call == call for claim in claims):
-                actor, _, _incarnation = claims[0].call.client.rpartition(".")
-                return f"lock {name!r} is held by {actor}"
+            for claim in claims:
+                if claim.call == call:
+                    holder = get_actor_name(claims[0].call.client)
+                    awaited = AcquireLock(name, claim.token).describe_wait(on=(holder,))
+                    return WaitReason(f"lock {name!r} is held by {holder}", awaited)
         return None
 
     def dump(self) -> dict[str, Any]:

@@ -12,6 +12,8 @@ from contextlib import suppress
 from typing import Any, ClassVar, NamedTuple
 
 from runtime.base.messages import encode
+from runtime.base.wait_records import OpenWait
+from runtime.calls.directory import get_actor_name
 from runtime.control.events import AgentJoined, MemberChanged, ProcessLost
 from runtime.control.messages import (
     MASTER,
@@ -22,6 +24,7 @@ from runtime.control.messages import (
     Heartbeat,
     HeartbeatAnswer,
     Heartbeats,
+    ListWaits,
     MasterRequest,
     WaitReport,
     Withdraw,
@@ -37,6 +40,7 @@ from runtime.control.state_machine import (
     Later,
     Reply,
     StateMachine,
+    WaitReason,
     decode_request,
     is_query,
 )
@@ -124,7 +128,7 @@ class Master:
         self._forget_peer(peer)
         return self._react_to_entry_effects(self.plane.handle_loss(peer, cause, now), now)
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         """Describe what a command waits for. Return None if it does not wait."""
         query = self._waiting_queries.get(call.client, {}).get(call.id)
         if query is None:
@@ -134,8 +138,25 @@ class Master:
         with suppress(RuntimeFault):
             (effect,) = query.state_machine.handle(query.request, call, query.asked_at)
             if isinstance(effect, Later):
-                return effect.why
-        return query.later.why
+                return effect.reason
+        return query.later.reason
+
+    def list_waits(self) -> dict[str, list[OpenWait]]:
+        """Return what the user's code waits for here, by the name of the worker that waits."""
+        calls = self.plane.list_waiting_calls()
+        for client, queries in self._waiting_queries.items():
+            for number, query in queries.items():
+                # Most queries are the runtime's own long polls, which need not be asked again.
+                if query.later.awaited is not None:
+                    calls.append(CallId(client, number))
+
+        waits_by_worker: dict[str, list[OpenWait]] = {}
+        for call in calls:
+            reason = self.explain_wait(call)
+            if reason is not None and reason.awaited is not None:
+                worker = reason.waiter or get_actor_name(call.client)
+                waits_by_worker.setdefault(worker, []).append(reason.awaited)
+        return waits_by_worker
 
     def take_over(self, last_contact_times: dict[str, float], now: float) -> None:
         """Start as the new master. Count each agent's silence from its time in
@@ -156,15 +177,14 @@ class Master:
         """
         if not isinstance(command, Envelope):
             target = CallId(call.client, command.id)
-            report = WaitReport(self.explain_wait(target), None)
+            reason = self.explain_wait(target)
+            report = WaitReport(None if reason is None else reason.why, None)
             if isinstance(command, Withdraw) and not self._drop_waiting_query(target):
                 return None
             return [Reply(call, encode(report))]
 
         if command.state_machine == MASTER:
-            answer = self._answer_heartbeat_request(
-                decode_request(self, command.request), call, now
-            )
+            answer = self._answer_own_request(decode_request(self, command.request), call, now)
             return [Reply(call, encode(answer))]
 
         state_machine = self.plane.state_machines.get(command.state_machine)
@@ -173,10 +193,10 @@ class Master:
         request = decode_request(state_machine, command.request)
         return self._run_query(state_machine, request, call, now)
 
-    def _answer_heartbeat_request(
+    def _answer_own_request(
         self, request: MasterRequest, call: CallId, now: float
-    ) -> HeartbeatAnswer | Heartbeats:
-        """Record a heartbeat, or report what the heartbeats have said."""
+    ) -> HeartbeatAnswer | Heartbeats | dict[str, list[OpenWait]]:
+        """Record a heartbeat, or report the heartbeats or the waits."""
         match request:
             case Heartbeat():
                 self._progress_by_actor |= request.steps
@@ -187,6 +207,8 @@ class Master:
             case GetHeartbeats():
                 quiet_s = {agent: now - at for agent, at in self._last_heartbeat_times.items()}
                 return Heartbeats(quiet_s, self._progress_by_actor)
+            case ListWaits():
+                return self.list_waits()
 
     def _run_query(
         self, state_machine: StateMachine, request: object, call: CallId, now: float

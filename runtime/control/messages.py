@@ -13,6 +13,7 @@ import msgspec
 
 from runtime import errors
 from runtime.base.messages import AnswerT, Message, Payload, decode, get_tag
+from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import RuntimeFault
 
@@ -160,7 +161,15 @@ class GetHeartbeats(_MasterRequest[Heartbeats], tag="heard"):
     """Asks how long each agent has been silent, and how far each actor is."""
 
 
-MasterRequest = Heartbeat | GetHeartbeats
+class ListWaits(_MasterRequest[dict[str, list[OpenWait]]], tag="waits"):
+    """Asks what each worker waits for at the master, and on whom. The answer is by worker name.
+
+    The master knows neither the threads that wait nor since when. `wait_records.complete_waits`
+    joins the answer with what a worker says about itself.
+    """
+
+
+MasterRequest = Heartbeat | GetHeartbeats | ListWaits
 
 _HEARTBEAT_TAG = get_tag(Heartbeat)
 

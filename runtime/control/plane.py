@@ -47,6 +47,7 @@ from runtime.control.state_machine import (
     Fail,
     Reply,
     StateMachine,
+    WaitReason,
     decode_request,
 )
 from runtime.control.warning_claims import WarningClaims
@@ -200,12 +201,19 @@ class ControlPlane:
             self._is_deadline_stale = False
         return self._deadline
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         """Describe what a command waits for. Return None if it does not wait."""
         client = self._clients.get(call.client)
         if client is None or call.id not in client.waiting:
             return None
         return self.state_machines[client.waiting[call.id]].explain_wait(call)
+
+    def list_waiting_calls(self) -> list[CallId]:
+        """Return the commands that have no answer yet."""
+        calls = []
+        for name, client in self._clients.items():
+            calls += [CallId(name, number) for number in client.waiting]
+        return calls
 
     def dump(self) -> dict[str, Any]:
         """Return the whole state as plain data."""
@@ -301,7 +309,8 @@ class ControlPlane:
 
     def _withdraw_command(self, target: CallId, call: CallId, now: float) -> list[Effect]:
         """Cancel the command `target`, or hand over its outcome if it has one already."""
-        why = self.explain_wait(target)
+        reason = self.explain_wait(target)
+        why = None if reason is None else reason.why
         outcome = self._clients[call.client].outcomes.get(target.id)
         effects = self._apply_cancel(target, now) if outcome is None else []
         return [*effects, Reply(call, WaitReport(why, outcome))]

@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
-from runtime.base import futures
+from runtime.base import futures, waits
 from runtime.calls import peer_loop
 from runtime.calls.context import get_current
 from runtime.control.barrier import ArriveAtBarrier
@@ -62,14 +62,16 @@ def ask_sync(
     quiet: bool = False,
 ) -> T:
     """Send a request and block until it is answered. See `ControlClient.ask`."""
-    return run_with_client(lambda client: client.ask(request, timeout, quiet=quiet), async_name)
+    with waits.Wait(request.list_awaited):
+        return run_with_client(lambda client: client.ask(request, timeout, quiet=quiet), async_name)
 
 
 async def ask_async(
     request: ControlRequest[T], timeout: float | None = None, *, quiet: bool = False
 ) -> T:
     """Send a request from any loop, and return its answer. See `ControlClient.ask`."""
-    return await run_with_client_async(lambda client: client.ask(request, timeout, quiet=quiet))
+    with waits.Wait(request.list_awaited, is_task=True):
+        return await run_with_client_async(lambda client: client.ask(request, timeout, quiet=quiet))
 
 
 # -- barriers and locks ---------------------------------------------------------------------------

@@ -81,11 +81,11 @@ class Requester:
         """Send a request and return its answer. See `ControlClient.ask`."""
         if timeout is not None and not timeout >= 0:
             raise MisuseError(f"timeout={timeout!r}: allowed are seconds from 0 on, or None")
-        envelope = Envelope(request.state_machine, encode(request))
         number = self._allocate_command_number()
-        wait = None if quiet else waits.Wait(lambda: repr(request))
+        # This wait only warns. Whoever has started the request knows whether the user waits for it.
+        wait = None if quiet else waits.Wait()
         try:
-            answer = await self._wait_for_answer(number, envelope, timeout, wait)
+            answer = await self._wait_for_answer(number, request, timeout, wait)
         except asyncio.CancelledError:
             self._cancel_command(number)
             raise
@@ -113,9 +113,14 @@ class Requester:
         return attempt
 
     async def _wait_for_answer(
-        self, number: int, envelope: Envelope, timeout: float | None, wait: waits.Wait | None
+        self,
+        number: int,
+        request: ControlRequest[Any],
+        timeout: float | None,
+        wait: waits.Wait | None,
     ) -> Any:
         """Send a request, and again whenever the master was not reached, until it is answered."""
+        envelope = Envelope(request.state_machine, encode(request))
         clock = asyncio.get_running_loop().time
         started = clock()
         deadline = None if timeout is None else started + timeout
@@ -141,7 +146,7 @@ class Requester:
                     attempt = self._transmit_command(number, envelope)
                 elif wait is not None and warn_at is not None and now >= warn_at:
                     warn_at = None
-                    wait.warn(await self._explain_wait(number))
+                    wait.warn(repr(request), await self._explain_wait(number))
         finally:
             attempt.cancel()
 

@@ -18,6 +18,7 @@ from typing import Any, ClassVar, NamedTuple, Protocol, get_args
 import msgspec
 
 from runtime.base.messages import AnswerT, Message, Payload, Request, decode, get_tag
+from runtime.base.wait_records import OpenWait
 from runtime.errors import MisuseError, WireError
 
 _SCALAR_TYPES = (str, int, float, bool)
@@ -37,6 +38,18 @@ class ControlRequest(Request[AnswerT]):
     """The name of the state machine that handles the request."""
     read_only: ClassVar[bool] = False
     """True for a query: it changes nothing, so it needs no log entry."""
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait | None:
+        """Describe the wait of the user's code for this request, as one `on` these workers.
+
+        Return None if the request is answered at once, or if only the runtime waits for it.
+        """
+        return None
+
+    def list_awaited(self) -> list[OpenWait]:
+        """Return `describe_wait()` in the form that a `waits.Wait` takes."""
+        awaited = self.describe_wait()
+        return [] if awaited is None else [awaited]
 
 
 class CallId(NamedTuple):
@@ -67,11 +80,32 @@ class Fail(NamedTuple):
     error: Exception
 
 
+class WaitReason(NamedTuple):
+    """Why a request has no answer yet."""
+
+    why: str
+    """The reason as a sentence, for warnings and timeouts."""
+    awaited: OpenWait | None = None
+    """The reason as data, or None if the request does not hold up the user's code."""
+    waiter: str = ""
+    """The worker on whose behalf an agent has sent the request, or "" if the sender waits."""
+
+
 class Later(NamedTuple):
-    """The effect that postpones a query until `topic` has `Changed`. `why` is for the user."""
+    """The effect that postpones a query until `topic` has `Changed`.
+
+    The other fields are those of a `WaitReason`.
+    """
 
     topic: str
     why: str
+    awaited: OpenWait | None = None
+    waiter: str = ""
+
+    @property
+    def reason(self) -> WaitReason:
+        """Return why the query is postponed."""
+        return WaitReason(self.why, self.awaited, self.waiter)
 
 
 class Changed(NamedTuple):
@@ -138,7 +172,7 @@ class StateMachine:
         """Return the next time at which `tick` has something to do, or None for never."""
         return None
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         """Describe what a request waits for. Return None if it does not wait here."""
         return None
 

@@ -13,7 +13,7 @@ import weakref
 from concurrent.futures import CancelledError, Future
 from typing import Any, TypeVar
 
-from runtime.base import futures, ranks
+from runtime.base import futures, ranks, waits
 from runtime.base.messages import decode_answer, encode
 from runtime.calls import context, peer_loop
 from runtime.control.shard_leases.messages import LeaseShard
@@ -62,7 +62,8 @@ class ControlLink:
             peer_loop.refuse_blocking(installed.loop, "this", "`await asyncio.to_thread(...)`")
         future = self.submit(request, timeout, quiet=quiet)
         try:
-            return peer_loop.wait_or_cancel(future)
+            with waits.Wait(request.list_awaited):
+                return peer_loop.wait_or_cancel(future)
         except CancelledError:
             raise Closed("the link to the control plane was closed") from None
 

@@ -20,8 +20,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any, Generic
 
+from runtime.base import waits
 from runtime.base.messages import AnswerT, decode_answer, encode
-from runtime.calls.directory import PeerAddress
+from runtime.base.wait_records import OpenWait
+from runtime.calls.directory import PeerAddress, get_actor_name
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.outgoing import CallOptions, OutgoingCall
@@ -32,6 +34,7 @@ from runtime.queues.messages import (
     GetResult,
     GiveBack,
     PutItems,
+    PutResult,
     QueueRequest,
     ReturnItems,
     SettleLease,
@@ -104,6 +107,7 @@ class PendingRequest(Generic[AnswerT]):
             (),
             partial(client.describe_wait, type(message)),
             lambda _: client.withdraw(weak_self()),
+            partial(client.list_awaited, type(message)),
         )
 
     def handle_call_end(self, call: OutgoingCall, value: Encoded, error: Exception | None) -> None:
@@ -117,8 +121,10 @@ class PendingRequest(Generic[AnswerT]):
 class QueueClient:
     """One process's access to the queue `name`, which its owner serves as `method`.
 
-    `find_owner` waits until the queue has an owner, and returns it. Any thread may call `ask` and
-    `start`. All other methods run on the loop.
+    `find_owner` waits until the queue has an owner, and returns it. Unless the queue `is_users`,
+    its waits are not listed and its items are not counted as progress.
+
+    Any thread may call `ask`, `start` and `list_awaited`. All other methods run on the loop.
     """
 
     def __init__(
@@ -127,8 +133,11 @@ class QueueClient:
         name: str,
         method: str,
         find_owner: Callable[[], Awaitable[PeerAddress]],
+        *,
+        is_users: bool = True,
     ) -> None:
         self.endpoint = endpoint
+        self._is_users = is_users
         self._name = name
         self._method = method
         self._find_owner = find_owner
@@ -160,6 +169,18 @@ class QueueClient:
             return f"queue {self._name!r}: it has no owner (is_master=True) yet, or none any more"
         awaited = _WAIT_DESCRIPTION_BY_REQUEST.get(message_class, "an answer")
         return f"queue {self._name!r} of {self._owner.peer}: waiting for {awaited}"
+
+    def list_awaited(self, message_class: type) -> list[OpenWait]:
+        """Describe as data what a request of this class waits for."""
+        if not self._is_users:
+            return []
+        owner = self._owner
+        on = () if owner is None else (get_actor_name(owner.peer),)
+        if message_class is GetItems:
+            return [OpenWait("queue get", f"items of queue {self._name!r}", on, queue=self._name)]
+        if message_class is PutItems:
+            return [OpenWait("queue put", f"room in queue {self._name!r}", on, queue=self._name)]
+        return [OpenWait("other", f"the owner of queue {self._name!r}", on)]
 
     # -- sending ----------------------------------------------------------------------------------
 
@@ -265,7 +286,10 @@ class QueueClient:
         request.items = ()
         message = request.message
         head, items = codec.split_payloads(value)
-        reply = (decode_answer(message, head), items)
+        answer = decode_answer(message, head)
+        reply = (answer, items)
+        if self._is_users:
+            waits.progress.items_moved += answer.taken if type(answer) is PutResult else len(items)
 
         # Leased items need no confirmation, because they come back by themselves.
         if not (isinstance(message, GetItems) and items and not message.lease):

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
+from runtime.base.wait_records import QueueLevel
 from runtime.errors import Closed, LeaseLost, MisuseError
 from runtime.queues.messages import (
     GetItems,
@@ -344,6 +345,12 @@ class QueueOwner:
             came_back=self._requeued_total,
             closed=self.closed,
         )
+
+    def measure_level(
+        self, owner: str, producers: tuple[str, ...], consumers: tuple[str, ...]
+    ) -> QueueLevel:
+        """Return how full the queue is, with the names of these workers. Any thread may ask."""
+        return QueueLevel(self._name, owner, self._depth, self._size, producers, consumers)
 
     def _count_leased_items(self) -> int:
         return sum(len(delivery.leased or ()) for delivery in self._deliveries.values())

@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar
 
+from runtime.base import waits
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.messages import AnswerT
 from runtime.calls import peer_loop
@@ -107,6 +108,9 @@ class DataQueue(Generic[T]):
     peer loop it raises `MisuseError`.
     """
 
+    _is_users = True
+    """False in a subclass for the runtime's own messages, which the diagnosis of hangs ignores."""
+
     def __init__(
         self,
         name: str,
@@ -130,7 +134,9 @@ class DataQueue(Generic[T]):
         endpoint = self._context.endpoint
         method = f"{RESERVED_PREFIX}queue:{name}"
         self._queue_name = QueueName(self._context, name, method)
-        self._client = QueueClient(endpoint, name, method, self._queue_name.find_owner)
+        self._client = QueueClient(
+            endpoint, name, method, self._queue_name.find_owner, is_users=self._is_users
+        )
         if is_master:
             owner = QueueOwner(name, size, max_bytes, self._lease_s)
             try:
@@ -138,6 +144,8 @@ class DataQueue(Generic[T]):
             except MisuseError:
                 raise MisuseError(f"queue {name!r} is owned by this process already") from None
             self._register_name()
+            if self._is_users:
+                waits.queue_level_sources.add(server.list_levels)
             self._context.before_leaving.append(partial(self._queue_name.drain_and_release, server))
 
     @property

@@ -53,7 +53,7 @@ MUTANTS = {
     "plane forgets answers": (ControlPlane._record_outcome, "client.outcomes[call.id]", "_"),
     "plane tells no machine of the dead": (ControlPlane._publish_event, "ProcessLost()", "None"),
     "master gives no host up": (Master._track_membership_event, "AgentJoined()", "None"),
-    "master ignores heartbeats": (Master._answer_heartbeat_request, "if call.client", "if None"),
+    "master ignores heartbeats": (Master._answer_own_request, "if call.client", "if None"),
     "master wakes one question only": (
         Master._react_to_entry_effects,
         "(topic, ()))",

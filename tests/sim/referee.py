@@ -12,7 +12,16 @@ from dataclasses import dataclass
 from typing import Any
 
 from runtime.base.messages import encode
-from runtime.control.state_machine import CallId, Effect, Event, Fail, Reply, StateMachine, is_query
+from runtime.control.state_machine import (
+    CallId,
+    Effect,
+    Event,
+    Fail,
+    Reply,
+    StateMachine,
+    WaitReason,
+    is_query,
+)
 from runtime.errors import BarrierBroken, RuntimeFault, VersionConflict
 from tests.support.machine_contract import encode_reply
 
@@ -87,7 +96,7 @@ class Watched:
         self._referee.ticked(self.name, effects, now)
         return effects
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         return self.machine.explain_wait(call)
 
     def dump(self) -> dict[str, Any]:

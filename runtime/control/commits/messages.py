@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from runtime.base.messages import AnswerT, Message, Payload
+from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import ControlRequest
 
 
@@ -199,3 +200,8 @@ StepRequest = (
 """The requests about a save that has begun."""
 
 CommitsRequest = BeginSave | StepRequest | WaitForSaves | NotifyCheckpoint | GetLatestCheckpoint
+
+
+def describe_save_wait(step: int, on: tuple[str, ...] = ()) -> OpenWait:
+    """Describe a wait for the save of `step`, in the words that a worker and the master share."""
+    return OpenWait("checkpoint", f"the checkpoint of step {step}", on)

@@ -46,6 +46,7 @@ from runtime.control.commits.messages import (
     WaitForSaves,
     WriteManifest,
     WriteShare,
+    describe_save_wait,
 )
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import (
@@ -59,6 +60,7 @@ from runtime.control.state_machine import (
     StateMachine,
 )
 from runtime.errors import join_names
+from runtime.job import format_actor_name
 
 BEGIN_TIMEOUT_S = 300.0
 """A save fails if some rank has not begun it this long after the first rank."""
@@ -103,6 +105,16 @@ class _StepSave(Payload):
     def needs_writer_of(self, rank: int) -> bool:
         """Return whether the save cannot be completed without the writer of this rank."""
         return not self.extents or rank in self.unwritten or rank == self.committer
+
+    def list_awaited_ranks(self) -> list[int]:
+        """Return the ranks that keep the save from its next stage."""
+        if not self.has_all_ranks:
+            return [rank for rank in range(self.world) if rank not in self.agents]
+        if len(self.offers) < self.world:
+            return [rank for rank in range(self.world) if rank not in self.offers]
+        if self.committer is None:
+            return sorted(self.unwritten)
+        return [self.committer]
 
     def draft_manifest(self) -> ManifestDraft:
         """Return the manifest of a save whose shares are all written."""
@@ -287,8 +299,7 @@ class Commits(StateMachine):
             case GetShare() if save.extents:
                 return WriteShare(save.unwritten[request.rank])
             case GetShare() | GetSaveOutcome():
-                why = f"waiting for the other ranks to save step {save.step}"
-                return Later(_make_save_topic(token), why)
+                return _wait_for_other_ranks(token, save, request.rank)
             case ReportWritten():
                 del save.unwritten[request.rank]
                 if save.unwritten:
@@ -401,6 +412,18 @@ class Commits(StateMachine):
         effects = self._pending_effects
         self._pending_effects = []
         return effects
+
+
+def _wait_for_other_ranks(token: str, save: _StepSave, own_rank: int) -> Later:
+    """Postpone a query that an agent has sent for the writer of `own_rank`."""
+    other_ranks = [rank for rank in save.list_awaited_ranks() if rank != own_rank]
+    workers = tuple(format_actor_name(save.role, rank) for rank in other_ranks)
+    return Later(
+        _make_save_topic(token),
+        why=f"waiting for the other ranks to save step {save.step}",
+        awaited=describe_save_wait(save.step, on=workers),
+        waiter=format_actor_name(save.role, own_rank),
+    )
 
 
 def _make_save_topic(token: str) -> str:

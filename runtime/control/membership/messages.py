@@ -7,6 +7,7 @@ from typing import Any, Self
 from msgspec import field
 
 from runtime.base.messages import AnswerT, Payload
+from runtime.base.wait_records import OpenWait
 from runtime.control.failures import Death
 from runtime.control.membership.records import (
     ActorState,
@@ -319,6 +320,11 @@ class AddRoles(_MembershipRequest[None], tag="add"):
     """Whether roles that do not fit now wait for room. Otherwise they are refused."""
     exist_ok: bool = False
 
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for room on the job's hosts."""
+        names = ", ".join(role.name for role in self.roles)
+        return OpenWait("other", f"room for the role {names}", on)
+
 
 class RemoveRole(_MembershipRequest[bool], tag="remove"):
     """Stop the workers of a role and forget it. The answer is whether the caller is one of them."""
@@ -381,6 +387,10 @@ class ReserveBundles(_MembershipRequest[list[ReservedNode]], tag="reserve"):
     apart: bool = False
     """Whether each bundle needs a different GPU, as NCCL demands."""
     wait: bool = False
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for room on the job's hosts."""
+        return OpenWait("other", f"room for the cluster {self.name!r}", on)
 
 
 class AssignBundles(_MembershipRequest[list[TiedBundles]], tag="assign"):
@@ -458,6 +468,10 @@ class WaitForRemoval(_MembershipQuery[None], tag="removed"):
     """Wait until the workers of a role that is being removed have ended."""
 
     role: str
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the end of the role's workers."""
+        return OpenWait("other", f"the workers of {self.role} to end", on)
 
 
 class WaitForDrivers(_MembershipQuery[None], tag="finished"):

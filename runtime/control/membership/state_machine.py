@@ -26,7 +26,15 @@ from runtime.control.membership.messages import MembershipChange, MembershipQuer
 from runtime.control.membership.reconcile import reconcile
 from runtime.control.membership.records import Actor, Role
 from runtime.control.membership.state import JobState
-from runtime.control.state_machine import CallId, Effect, Event, Later, Reply, StateMachine
+from runtime.control.state_machine import (
+    CallId,
+    Effect,
+    Event,
+    Later,
+    Reply,
+    StateMachine,
+    WaitReason,
+)
 from runtime.errors import MisuseError, join_names, suggest_name
 
 
@@ -115,11 +123,11 @@ class Membership(StateMachine):
         job.waiting_requests = [waiting for waiting in job.waiting_requests if waiting.call != call]
         return []
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         """Explain why a request that waits for room does not fit."""
         for waiting in self._job.waiting_requests:
             if waiting.call == call:
-                return waiting.why
+                return WaitReason(waiting.why, waiting.request.describe_wait())
         return None
 
     def dump(self) -> dict[str, Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Literal, NamedTuple
 
 from runtime.base.messages import AnswerT, Payload
+from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import ControlRequest
 
 # -- answers ------------------------------------------------------------------------------------
@@ -84,6 +85,10 @@ class WaitForScan(_ShardLeasesRequest[None], tag="scanned"):
 
     read_only = True
     dataset: str
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the scan, as one `on` the worker that reads the files."""
+        return OpenWait("other", f"the scan of dataset {self.dataset!r}", on)
 
 
 class SetWorkerWeight(_ShardLeasesRequest[None], tag="change"):
@@ -166,6 +171,10 @@ class WaitForFreeShard(DatasetRequest[bool], tag="unleased"):
 
     read_only = True
     epoch: int
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for a shard, as one `on` the workers that hold the last ones."""
+        return OpenWait("other", f"the last shards of dataset {self.dataset!r}", on)
 
 
 class GetLeaseSnapshot(DatasetRequest[list[list[Any]]], tag="snapshot"):

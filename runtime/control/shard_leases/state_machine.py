@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, assert_never
 from msgspec import field
 
 from runtime.base.messages import Payload, decode, encode
+from runtime.calls.directory import get_actor_name
 from runtime.control.shard_leases import messages as requests
 from runtime.control.shard_leases.messages import (
     ClaimResult,
@@ -269,8 +270,10 @@ class ShardLeases(StateMachine):
         scanner = self._state.scanners.get(name)
         if not scanner:
             return None
+        worker = get_actor_name(scanner)
+        why = f"{worker} reads the files of dataset {name!r}"
         return Later(
-            _SHARD_LEASES_TOPIC, f"{_get_actor_name(scanner)} reads the files of dataset {name!r}"
+            _SHARD_LEASES_TOPIC, why, requests.WaitForScan(name).describe_wait(on=(worker,))
         )
 
     def _describe_dataset(self, request: requests.DescribeDataset) -> DatasetDescription:
@@ -339,10 +342,9 @@ def _wait_for_free_shard(
     # A caller that has a lease must not wait, since the others might be waiting for it.
     if not holders or client in holders:
         return False
-    names = join_names(sorted(map(_get_actor_name, holders)), 5)
-    return Later(
-        _SHARD_LEASES_TOPIC, f"the last shards of {request.dataset!r} are leased to {names}"
-    )
+    workers = sorted(map(get_actor_name, holders))
+    why = f"the last shards of {request.dataset!r} are leased to {join_names(workers, 5)}"
+    return Later(_SHARD_LEASES_TOPIC, why, request.describe_wait(on=tuple(workers)))
 
 
 def _compute_lease_statistics(dataset: _DatasetRecord, epoch: int | None) -> LeaseStatistics:
@@ -384,8 +386,3 @@ def _commit_read_position(dataset: _DatasetRecord, request: requests.CommitPosit
         start = dataset.get_committed_position(epoch)
         dataset.positions[epoch] = dict.fromkeys(range(request.world), start)
     dataset.positions[epoch][request.rank] = request.position
-
-
-def _get_actor_name(peer: str) -> str:
-    """Return the name of the actor, such as "trainer-0", whose process is `peer`."""
-    return peer.rpartition(".")[0]

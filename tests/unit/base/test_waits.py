@@ -12,13 +12,13 @@ def test_a_short_wait_is_never_described(caplog):
 
 
 def test_equal_waits_warn_once_while_they_last(caplog):
-    with Wait(lambda: "a") as first, Wait(lambda: "a") as second, Wait(lambda: "b") as other:
-        first.warn("a, which rank 3 has not sent")
-        first.warn()
-        second.warn()
-        other.warn()
-    with Wait(lambda: "a") as later:
-        later.warn()
+    with Wait() as first, Wait() as second, Wait() as other:
+        first.warn("a", "a, which rank 3 has not sent")
+        first.warn("a")
+        second.warn("a")
+        other.warn("b")
+    with Wait() as later:
+        later.warn("a")
     assert caplog.messages == [
         "still waiting after 10 s: a, which rank 3 has not sent",
         "still waiting after 10 s: b",
@@ -36,9 +36,9 @@ def test_a_filter_decides_about_the_warning_and_learns_of_the_end(caplog):
 
     waits.add_warning_filter(let_only_a_warn)
     try:
-        with Wait(lambda: "a") as first, Wait(lambda: "b") as second:
-            first.warn()
-            second.warn()
+        with Wait() as first, Wait() as second:
+            first.warn("a")
+            second.warn("b")
         first.end()
     finally:
         waits.remove_warning_filter(let_only_a_warn)

@@ -75,7 +75,8 @@ class _Stage:
         return _written(self._machine.handle_loss(peer, cause, self._now))
 
     def _why(self, client: str, number: str) -> list[str]:
-        return [self._machine.explain_wait(CallId(client, int(number))) or "it does not wait"]
+        reason = self._machine.explain_wait(CallId(client, int(number)))
+        return ["it does not wait" if reason is None else reason.why]
 
     def _deadline(self) -> list[str]:
         due = self._machine.get_deadline()

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runtime.control.runner import StateMachineRunner
-from runtime.control.state_machine import CallId, Effect, Emit, Fail, Reply
+from runtime.control.state_machine import CallId, Effect, Emit, Fail, Reply, WaitReason
 from runtime.errors import MisuseError
 
 pytestmark = pytest.mark.looptime
@@ -43,7 +43,7 @@ class _Alarm:
         self.heard.append(("cancelled", call))
         return []
 
-    def explain_wait(self, call: CallId) -> str | None:
+    def explain_wait(self, call: CallId) -> WaitReason | None:
         return None
 
     def dump(self) -> dict[str, Any]:

@@ -41,8 +41,8 @@ def test_a_wait_that_blocks_the_nodes_loop_warns_once_while_it_lasts(
     async def block_the_loop() -> None:
         # No client is needed, since the master must not be asked.
         async with wait_warnings.RoleWarningFilter(cast(Any, None), "trainer"):
-            with waits.Wait(lambda: "step 3 to be saved") as wait:
-                wait.warn()
+            with waits.Wait() as wait:
+                wait.warn("step 3 to be saved")
                 assert recorder.has_message.wait(30)
                 # Now the loop gets to the warning, too.
                 await asyncio.sleep(0.01)

@@ -44,7 +44,7 @@ class Coordinator:
         return call not in self._answers
 
     def explain_wait(self, call):
-        return self._master.explain_wait(call)
+        return self._master.explain_wait(call).why
 
     def result(self, call):
         answer = self._answers[call]

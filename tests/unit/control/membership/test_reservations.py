@@ -120,7 +120,7 @@ def test_a_request_waits_for_room_and_holds_nobody_up():
     reserve(rig, "a", [1])
     assert reserve(rig, "b", [2], wait=True) is None
     waiting = CallId(rig.peers["main-0"], rig.calls)
-    assert "a holds 1" in rig.machine.explain_wait(waiting)
+    assert "a holds 1" in rig.machine.explain_wait(waiting).why
     assert reserve(rig, "c", [1]) == [(0, "1")]
     send(rig, ReleaseReservation("a"))
     assert rig.machine.explain_wait(waiting)

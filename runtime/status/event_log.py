@@ -41,11 +41,9 @@ _FLUSH_TIMEOUT_S = 0.5
 """How long a stuck disk may delay the agent's end."""
 
 
-class JobEvent(Payload, kw_only=True):
+class JobEvent(Payload):
     """Something that has happened to a job."""
 
-    at: float = 0.0
-    """The seconds since the epoch, by the clock of the job's first host. `EventLog` sets this."""
     kind: str
     """What has happened. Later versions may add to these kinds:
 
@@ -57,6 +55,8 @@ class JobEvent(Payload, kw_only=True):
     """
     text: str
     """The event as a sentence. It may hold the user's text, which is not escaped."""
+    at: float = 0.0
+    """The seconds since the epoch, by the clock of the launcher's host. `EventLog` sets this."""
     worker: str = ""
     role: str = ""
     host: str = ""
@@ -97,7 +97,7 @@ class EventLog(aio.Service):
         self._has_work.set()
 
     def read_job_clock(self) -> float:
-        """Return the seconds since the epoch, by the clock of the job's first host."""
+        """Return the seconds since the epoch, by the clock of the launcher's host."""
         return datetime.now(UTC).timestamp() - self._clock_ahead_s
 
     def set_job_clock(self, job_time: float) -> None:

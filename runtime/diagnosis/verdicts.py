@@ -57,7 +57,7 @@ class SlowRank(Payload, omit_defaults=False):
     worker: str
     host: str
     last_share: float
-    """The share of the awaited collectives in which it came last, from 0 to 1."""
+    """The share of the steps in which it came last, from 0 to 1."""
     cost: float
     """The share of the time that the others lose by waiting for it, from 0 to 1."""
 

@@ -1,0 +1,157 @@
+"""Name the ranks that the others keep waiting for, from the steps that `rank_waits.py` measures.
+
+A *window* holds the steps that one reading of the flight recorders has added. A rank is slow if it
+is late in most steps of two windows in a row, and in more steps than chance can explain.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from statistics import median
+from typing import NamedTuple
+
+from runtime.diagnosis.rank_waits import MeasuredStep, WorkerOnHost
+from runtime.diagnosis.verdicts import SlowRank
+
+StepWindow = Sequence[MeasuredStep]
+
+_MIN_DELAY = 0.05
+"""A rank is late in a step if it has delayed the others by this share of the step."""
+_MIN_LATE_SHARE = 0.7
+_MAX_CHANCE = 1e-4
+"""How likely it may be that some rank is late as often merely by chance."""
+_WANTED_STEP_COUNT = 16
+"""Older windows are added until there are this many steps. Fewer say too little of two ranks."""
+_MIN_UNEVEN_WAIT = 0.1
+_MAX_UNEVEN_LATE_SHARE = 0.85
+_MAX_WINDOW_AGE = 1
+"""A finding is dropped when more than this many readings in a row have brought no new step."""
+
+_NCCL_NOTE = (
+    "with NCCL a rank's lateness is that of its CPU: a slow GPU is not seen, and a late CPU costs "
+    "less than stated while its GPU has work queued"
+)
+
+
+class Slowness(NamedTuple):
+    """The slow ranks, and further sentences for the user."""
+
+    slow_ranks: list[SlowRank]
+    notes: list[str]
+
+
+class SlowRankHistory:
+    """The recent windows of each default group, and the `slowness` that follows from them."""
+
+    def __init__(self) -> None:
+        self.slowness = Slowness([], [])
+        self._windows_by_world: dict[str, deque[StepWindow]] = {}
+        self._ages_by_world: Counter[str] = Counter()
+
+    @property
+    def measured_until(self) -> dict[str, float]:
+        """Return the end of the newest step of each default group."""
+        return {world: windows[-1][-1].end for world, windows in self._windows_by_world.items()}
+
+    def add_window(self, steps_by_world: Mapping[str, StepWindow]) -> None:
+        """Take in the new steps of one reading of the recorders, and judge all groups again."""
+        self._ages_by_world.update(self._windows_by_world.keys())
+        for world, steps in steps_by_world.items():
+            if steps:
+                self._windows_by_world.setdefault(world, deque(maxlen=_WANTED_STEP_COUNT))
+                self._windows_by_world[world].append(steps)
+                self._ages_by_world[world] = 0
+
+        slow_ranks = []
+        notes = []
+        for world, windows in self._windows_by_world.items():
+            if self._ages_by_world[world] <= _MAX_WINDOW_AGE:
+                slowness = find_slow_ranks(list(windows))
+                slow_ranks += slowness.slow_ranks
+                notes += slowness.notes
+        slow_ranks.sort(key=lambda rank: (-rank.cost, rank.worker))
+        self.slowness = Slowness(slow_ranks, list(dict.fromkeys(notes)))
+
+
+def describe_slow_rank(rank: SlowRank) -> str:
+    """Return a sentence that says how often a rank was late, and what that has cost."""
+    return (
+        f"{rank.worker} on {rank.host} came last in {100 * rank.last_share:.0f} % of the steps, "
+        f"and cost {100 * rank.cost:.0f} %"
+    )
+
+
+def find_slow_ranks(windows: Sequence[StepWindow]) -> Slowness:
+    """Judge the windows of one default group. They come oldest first, and none is empty."""
+    if len(windows) < 2:
+        return Slowness([], [])
+    steps = _select_recent_steps(windows)
+    late_counts = _count_late_steps(steps)
+    rank_count = steps[-1].rank_count
+    usual_late_share = late_counts.total() / (len(steps) * rank_count)
+
+    slow_ranks = []
+    mostly_late = _select_mostly_late(windows[-1]) & _select_mostly_late(windows[-2])
+    for name in sorted(mostly_late):
+        chance = _bound_chance(late_counts[name], len(steps), usual_late_share)
+        if chance * rank_count <= _MAX_CHANCE:
+            cost = median(step.delays.get(name, 0.0) for step in steps)
+            late_share = late_counts[name] / len(steps)
+            slow_ranks.append(SlowRank(name.worker, name.host, late_share, cost))
+
+    if slow_ranks:
+        return Slowness(slow_ranks, [_NCCL_NOTE] if steps[-1].uses_nccl else [])
+    return Slowness([], _describe_uneven_work(steps))
+
+
+def _select_recent_steps(windows: Sequence[StepWindow]) -> list[MeasuredStep]:
+    """Return the steps of the last two windows, and of earlier ones if those are too few."""
+    steps = list(windows[-1])
+    for window in reversed(windows[:-1]):
+        steps = [*window, *steps]
+        if len(steps) >= _WANTED_STEP_COUNT:
+            break
+    return steps
+
+
+def _count_late_steps(steps: Sequence[MeasuredStep]) -> Counter[WorkerOnHost]:
+    counts: Counter[WorkerOnHost] = Counter()
+    for step in steps:
+        counts.update(name for name, delay in step.delays.items() if delay >= _MIN_DELAY)
+    return counts
+
+
+def _select_mostly_late(window: StepWindow) -> set[WorkerOnHost]:
+    counts = _count_late_steps(window)
+    return {name for name, count in counts.items() if count >= _MIN_LATE_SHARE * len(window)}
+
+
+def _bound_chance(late_count: int, step_count: int, usual_late_share: float) -> float:
+    """Return an upper bound for the chance that an ordinary rank is late in so many steps.
+
+    This is Chernoff's bound for the binomial distribution.
+    """
+    late_share = late_count / step_count
+    if late_share <= usual_late_share:
+        return 1.0
+    divergence = late_share * math.log(late_share / usual_late_share)
+    if late_share < 1:
+        divergence += (1 - late_share) * math.log((1 - late_share) / (1 - usual_late_share))
+    return math.exp(-step_count * divergence)
+
+
+def _describe_uneven_work(steps: Sequence[MeasuredStep]) -> list[str]:
+    """Return a note if the ranks wait much in most steps, but not always for the same one."""
+    wait = median(step.usual_wait for step in steps)
+    late_counts = _count_late_steps(steps)
+    if len(steps) < _WANTED_STEP_COUNT or wait < _MIN_UNEVEN_WAIT or len(late_counts) < 2:
+        return []
+    if max(late_counts.values()) > _MAX_UNEVEN_LATE_SHARE * len(steps):
+        return []
+    roles = sorted({name.worker.rpartition("-")[0] for name in late_counts})
+    return [
+        f"uneven work in {', '.join(roles)}: the ranks wait for each other {100 * wait:.0f} % of "
+        "the time, and the last one changes from step to step"
+    ]

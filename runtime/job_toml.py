@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from typing import Any, Literal, get_args
 
-from runtime.base.checks import parse_choice
+from runtime.base.checks import parse_choice, parse_memory_limit
 from runtime.base.toml import format_value, parse_toml
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import Entry, JobSpec, Kind, Policy, Resource, Restart, RoleSpec
@@ -154,6 +154,7 @@ _ROLE_KEYS: dict[str, _ValueReader] = {
     "rank_based_gpu_selection": _read_bool,
     "sub_stage": _read_sub_stage_labels,
     "node_group_failover": _read_node_group_failover,
+    "memory_limit": parse_memory_limit,
 }
 _RESTART_KEYS: dict[str, _ValueReader] = {"policy": _make_choice_reader(Policy), "max": _read_int}
 _RESOURCE_KEYS: dict[str, _ValueReader] = {

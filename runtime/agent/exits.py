@@ -156,7 +156,7 @@ def explain_memory_excess(spec: WorkerSpec, pid: int) -> str:
 
     Libraries and shared memory do not count.
     """
-    limit = spec.job.roles[spec.info.role].resource.extra.get("memory_limit")
+    limit = spec.job.roles[spec.info.role].memory_limit
     if not limit:
         return ""
     import psutil
@@ -168,4 +168,4 @@ def explain_memory_excess(spec: WorkerSpec, pid: int) -> str:
     used = memory.rss - memory.shared
     if used <= limit:
         return ""
-    return f"killed at {used >> 20} MiB, above its memory_limit of {int(limit) >> 20} MiB"
+    return f"killed at {used >> 20} MiB, above its memory_limit of {limit >> 20} MiB"

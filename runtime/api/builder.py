@@ -226,6 +226,10 @@ class JobBuilder:
         """
         return self._set_role_options(resource=more)._set_role_options(resource=amounts or {})
 
+    def memory_limit(self, limit: str | int) -> Self:
+        """Have a worker killed that uses more of the host's memory than `limit`, such as "8GB"."""
+        return self._set_role_options(memory_limit=limit)
+
     def restart(self, max: int = 3, policy: str | None = None) -> Self:
         """Allow `max` restarts. The `policy` is "gang" (the whole role), "one" or "never"."""
         restart: dict[str, Any] = {"max": max}

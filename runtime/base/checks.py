@@ -10,6 +10,7 @@ from __future__ import annotations
 import operator
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from numbers import Real
 from typing import Any, TypeVar
 
@@ -21,6 +22,7 @@ _UNLIMITED_TIMEOUT_S = 1e9
 """A timeout of this length, about 30 years, counts as no timeout. Timers overflow beyond it."""
 _MAX_METADATA_BYTES = 1 << 16
 
+_MIN_MEMORY_LIMIT = 2**20
 _BYTE_SIZE_PATTERN = r"(?P<number>[0-9]+\.?[0-9]*) *(?:(?P<prefix>[KMGT])(?P<binary>I)?)?B?"
 _EXPONENT_BY_UNIT_PREFIX = {None: 0, "K": 1, "M": 2, "G": 3, "T": 4}
 
@@ -96,6 +98,15 @@ def parse_size(text: str, *, gb_is_decimal: bool = False) -> int:
     base = 1000 if is_decimal else 1024
     unit: int = base ** _EXPONENT_BY_UNIT_PREFIX[size["prefix"]]
     return round(float(size["number"]) * unit)
+
+
+def parse_memory_limit(limit: object) -> int:
+    """Read a worker's `memory_limit` as bytes. Raise `ValueError` unless it is at least 1 MiB."""
+    with suppress(ValueError, OverflowError):
+        size = parse_size(str(limit))
+        if size >= _MIN_MEMORY_LIMIT:  # Whoever writes 8 does not mean bytes.
+            return size
+    raise ValueError("write it as '8GB' or '512MiB'")
 
 
 def encode_metadata(metadata: Mapping[str, Any] | None) -> str:

@@ -8,7 +8,6 @@ import logging
 import re
 import time
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from copy import copy
 from typing import Any, NamedTuple, Self
 
@@ -16,7 +15,7 @@ from msgspec.structs import asdict
 
 from runtime.api import implicit_job
 from runtime.base import program
-from runtime.base.checks import check_choice, check_int, parse_size
+from runtime.base.checks import check_choice, check_int, parse_memory_limit
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
@@ -54,7 +53,6 @@ _NEEDS_ARGUMENTS_HINT = (
 )
 _PRACTICALLY_INFINITE_TIMEOUT_S = 1e6
 _DEFAULT_MAX_RESTARTS = 3
-_MIN_MEMORY_LIMIT = 2**20
 """A smaller limit is a number whose unit was forgotten."""
 _MAX_NAME_LENGTH = 50
 _LOG_UNSEEN_ERROR_AFTER_S = 1.0
@@ -495,11 +493,10 @@ def _parse_memory_limit(limit: str | int | None) -> int:
     """Return `memory_limit` in bytes, or 0 for no limit."""
     if limit is None:
         return 0
-    with suppress(ValueError):
-        size = parse_size(str(limit))
-        if size >= _MIN_MEMORY_LIMIT:
-            return size
-    raise MisuseError(f"memory_limit={limit!r}: write it as '8GB' or '512MiB'")
+    try:
+        return parse_memory_limit(limit)
+    except ValueError as error:
+        raise MisuseError(f"memory_limit={limit!r}: {error}") from None
 
 
 def _may_need_arguments(worker_class: Any) -> bool:

@@ -165,7 +165,6 @@ class GroupSupervisor:
     def _build_role(self, memory_limit: int) -> RoleSpec:
         """Describe the role, whose entry is `GroupWorker`."""
         env = _find_changed_variables() | self._settings.env_vars
-        limits = {"memory_limit": memory_limit} if memory_limit else {}
         role = RoleSpec(
             self.name,
             "simple",
@@ -173,8 +172,9 @@ class GroupSupervisor:
             len(self._layout.places),
             driver=False,
             env={name: value for name, value in env.items() if name not in IDENTITY_ENV},
-            resource=Resource(accelerator=self._layout.gpus_per_worker, extra=limits),
+            resource=Resource(accelerator=self._layout.gpus_per_worker),
             restart=Restart("one", 0),
+            memory_limit=memory_limit or None,
         )
         # The user's class stands in as the entry, to be checked and to find what it imports.
         checked_role = check_entries(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name]

@@ -131,6 +131,8 @@ class RoleSpec:
     """Labels that only the role's own code reads."""
     node_group_failover: tuple[str, float] | None = None
     """A label without effect, and the seconds that the role waits for a lost host's replacement."""
+    memory_limit: int | None = None
+    """The bytes of the host's memory above which a worker is killed."""
 
     @property
     def sets_up_process_group(self) -> bool:

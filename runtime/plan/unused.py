@@ -24,11 +24,15 @@ def warn_of_resources(job: JobSpec) -> None:
     for kind in _UNENFORCED_RESOURCES:
         if any(getattr(resource, kind) for resource in resources):
             asked.append(kind)
-    if asked:
-        _warn_once(
-            f"resource {', '.join(asked)}: no effect. Workers are placed by slots and by "
-            "`accelerator`; nothing else is reserved or limited"
-        )
+    if not asked:
+        return
+    message = (
+        f"resource {', '.join(asked)}: no effect. Workers are placed by slots and by "
+        "`accelerator`; nothing else is reserved or limited"
+    )
+    if "memory" in asked:
+        message += ". To limit a worker's memory, give its role a `memory_limit`"
+    _warn_once(message)
 
 
 def warn_of_settings(config: Config) -> None:

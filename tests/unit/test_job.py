@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from dataclasses import replace
 from typing import Any
 
@@ -353,7 +354,8 @@ ROLE_KEYS = (
     "entry, kind, total, per_group, driver, env, resource, restart, nnodes, nproc_per_node, "
     "python, workdir, "
     "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, "
-    "group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover"
+    "group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover, "
+    "memory_limit"
 )
 
 
@@ -363,6 +365,8 @@ ROLE_KEYS = (
         ("totl = 1", f"roles.a.totl: unknown key (did you mean total?); allowed are {ROLE_KEYS}"),
         ('total = "1"', 'roles.a.total = "1": must be a whole number'),
         ("total = true", "roles.a.total = true: must be a whole number"),
+        ("memory_limit = 8", "roles.a.memory_limit = 8: write it as '8GB' or '512MiB'"),
+        ('memory_limit = "lots"', "roles.a.memory_limit = \"lots\": write it as '8GB' or '512MiB'"),
         ("driver = 1", "roles.a.driver = 1: must be true or false"),
         ('kind = "elastc"', 'roles.a.kind = "elastc": must be one of elastic, simple'),
         ("env = { A = 1 }", "roles.a.env = { A = 1 }: values must be text in quotes (A)"),
@@ -507,3 +511,9 @@ def test_equality_is_of_what_is_said() -> None:
 
 def test_instances_are_named_by_role_and_rank() -> None:
     assert format_actor_name("a", 3) == "a-3"
+
+
+def test_a_role_that_was_pickled_before_it_had_a_memory_limit_has_none() -> None:
+    old_role = role()
+    del vars(old_role)["memory_limit"]
+    assert pickle.loads(pickle.dumps(old_role)) == role(memory_limit=None)

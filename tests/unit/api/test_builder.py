@@ -47,6 +47,7 @@ entry = "pkg.mod:Rollout"
 driver = false
 rank_based_gpu_selection = true
 node_group_failover = ["rack", 60]
+memory_limit = "1.5GB"
 """
 
 
@@ -84,6 +85,7 @@ def test_the_builder_and_a_file_say_the_same():
         .not_driver()
         .rank_based_gpu_selection()
         .enable_node_group_failover("rack", 60)
+        .memory_limit("1536 MiB")
         .global_env({"L": "W"})
         .no_setup_process_group()
         .skip_node_check()
@@ -93,6 +95,8 @@ def test_the_builder_and_a_file_say_the_same():
     )
     assert job == job_from_toml(EVERYTHING) == job_from_toml(job.to_toml())
     assert job.roles["actor"].resource.accelerator == 0.5
+    assert job.roles["rollout"].memory_limit == 3 << 29
+    assert job.roles["trainer"].memory_limit is None
 
 
 @pytest.mark.parametrize("role", ["trainer", "actor", "rollout", "reference", "reward", "critic"])

@@ -68,6 +68,7 @@ def _build_parser() -> argparse.ArgumentParser:
     subparsers.add_parser("launch", help="start a job (`launch --help` lists the options)")
     _add_status_command(subparsers)
     _add_logs_command(subparsers)
+    _add_stack_command(subparsers)
     _add_stop_command(subparsers)
     _add_list_command(subparsers)
     _add_join_command(subparsers)
@@ -141,6 +142,27 @@ def _parse_line_count(text: str) -> int | None:
     if not text.isdecimal():
         raise argparse.ArgumentTypeError(f'expected a number or "all", got {text!r}')
     return int(text)
+
+
+def _add_stack_command(subparsers: _Subparsers) -> None:
+    """Add the command `stack`."""
+    summary = "which line each worker of a job, and each of its children, is executing"
+    parser = _add_command(subparsers, "stack", _run_stack_command, summary)
+    _add_job_arguments(parser)
+    parser.add_argument(
+        "--worker",
+        dest="workers",
+        action="append",
+        metavar="NAME",
+        help="only this worker, such as trainer-3; may be repeated",
+    )
+    parser.add_argument("--full", action="store_true", help="all threads and all library frames")
+
+
+async def _run_stack_command(arguments: argparse.Namespace) -> int:
+    from runtime.launcher.stack_command import show_stacks
+
+    return await show_stacks(arguments)
 
 
 def _add_stop_command(subparsers: _Subparsers) -> None:

@@ -29,6 +29,13 @@ The workers of this host:
     saves.py                runs checkpoint writers; `idle_writers.py` keeps them between saves
     save_messages.py        the messages between a trainer, its agent and its writer
 
+What the workers are doing:
+    inspector.py            samples this host's workers, which `inspected.py` declares
+    worker_looks.py         looks at one worker; `child_looks.py` looks at its children
+    watcher_client.py       asks a worker's watcher
+    outside_stacks.py       reads stacks with py-spy; `signal_stacks.py` gets them by a signal
+    job_looks.py            asks the inspectors of all hosts, with `look_messages.py`
+
 The agent and the user's commands:
     admin_server.py         serves the admin endpoint, and the requests of `peer_messages.py`
     record.py               keeps the job's record up to date

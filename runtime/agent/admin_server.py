@@ -17,6 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from runtime.agent import peer_messages
+from runtime.agent.job_looks import JobInspector
 from runtime.agent.session import ControlAccess
 from runtime.agent.starting import list_all_actors, make_basic_spec
 from runtime.agent.supervisor import Supervisor
@@ -36,6 +37,7 @@ from runtime.control.membership.messages import (
 )
 from runtime.control.membership.records import JobNode
 from runtime.control.messages import GetHeartbeats
+from runtime.diagnosis.look_packing import pack_look
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
@@ -57,6 +59,7 @@ class AdminServer(aio.Service):
         control: ControlAccess,
         supervisor: Supervisor,
         get_voters: Callable[[], list[str]],
+        job_inspector: JobInspector,
     ) -> None:
         super().__init__("admin server")
         self._endpoint = endpoint
@@ -64,6 +67,7 @@ class AdminServer(aio.Service):
         self._control = control
         self._supervisor = supervisor
         self._get_voters = get_voters
+        self._job_inspector = job_inspector
         self._server: asyncio.Server | None = None
         self._ports = PortReservations()
         endpoint.export("agent.processes", self._answer_process_query)
@@ -112,6 +116,8 @@ class AdminServer(aio.Service):
         match request:
             case messages.StatusRequest():
                 return await self._collect_status()
+            case messages.LookRequest():
+                return pack_look(await self._job_inspector.look(request.workers))
             case messages.NodesRequest():
                 return messages.NodesAnswer(await self._fetch_nodes())
             case messages.StopJobRequest():

@@ -1,6 +1,7 @@
 """Be the agent for ranks that another launcher has started, such as torchrun, srun or mpirun.
 
-This agent tells its ranks where things are, and watches them. It starts, stops and kills nobody.
+This agent tells its ranks where things are, and watches them. It starts and stops nobody, and
+kills a rank only if the user has asked for that in case of a hang.
 
 Each rank gets its `WorkerSpec` as a file with mode 0600 in the job's folder, and removes the file
 after reading it. So no key passes through the other launcher's store. When a rank dies, the agent
@@ -19,6 +20,7 @@ import os
 import pickle
 import signal
 import struct
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import replace
@@ -26,6 +28,8 @@ from functools import partial
 from typing import NamedTuple
 
 from runtime.agent.history import HostHistory
+from runtime.agent.inspected import InspectedWorker
+from runtime.agent.inspector import HostInspector
 from runtime.agent.messages import (
     AgentEvent,
     DrainingEvent,
@@ -92,7 +96,8 @@ async def run(
     saves = Saves(assignment.job_dir, session.client.ask, _log_event)
     history = HostHistory(assignment, endpoint, session, EventLog(), _log_event)
     ranks = AdoptedRanks(assignment, session.control, history, send_event)
-    async with session, saves, history, ranks:
+    host_inspector = HostInspector(endpoint, ranks)
+    async with session, saves, history, ranks, host_inspector:
         ranks.spawn(session.run(ranks), "desired state")
         if is_first:
             send_event(ListeningEvent(endpoint.peer, endpoint.address.address))
@@ -152,6 +157,10 @@ class AdoptedRanks(aio.Service):
         self._arena = create_arena(assignment, len(local_actors))
         self._arena_listener: UnixListener | None = None
         self._ranks: dict[str, _AdoptedRank] = {}
+        self._exited_names: set[str] = set()
+        self._adopted_at = time.monotonic()
+        self._kill_causes: dict[str, str] = {}
+        """By the name of a rank that this agent has killed, why it has done so."""
         self.ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Done when the last rank has exited, and the control plane has been told."""
 
@@ -181,6 +190,28 @@ class AdoptedRanks(aio.Service):
         """Return the last step that each rank has reported, by the rank's name."""
         return read_steps(rank.spec for rank in self._ranks.values())
 
+    def list_inspected_workers(self) -> list[InspectedWorker]:
+        """Return the ranks that run on this host, for the inspector."""
+        return [
+            InspectedWorker(rank.spec, rank.pid, self._adopted_at)
+            for name, rank in self._ranks.items()
+            if name not in self._exited_names
+        ]
+
+    def kill_with_cause(self, name: str, incarnation: int, cause: str, evidence: str) -> bool:
+        """Kill a rank, and leave the rest to its launcher. Return False if it does not run here."""
+        rank = self._ranks.get(name)
+        if rank is None or rank.spec.incarnation != incarnation or name in self._exited_names:
+            return False
+        try:
+            syscalls.pidfd_send_signal(rank.pidfd, signal.SIGKILL)
+        except OSError:
+            return False
+        self._kill_causes[name] = cause
+        # The other launcher can only report the signal.
+        logger.warning("%s is killed (%s): %s", name, cause, evidence)
+        return True
+
     async def leave(self, grace_s: float) -> None:
         """Wait until all ranks have exited, without stopping them. They go on without the control
         plane, and still need this agent's shared memory.
@@ -197,6 +228,7 @@ class AdoptedRanks(aio.Service):
             loop.call_soon(self._handle_exit, rank)
 
     def _handle_exit(self, rank: _AdoptedRank) -> None:
+        self._exited_names.add(rank.spec.info.name)
         status = read_exit_status(rank.pid, rank.pidfd)
         if rank.pidfd >= 0:
             asyncio.get_running_loop().remove_reader(rank.pidfd)
@@ -214,6 +246,7 @@ class AdoptedRanks(aio.Service):
             report = ReportExit(rank.spec.peer, f"its process {rank.pid} is gone", code=-1)
         else:
             report = ReportExit(rank.spec.peer, status.cause, code=status.shell_code)
+        report.cause = self._kill_causes.get(name, report.cause)
         logger.info("%s has ended: %s", name, report.cause)
         try:
             async with asyncio.timeout(_EXIT_REPORT_TIMEOUT_S):

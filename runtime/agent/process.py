@@ -21,6 +21,8 @@ from functools import partial
 from runtime.agent import adopted, death_notice, messages
 from runtime.agent.admin_server import AdminServer, make_welcome
 from runtime.agent.history import HostHistory, make_end_event, make_event_log
+from runtime.agent.inspector import HostInspector
+from runtime.agent.job_looks import JobInspector
 from runtime.agent.launcher_connection import LauncherConnection
 from runtime.agent.messages import EndEvent, RefusedEvent
 from runtime.agent.record import RecordKeeper
@@ -210,16 +212,19 @@ class _Agent:
             history=history,
             send_event=self._launcher.send_event,
         )
+        host_inspector = HostInspector(endpoint, supervisor)
+        job_inspector = JobInspector(endpoint, session.client, host_inspector)
         # A refused admin request does not mean that this host is cut off. So those requests do not
         # go through `session.ask`.
         admin_control = session.control._replace(ask=session.client.ask)
         admin_server = AdminServer(
-            endpoint, assignment, admin_control, supervisor, session.get_voters
+            endpoint, assignment, admin_control, supervisor, session.get_voters, job_inspector
         )
         async with (
             session,
             history,
             supervisor,
+            host_inspector,
             admin_server,
             self._record_keeper,
             _make_rendezvous_server(assignment, endpoint, session.control),

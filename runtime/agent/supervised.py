@@ -8,7 +8,7 @@ import signal
 import time
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from runtime.agent.exits import count_oom_kills, is_exiting
 from runtime.control.failures import Death
@@ -30,12 +30,15 @@ class SupervisedProcess:
     family: Family
     oom_kills_at_start: int
     """How often the kernel had killed for lack of memory when the process was started."""
+    started_at: float = field(default_factory=time.monotonic)
     kill_timer: asyncio.TimerHandle | None = None
     """The timer that kills the process if it does not stop in time."""
     signalled: Sequence[proctable.ProcessInfo] = ()
     """The processes that were asked to stop: this one and, if it is a shell, its children."""
     kill_reason: str = ""
     """Why the agent has killed the process on its own account, such as for its memory limit."""
+    kill_evidence: str = ""
+    """What the agent has seen that supports `kill_reason`."""
     dismissed: bool = False
     """True once the process has been asked to stop, or has been killed."""
     stopped_at: float | None = None
@@ -82,8 +85,9 @@ class SupervisedProcess:
     def describe_death(self, status: spawn.ExitStatus, job_clock: float) -> Death:
         """Return the record of the process's exit, which was seen at the time `job_clock`."""
         host_time = time.monotonic()
-        evidence = ""
-        if status.signal == signal.SIGKILL and count_oom_kills() > self.oom_kills_at_start:
+        evidence = self.kill_evidence
+        may_be_oom_kill = status.signal == signal.SIGKILL and not evidence
+        if may_be_oom_kill and count_oom_kills() > self.oom_kills_at_start:
             evidence = "out of memory: the cgroup's oom_kill count rose"
         info = self.spec.info
         return Death(

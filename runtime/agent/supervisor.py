@@ -35,6 +35,7 @@ from runtime.agent.exits import (
     read_wall_clock,
 )
 from runtime.agent.history import HostHistory
+from runtime.agent.inspected import InspectedWorker
 from runtime.agent.leftovers import Leftovers
 from runtime.agent.messages import AgentEvent, ExitedEvent, MessageEvent, StartedEvent
 from runtime.agent.session import ControlAccess
@@ -195,6 +196,13 @@ class Supervisor(aio.Service):
             workers.append(decode(fields, WorkerProcessStatus))
         return workers
 
+    def list_inspected_workers(self) -> list[InspectedWorker]:
+        """Return the worker processes that run on this host, for the inspector."""
+        return [
+            InspectedWorker(each.spec, each.watcher.pid, each.started_at, each.capture.output_at)
+            for each in self._processes.values()
+        ]
+
     def read_steps(self) -> dict[str, int]:
         """Return the last step that each worker has reported, by the worker's name."""
         return read_steps(process.spec for process in self._processes.values())
@@ -315,6 +323,21 @@ class Supervisor(aio.Service):
         for name in others:
             self._ask_to_stop(name, deadline - loop.time(), limit_s=grace_s)
         await self._wait_for_exits(everybody, deadline - loop.time())
+
+    def kill_with_cause(self, name: str, incarnation: int, cause: str, evidence: str) -> bool:
+        """Kill a worker, and report that as its failure.
+
+        Return False if this incarnation does not run here, or is being stopped already.
+        """
+        process = self._processes.get(name)
+        if process is None or process.spec.incarnation != incarnation:
+            return False
+        if process.dismissed or process.watcher.exit is not None:
+            return False
+        process.kill_reason = cause
+        process.kill_evidence = evidence
+        process.kill()
+        return True
 
     async def _wait_for_exits(self, names: set[str], timeout_s: float) -> None:
         with suppress(TimeoutError):

@@ -5,12 +5,15 @@ Those are built against an old C library. Each function raises `OSError` if the 
 
 from __future__ import annotations
 
+import errno
 import os
 
 # These numbers are the same on x86-64 and ARM.
 _PIDFD_SEND_SIGNAL = 424
 _PIDFD_OPEN = 434
 _MFD_CLOEXEC = 1
+
+_TGKILL_BY_MACHINE = {"x86_64": 234, "aarch64": 131, "riscv64": 131, "ppc64le": 250}
 
 
 def pidfd_open(pid: int) -> int:
@@ -23,6 +26,14 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(fd: int, number: int) -> None:
     """Send a signal to the process behind a pidfd, which cannot hit a reused pid."""
     call_libc("syscall", _PIDFD_SEND_SIGNAL, fd, number, None, 0)
+
+
+def tgkill(pid: int, thread_id: int, number: int) -> None:
+    """Send a signal to one thread of a process."""
+    call_number = _TGKILL_BY_MACHINE.get(os.uname().machine)
+    if call_number is None:
+        raise OSError(errno.ENOSYS, "the number of tgkill is not known for this processor")
+    call_libc("syscall", call_number, pid, thread_id, number)
 
 
 def memfd_create(name: str) -> int:

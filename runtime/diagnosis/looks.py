@@ -77,6 +77,8 @@ class ChildLook(Payload):
     stacks: tuple[ThreadStack, ...] = ()
     stack_problem: str = ""
     """Why there are no stacks."""
+    kernel_function: str = ""
+    """Where the process sleeps in the kernel (its "wchan"), if it is stopped or in the kernel."""
 
 
 class WorkerLook(Payload):

@@ -18,8 +18,11 @@ from functools import partial
 from typing import Any, TypeVar
 
 from runtime.base import aio
+from runtime.base.messages import Request
 from runtime.base.version import VERSION
 from runtime.control.failures import STOPPED
+from runtime.diagnosis.look_packing import unpack_look
+from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
 from runtime.launcher.admin_client import AdminConnection, connect_admin
@@ -41,6 +44,7 @@ from runtime.status.explaining import explain_end
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.messages import (
     LogsRequest,
+    LookRequest,
     NodesRequest,
     OutcomeRequest,
     ProcessesRequest,
@@ -304,6 +308,44 @@ async def fetch_verdict_or_end(job: JobRecord, *, fresh: bool) -> Verdict | Ende
     if isinstance(state, MissingJob) and state.stage == "unknown":
         raise RuntimeFault(f"job {job.job_id}: {state.reason}")
     return state
+
+
+# Looking into it
+
+
+async def fetch_look(job: JobRecord, workers: Sequence[str] | None = None) -> JobLook:
+    """Look at the workers with these names, or at all, and at their children.
+
+    Raise `Closed` if the job has ended, and another `RuntimeFault` if it cannot be asked.
+    """
+    names = None if workers is None else list(workers)
+    return unpack_look(await ask_running_job(job, LookRequest(names)))
+
+
+async def ask_running_job(job: JobRecord, request: Request[T]) -> T:
+    """Send a request to one of the job's agents, and return the answer.
+
+    Raise `Closed` if the job has ended, and another `RuntimeFault` if it cannot be asked.
+    """
+
+    async def ask(admin: AdminConnection) -> T | EndedJob | MissingJob:
+        mismatch = job.describe_mismatch(admin.host.name)
+        if mismatch and await admin.has_processes():
+            return MissingJob("unknown", mismatch)
+        answer = await admin.ask_agent(request)
+        if answer is None:
+            return await _fetch_job_outcome(job, admin)
+        return answer
+
+    stored_end = await _try_optional_file_access(jobs.read_outcome, job)
+    if stored_end is not None:
+        raise Closed(f"job {job.job_id} has ended")
+    result = await run_on_admin_host(job, ask)
+    if isinstance(result, EndedJob):
+        raise Closed(f"job {job.job_id} has ended")
+    if isinstance(result, MissingJob):
+        raise RuntimeFault(f"job {job.job_id} is {result.stage}: {result.reason}")
+    return result
 
 
 # Restarting and stopping it

@@ -18,6 +18,8 @@ Watching processes:
     watch.py        reports a child's exit to the event loop
     family.py       finds and kills everything that a process has started
     proctable.py    reads /proc
+    process_stats.py  reads the state, CPU time and memory of a process and its threads
+    py_spy.py       reads the stacks of another process
     cgroups.py      reads memory limits
 
 Pipes and output:

@@ -17,6 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 from datetime import datetime
 from string import Template
+from time import monotonic
 from typing import Literal, NamedTuple
 
 from runtime.base import aio
@@ -85,6 +86,8 @@ class Capture:
         self._console_sink = sink
         self._open_log_file = open_log_file
         self.pid = 0
+        self.output_at: float | None = None
+        """The monotonic time at which the worker has last printed something."""
         self.tails: dict[StreamName, OutputTail] = {"stdout": OutputTail(), "stderr": OutputTail()}
         self._formatters = {name: LineFormatter(self._make_prefix) for name in self.tails}
         self._read_fds: dict[StreamName, int] = {}
@@ -147,6 +150,7 @@ class Capture:
         tail = self.tails[name]
         try:
             while data := await self._read_chunk(name, reader):
+                self.output_at = monotonic()
                 tail.feed(data)
                 if file is not None:
                     await file.write(data)

@@ -18,6 +18,7 @@ from runtime.base.messages import Payload, Request
 from runtime.base.version import UNSTATED
 from runtime.control.membership.messages import MembershipStatus
 from runtime.control.membership.records import JobNode
+from runtime.diagnosis.look_packing import PackedLook
 from runtime.status.curves import Curve, CurveQuery
 from runtime.status.logfiles import LogBatch, LogQuery
 
@@ -186,6 +187,12 @@ class StatusRequest(Request[StatusAnswer], tag="status"):
     """Ask for the status of the whole job."""
 
 
+class LookRequest(Request[PackedLook], tag="look"):
+    """Ask for a look at the workers with these names, or at all of them, and at their children."""
+
+    workers: list[str] | None = None
+
+
 class NodesAnswer(Payload):
     """The job's hosts, as the control plane knows them."""
 
@@ -250,5 +257,11 @@ class AttachRequest(Request[AttachAnswer], tag="attach"):
 
 
 AgentRequest = (
-    StatusRequest | NodesRequest | StopJobRequest | RestartRequest | WelcomeRequest | AttachRequest
+    StatusRequest
+    | LookRequest
+    | NodesRequest
+    | StopJobRequest
+    | RestartRequest
+    | WelcomeRequest
+    | AttachRequest
 )

@@ -1,0 +1,27 @@
+"""Declare what an inspector needs from the supervisor, or from the watcher of adopted ranks."""
+
+from __future__ import annotations
+
+from typing import NamedTuple, Protocol
+
+from runtime.plan.worker_spec import WorkerSpec
+
+
+class InspectedWorker(NamedTuple):
+    """A worker process that runs on this host. The times are those of the monotonic clock."""
+
+    spec: WorkerSpec
+    pid: int
+    started_at: float
+    output_at: float | None = None
+    """When the worker has last printed something, if it has and its output comes to this agent."""
+
+
+class WorkerOwner(Protocol):
+    """The part of an agent that knows the worker processes of its host."""
+
+    def list_inspected_workers(self) -> list[InspectedWorker]:
+        """Return the worker processes that run on this host."""
+
+    def kill_with_cause(self, name: str, incarnation: int, cause: str, evidence: str) -> bool:
+        """Kill a worker, and report that as its failure. Return False if it does not run here."""

@@ -1,0 +1,202 @@
+"""Watch the workers of this host from outside, and look at them when asked.
+
+Once a second the inspector reads a few counters of each worker, which does not disturb it. A *look*
+asks for stacks as well (`worker_looks.py`). `job_looks.py` puts the answers of all hosts together.
+
+An error here is logged, and ends only that sample or that look.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Coroutine
+from functools import partial
+from typing import Any, TypeVar
+
+from msgspec.structs import replace
+
+from runtime.agent import look_messages, watcher_client
+from runtime.agent.child_looks import look_at_children
+from runtime.agent.exits import read_wall_clock
+from runtime.agent.inspected import InspectedWorker, WorkerOwner
+from runtime.agent.outside_stacks import OutsideStackReader
+from runtime.agent.worker_looks import look_at_worker, look_through_watcher
+from runtime.base import aio
+from runtime.base.messages import decode, encode
+from runtime.calls.endpoint import Endpoint
+from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, AwakeClock, Sample
+from runtime.diagnosis.look_packing import pack_look
+from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
+from runtime.diagnosis.worker_state import Arrivals
+from runtime.processes import process_stats
+from runtime.status.progress import read_progress
+from runtime.status.pulse import read_pulse
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_ARRIVALS_TIMEOUT_S = 2.0
+
+
+class HostInspector(aio.Service):
+    """Knows what the workers of this host are doing, and tells the agents that ask."""
+
+    def __init__(self, endpoint: Endpoint, owner: WorkerOwner) -> None:
+        super().__init__("inspector")
+        self._owner = owner
+        self._clock = AwakeClock()
+        self._trackers: dict[str, ActivityTracker] = {}
+        """The tracker of each running process, by its peer name."""
+        self._stack_reader = OutsideStackReader()
+        self._work_under_way: dict[tuple[str, str], asyncio.Task[Any]] = {}
+        """By a process's peer name and the kind of work, the task that is doing it."""
+        endpoint.export(look_messages.METHOD, self._serve_request)
+
+    async def _on_start(self) -> None:
+        self.serve(self._sample_regularly(), "samples")
+
+    def list_activity(self) -> list[WorkerActivity]:
+        """Return the current activity of each worker on this host, without disturbing it."""
+        return [activity for _, activity in self._sample_workers()]
+
+    async def look(
+        self,
+        names: Collection[str] | None = None,
+        *,
+        children: bool = True,
+        watchers_only: bool = False,
+    ) -> list[WorkerLook]:
+        """Look at the workers with these names, or at all. This takes about a second at most.
+
+        With `watchers_only`, a worker whose watcher does not answer is left alone, and has no
+        stacks.
+        """
+        looks = [
+            self._look_at_family(worker, activity, children, watchers_only)
+            for worker, activity in self._sample_workers()
+            if names is None or activity.name in names
+        ]
+        return await asyncio.gather(*looks)
+
+    # -- samples ----------------------------------------------------------------------------------
+
+    async def _sample_regularly(self) -> None:
+        while True:
+            await asyncio.sleep(SAMPLE_INTERVAL_S)
+            try:
+                self._sample_workers()
+            except Exception:
+                logger.exception("the workers could not be sampled")
+
+    def _sample_workers(self) -> list[tuple[InspectedWorker, WorkerActivity]]:
+        """Sample each worker now, and forget the processes that have exited."""
+        self._clock.tick(time.monotonic())
+        trackers = {}
+        sampled = []
+        for worker in self._owner.list_inspected_workers():
+            tracker = self._trackers.get(worker.spec.peer) or self._make_tracker(worker)
+            trackers[worker.spec.peer] = tracker
+            tracker.add(_take_sample(worker))
+            sampled.append((worker, tracker.describe()))
+        self._trackers = trackers
+        return sampled
+
+    def _make_tracker(self, worker: InspectedWorker) -> ActivityTracker:
+        info = worker.spec.info
+        identity = WorkerActivity(
+            info.name, info.role, info.rank, info.host, worker.pid, worker.spec.incarnation
+        )
+        return ActivityTracker(identity, worker.started_at, self._clock)
+
+    # -- looks ------------------------------------------------------------------------------------
+
+    async def _look_at_family(
+        self, worker: InspectedWorker, activity: WorkerActivity, children: bool, watchers_only: bool
+    ) -> WorkerLook:
+        """Look at one worker and, at the same time, at its children if they are wanted."""
+        if watchers_only:
+            look_at_it = partial(look_through_watcher, worker, activity)
+            own_work = self._start_once(worker, "quick look", look_at_it)
+        else:
+            look_at_it = partial(look_at_worker, worker, activity, self._stack_reader)
+            own_work = self._start_once(worker, "look", look_at_it)
+        children_work = None
+        if children:
+            look_at_them = partial(look_at_children, worker, self._stack_reader)
+            children_work = self._start_once(worker, "look at the children", look_at_them)
+
+        # The tasks are shielded, since other looks may be waiting for them too.
+        look = await asyncio.shield(own_work)
+        if look is None:
+            look = WorkerLook(activity, "asleep", stack_problem="the look has failed in the agent")
+        if children_work is None:
+            return look
+        return replace(look, children=await asyncio.shield(children_work) or ())
+
+    def _start_once(
+        self, worker: InspectedWorker, kind: str, work: Callable[[], Coroutine[Any, Any, T]]
+    ) -> asyncio.Task[T | None]:
+        """Return the task that does this kind of work for a worker. Start one if there is none.
+
+        So looks that overlap share their answers, and never signal a worker at the same time. The
+        task's result is None if the work fails.
+        """
+        key = (worker.spec.peer, kind)
+        description = f"{kind} of {worker.spec.info.name}"
+
+        async def run() -> T | None:
+            try:
+                return await work()
+            except Exception:
+                logger.exception("the %s has failed", description)
+                return None
+            finally:
+                del self._work_under_way[key]
+
+        if key not in self._work_under_way:
+            self._work_under_way[key] = self.spawn(run(), description)
+        return self._work_under_way[key]
+
+    async def _collect_arrivals(self) -> dict[str, list[Arrivals]]:
+        """Ask all watchers at once, and leave out the workers whose watchers do not answer."""
+        specs = [worker.spec for worker in self._owner.list_inspected_workers()]
+        questions = [watcher_client.fetch_arrivals(spec, _ARRIVALS_TIMEOUT_S) for spec in specs]
+        answers = await asyncio.gather(*questions)
+        return {
+            spec.info.name: answer
+            for spec, answer in zip(specs, answers, strict=True)
+            if answer is not None
+        }
+
+    async def _serve_request(self, data: object) -> Any:
+        """Carry out the request of an agent, and return the encoded answer."""
+        request: look_messages.InspectorRequest = decode(data, look_messages.InspectorRequest)
+        match request:
+            case look_messages.ListActivity():
+                return encode(self.list_activity())
+            case look_messages.LookAtWorkers():
+                workers = await self.look(
+                    request.names, children=request.children, watchers_only=request.watchers_only
+                )
+                return encode(pack_look(JobLook(workers)))
+            case look_messages.ListArrivals():
+                return encode(await self._collect_arrivals())
+            case look_messages.ReadClock():
+                return read_wall_clock()
+            case look_messages.KillWorker(name, incarnation, cause, evidence):
+                return self._owner.kill_with_cause(name, incarnation, cause, evidence)
+
+
+def _take_sample(worker: InspectedWorker) -> Sample:
+    stats = process_stats.read_stats(worker.pid)
+    return Sample(
+        step=read_progress(worker.spec).get("step"),
+        pulse=read_pulse(worker.spec),
+        cpu_s=stats.cpu_s if stats else 0.0,
+        memory_bytes=stats.memory_bytes if stats else 0,
+        output_at=worker.output_at,
+        at=time.monotonic(),
+    )

@@ -1,0 +1,128 @@
+"""Get the stacks of a worker whose GIL is held, by a signal to each of its threads in turn.
+
+At the signal, Python's `faulthandler` writes the stack of the thread that got it, which needs no
+GIL. It could write those of all threads at once, but that reads frames while other threads change
+them, and crashes a busy process about once in a hundred times.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import re
+from contextlib import suppress
+from typing import BinaryIO
+
+from runtime.agent.inspected import InspectedWorker
+from runtime.base import syscalls
+from runtime.diagnosis.worker_state import StackFrame, ThreadStack
+from runtime.processes import process_stats
+from runtime.processes.process_stats import ProcessStats
+from runtime.status.watcher_protocol import STACK_SIGNAL, locate_stack_file
+
+_POLL_INTERVAL_S = 0.001
+_CPU_MEASUREMENT_S = 0.1
+
+_FRAME_PATTERN = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$', re.MULTILINE)
+_ESCAPE_PATTERN = re.compile(r"\\(?:x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
+
+
+async def collect_stacks(worker: InspectedWorker, deadline: float) -> tuple[ThreadStack, ...]:
+    """Return the stacks of those threads that answer before the loop's time `deadline`.
+
+    Call this only if the worker's pulse is stale, and never twice at once for one worker.
+    """
+    pid = worker.pid
+    stats_before = _read_thread_stats(pid)
+    started = asyncio.get_running_loop().time()
+    stacks: dict[int, ThreadStack] = {}
+    # The threads that matter most come first, in case the time runs out.
+    thread_ids = sorted(stats_before, key=lambda tid: (stats_before[tid].state != "R", tid != pid))
+
+    with suppress(OSError), _open_emptied_stack_file(worker) as file:
+        async with asyncio.timeout_at(deadline):
+            for thread_id in thread_ids:
+                frames = parse_frames(await _signal_thread(pid, thread_id, file))
+                if frames:  # A thread that runs no Python writes nothing.
+                    stacks[thread_id] = ThreadStack(
+                        str(thread_id), frames, is_main=thread_id == pid
+                    )
+    if not stacks:
+        return ()
+
+    await asyncio.sleep(started + _CPU_MEASUREMENT_S - asyncio.get_running_loop().time())
+    holder = _find_gil_holder(pid, {tid: stats_before[tid] for tid in stacks})
+    return tuple(
+        dataclasses.replace(stack, holds_gil=thread_id == holder)
+        for thread_id, stack in stacks.items()
+    )
+
+
+def parse_frames(text: str) -> tuple[StackFrame, ...]:
+    """Return the frames in `faulthandler`'s output for one thread, with the innermost first."""
+    frames = []
+    for file, line, function in _FRAME_PATTERN.findall(text):
+        line_number = int(line) if line.isdecimal() else 0
+        frames.append(StackFrame(_unescape(file), line_number, _unescape(function)))
+    return tuple(frames)
+
+
+def _unescape(text: str) -> str:
+    """Restore the characters outside of ASCII, which `faulthandler` writes as escapes."""
+
+    def restore(escape: re.Match[str]) -> str:
+        code = int(escape[1] or escape[2] or escape[3], 16)
+        return chr(code) if code <= 0x10FFFF else escape[0]
+
+    # No message can carry a lone surrogate.
+    return _ESCAPE_PATTERN.sub(restore, text).encode(errors="replace").decode()
+
+
+def _open_emptied_stack_file(worker: InspectedWorker) -> BinaryIO:
+    """Open the file that the worker's threads append to. Raise `OSError` if it has none."""
+    path = locate_stack_file(worker.spec)
+    os.truncate(path, 0)
+    return open(path, "rb", buffering=0)
+
+
+async def _signal_thread(pid: int, thread_id: int, file: BinaryIO) -> str:
+    """Make one thread write its stack to `file`, and return that. Return "" if it would not."""
+    stats = process_stats.read_stats(pid, thread_id)
+    # A thread that is stuck in the kernel would write at some later time, into another's stack.
+    if stats is None or stats.state not in "RS":
+        return ""
+    if not process_stats.would_handle_signal(pid, thread_id, STACK_SIGNAL):
+        return ""
+    try:
+        syscalls.tgkill(pid, thread_id, STACK_SIGNAL)
+    except ProcessLookupError:
+        return ""
+
+    # The signal is pending at first, and then blocked until its handler returns. For an instant
+    # in between it is neither, so one reading is not enough.
+    calm_readings = 0
+    while calm_readings < 2 and process_stats.read_stats(pid, thread_id) is not None:
+        await asyncio.sleep(_POLL_INTERVAL_S)
+        is_calm = process_stats.would_handle_signal(pid, thread_id, STACK_SIGNAL)
+        calm_readings = calm_readings + 1 if is_calm else 0
+    return file.read().decode(errors="replace")
+
+
+def _read_thread_stats(pid: int) -> dict[int, ProcessStats]:
+    stats = {tid: process_stats.read_stats(pid, tid) for tid in process_stats.list_thread_ids(pid)}
+    return {thread_id: each for thread_id, each in stats.items() if each is not None}
+
+
+def _find_gil_holder(pid: int, stats_before: dict[int, ProcessStats]) -> int | None:
+    """Return which of these Python threads holds the GIL, or None if that cannot be told.
+
+    The GIL has been held for seconds, so the other threads have come to rest. If exactly one is
+    still computing, it is the holder.
+    """
+    computing = []
+    for thread_id, before in stats_before.items():
+        now = process_stats.read_stats(pid, thread_id)
+        if now is not None and now.state == before.state == "R" and now.cpu_s > before.cpu_s:
+            computing.append(thread_id)
+    return computing[0] if len(computing) == 1 else None

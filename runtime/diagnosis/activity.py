@@ -1,0 +1,232 @@
+"""Turn an agent's regular samples of a worker into a `WorkerActivity`.
+
+All times are readings of the host's monotonic clock, which the agent and its workers share.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from statistics import median
+from typing import NamedTuple
+
+import msgspec
+
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.worker_state import Pulse
+
+SAMPLE_INTERVAL_S = 1.0
+
+_SUSPENSION_S = 3 * SAMPLE_INTERVAL_S
+"""An agent that has taken no sample for this long was suspended, or could not run."""
+
+_STALE_PULSE_S = 2.5
+"""A watcher that has missed its pulse for this long cannot run."""
+
+_REMEMBERED_SUSPENSIONS = 64
+_REMEMBERED_GAPS = 64
+
+_UNUSUAL_STEP_FACTOR = 3.0
+"""A step that takes this many times the median, such as one that saves, is not a usual step."""
+
+_NO_PULSE = Pulse(at=0.0)
+
+
+@dataclass(frozen=True)
+class Sample:
+    """What an agent has read about a worker at the time `at`."""
+
+    at: float
+    step: int | None = None
+    pulse: Pulse | None = None
+    cpu_s: float = 0.0
+    """The CPU time that the process has used since its start."""
+    memory_bytes: int = 0
+    output_at: float | None = None
+    """When the worker has last printed something."""
+
+
+def is_pulse_stale(pulse_age_s: float | None) -> bool:
+    """Return whether a worker has a watcher, and Python has not let it run for some seconds."""
+    return pulse_age_s is not None and pulse_age_s > _STALE_PULSE_S
+
+
+class AwakeClock:
+    """Measures durations without the times in which the agent was suspended.
+
+    A scheduler that suspends a job stops the agent together with the workers. When they go on, the
+    workers must not seem to have hung.
+    """
+
+    def __init__(self) -> None:
+        self._last_tick: float | None = None
+        self._suspensions: deque[tuple[float, float]] = deque(maxlen=_REMEMBERED_SUSPENSIONS)
+
+    def tick(self, now: float) -> None:
+        """Note that the agent runs. It must call this at least once per `SAMPLE_INTERVAL_S`."""
+        if self._last_tick is not None and now - self._last_tick > _SUSPENSION_S:
+            self._suspensions.append((self._last_tick, now))
+        self._last_tick = now
+
+    def measure(self, start: float, end: float) -> float:
+        """Return for how many seconds the agent was awake between two times."""
+        seconds = end - start
+        for suspended_at, resumed_at in self._suspensions:
+            overlap = min(end, resumed_at) - max(start, suspended_at)
+            seconds -= max(overlap, 0.0)
+        return max(seconds, 0.0)
+
+
+class _StepChange(NamedTuple):
+    """By how many steps a worker has advanced at once, and how long that has taken."""
+
+    steps: int
+    seconds: float
+
+
+class ActivityTracker:
+    """Follows the progress of one process. A worker that is restarted gets a new tracker.
+
+    `identity` has the worker's name, place and pid. The tracker fills in the other fields.
+    """
+
+    def __init__(self, identity: WorkerActivity, started_at: float, clock: AwakeClock) -> None:
+        self._identity = identity
+        self._started_at = started_at
+        self._clock = clock
+        self._latest = Sample(at=started_at)
+        self._cpu_samples: deque[Sample] = deque(maxlen=2)
+        self._cpu_percent = 0.0
+
+        self._step: int | None = None
+        self._step_at: float | None = None
+        self._step_count = 0
+        self._step_changes: deque[_StepChange] = deque(maxlen=_REMEMBERED_GAPS)
+        self._had_phase_in_step = False
+
+        self._pulse = _NO_PULSE
+        """The last pulse that could be read."""
+        self._unasked_at = started_at
+        """When the worker was last seen with no call to answer, and waiting for nothing."""
+        self._progress_at: float | None = None
+        self._progress_count = 0
+        self._gaps: deque[float] = deque(maxlen=_REMEMBERED_GAPS)
+        self._longest_gap_s = 0.0
+
+    def add(self, sample: Sample) -> None:
+        """Take in the next sample. A step or a pulse that could not be read counts as unchanged."""
+        old_pulse = self._pulse
+        pulse = sample.pulse or old_pulse
+        self._pulse = pulse
+        touches_phase = bool(old_pulse.phase or pulse.phase)
+        self._had_phase_in_step |= touches_phase
+
+        has_new_step = sample.step is not None and sample.step != self._step
+        if has_new_step:
+            self._record_step(sample)
+        has_worked = has_new_step or _count_own_work(pulse) != _count_own_work(old_pulse)
+        if has_worked or pulse.calls_served != old_pulse.calls_served:
+            if not touches_phase:
+                self._record_gap(sample.at, has_only_served=not has_worked)
+            self._progress_at = sample.at
+            self._progress_count += 1
+        elif _has_phase_ended(old_pulse, pulse):
+            self._progress_at = sample.at
+
+        if pulse.serving_s is None and not pulse.is_waiting:
+            self._unasked_at = sample.at
+        self._update_cpu_percent(sample)
+        self._latest = sample
+
+    def describe(self) -> WorkerActivity:
+        """Return the worker's activity at the time of the latest sample."""
+        now = self._latest.at
+        pulse = self._latest.pulse or _NO_PULSE
+        pulse_age_s = self._measure_age(pulse.at if self._latest.pulse else None)
+        call_arrived_at = None if pulse.serving_s is None else pulse.at - pulse.serving_s
+        return msgspec.structs.replace(
+            self._identity,
+            age_s=self._clock.measure(self._started_at, now),
+            step=self._step,
+            step_age_s=self._measure_age(self._step_at),
+            step_time_s=self._estimate_step_time(),
+            idle_s=self._measure_age(self._progress_at),
+            usual_gap_s=median(self._gaps) if self._gaps else 0.0,
+            longest_gap_s=self._longest_gap_s,
+            pulse_age_s=pulse_age_s,
+            output_age_s=self._measure_age(self._latest.output_at),
+            is_waiting=pulse.is_waiting,
+            waiting_for="" if is_pulse_stale(pulse_age_s) else pulse.waiting_for,
+            serving_s=self._measure_age(call_arrived_at),
+            phase=pulse.phase,
+            phase_s=self._clock.measure(pulse.phase_since, now) if pulse.phase else 0.0,
+            phase_timeout_s=pulse.phase_timeout_s,
+            cpu_percent=self._cpu_percent,
+            memory_bytes=self._latest.memory_bytes,
+            progress_count=self._progress_count,
+            step_count=self._step_count,
+            collectives_done=self._pulse.collectives_done,
+            calls_served=self._pulse.calls_served,
+            items_moved=self._pulse.items_moved,
+        )
+
+    def _measure_age(self, since: float | None) -> float | None:
+        if since is None:
+            return None
+        return self._clock.measure(since, self._latest.at)
+
+    def _record_gap(self, now: float, has_only_served: bool) -> None:
+        """Remember how long this progress has taken."""
+        if self._progress_at is None:
+            return
+        start = self._progress_at
+        if has_only_served:
+            # The time in which nobody has called a server says nothing about its speed.
+            start = max(start, self._unasked_at)
+        gap_s = self._clock.measure(start, now)
+        self._gaps.append(gap_s)
+        self._longest_gap_s = max(self._longest_gap_s, gap_s)
+
+    def _record_step(self, sample: Sample) -> None:
+        """Remember a new step and, if it follows the last one, how long it has taken."""
+        assert sample.step is not None
+        if self._step is not None and self._step_at is not None:
+            steps = sample.step - self._step
+            seconds = self._clock.measure(self._step_at, sample.at)
+            # A step that goes back, as in a new epoch, does not tell how many steps were made.
+            if steps > 0 and seconds > 0 and not self._had_phase_in_step:
+                self._step_changes.append(_StepChange(steps, seconds))
+        self._step = sample.step
+        self._step_at = sample.at
+        self._step_count += 1
+        self._had_phase_in_step = False
+
+    def _estimate_step_time(self) -> float | None:
+        """Return the mean time of the recent usual steps, or None before the second step."""
+        if not self._step_changes:
+            return None
+        # The median alone would not do: with a sample each second, steps of 1.4 s seem to take 1 s
+        # or 2 s.
+        median_s = median(change.seconds for change in self._step_changes)
+        limit_s = _UNUSUAL_STEP_FACTOR * max(median_s, SAMPLE_INTERVAL_S)
+        usual = [change for change in self._step_changes if change.seconds <= limit_s]
+        return sum(change.seconds for change in usual) / sum(change.steps for change in usual)
+
+    def _update_cpu_percent(self, sample: Sample) -> None:
+        """Measure the CPU use over the last second or two, however often samples are taken."""
+        if self._cpu_samples and sample.at - self._cpu_samples[-1].at < SAMPLE_INTERVAL_S / 2:
+            return  # The kernel counts CPU time too coarsely for so short a time.
+        if self._cpu_samples:
+            oldest = self._cpu_samples[0]
+            used_s = max(sample.cpu_s - oldest.cpu_s, 0.0)
+            self._cpu_percent = 100 * used_s / (sample.at - oldest.at)
+        self._cpu_samples.append(sample)
+
+
+def _count_own_work(pulse: Pulse) -> int:
+    return pulse.collectives_done + pulse.items_moved
+
+
+def _has_phase_ended(old: Pulse, new: Pulse) -> bool:
+    """Return whether the innermost phase of `old` is no longer the innermost one."""
+    return bool(old.phase) and (old.phase, old.phase_since) != (new.phase, new.phase_since)

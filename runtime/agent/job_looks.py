@@ -17,12 +17,13 @@ from runtime.agent import look_messages
 from runtime.agent.exits import read_wall_clock
 from runtime.agent.inspector import HostInspector
 from runtime.base.messages import AnswerT, Request, decode_answer, encode
-from runtime.base.wait_records import OpenWait
+from runtime.base.wait_records import OpenWait, complete_waits
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import GetMembershipStatus, MembershipStatus
 from runtime.control.membership.records import JobNode
+from runtime.control.messages import ListWaits
 from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import HostArrivals, JobLook, WorkerActivity, WorkerLook
 from runtime.errors import RuntimeFault
@@ -133,7 +134,12 @@ class JobInspector:
         return await self._control.ask(GetMembershipStatus(), _MASTER_TIMEOUT_S, quiet=True)
 
     async def _fetch_waits_at_master(self) -> Mapping[str, Sequence[OpenWait]]:
-        return {}
+        """Return whom the workers wait for at the master, or nothing if it does not answer."""
+        try:
+            return await self._control.ask(ListWaits(), _MASTER_TIMEOUT_S, quiet=True)
+        except RuntimeFault as error:
+            logger.info("the master does not list its waits: %s", error)
+            return {}
 
     async def _look_at_host(self, node: JobNode, request: look_messages.LookAtWorkers) -> JobLook:
         packed = await self._ask_agent(node, request)
@@ -183,5 +189,5 @@ def _list_live_nodes(job: MembershipStatus) -> list[JobNode]:
 def _add_waits(worker: WorkerLook, waits: Sequence[OpenWait]) -> WorkerLook:
     if not waits:
         return worker
-    state = dataclasses.replace(worker.state, waits=(*worker.state.waits, *waits))
+    state = dataclasses.replace(worker.state, waits=complete_waits(worker.state.waits, waits))
     return replace(worker, state=state)

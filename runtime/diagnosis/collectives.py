@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from math import prod
@@ -25,8 +25,8 @@ _OPERATIONS_WITH_EQUAL_INPUTS = {
     "_reduce_scatter_base",
 }
 
-_GroupKey = tuple[str, str, int]
-"""A group's world, name and first member. Groups with other members may have the same name."""
+_GroupKey = tuple[str, int]
+"""A group's name and first member. Groups with other members may have the same name."""
 
 
 @dataclass(eq=False)
@@ -38,11 +38,24 @@ class Attendance:
     missing: list[ObservedWorker] = field(default_factory=list)
     """The members that have not entered it, or that cannot go on with it."""
     unclear: list[ObservedWorker] = field(default_factory=list)
-    """The members that have no record of it, but whose stack is in `torch.distributed`."""
+    """The members that have no record of it, and that may be waiting in it too."""
     finished: list[ObservedWorker] = field(default_factory=list)
     """The members that have completed it."""
     unknown_ranks: list[int] = field(default_factory=list)
     """The members that cannot be matched with a worker of the job."""
+
+    def add(self, worker: ObservedWorker, state: ProcessGroupState | None, number: int) -> None:
+        """Add a member, by what it has said about the group, to the collective `number`."""
+        if state is None:
+            members = self.unclear if _may_be_in_collective(worker) else self.missing
+            members.append(worker)
+            return
+        for collective in state.open_collectives:
+            if collective.number == number:
+                self.inside[worker] = collective
+                return
+        members = self.missing if state.last_entered < number else self.finished
+        members.append(worker)
 
     def list_awaited(self) -> list[ObservedWorker]:
         """Return the members that hold the collective up."""
@@ -61,6 +74,19 @@ class Attendance:
         return sorted(sides.values(), key=len)
 
 
+@dataclass
+class _World:
+    """The ranks of one default group, and what they have said about its subgroups."""
+
+    workers_by_rank: dict[int, ObservedWorker] = field(default_factory=dict)
+    states: dict[tuple[_GroupKey, int], ProcessGroupState] = field(default_factory=dict)
+    """What each rank has said about each group."""
+    rank_offsets: set[tuple[str, int]] = field(default_factory=set)
+    """Each role in the world, with how much its ranks there exceed those in the role."""
+    attendances: dict[tuple[_GroupKey, int], Attendance] = field(default_factory=dict)
+    """The collectives that have been checked so far, by group and number."""
+
+
 def describe_input(collective: Collective) -> str:
     """Describe the input on which all ranks must agree, as "100 × Float", or return ""."""
     if collective.operation not in _OPERATIONS_WITH_EQUAL_INPUTS or not collective.input_sizes:
@@ -76,64 +102,73 @@ class ProcessGroups:
 
     def __init__(self, workers: Mapping[str, ObservedWorker]) -> None:
         self._workers = workers
-        self._states: dict[tuple[_GroupKey, int], ProcessGroupState] = {}
-        self._workers_by_world: dict[str, dict[int, ObservedWorker]] = defaultdict(dict)
-        self._attendances: dict[tuple[_GroupKey, int], Attendance] = {}
-        self._rank_offsets: dict[str, Counter[tuple[str, int]]] = defaultdict(Counter)
-        for worker in workers.values():
-            for group in worker.state.groups if worker.answers else ():
-                self._states[_identify_group(group), group.own_rank] = group
-                self._workers_by_world[group.world][group.own_rank] = worker
-                offset = group.own_rank - worker.activity.rank
-                self._rank_offsets[group.world][worker.activity.role, offset] += 1
+        memberships = [
+            (worker, group)
+            for worker in workers.values()
+            if worker.answers
+            for group in worker.state.groups
+        ]
+        self._ambiguous_worlds = _find_ambiguous_worlds(memberships)
+        self._worlds: dict[tuple[str, str], _World] = defaultdict(_World)
+        for worker, group in memberships:
+            world = self._get_world(worker, group)
+            world.workers_by_rank[group.own_rank] = worker
+            world.states[_identify_group(group), group.own_rank] = group
+            world.rank_offsets.add((worker.activity.role, group.own_rank - worker.activity.rank))
+        self._frozen_workers = [
+            worker for worker in workers.values() if worker.is_frozen and not worker.has_exited
+        ]
 
-    def check_attendance(self, group: ProcessGroupState, number: int) -> Attendance:
-        """Return where the members of `group` stand in its collective `number`."""
+    def check_attendance(
+        self, member: ObservedWorker, group: ProcessGroupState, number: int
+    ) -> Attendance:
+        """Return where all ranks of a group of `member` stand in its collective `number`."""
+        world = self._get_world(member, group)
         key = (_identify_group(group), number)
-        if key not in self._attendances:
-            attendance = Attendance()
-            for rank in group.members:
-                self._add_member(attendance, group, rank, number)
-            self._attendances[key] = attendance
-        return self._attendances[key]
+        if key in world.attendances:
+            return world.attendances[key]
 
-    def _add_member(
-        self, attendance: Attendance, group: ProcessGroupState, rank: int, number: int
-    ) -> None:
-        worker = self._find_worker(group.world, rank)
-        if worker is None:
-            attendance.unknown_ranks.append(rank)
-            return
-        state = self._states.get((_identify_group(group), rank))
-        if state is None:
-            if _may_be_in_collective(worker):
-                attendance.unclear.append(worker)
+        attendance = Attendance()
+        for rank in group.members:
+            worker = world.workers_by_rank.get(rank) or self._infer_worker(world, rank)
+            if worker is None:
+                attendance.unknown_ranks.append(rank)
             else:
-                attendance.missing.append(worker)
-            return
-        collective = next((c for c in state.open_collectives if c.number == number), None)
-        if collective is not None:
-            attendance.inside[worker] = collective
-        elif state.last_entered < number:
-            attendance.missing.append(worker)
-        else:
-            attendance.finished.append(worker)
+                state = world.states.get((_identify_group(group), rank))
+                attendance.add(worker, state, number)
+        # A frozen worker that is the only member from its role has nobody to infer its rank from.
+        if len(self._frozen_workers) <= len(attendance.unknown_ranks):
+            attendance.unclear += self._frozen_workers
+        world.attendances[key] = attendance
+        return attendance
 
-    def _find_worker(self, world: str, rank: int) -> ObservedWorker | None:
-        """Return the worker that has `rank` in the default group `world`, if that can be told."""
-        worker = self._workers_by_world[world].get(rank)
-        if worker is not None:
-            return worker
-        # A worker that gives no answer cannot tell its rank. But the workers of a role have
-        # consecutive ranks, so it follows from those of the others.
+    def _get_world(self, worker: ObservedWorker, group: ProcessGroupState) -> _World:
+        role = worker.activity.role if group.world in self._ambiguous_worlds else ""
+        return self._worlds[group.world, role]
+
+    def _infer_worker(self, world: _World, rank: int) -> ObservedWorker | None:
+        """Return the worker that has `rank` without having said so, if only one can have it.
+
+        The workers of a role have consecutive ranks, so one's rank follows from the others'.
+        """
         candidates = []
-        for role, offset in self._rank_offsets[world]:
+        for role, offset in world.rank_offsets:
             worker = self._workers.get(format_actor_name(role, rank - offset))
             if worker is not None and not (worker.answers and worker.state.groups):
                 candidates.append(worker)
         if len(candidates) == 1:
             return candidates[0]
         return None
+
+
+def _find_ambiguous_worlds(memberships: list[tuple[ObservedWorker, ProcessGroupState]]) -> set[str]:
+    """Return the worlds in which two workers have the same rank, as when roles share a store."""
+    first_claimants: dict[tuple[str, int], ObservedWorker] = {}
+    ambiguous_worlds = set()
+    for worker, group in memberships:
+        if first_claimants.setdefault((group.world, group.own_rank), worker) is not worker:
+            ambiguous_worlds.add(group.world)
+    return ambiguous_worlds
 
 
 def _may_be_in_collective(worker: ObservedWorker) -> bool:
@@ -146,4 +181,4 @@ def _may_be_in_collective(worker: ObservedWorker) -> bool:
 
 
 def _identify_group(group: ProcessGroupState) -> _GroupKey:
-    return group.world, group.name, group.members[0] if group.members else -1
+    return group.name, group.members[0] if group.members else -1

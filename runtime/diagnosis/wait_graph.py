@@ -140,7 +140,7 @@ class WaitGraph:
     def _make_collective_edge(
         self, strand: Strand, group: ProcessGroupState, collective: Collective
     ) -> WaitEdge:
-        attendance = self._groups.check_attendance(group, collective.number)
+        attendance = self._groups.check_attendance(strand.worker, group, collective.number)
         if attendance not in self._shared_blockers:
             strands = [self.get_strand(worker) for worker in attendance.list_awaited()]
             self._shared_blockers[attendance] = Blockers(strands, is_guess=not attendance.missing)

@@ -95,8 +95,11 @@ def test_an_absent_rank_is_named(absent: dict[str, Any], state: str) -> None:
     assert [(c.worker, c.state, c.pid) for c in verdict.culprits] == [("trainer-2", state, None)]
 
 
-def test_groups_of_different_worlds_are_kept_apart() -> None:
-    critics = [critic.run("idle", 5) for critic in make_trainers(4, "critic")]
+@pytest.mark.parametrize("world", ["critic", "trainer"])
+def test_the_groups_of_two_roles_are_kept_apart_even_if_they_share_a_store(world: str) -> None:
+    critics = [critic.run("idle", 5) for critic in make_trainers(4, "value")]
+    for critic in critics:
+        critic.groups["0"] = replace(critic.groups["0"], world=world)
     verdict = judge_trainers(critics + make_waiting_trainers(4, late=1))
     assert outline(verdict) == ("hang", {"trainer-1": 88})
 
@@ -109,6 +112,12 @@ def test_a_stopped_rank_is_found_in_a_world_of_two_roles() -> None:
         worker.groups["0"] = replace(worker.groups["0"], own_rank=rank, world="shared")
     rollouts[1].stop()
     assert outline(judge_trainers(trainers + rollouts)) == ("hang", {"rollout-1": None})
+
+
+def test_a_stopped_worker_is_guessed_to_be_the_rank_that_nobody_claims() -> None:
+    trainer = make_trainers(2)[0].enter("broadcast")
+    verdict = judge_trainers([trainer, make_role("rollout", 1)[0].stop()])
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"rollout-0": None}), True)
 
 
 def test_a_rank_outside_of_the_job_is_not_given_a_name() -> None:

@@ -43,40 +43,62 @@ class CollectiveShape(NamedTuple):
 
 def find_step_boundaries(shapes: Sequence[CollectiveShape]) -> list[int]:
     """Return the indexes of a collective that comes once in each step, or [] if none repeats."""
-    indexes_by_kind: dict[object, list[int]] = defaultdict(list)
     large_shapes = select_large_shapes(shapes)
+    if not large_shapes:
+        return _find_commonest_collective(shapes)
+
+    indexes_by_kind: dict[tuple[CollectiveShape, bool], list[int]] = defaultdict(list)
     gather_count = 0
     for index, shape in enumerate(shapes):
-        if not large_shapes:
-            indexes_by_kind[shape].append(index)
-        elif shape in large_shapes and shape.is_gather:
+        if shape in large_shapes and shape.is_gather:
             gather_count += 1
         elif shape in large_shapes:
             follows_forward_pass = gather_count >= _FORWARD_GATHER_COUNT
             indexes_by_kind[shape, follows_forward_pass].append(index)
             gather_count = 0
 
-    regular = [indexes for indexes in indexes_by_kind.values() if _is_regular(indexes, len(shapes))]
-    if not large_shapes:
-        # The ranks reduce no gradients. They may only meet at barriers, or add up a number.
-        return max(regular, key=len, default=[])
+    # A reduction that has hardly repeated may belong to a step that is longer than it seems.
+    rare = [indexes for indexes in indexes_by_kind.values() if len(indexes) < _MIN_REPETITIONS]
+    last_rare_index = max((indexes[-1] for indexes in rare), default=-1)
+    regular = []
+    for indexes in indexes_by_kind.values():
+        later_indexes = [index for index in indexes if index > last_rare_index]
+        if _is_regular(later_indexes, len(shapes)):
+            regular.append(later_indexes)
     # Equal layers and equal buckets come several times in a step, so the rarest kind is the one.
     return min(regular, key=len, default=[])
 
 
 def select_large_shapes(shapes: Sequence[CollectiveShape]) -> set[CollectiveShape]:
-    """Return the reductions and gathers that are large enough to carry gradients or weights."""
+    """Return the reductions that carry gradients, and the gathers that carry FSDP's weights."""
     counts = Counter(shapes)
-    repeated = [shape for shape, count in counts.items() if count >= _MIN_REPETITIONS]
-    reductions = [shape for shape in repeated if shape.is_reduction and shape.elements > 1]
+    reductions = [shape for shape in counts if shape.is_reduction and shape.elements > 1]
     if not reductions:
         return set()
-    min_elements = _LARGE_SHARE * max(shape.elements for shape in reductions)
-    large_shapes = {shape for shape in reductions if shape.elements >= min_elements}
-    for shape in repeated:
-        if shape.is_gather and shape.elements * shape.member_count >= min_elements:
-            large_shapes.add(shape)
-    return large_shapes
+    repeated_sizes = [shape.elements for shape in reductions if counts[shape] >= _MIN_REPETITIONS]
+    largest = max(repeated_sizes or [shape.elements for shape in reductions])
+    min_elements = _LARGE_SHARE * largest
+    large_reductions = {shape for shape in reductions if shape.elements >= min_elements}
+    large_gathers = {
+        shape
+        for shape in counts
+        if shape.is_gather and shape.elements * shape.member_count >= min_elements
+    }
+    # FSDP gathers about as often as it reduces, or more. Fewer gathers are an evaluation's.
+    gather_count = sum(counts[shape] for shape in large_gathers)
+    reduction_count = sum(counts[shape] for shape in large_reductions)
+    if gather_count < reduction_count / 2:
+        return large_reductions
+    return large_reductions | large_gathers
+
+
+def _find_commonest_collective(shapes: Sequence[CollectiveShape]) -> list[int]:
+    """Return the boundaries for ranks that reduce no gradients, and only meet at barriers, say."""
+    indexes_by_shape: dict[CollectiveShape, list[int]] = defaultdict(list)
+    for index, shape in enumerate(shapes):
+        indexes_by_shape[shape].append(index)
+    indexes = max(indexes_by_shape.values(), key=len, default=[])
+    return indexes if _is_regular(indexes, len(shapes)) else []
 
 
 def _is_regular(indexes: list[int], sequence_length: int) -> bool:

@@ -36,9 +36,11 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
     if worker.is_frozen:
         return ""
     if worker.has_made_progress:
-        # The progress, output and CPU time of a server may all come from its other calls.
-        is_old_call = strand.call is not None and strand.call.seconds >= worker.observed_s
-        return "" if is_old_call else "makes progress"
+        if strand.call is not None and strand.call.seconds >= worker.observed_s:
+            # The progress, output and CPU time of a server may all come from its other calls.
+            return ""
+        if strand.is_serving or not worker.has_only_served_calls:
+            return "makes progress"
 
     # What a worker has printed just before it got stuck is no sign of work.
     recent_s = min(_RECENT_OUTPUT_S, stalled_s / 2)

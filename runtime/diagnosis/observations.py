@@ -48,6 +48,18 @@ class ObservedWorker:
         return idle_s is not None and idle_s < self.observed_s
 
     @property
+    def has_only_served_calls(self) -> bool:
+        """Return whether serving calls is all the progress made since the first look."""
+        first = self.looks[0].activity
+        last = self.activity
+        return (
+            last.calls_served > first.calls_served
+            and last.step == first.step
+            and last.items_moved == first.items_moved
+            and last.collectives_done == first.collectives_done
+        )
+
+    @property
     def has_exited(self) -> bool:
         """Return whether the worker's process has ended."""
         return self.looks[-1].process_state == "gone" and self.absence != HOST_IS_SILENT

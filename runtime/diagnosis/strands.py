@@ -61,6 +61,15 @@ class Strand:
         return self.stack.frames if self.stack else ()
 
     @property
+    def is_serving(self) -> bool:
+        """Return whether the strand's work is to serve calls, as opposed to running a script."""
+        main_stack = self.worker.main_stack
+        if self.call is not None or main_stack is None:
+            return True
+        is_in_handler = any(call.thread == main_stack.thread for call in self.worker.running_calls)
+        return is_in_handler or _is_only_serving(self.worker, main_stack)
+
+    @property
     def is_idle(self) -> bool:
         """Return whether the worker is well, and runs none of the user's code."""
         if not self.worker.answers or self.worker.state.served_calls:

@@ -224,9 +224,11 @@ class WaitGraph:
         """Return the strand that handles `call`, or the one behind which it waits for its turn."""
         if call.has_begun:
             return [self.get_strand(callee, call)]
-        if callee.running_calls and not callee.has_made_progress:
-            return [self.get_strand(callee, callee.running_calls[0])]
-        return [self.get_strand(callee)]
+        if not callee.running_calls:
+            return [self.get_strand(callee)]
+        # As long as new calls begin, the line moves, however old another call is.
+        call_ahead = callee.running_calls[-1 if callee.has_made_progress else 0]
+        return [self.get_strand(callee, call_ahead)]
 
     def _find_queue(self, worker: ObservedWorker, wait: OpenWait) -> QueueLevel | None:
         owner = wait.on[0] if wait.on else worker.name

@@ -353,6 +353,15 @@ def test_signs_of_work(activity: dict[str, Any], kind: str) -> None:
     assert outline(judge_trainers(trainers)) == (kind, {"trainer-0": 88})
 
 
+def test_calls_that_another_thread_serves_are_no_work_of_a_stuck_script() -> None:
+    trainers = make_waiting_trainers(2, late=0)
+    looks = []
+    for index in range(3):
+        trainers[0].activity = {"idle_s": 0.3, "calls_served": index}
+        looks.append(JobLook([trainer.look(index) for trainer in trainers]))
+    assert outline(judge(looks, ["trainer"])) == ("hang", {"trainer-0": 88})
+
+
 def test_computing_with_the_gil_held_is_a_hang() -> None:
     trainers = make_waiting_trainers(3, late=0)
     trainers[0].hold_gil()

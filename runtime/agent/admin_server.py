@@ -117,7 +117,10 @@ class AdminServer(aio.Service):
             case messages.StatusRequest():
                 return await self._collect_status()
             case messages.LookRequest():
-                return pack_look(await self._job_inspector.look(request.workers))
+                look = await self._job_inspector.look(
+                    request.workers, request.children, watchers_only=request.watchers_only
+                )
+                return pack_look(look)
             case messages.NodesRequest():
                 return messages.NodesAnswer(await self._fetch_nodes())
             case messages.StopJobRequest():

@@ -313,13 +313,21 @@ async def fetch_verdict_or_end(job: JobRecord, *, fresh: bool) -> Verdict | Ende
 # Looking into it
 
 
-async def fetch_look(job: JobRecord, workers: Sequence[str] | None = None) -> JobLook:
-    """Look at the workers with these names, or at all, and at their children.
+async def fetch_look(
+    job: JobRecord,
+    workers: Sequence[str] | None = None,
+    *,
+    children: bool = True,
+    watchers_only: bool = False,
+) -> JobLook:
+    """Look at the workers with these names, or at all, and at their `children`.
+
+    With `watchers_only`, leave a worker alone if its watcher thread does not answer.
 
     Raise `Closed` if the job has ended, and another `RuntimeFault` if it cannot be asked.
     """
     names = None if workers is None else list(workers)
-    return unpack_look(await ask_running_job(job, LookRequest(names)))
+    return unpack_look(await ask_running_job(job, LookRequest(names, children, watchers_only)))
 
 
 async def ask_running_job(job: JobRecord, request: Request[T]) -> T:

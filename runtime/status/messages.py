@@ -188,9 +188,11 @@ class StatusRequest(Request[StatusAnswer], tag="status"):
 
 
 class LookRequest(Request[PackedLook], tag="look"):
-    """Ask for a look at the workers with these names, or at all of them, and at their children."""
+    """Ask for a look at the workers with these names, or at all, as `JobInspector` does."""
 
     workers: list[str] | None = None
+    children: bool = True
+    watchers_only: bool = False
 
 
 class NodesAnswer(Payload):

@@ -36,6 +36,9 @@ What the workers are doing:
     outside_stacks.py       reads stacks with py-spy; `signal_stacks.py` gets them by a signal
     job_looks.py            asks the inspectors of all hosts, with `look_messages.py`
 
+The whole job, while this agent is the master:
+    monitor.py              notices that the job stands still, says why, and follows `--on-hang`
+
 The agent and the user's commands:
     admin_server.py         serves the admin endpoint, and the requests of `peer_messages.py`
     record.py               keeps the job's record up to date

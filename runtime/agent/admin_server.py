@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any
 
 from runtime.agent import peer_messages
-from runtime.agent.job_looks import JobInspector
+from runtime.agent.monitor import HangMonitor
 from runtime.agent.session import ControlAccess
 from runtime.agent.starting import list_all_actors, make_basic_spec
 from runtime.agent.supervisor import Supervisor
@@ -59,7 +59,7 @@ class AdminServer(aio.Service):
         control: ControlAccess,
         supervisor: Supervisor,
         get_voters: Callable[[], list[str]],
-        job_inspector: JobInspector,
+        monitor: HangMonitor,
     ) -> None:
         super().__init__("admin server")
         self._endpoint = endpoint
@@ -67,7 +67,8 @@ class AdminServer(aio.Service):
         self._control = control
         self._supervisor = supervisor
         self._get_voters = get_voters
-        self._job_inspector = job_inspector
+        self._monitor = monitor
+        self._job_inspector = monitor.inspector
         self._server: asyncio.Server | None = None
         self._ports = PortReservations()
         endpoint.export("agent.processes", self._answer_process_query)
@@ -121,6 +122,8 @@ class AdminServer(aio.Service):
                     request.workers, request.children, watchers_only=request.watchers_only
                 )
                 return pack_look(look)
+            case messages.VerdictRequest():
+                return await self._monitor.fetch_verdict(fresh=request.fresh)
             case messages.NodesRequest():
                 return messages.NodesAnswer(await self._fetch_nodes())
             case messages.StopJobRequest():

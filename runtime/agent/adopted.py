@@ -30,13 +30,16 @@ from typing import NamedTuple
 from runtime.agent.history import HostHistory
 from runtime.agent.inspected import InspectedWorker
 from runtime.agent.inspector import HostInspector
+from runtime.agent.job_looks import JobInspector
 from runtime.agent.messages import (
     AgentEvent,
     DrainingEvent,
     ListeningEvent,
     MessageEvent,
     ReadyEvent,
+    VerdictEvent,
 )
+from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, ControlAccess
 from runtime.agent.starting import create_arena, make_basic_spec
@@ -97,7 +100,10 @@ async def run(
     history = HostHistory(assignment, endpoint, session, EventLog(), _log_event)
     ranks = AdoptedRanks(assignment, session.control, history, send_event)
     host_inspector = HostInspector(endpoint, ranks)
-    async with session, saves, history, ranks, host_inspector:
+    job_inspector = JobInspector(endpoint, session.client, host_inspector)
+    outlets = MonitorOutlets(_log_event, EventLog())
+    monitor = HangMonitor(assignment, endpoint, session, job_inspector, outlets)
+    async with session, saves, history, ranks, host_inspector, monitor:
         ranks.spawn(session.run(ranks), "desired state")
         if is_first:
             send_event(ListeningEvent(endpoint.peer, endpoint.address.address))
@@ -120,6 +126,8 @@ def _log_event(event: AgentEvent) -> None:
     """Log a message for the user, since there is no launcher that would show it."""
     if isinstance(event, MessageEvent | DrainingEvent):
         logger.warning("%s", event.text)
+    elif isinstance(event, VerdictEvent):
+        logger.warning("the job stands still\n%s", event.box.rstrip())
 
 
 class _AdoptedRank(NamedTuple):

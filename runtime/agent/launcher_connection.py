@@ -27,7 +27,9 @@ from runtime.agent.messages import (
     PingCommand,
     PongEvent,
     RestartingEvent,
+    ResumedCommand,
     SuspendedCommand,
+    VerdictEvent,
 )
 from runtime.errors import WireError
 from runtime.plan.assignment import Assignment
@@ -57,6 +59,7 @@ class LauncherConnection:
         self._expects_pings = False
         """True while the launcher's silence means that it is gone."""
         self._silence_timeout_s = 30.0
+        self._is_launcher_suspended = False
 
     @classmethod
     async def take_standard_streams(cls) -> LauncherConnection:
@@ -68,6 +71,10 @@ class LauncherConnection:
         os.dup2(2, 1)
         os.close(null)
         return cls(channel)
+
+    def is_launcher_suspended(self) -> bool:
+        """Return whether the launcher is suspended. Workers that print will then have to wait."""
+        return self._is_launcher_suspended
 
     async def close(self) -> None:
         """Flush the events that are queued, and close the pipe."""
@@ -127,6 +134,9 @@ class LauncherConnection:
                     self.send_event(PongEvent())
                 case SuspendedCommand():
                     self._expects_pings = False
+                    self._is_launcher_suspended = True
+                case ResumedCommand():
+                    self._is_launcher_suspended = False
                 case _:
                     return command
 
@@ -192,6 +202,8 @@ def _format_event_for_log(event: AgentEvent) -> str:
             return event.text  # It has its time already.
         case MessageEvent() | DrainingEvent():
             text = event.text
+        case VerdictEvent():
+            text = f"the job stands still\n{event.box}"
         case ExitedEvent():
             text = f"{event.name} has ended: {event.cause}"
         case RestartingEvent():

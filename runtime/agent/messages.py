@@ -148,6 +148,10 @@ class SuspendedCommand(AgentCommand, tag="suspended"):
     """
 
 
+class ResumedCommand(AgentCommand, tag="resumed"):
+    """Tell the agent that the launcher runs again after a `SuspendedCommand`."""
+
+
 class LeaveCommand(AgentCommand, tag="leave"):
     """Tell an agent to kill its workers and exit, without involving the master."""
 
@@ -195,6 +199,7 @@ JobCommand = (
     | DetachCommand
     | PingCommand
     | SuspendedCommand
+    | ResumedCommand
     | LeaveCommand
     | StopCommand
     | KillCommand
@@ -241,6 +246,12 @@ class MessageEvent(AgentEvent, tag="message"):
     """The agent or the master has a message for the user."""
 
     text: str
+
+
+class VerdictEvent(AgentEvent, tag="verdict"):
+    """The job stands still. `box` has several lines that say who is waited for, and where."""
+
+    box: str
 
 
 class DrainingEvent(AgentEvent, tag="draining"):
@@ -335,6 +346,7 @@ AnyEvent = (
     | DetachedEvent
     | LogEvent
     | MessageEvent
+    | VerdictEvent
     | DrainingEvent
     | RefusedEvent
     | EndEvent

@@ -25,6 +25,7 @@ from runtime.agent.inspector import HostInspector
 from runtime.agent.job_looks import JobInspector
 from runtime.agent.launcher_connection import LauncherConnection
 from runtime.agent.messages import EndEvent, RefusedEvent
+from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.record import RecordKeeper
 from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, ControlAccess, UndecidedEnd, list_local_failures
@@ -34,7 +35,13 @@ from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.events import AgentJoined, MasterElected, VotersChanged
 from runtime.control.failures import Death
-from runtime.control.membership.events import ActorsRestarting, HostsChanged, JobBegun, UserNotice
+from runtime.control.membership.events import (
+    ActorsRestarting,
+    HostsChanged,
+    JobBegun,
+    JobTimedOut,
+    UserNotice,
+)
 from runtime.control.membership.messages import JobEnd
 from runtime.control.state_machine import Event
 from runtime.errors import ConfigError, RuntimeFault
@@ -126,6 +133,7 @@ class _Agent:
         self._session: AgentSession | None = None
         self._event_log = EventLog()
         self._history: HostHistory | None = None
+        self._monitor: HangMonitor | None = None
 
     async def adopt_ranks(self) -> EndEvent | RefusedEvent:
         """Serve workers that another launcher has started, and return the final report."""
@@ -214,17 +222,23 @@ class _Agent:
         )
         host_inspector = HostInspector(endpoint, supervisor)
         job_inspector = JobInspector(endpoint, session.client, host_inspector)
+        outlets = MonitorOutlets(
+            self._launcher.send_event, self._event_log, self._launcher.is_launcher_suspended
+        )
+        monitor = HangMonitor(assignment, endpoint, session, job_inspector, outlets)
+        self._monitor = monitor
         # A refused admin request does not mean that this host is cut off. So those requests do not
         # go through `session.ask`.
         admin_control = session.control._replace(ask=session.client.ask)
         admin_server = AdminServer(
-            endpoint, assignment, admin_control, supervisor, session.get_voters, job_inspector
+            endpoint, assignment, admin_control, supervisor, session.get_voters, monitor
         )
         async with (
             session,
             history,
             supervisor,
             host_inspector,
+            monitor,
             admin_server,
             self._record_keeper,
             _make_rendezvous_server(assignment, endpoint, session.control),
@@ -329,6 +343,8 @@ class _Agent:
                 send_event(messages.HostsEvent(event.nodes, event.placed))
             case JobBegun():
                 send_event(messages.BegunEvent())
+            case JobTimedOut() if self._monitor is not None:
+                self._monitor.show_last_look()
             case ActorsRestarting():
                 send_event(messages.RestartingEvent(event))
             case UserNotice():

@@ -132,6 +132,8 @@ class BackgroundLaunch:
             _print(event.kind, event.data.decode(errors="backslashreplace"))
         elif self._prints_output and event.kind in ("message", "restarting"):
             _print("stderr", f"runtime: {event.text}\n")
+        elif self._prints_output and event.kind == "verdict":
+            _print("stderr", event.text)
         try:
             if self._on_event is not None:
                 self._on_event(event)

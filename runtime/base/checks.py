@@ -7,6 +7,7 @@ number". Their callers add where the text came from: a flag, a file or a variabl
 
 from __future__ import annotations
 
+import math
 import operator
 import re
 from collections.abc import Mapping, Sequence
@@ -83,6 +84,18 @@ def parse_int(text: str, minimum: int, maximum: int | None = None) -> int:
     if maximum is not None:
         allowed += f" and at most {maximum}"
     raise ValueError(allowed)
+
+
+def parse_seconds(text: str) -> float:
+    """Parse a finite number of seconds that is not negative."""
+    allowed = "must be a number of seconds, 0 or more"
+    try:
+        seconds = float(text)
+    except ValueError:
+        raise ValueError(allowed) from None
+    if not 0 <= seconds < math.inf:
+        raise ValueError(allowed)
+    return seconds
 
 
 def parse_size(text: str, *, gb_is_decimal: bool = False) -> int:

@@ -26,6 +26,9 @@ TIMED_OUT = 124
 STOPPED = 143
 """The exit code of a job that was stopped from outside. A shell gives it for SIGTERM."""
 
+HUNG = "hung"
+"""The cause of death of a worker that has kept the others waiting for too long."""
+
 SIGNAL_HEAD_START_S = 0.1
 """How many seconds a death by signal may be recorded later than the errors that it has caused in
 other workers.
@@ -91,6 +94,10 @@ class Death:
     """When the worker raised or died, by the master's clock. It is late by the report's travel
     time.
     """
+    hung_at: str | None = None
+    """For a worker that has hung, its file and line, or "" if those are not known."""
+    victim_of: str = ""
+    """The hung worker for which this one has waited until it gave up."""
 
     @classmethod
     def from_dict(cls, message: Mapping[str, Any]) -> Death:
@@ -134,8 +141,8 @@ class Death:
 
     @property
     def is_consequence(self) -> bool:
-        """Return whether the worker's error only reports the death of another worker."""
-        return self._error_class_name in _PEER_DEATH_ERRORS
+        """Return whether the worker's error only reports that another worker has died or hangs."""
+        return bool(self.victim_of) or self._error_class_name in _PEER_DEATH_ERRORS
 
     @property
     def kind(self) -> DeathKind:
@@ -154,8 +161,8 @@ class Death:
         return str(self.error.get("type", "")).rpartition(".")[2]
 
     def blames(self, name: str) -> bool:
-        """Return whether the worker's error reports the death of the actor `name`."""
-        return name in self.error.get("blames", ())
+        """Return whether the worker's error follows from a death or a hang of the actor `name`."""
+        return name == self.victim_of or name in self.error.get("blames", ())
 
 
 def sort_causes_first(failures: Sequence[Death]) -> list[Death]:

@@ -15,4 +15,10 @@ Begin with `looks.py` and `verdicts.py`, which declare the two.
     graph_search    where the waits end: at a strand that waits for nobody, or in a circle
     culprits        whether such a strand is busy or stuck
     guessing        which stack differs from the others, where no wait leads anywhere
+
+The monitor (`agent/monitor.py`) asks for verdicts by itself, and leaves its decisions to:
+
+    stalls          which roles stand still, and which only wait for others that make progress
+    stall_notices   what the user is told in the course of one standstill
+    hang_actions    whom `--on-hang restart` kills
 """

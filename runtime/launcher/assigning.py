@@ -23,6 +23,7 @@ from runtime.launcher.link import AgentLink
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.ssh import DialSettings, select_forwarded_env
 from runtime.plan.assignment import Assignment
+from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 from runtime.plan.plan import Facts, Host, Launch, Plan
 from runtime.plan.planning import compute_host_mask
@@ -187,6 +188,7 @@ def _build_common_assignment(
         drain_timeout_s=options.drain_timeout,
         notice_s=options.notice,
         traceless=options.traceless,
+        hang_policy=HangPolicy(options.hang_timeout, options.on_hang),
         hello=msgspec.structs.asdict(first_link.hello) if first_link.hello else {},
         slots=plan.begin.nodes[0].slots,
     )

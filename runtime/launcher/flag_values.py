@@ -6,7 +6,6 @@ message that says what is allowed.
 
 from __future__ import annotations
 
-import math
 import os
 from collections.abc import Callable
 
@@ -40,18 +39,6 @@ def make_choice_parser(*choices: str) -> Callable[[str], str]:
 
 parse_count = make_int_parser(0)
 parse_positive_int = make_int_parser(1)
-
-
-def parse_seconds(text: str) -> float:
-    """Parse a finite number of seconds that is not negative."""
-    allowed = "must be a number of seconds, 0 or more"
-    try:
-        seconds = float(text)
-    except ValueError:
-        raise ValueError(allowed) from None
-    if not 0 <= seconds < math.inf:
-        raise ValueError(allowed)
-    return seconds
 
 
 def parse_text(text: str) -> str:

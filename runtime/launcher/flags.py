@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from runtime.base.checks import parse_size
+from runtime.base.checks import parse_seconds, parse_size
 from runtime.launcher.flag_values import (
     MAX_PORT,
     PREFIX_FIELDS,
@@ -30,10 +30,10 @@ from runtime.launcher.flag_values import (
     parse_path,
     parse_port_range,
     parse_positive_int,
-    parse_seconds,
     parse_shell_words,
     parse_text,
 )
+from runtime.plan.hang_policy import HANG_ACTIONS
 
 _MASK_BIT_BY_STREAM = {"stdout": 1, "stderr": 2}
 
@@ -323,6 +323,19 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--timeout", "end the job after so long, with exit code 124", "SECONDS", parse_seconds
+        ),
+        Flag(
+            "--hang-timeout",
+            "a role hangs when it makes no progress for so long; 0: never (learned, at least 60)",
+            "SECONDS",
+            parse_seconds,
+        ),
+        Flag(
+            "--on-hang",
+            "say who is waited for (report); with --hang-timeout, also restart that worker, "
+            "or end the job with exit code 124",
+            "|".join(HANG_ACTIONS),
+            make_choice_parser(*HANG_ACTIONS),
         ),
         Flag(
             "--drain-timeout",

@@ -52,6 +52,7 @@ from runtime.status.messages import (
     RestartRequest,
     StatusRequest,
     StopJobRequest,
+    VerdictRequest,
 )
 from runtime.status.outcome import decode_outcome
 from runtime.status.overview import build_job_status
@@ -328,6 +329,14 @@ async def fetch_look(
     """
     names = None if workers is None else list(workers)
     return unpack_look(await ask_running_job(job, LookRequest(names, children, watchers_only)))
+
+
+async def fetch_verdict(job: JobRecord, fresh: bool) -> Verdict:
+    """Return the verdict that stands or, with `fresh`, one from new looks at the workers.
+
+    Raise `Closed` if the job has ended, and another `RuntimeFault` if it cannot be asked.
+    """
+    return await ask_running_job(job, VerdictRequest(fresh))
 
 
 async def ask_running_job(job: JobRecord, request: Request[T]) -> T:

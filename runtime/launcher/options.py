@@ -26,6 +26,7 @@ from runtime.launcher.flags import (
     Flag,
     StreamSelection,
 )
+from runtime.plan.hang_policy import HangAction, HangPolicy
 from runtime.plan.plan import Host
 
 
@@ -89,6 +90,8 @@ class LaunchOptions:
     arena: int | None = None
     shutdown_timeout: float = 10.0
     timeout: float | None = None
+    hang_timeout: float | None = None
+    on_hang: HangAction = "report"
     drain_timeout: float = 60.0
     port_range: tuple[int, int] | None = None
     config_file: str | None = None
@@ -470,6 +473,13 @@ def _find_conflicting_flags(values: Mapping[str, Any]) -> list[str]:
     node_rank = values.get("node_rank", 0)
     if node_rank >= most_nodes:
         problems.append(f"--node-rank {node_rank}: must be less than --nnodes ({most_nodes})")
+
+    hang_policy = HangPolicy(values.get("hang_timeout"), values.get("on_hang", "report"))
+    if hang_policy.lacks_timeout:
+        problems.append(
+            f"--on-hang {hang_policy.action}: needs a limit of your own, since a learned one never "
+            "ends a worker; add --hang-timeout SECONDS, above 0 and above your slowest step"
+        )
 
     if "log_prefix" in values and not values.get("tag_output", True):
         problems.append("--log-prefix and --no-tag-output: one of them, not both")

@@ -127,6 +127,11 @@ class Launcher:
         if self._session is not None:
             self._session.announce_suspension()
 
+    def resume(self) -> None:
+        """Tell the agents that this process runs again after `suspend`."""
+        if self._session is not None:
+            self._session.announce_resumption()
+
     def hold(self, held: bool) -> None:
         """Set whether a job that is driven by the launching program stays up after its driver roles
         have returned.

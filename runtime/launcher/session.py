@@ -40,9 +40,11 @@ from runtime.agent.messages import (
     RefusedEvent,
     RegisterCommand,
     RestartingEvent,
+    ResumedCommand,
     StartedEvent,
     StopCommand,
     SuspendedCommand,
+    VerdictEvent,
     VotersEvent,
 )
 from runtime.base import aio
@@ -89,6 +91,7 @@ class LaunchEvent(NamedTuple):
     - "started", "exited": the worker `name` has started, or has ended for the cause `text`
     - "stdout", "stderr": `data` has whole lines of workers, each with its prefix
     - "restarting", "message": `text` is for the user
+    - "verdict": the job hangs, and `text` has the lines that say who is waited for
     """
 
     kind: str
@@ -206,6 +209,10 @@ class LaunchSession(aio.Service):
         """
         self._send_to_all_agents(SuspendedCommand())
 
+    def announce_resumption(self) -> None:
+        """Tell the agents that the launcher runs again."""
+        self._send_to_all_agents(ResumedCommand())
+
     async def _end_session_after_timeout(self, timeout_s: float, force: bool) -> None:
         """End the session after a timeout, even if an agent or the listener hangs."""
         await asyncio.sleep(timeout_s)
@@ -302,6 +309,8 @@ class LaunchSession(aio.Service):
                 await self._listener(LaunchEvent("restarting", text))
             case MessageEvent():
                 await self._show_message(event.text)
+            case VerdictEvent():
+                await self._listener(LaunchEvent("verdict", event.box))
             case LogEvent():
                 await self._show_message(self._format_host_prefix(agent) + event.text.rstrip())
             case DrainingEvent():

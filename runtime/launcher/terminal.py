@@ -91,6 +91,8 @@ class _Terminal:
             self._running_workers.discard(event.name)
         elif event.kind == "message":
             self._print(f"runtime: {event.text}\n")
+        elif event.kind == "verdict":
+            self._print(event.text)
         elif event.text:
             self._print_unless_quiet(f"runtime: {event.text}\n")
 
@@ -130,6 +132,7 @@ class _Terminal:
         """Handle Ctrl-Z: stop this process, and let the job go on."""
         self._launcher.suspend()
         os.kill(os.getpid(), signal.SIGSTOP)
+        self._launcher.resume()
 
     async def _report_remaining_workers(self) -> None:
         """List the workers that still run after a signal, whenever that list has changed."""

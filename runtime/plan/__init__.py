@@ -8,6 +8,6 @@ Begin with `plan.py`, which declares it, and `planning.py`, which makes it.
     checking the job      entries (scripts and modules), unused (settings without effect)
     showing a plan        dry_run
     passing it on         job_setup (to the control plane), assignment (to an agent),
-                          worker_spec (to a worker)
+                          worker_spec (to a worker), hang_policy (to the monitor)
     the program's code    shipping, by_value, code/
 """

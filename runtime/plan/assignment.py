@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 from runtime.config import Config
 from runtime.job import ActorInfo, JobSpec
+from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.job_setup import HostDescription, JobSetup
 from runtime.processes.output import OutputSettings
 
@@ -87,6 +88,7 @@ class Assignment:
     """The address and the port at which the first agent listens for hosts that join."""
     traceless: bool = False
     """Whether no record of the job is written, on any host."""
+    hang_policy: HangPolicy = field(default_factory=HangPolicy)
 
     @property
     def log_folder(self) -> str:

@@ -19,6 +19,7 @@ from runtime.base.version import UNSTATED
 from runtime.control.membership.messages import MembershipStatus
 from runtime.control.membership.records import JobNode
 from runtime.diagnosis.look_packing import PackedLook
+from runtime.diagnosis.verdicts import Verdict
 from runtime.status.curves import Curve, CurveQuery
 from runtime.status.logfiles import LogBatch, LogQuery
 
@@ -195,6 +196,12 @@ class LookRequest(Request[PackedLook], tag="look"):
     watchers_only: bool = False
 
 
+class VerdictRequest(Request[Verdict], tag="verdict"):
+    """Ask for the verdict that stands or, with `fresh`, for one from new looks at the workers."""
+
+    fresh: bool = False
+
+
 class NodesAnswer(Payload):
     """The job's hosts, as the control plane knows them."""
 
@@ -261,6 +268,7 @@ class AttachRequest(Request[AttachAnswer], tag="attach"):
 AgentRequest = (
     StatusRequest
     | LookRequest
+    | VerdictRequest
     | NodesRequest
     | StopJobRequest
     | RestartRequest

@@ -59,6 +59,8 @@ def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death]
         return replace(base, code=end.code, summary=summary, failures=failures, detail=end.reason)
 
     outcome = replace(base, code=end.code, checkpoints=tuple(end.checkpoints))
+    if end.has_hung:
+        return replace(outcome, summary="hung", detail=end.reason)
     if end.code in _SUMMARY_BY_EXIT_CODE:
         return replace(outcome, summary=_SUMMARY_BY_EXIT_CODE[end.code], detail=end.reason)
     return replace(outcome, summary=end.reason, detail="")

@@ -94,7 +94,7 @@ def describe_cause(failure: Death) -> str:
     """Describe briefly how a worker ended, such as "KeyError: 'x'", "exit code 3" or "SIGKILL"."""
     if failure.error:
         return clip(_summarize_exception(failure.error), _MAX_CAUSE_WIDTH)
-    if failure.signal or not failure.pid:
+    if failure.signal or not failure.pid or failure.hung_at is not None:
         return failure.cause
     # A shell exits with 128 + n when signal n has killed its child.
     for number in signal.Signals:
@@ -229,7 +229,7 @@ def _explain_exit(failure: Death) -> str:
     Add what the agent has found out about the cause, or else the usual cause of the signal.
     """
     explanation = describe_cause(failure)
-    if failure.signal:
+    if failure.signal and failure.hung_at is None:
         explanation = f"killed by {failure.cause} (signal {failure.signal})"
         if not failure.evidence and failure.signal in _HINT_BY_SIGNAL:
             explanation += f": {_HINT_BY_SIGNAL[failure.signal]}"

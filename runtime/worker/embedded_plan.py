@@ -8,15 +8,18 @@ from __future__ import annotations
 import os
 import sys
 from collections import Counter
+from collections.abc import Mapping
 from dataclasses import replace
 from secrets import token_hex
 from typing import Literal, NamedTuple
 
+from runtime.base.checks import parse_seconds
 from runtime.base.messages import Payload
 from runtime.config import read_config
-from runtime.errors import RendezvousError
+from runtime.errors import ConfigError, RendezvousError
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec, format_actor_name
 from runtime.plan.assignment import Assignment, EmbeddedRanks
+from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 from runtime.processes.jobdir import choose_job_dir
 from runtime.transport.security import Security
@@ -57,6 +60,7 @@ class EmbeddedJob:
     def __init__(self, run_id: str, records: list[RankRecord]) -> None:
         """Group `records`, which are by rank. Raises `RendezvousError` for wrong local ranks."""
         self._run_id = run_id
+        self._hang_policy = _read_hang_policy(os.environ)
         self._rank_records = records
         self.nodes = _group_ranks_by_node(records)
         """The ranks of each node, by local rank. The node of rank 0 is the first."""
@@ -117,6 +121,7 @@ class EmbeddedJob:
             settings=read_config(),
             node_rank=node_rank,
             embedded=EmbeddedRanks(pids, actors),
+            hang_policy=self._hang_policy,
         )
 
     def add_network(self, assignment: Assignment, keys: Security) -> Assignment:
@@ -150,6 +155,32 @@ class EmbeddedJob:
             roles=[RoleDescription(name=role, driver=True) for role in placed],
             placed=placed,
         )
+
+
+def _read_hang_policy(env: Mapping[str, str]) -> HangPolicy:
+    """Read the variables that stand for `--hang-timeout` and `--on-hang`. Raise `ConfigError`."""
+    timeout_text = env.get("RUNTIME_HANG_TIMEOUT", "").strip()
+    try:
+        timeout_s = parse_seconds(timeout_text) if timeout_text else None
+    except ValueError as error:
+        raise ConfigError(f"RUNTIME_HANG_TIMEOUT: {timeout_text}: {error}") from None
+
+    action = env.get("RUNTIME_ON_HANG", "").strip().lower() or "report"
+    if action == "report":
+        return HangPolicy(timeout_s)
+    if action != "restart":
+        raise ConfigError(
+            f"RUNTIME_ON_HANG: {action}: must be report or restart, since another launcher has "
+            "started this job and sets its exit code; restart kills the hung rank and leaves the "
+            "rest to that launcher"
+        )
+    policy = HangPolicy(timeout_s, "restart")
+    if policy.lacks_timeout:
+        raise ConfigError(
+            "RUNTIME_ON_HANG: restart: needs a limit of your own, since a learned one never ends a "
+            "worker; set RUNTIME_HANG_TIMEOUT to more seconds than your slowest step takes"
+        )
+    return policy
 
 
 def _group_ranks_by_node(records: list[RankRecord]) -> list[list[int]]:

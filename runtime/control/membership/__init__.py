@@ -12,6 +12,7 @@ Begin with `state_machine.py`, which takes the requests. A dead worker's restart
     after each change     reconcile
     hosts and roles come  admission, placement, reservations
     workers and hosts go  restart, host_loss, bad_hosts (who is to blame), evictions (what follows)
+    a job stands still    hangs (explains the deaths that follow)
     the job ends          job_end, stop_order, last_saves
 
 An *actor* is one rank of a role, and an *incarnation* is one start of it. A *node* is a host with

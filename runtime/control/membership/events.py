@@ -19,6 +19,10 @@ class JobBegun(Event, tag="begun"):
     """
 
 
+class JobTimedOut(Event, tag="timed out"):
+    """The event that `--timeout` has begun to stop the job."""
+
+
 class HostsChanged(Event, tag="hosts"):
     """The event that the job's hosts or placement have changed, so the job record, by which
     commands find hosts and logs, must be rewritten.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from runtime.control.events import JobEnded
 from runtime.control.failures import HOST_LOST, TIMED_OUT
 from runtime.control.membership import stop_order
+from runtime.control.membership.events import JobTimedOut
 from runtime.control.membership.messages import StopJob
 from runtime.control.membership.records import Role, Stage
 from runtime.control.membership.state import JobState
@@ -53,8 +54,19 @@ def stop_on_request(job: JobState, request: StopJob) -> None:
 def stop_for_timeout(job: JobState) -> None:
     """Stop a job whose time is up."""
     timeout_s = job.settings.timeout_s
-    if timeout_s is not None:
-        stop_job(job, f"the job did not end within {timeout_s:g} s", TIMED_OUT)
+    if timeout_s is None:
+        return
+    if job.stage == "running":
+        job.emit(JobTimedOut())
+    stop_job(job, f"the job did not end within {timeout_s:g} s", TIMED_OUT)
+
+
+def stop_hung_job(job: JobState, reason: str) -> None:
+    """Stop a job that hangs, unless it has begun to end for another reason."""
+    if job.stage == "running":
+        job.has_hung = True
+        stop_job(job, reason, TIMED_OUT)
+        stop_order.stop_remaining_workers(job)  # No driver is going to finish its step.
 
 
 def kill_all_workers(job: JobState) -> None:

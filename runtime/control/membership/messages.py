@@ -13,6 +13,7 @@ from runtime.control.membership.records import (
     ActorState,
     Desired,
     ExitKind,
+    Hang,
     JobNode,
     Reservation,
     ReservedNode,
@@ -20,6 +21,7 @@ from runtime.control.membership.records import (
     TiedBundles,
 )
 from runtime.control.state_machine import ControlRequest
+from runtime.diagnosis.stalls import RoleState
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 
 # -- answers ------------------------------------------------------------------------------------
@@ -58,6 +60,8 @@ class JobEnd(Payload, omit_defaults=False):
     """The numbers of the nodes that were lost."""
     checkpoints: list[str] = field(default_factory=list)
     """For a job that was stopped, a sentence on the last checkpoint of each role."""
+    has_hung: bool = False
+    """Whether `--on-hang fail` has ended the job."""
 
 
 class DesiredWorker(Payload):
@@ -166,6 +170,16 @@ class MembershipStatus(Payload):
     reservations: list[Reservation]
 
 
+class RoleStates(Payload):
+    """What the monitor of hangs must know about the job."""
+
+    is_running: bool
+    """Whether the job has begun, and has not begun to end."""
+    roles: dict[str, RoleState]
+    timeout_in_s: float | None
+    """How long it is until `--timeout` ends the job."""
+
+
 class _MembershipRequest(ControlRequest[AnswerT]):
     """The base of all requests to the membership."""
 
@@ -272,6 +286,18 @@ class ReportExit(_MembershipRequest[None], tag="exited"):
             stopped=stopped,
             sent=sent,
         )
+
+
+class ReportHang(_MembershipRequest[None], tag="hang"):
+    """Report who a stalled job waits for. An empty `hang` reports that the job moves again."""
+
+    hang: Hang
+
+
+class FailHungJob(_MembershipRequest[None], tag="fail hung"):
+    """Stop a job because it hangs, with the exit code of a timeout."""
+
+    reason: str
 
 
 class AttachProgram(_MembershipRequest[AttachedIdentity], tag="attach"):
@@ -456,6 +482,10 @@ class GetMembershipStatus(_MembershipQuery[MembershipStatus], tag="status"):
     """Ask for a snapshot of the whole job."""
 
 
+class GetRoleStates(_MembershipQuery[RoleStates], tag="role states"):
+    """Ask which roles only serve calls, which are restarting, and which workers have returned."""
+
+
 class GetProgram(_MembershipQuery[bytes | None], tag="program"):
     """Ask for the code of roles that were added to the running job, by the number in
     `DesiredRole.added`.
@@ -494,6 +524,7 @@ MembershipQuery = (
     | GetExitCause
     | ListActors
     | GetMembershipStatus
+    | GetRoleStates
     | GetProgram
     | WaitForRemoval
     | WaitForDrivers
@@ -509,6 +540,8 @@ MembershipChange = (
     | ReportHostGone
     | OfferPort
     | ReportExit
+    | ReportHang
+    | FailHungJob
     | AttachProgram
     | JoinJob
     | LeaveJob

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TypeVar, assert_never
 
 from runtime.control.failures import find_root_cause, sort_causes_first
-from runtime.control.membership import last_saves
+from runtime.control.membership import hangs, last_saves
 from runtime.control.membership import messages as requests
 from runtime.control.membership.messages import (
     ActorAddress,
@@ -54,6 +54,8 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
             return [_summarize_actor(actor, ActorSummary) for actor in job.iter_actors()]
         case requests.GetMembershipStatus():
             return _build_membership_status(job)
+        case requests.GetRoleStates():
+            return hangs.describe_roles(job)
         case requests.GetProgram():
             return job.programs.get(query.added)
         case requests.WaitForRemoval():
@@ -264,4 +266,5 @@ def _build_job_end(job: JobState) -> JobEnd:
         others=[death for death in sort_causes_first(failures) if death is not first],
         restarts=job.restarts,
         lost_hosts=[number for number, node in enumerate(job.nodes) if node.cause],
+        has_hung=job.has_hung,
     )

@@ -63,6 +63,29 @@ class ErrorSignature(NamedTuple):
     step: int | None
 
 
+class HungWorker(Payload):
+    """A worker that a stalled job waits for."""
+
+    name: str
+    incarnation: int
+    pid: int
+    place: str
+    """The file and line at which it stands, or "" if those are not known."""
+    step: int | None
+    evidence: str
+    """The verdict, in one line."""
+
+
+class Hang(Payload):
+    """Who waits for whom, according to the last verdict. It is empty while the job moves."""
+
+    culprits: list[HungWorker] = field(default_factory=list)
+    waiting: dict[str, tuple[int, int | None]] = field(default_factory=dict)
+    """The incarnation and the step of each worker that waits, by its name."""
+    are_killed: bool = False
+    """Whether the culprits are about to be killed, so that they restart."""
+
+
 class Actor(Payload):
     """One rank of a role. Each start of it is an *incarnation*, with a process of its own."""
 

@@ -18,8 +18,8 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from runtime.control.failures import HOST_LOST, STOPPED, Death, find_first_failure
-from runtime.control.membership import bad_hosts, job_end, last_saves, placement
+from runtime.control.failures import HOST_LOST, HUNG, STOPPED, Death, find_first_failure
+from runtime.control.membership import bad_hosts, hangs, job_end, last_saves, placement
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.membership.messages import ReportExit
 from runtime.control.membership.records import (
@@ -70,6 +70,7 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         if is_dismissed or _has_ended_on_request(role, report):
             return
 
+    death = hangs.explain_death(job, actor, death)
     job.failures.append(death)
     if not was_to_run or job.stage != "running":
         return  # What follows was decided when the actor was asked to stop.
@@ -294,12 +295,17 @@ def _find_reason_not_to_restart(
     signature = ErrorSignature(
         error.get("type"), error.get("message"), error.get("traceback"), step
     )
+    if first_failure.hung_at:
+        signature = ErrorSignature(HUNG, first_failure.hung_at, None, step)
     leader.last_errors = [*leader.last_errors, signature][-_MAX_IDENTICAL_FAILURES:]
-    if error and step is not None and leader.last_errors == [signature] * _MAX_IDENTICAL_FAILURES:
-        return (
-            f"{name} failed with the same error at step {step} in {_MAX_IDENTICAL_FAILURES} "
-            "attempts running: not restarted again"
-        )
+    if step is None or leader.last_errors != [signature] * _MAX_IDENTICAL_FAILURES:
+        return None
+
+    repetition = f"at step {step} in {_MAX_IDENTICAL_FAILURES} attempts running"
+    if first_failure.hung_at:
+        return f"{name} hung in the same line {repetition}: not restarted again"
+    if error:
+        return f"{name} failed with the same error {repetition}: not restarted again"
     return None
 
 

@@ -21,6 +21,7 @@ from runtime.control.membership.messages import AddRoles, ReserveBundles
 from runtime.control.membership.records import (
     Actor,
     ExitKind,
+    Hang,
     JobNode,
     Reservation,
     Role,
@@ -118,6 +119,9 @@ class JobState:
     last_saves: dict[str, LastSave] = field(default_factory=dict)
     """The last checkpoint of each role."""
     failures: list[Death] = field(default_factory=list)
+    hang: Hang = field(default_factory=Hang)
+    has_hung: bool = False
+    """Whether the job ends because it hangs, as `--on-hang fail` asks."""
     restarts: int = 0
     version: int = 0
     """The number of membership updates: ends of processes, and changes of where actors are."""

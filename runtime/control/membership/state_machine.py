@@ -160,6 +160,10 @@ class Membership(StateMachine):
                 actor = job.find_actor_by_peer(request.peer)
                 if actor is not None and (actor.desired or actor.live):
                     restart.handle_exit(job, actor, request)
+            case requests.ReportHang():
+                job.hang = request.hang
+            case requests.FailHungJob():
+                job_end.stop_hung_job(job, request.reason)
             case requests.BeginJob():
                 admission.begin_job(job, request, call.client, self._attached_role)
             case requests.RegisterAgent():
@@ -212,7 +216,7 @@ class Membership(StateMachine):
         """
         job = self._job
         match request:
-            case requests.JoinJob() | requests.OfferPort():
+            case requests.JoinJob() | requests.OfferPort() | requests.ReportHang():
                 return False
             case requests.ReportServing():
                 actor = job.find_actor_by_peer(call.client)

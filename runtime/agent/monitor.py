@@ -1,0 +1,394 @@
+"""Notice when the job stands still, say who is waited for, and do what `--on-hang` asks.
+
+Every agent has a monitor, and only the master's acts. The agents keep the ages and the gaps of
+their own workers' progress, so a new master goes on where the last one has stopped.
+
+The decisions are pure, and lie in `diagnosis/`: `stalls.py` says which roles stand still,
+`judging.py` who they wait for, `stall_notices.py` what to show, and `hang_actions.py` whom to kill.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from runtime.agent.job_looks import JobInspector
+from runtime.agent.messages import AgentEvent, MessageEvent, VerdictEvent
+from runtime.agent.session import AgentSession
+from runtime.base import aio
+from runtime.base.messages import AnswerT, decode, encode
+from runtime.base.phrases import format_duration
+from runtime.calls.endpoint import Endpoint
+from runtime.control.failures import HUNG, TIMED_OUT
+from runtime.control.membership.messages import FailHungJob, GetRoleStates, ReportHang, RoleStates
+from runtime.control.membership.records import Hang, HungWorker
+from runtime.control.state_machine import ControlRequest
+from runtime.diagnosis import hang_actions, screens
+from runtime.diagnosis.escaping import escape_for_terminal
+from runtime.diagnosis.judging import judge
+from runtime.diagnosis.looks import JobLook, WorkerActivity
+from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
+from runtime.diagnosis.stalls import Stall, StallTracker
+from runtime.diagnosis.verdicts import Verdict
+from runtime.diagnosis.wait_graph import list_waits
+from runtime.errors import RuntimeFault
+from runtime.plan.assignment import Assignment
+from runtime.status.event_log import EventLog, JobEvent
+
+logger = logging.getLogger(__name__)
+
+_VERDICT_METHOD = "agent.verdict"
+
+_LOOK_COUNT = 3
+_LOOK_INTERVAL_S = 1.0
+_MIN_CHECK_INTERVAL_S = 1.0
+_MAX_CHECK_INTERVAL_S = 5.0
+"""The longest time between two checks. A phase with a short timeout may begin at any moment."""
+
+_LAST_LOOK_LEAD_S = 3.5
+"""How long before `--timeout` ends the job the last looks begin."""
+
+_MASTER_TIMEOUT_S = 2.0
+_VERDICT_TIMEOUT_S = 7.5
+"""How long the master's agent may take for a verdict that a command has asked for."""
+
+_NOTHING_STANDS_STILL = Verdict("none", summary="nothing stands still")
+
+
+class MonitorOutlets(NamedTuple):
+    """Where a monitor's findings go."""
+
+    send_event: Callable[[AgentEvent], None]
+    event_log: EventLog
+    is_screen_suspended: Callable[[], bool] = lambda: False
+    """Returns whether the launcher is suspended, so that workers block as soon as they print."""
+
+
+class _Diagnosis(NamedTuple):
+    """A verdict, with the stalls that it is about and the workers of its last look."""
+
+    verdict: Verdict
+    stalls: list[Stall]
+    workers: dict[str, WorkerActivity]
+
+
+class HangMonitor(aio.Service):
+    """Watches the whole job for hangs, while this agent is the master."""
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        endpoint: Endpoint,
+        session: AgentSession,
+        inspector: JobInspector,
+        outlets: MonitorOutlets,
+    ) -> None:
+        super().__init__("monitor")
+        self._policy = assignment.hang_policy
+        self._is_adopted = assignment.embedded is not None
+        self._title = f"job {assignment.job_id}"
+        if assignment.job.name != assignment.job_id:
+            self._title += f" ({assignment.job.name})"
+        self._endpoint = endpoint
+        self._session = session
+        self.inspector = inspector
+        self._outlets = outlets
+        self._clock = asyncio.get_running_loop().time
+
+        self._tracker = StallTracker(self._policy.timeout_s or None)
+        self._job = RoleStates(is_running=False, roles={}, timeout_in_s=None)
+        self._standstill: Standstill | None = None
+        self._standing_verdict = _NOTHING_STANDS_STILL
+        self._killed_processes: set[tuple[str, int]] = set()
+        self._last_look_task: asyncio.Task[None] | None = None
+        self._verdict_before_timeout: Verdict | None = None
+        endpoint.export(_VERDICT_METHOD, self._answer_verdict_query)
+
+    async def _on_start(self) -> None:
+        if not self._policy.is_off:
+            self.serve(self._watch(), "watch")
+
+    # -- verdicts on request ----------------------------------------------------------------------
+
+    @property
+    def latest(self) -> Verdict:
+        """Return the verdict that stands, without a look. Only the master's agent has one."""
+        return self._add_slow_ranks(self._standing_verdict)
+
+    async def judge_now(self) -> Verdict:
+        """Look at the job, and return a verdict. Raise `RuntimeFault` if the master is silent."""
+        self._job = await self._ask_master(GetRoleStates())
+        diagnosis = await self._diagnose()
+        return diagnosis.verdict
+
+    async def fetch_verdict(self, *, fresh: bool) -> Verdict:
+        """Return the `latest` verdict of the master's agent or, with `fresh`, a new one."""
+        master = self._session.client.address
+        data = await self._endpoint.call(
+            master, _VERDICT_METHOD, (fresh,), timeout=_VERDICT_TIMEOUT_S
+        )
+        return decode(data, Verdict)
+
+    async def _answer_verdict_query(self, fresh: bool) -> Any:
+        return encode(await self.judge_now() if fresh else self.latest)
+
+    def _add_slow_ranks(self, verdict: Verdict) -> Verdict:
+        return verdict
+
+    # -- watching ---------------------------------------------------------------------------------
+
+    async def _watch(self) -> None:
+        """Check the job again and again, each time at the first moment that a role can stall."""
+        delay_s = _MIN_CHECK_INTERVAL_S
+        while True:
+            await asyncio.sleep(min(max(delay_s, _MIN_CHECK_INTERVAL_S), _MAX_CHECK_INTERVAL_S))
+            delay_s = _MIN_CHECK_INTERVAL_S
+            if not self._session.is_master:
+                continue
+            try:
+                delay_s = await self._check()
+            except RuntimeFault as error:
+                logger.info("the check for hangs is left out: %s", error)
+            except Exception:  # The diagnosis must never harm the job.
+                logger.exception("the check for hangs has failed")
+                self._tracker.pause(self._clock())
+                delay_s = _MAX_CHECK_INTERVAL_S
+
+    async def _check(self) -> float:
+        """Ask for the workers' activity, and look at them if a role has stalled.
+
+        Return the seconds until the next check.
+        """
+        self._job = await self._ask_master(GetRoleStates())
+        if not self._job.is_running:
+            return _MIN_CHECK_INTERVAL_S
+        self._schedule_last_look()
+        if self._outlets.is_screen_suspended():
+            self._tracker.pause(self._clock())
+            return _MIN_CHECK_INTERVAL_S
+
+        activities = await self.inspector.fetch_activity()
+        self._tracker.update(activities, self._job.roles, self._clock())
+        stalls = select_loudest(self._tracker.list_stalls())
+        await self._end_standstill_if_over(activities, stalls)
+        if stalls and (not self._standstill or self._standstill.needs_look(stalls, self._clock())):
+            await self._follow_diagnosis(await self._diagnose())
+
+        delay_s = self._tracker.compute_delay(self._clock())
+        if self._standstill is not None:
+            return min(delay_s, self._standstill.compute_poll_interval(self._clock()))
+        return delay_s
+
+    async def _diagnose(self) -> _Diagnosis:
+        """Look at the job up to three times, for as long as some role stands still."""
+        looks: list[JobLook] = []
+        stalls: list[Stall] = []
+        started_at = self._clock()
+        for number in range(_LOOK_COUNT):
+            await asyncio.sleep(started_at + number * _LOOK_INTERVAL_S - self._clock())
+            # The first look often only shows that a role waits for one that makes progress.
+            looks.append(await self._look(children=number > 0))
+            stalls = self._tracker.list_stalls() if self._job.is_running else []
+            if not stalls:
+                break
+
+        stalls = select_loudest(stalls)
+        verdict = await _judge_on_thread(looks, [stall.role for stall in stalls])
+        if stalls:
+            verdict = soften(verdict, stalls)
+        workers = {worker.activity.name: worker.activity for worker in looks[-1].workers}
+        return _Diagnosis(self._add_slow_ranks(verdict), stalls, workers)
+
+    async def _look(self, *, children: bool) -> JobLook:
+        """Look at all workers, and excuse the stalled roles that wait for good reason."""
+        look = await self.inspector.look(children=children)
+        looked_at = self._clock()
+        waits = await asyncio.to_thread(list_waits, look)
+        self._job = await self._ask_master(GetRoleStates())
+        activities = [worker.activity for worker in look.workers]
+        self._tracker.update(activities, self._job.roles, looked_at)
+
+        silent = [name for names in look.silent_hosts.values() for name in names]
+        stalled_roles = [stall.role for stall in self._tracker.list_stalls()]
+        self._tracker.excuse_waiting_roles(stalled_roles, waits, [*look.exited, *silent])
+        return look
+
+    async def _end_standstill_if_over(
+        self, activities: Sequence[WorkerActivity], stalls: Sequence[Stall]
+    ) -> None:
+        standstill = self._standstill
+        if standstill is None or standstill.goes_on_in(stalls, self._clock()):
+            return
+        self._standing_verdict = _NOTHING_STANDS_STILL
+        length_s = standstill.measure_length(activities, self._clock())
+        if length_s is None and not standstill.is_outdated(activities):
+            return  # It is only excused for now, and must not be announced a second time.
+
+        self._standstill = None
+        if not standstill.has_shown_anything:
+            return
+        if length_s is not None:
+            text = f"moving again after {format_duration(length_s)}"
+            self._outlets.event_log.append(JobEvent("moving again", text))
+            if standstill.has_shown_box:
+                self._outlets.send_event(MessageEvent(f"{self._title}: {text}"))
+        await self._ask_master(ReportHang(Hang()))
+
+    # -- what follows from a verdict --------------------------------------------------------------
+
+    async def _follow_diagnosis(self, diagnosis: _Diagnosis) -> None:
+        """Show what is new in a verdict, and restart workers or end the job if that is wished."""
+        verdict, stalls, workers = diagnosis
+        if not stalls or self._outlets.is_screen_suspended():
+            return
+        if self._standstill is None:
+            self._standstill = Standstill(stalls, self._clock())
+        notice = self._standstill.record(verdict, stalls, workers.values(), self._clock())
+        if not self._standstill.has_shown_anything:
+            return
+        self._standing_verdict = verdict
+
+        is_certain = verdict.verdict in ("mismatch", "deadlock")
+        is_over_limit = stalls[0].announcement == "box" and verdict.verdict != "none"
+        if self._policy.action == "report" or not (is_certain or is_over_limit):
+            await self._ask_master(ReportHang(_describe_hang(verdict, workers)))
+            if notice is not None:
+                self._show(verdict, notice, self._describe_how_to_go_on())
+        elif self._policy.action == "fail":
+            next_step = f"the job is stopped, with exit code {TIMED_OUT} (--on-hang fail)"
+            self._show_with_next_step(verdict, next_step)
+            await self._ask_master(FailHungJob(hang_actions.summarize_in_one_line(verdict)))
+        else:
+            await self._kill_culprits(verdict, workers)
+
+    async def _kill_culprits(self, verdict: Verdict, workers: Mapping[str, WorkerActivity]) -> None:
+        """Kill the workers that the job waits for. Their roles' restart policy does the rest."""
+        roles = None if self._is_adopted else self._job.roles
+        plan = hang_actions.plan_kills(verdict, workers, roles)
+        processes = {(worker.name, worker.incarnation) for worker in plan.workers}
+        if processes <= self._killed_processes:
+            return  # A process that is stuck in the kernel outlives SIGKILL.
+        hang = _describe_hang(verdict, workers, killed=plan.workers)
+        await self._ask_master(ReportHang(hang))
+        self._show_with_next_step(verdict, plan.explanation)
+
+        kills = [
+            self.inspector.kill_worker(hung.name, hung.incarnation, HUNG, hung.evidence)
+            for hung in hang.culprits
+        ]
+        await asyncio.gather(*kills)
+        self._killed_processes = processes
+        self._standstill = None
+        self._standing_verdict = _NOTHING_STANDS_STILL
+        self._tracker.pause(self._clock())  # The other roles need time to recover.
+
+    def _describe_how_to_go_on(self) -> str:
+        options = "--on-hang restart"
+        if self._is_adopted:
+            options = "RUNTIME_ON_HANG=restart"
+        if self._policy.timeout_s is None:
+            limit = "RUNTIME_HANG_TIMEOUT=S" if self._is_adopted else "--hang-timeout S"
+            options = f"{limit} {options}"
+        return f"the job is left running; {options} would kill who hangs"
+
+    def _show_with_next_step(self, verdict: Verdict, next_step: str) -> None:
+        """Show a verdict in any case, since something is about to be done because of it."""
+        is_box = verdict.verdict not in ("none", "busy", "slow")
+        self._show(verdict, Notice(is_box, f"{verdict.summary}; {next_step}"), next_step)
+
+    def _show(self, verdict: Verdict, notice: Notice, next_step: str) -> None:
+        """Show a verdict on the launcher's screen, and write it to the event log."""
+        summary = hang_actions.summarize_in_one_line(verdict)
+        self._outlets.event_log.append(JobEvent("verdict", summary, verdict=verdict))
+        if notice.is_box:
+            box = screens.format_verdict(verdict, self._title, next_step)
+            self._outlets.send_event(VerdictEvent(f"{box}\n"))
+        else:
+            line = escape_for_terminal(f"{self._title}: {notice.line}")
+            self._outlets.send_event(MessageEvent(line))
+
+    # -- the last look before `--timeout` ---------------------------------------------------------
+
+    def show_last_look(self) -> None:
+        """Show what the job was doing, because `--timeout` has just begun to stop it."""
+        verdict = self._verdict_before_timeout
+        if verdict is not None and verdict.verdict not in ("none", "slow"):
+            self._show_with_next_step(verdict, "the job is stopped, since its --timeout is over")
+
+    def _schedule_last_look(self) -> None:
+        if self._job.timeout_in_s is not None and self._last_look_task is None:
+            delay_s = self._job.timeout_in_s - _LAST_LOOK_LEAD_S
+            self._last_look_task = self.spawn(self._take_last_looks(delay_s), "last look")
+
+    async def _take_last_looks(self, delay_s: float) -> None:
+        """Look at the job shortly before its end. The end does not wait for that."""
+        await asyncio.sleep(delay_s)
+        looks: list[JobLook] = []
+        try:
+            for _ in range(_LOOK_COUNT):
+                next_look_at = self._clock() + _LOOK_INTERVAL_S
+                looks.append(await self.inspector.look())
+                verdict = await self._judge_resting_roles(looks)
+                self._verdict_before_timeout = self._add_slow_ranks(verdict)
+                await asyncio.sleep(next_look_at - self._clock())
+        except RuntimeFault as error:
+            logger.info("the last look is left out: %s", error)
+        except Exception:  # The diagnosis must never harm the job.
+            logger.exception("the last look has failed")
+
+    async def _judge_resting_roles(self, looks: Sequence[JobLook]) -> Verdict:
+        """Judge the roles that rest for unusually long, even if they are within their limit."""
+        look = looks[-1]
+        waits = await asyncio.to_thread(list_waits, look)
+        tracker = StallTracker(timeout_s=None, min_limit_s=_LAST_LOOK_LEAD_S)
+        tracker.update([worker.activity for worker in look.workers], self._job.roles, 0.0)
+        resting = tracker.list_resting_roles()
+        tracker.excuse_waiting_roles(resting, waits, look.exited)
+        return await _judge_on_thread(looks, tracker.list_resting_roles())
+
+    async def _ask_master(self, request: ControlRequest[AnswerT]) -> AnswerT:
+        # A failure here must not cut this host off, so this does not go through `session.ask`.
+        return await self._session.client.ask(request, _MASTER_TIMEOUT_S, quiet=True)
+
+
+async def _judge_on_thread(looks: Sequence[JobLook], roles: Collection[str]) -> Verdict:
+    """Judge beside the event loop, since that takes a while for hundreds of workers."""
+    return await asyncio.to_thread(judge, looks, roles)
+
+
+def _describe_hang(
+    verdict: Verdict,
+    workers: Mapping[str, WorkerActivity],
+    killed: Sequence[WorkerActivity] = (),
+) -> Hang:
+    """Return what the master must know of a verdict to explain the deaths that follow."""
+    places = {
+        culprit.worker: f"{culprit.file}:{culprit.line}" if culprit.file else ""
+        for culprit in verdict.culprits
+    }
+    blamed = killed
+    if not killed and not verdict.is_guess:
+        blamed = [workers[name] for name in places if name in workers]
+
+    # Often only rank 0 reports the steps of its role.
+    steps = {worker.role: worker.step for worker in workers.values() if worker.step is not None}
+    evidence = hang_actions.summarize_in_one_line(verdict)
+    culprits = [
+        HungWorker(
+            name=worker.name,
+            incarnation=worker.incarnation,
+            pid=worker.pid,
+            place=places.get(worker.name, ""),
+            step=steps.get(worker.role) if worker.step is None else worker.step,
+            evidence=evidence,
+        )
+        for worker in blamed
+    ]
+    waiting = {
+        wait.worker: (workers[wait.worker].incarnation, workers[wait.worker].step)
+        for wait in verdict.waits
+        if wait.worker in workers and wait.worker not in places
+    }
+    return Hang(culprits, waiting, are_killed=bool(killed))

@@ -1,0 +1,62 @@
+"""Decide whom `--on-hang restart` kills after a verdict, and what to say of that."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from runtime.base.phrases import fold_names
+from runtime.diagnosis.escaping import escape_for_terminal
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.stall_notices import describe_who_waits
+from runtime.diagnosis.stalls import RoleState
+from runtime.diagnosis.verdicts import Verdict
+
+_NAME_LIMIT = 4
+
+
+class KillPlan(NamedTuple):
+    """The workers that `--on-hang restart` kills, and the sentence that tells the user."""
+
+    workers: list[WorkerActivity]
+    explanation: str
+
+
+def summarize_in_one_line(verdict: Verdict) -> str:
+    """Return a verdict as the evidence of a death, or as the reason for a job's end."""
+    who_waits = describe_who_waits(verdict)
+    if verdict.summary.endswith(who_waits):
+        return escape_for_terminal(verdict.summary)
+    return escape_for_terminal(f"{verdict.summary}; {who_waits}")
+
+
+def plan_kills(
+    verdict: Verdict, workers: Mapping[str, WorkerActivity], roles: Mapping[str, RoleState] | None
+) -> KillPlan:
+    """Choose the workers whose restart may end a standstill. `workers` are those that run.
+
+    `roles` is None if another launcher decides about restarts.
+    """
+    targets = [workers[culprit.worker] for culprit in verdict.culprits if culprit.worker in workers]
+    remark = ""
+    if verdict.is_guess:
+        remark = ", on a guess"
+    if not targets:
+        # The death of any rank restarts its gang.
+        waiting = [workers[wait.worker] for wait in verdict.waits if wait.worker in workers]
+        stalled = [worker for worker in workers.values() if worker.role in verdict.roles]
+        targets = (waiting or stalled)[:1]
+        remark = ", though it may not be the cause"
+    if not targets:
+        return KillPlan([], "no worker can be killed, so the job is left running")
+
+    names = fold_names([worker.name for worker in targets], _NAME_LIMIT)
+    verb = "is" if len(targets) == 1 else "are"
+    if roles is None:
+        return KillPlan(targets, f"{names} {verb} killed (RUNTIME_ON_HANG=restart){remark}")
+    explanation = f"{names} {verb} killed (--on-hang restart){remark}"
+    for role in dict.fromkeys(worker.role for worker in targets):
+        if not roles[role].has_restarts_left:
+            explanation += f"; {role} has no restart left (--max-restarts, or its role's restart)"
+            break
+    return KillPlan(targets, explanation)

@@ -1,0 +1,434 @@
+"""Decide from the workers' activity which roles stand still, and when to ask again.
+
+A role *stalls* when it has made no progress for its *limit* although it has work to do: it reports
+steps, or one of its workers waits, or it has a call to answer. A role that only waits for workers
+which make progress is *excused*, for as long as those workers are within their own limit.
+
+The caller passes the time in, as a reading of its monotonic clock.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+from runtime.base.messages import Payload
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.verdicts import WorkerWait
+
+MIN_LEARNED_LIMIT_S = 60.0
+_USUAL_GAP_FACTOR = 10
+_LONGEST_GAP_FACTOR = 2
+
+QUIET_LIMIT_S = 600.0
+"""After this long without progress, the user is told even about a role that is not judged."""
+
+_SET_UP_PROGRESS_COUNT = 10
+"""A role without steps may still be setting up until it has made progress this often."""
+
+_STALE_PULSE_S = 2.0
+"""The age of a pulse from which on it no longer tells what the worker is doing."""
+
+Announcement = Literal["box", "line", "nothing"]
+"""What the user gets to see of a stall, unless it turns out to be a deadlock or a mismatch."""
+
+_Situation = Literal["starting", "setting up", "working", "in a phase", "overdue"]
+
+
+class RoleState(Payload):
+    """What the control plane knows about a role, and its workers' activity does not show."""
+
+    only_serves: bool = False
+    """Whether the role only answers calls, so that it may rest between them."""
+    is_restarting: bool = False
+    """Whether the role is being restarted as a whole, or is being removed."""
+    returned: frozenset[str] = frozenset()
+    """The workers whose program has returned, while their process stays to serve others."""
+    has_restarts_left: bool = False
+
+
+class Stall(NamedTuple):
+    """A role that has made no progress for too long."""
+
+    role: str
+    seconds: float
+    limit_s: float
+    announcement: Announcement
+    phase: str = ""
+    """The phase that the role is in, or whose timeout is over."""
+    has_begun: bool = True
+    """False if the role has made no progress at all."""
+
+
+@dataclass(frozen=True)
+class _RoleClock:
+    """For how long one role has stood still, and for how long it may."""
+
+    situation: _Situation
+    still_s: float
+    limit_s: float
+    has_work: bool
+    """Whether the role is expected to make progress."""
+    phase: str = ""
+    phase_left_s: float = math.inf
+    """How long it is until the timeout of a phase is over."""
+
+
+class _Excuse(NamedTuple):
+    """A role's leave to stand still, since it was found to wait for others."""
+
+    given_at: float
+    until: float
+    awaited: frozenset[str] = frozenset()
+
+
+class StallTracker:
+    """Follows the roles of one job.
+
+    `timeout_s` is the limit of all roles. With None, each role's limit is learned from its gaps,
+    and is at least `min_limit_s`.
+    """
+
+    def __init__(self, timeout_s: float | None, min_limit_s: float = MIN_LEARNED_LIMIT_S) -> None:
+        self._min_limit_s = min_limit_s
+        self._timeout_s = timeout_s
+        self._now = 0.0
+        self._workers: dict[str, WorkerActivity] = {}
+        self._roles: Mapping[str, RoleState] = {}
+        self._clocks: dict[str, _RoleClock] = {}
+        """The clock of each role that runs, and has not returned."""
+        self._limits: dict[str, float] = {}
+        self._roles_with_steps: set[str] = set()
+        self._excuses: dict[str, _Excuse] = {}
+        self._paused_at = -math.inf
+        self._job_still_s = 0.0
+        """How long ago any worker has started or made progress."""
+
+    def update(
+        self, activities: Iterable[WorkerActivity], roles: Mapping[str, RoleState], now: float
+    ) -> None:
+        """Take in the newest activity of all workers."""
+        self._now = now
+        self._roles = roles
+        self._workers = {worker.name: worker for worker in activities if worker.role in roles}
+        workers_by_role: dict[str, list[WorkerActivity]] = defaultdict(list)
+        for worker in self._workers.values():
+            workers_by_role[worker.role].append(worker)
+        self._roles_with_steps = {
+            worker.role for worker in self._workers.values() if worker.step is not None
+        }
+        self._job_still_s = min(map(_measure_idle_time, self._workers.values()), default=0.0)
+
+        self._limits = {}
+        self._clocks = {}
+        for name, workers in workers_by_role.items():
+            role = roles[name]
+            self._limits[name] = self._timeout_s or max(self._min_limit_s, _learn_limit(workers))
+            working = [worker for worker in workers if worker.name not in role.returned]
+            if working and not role.is_restarting:
+                self._clocks[name] = self._read_clock(name, working)
+
+        # An excuse ends with the role's next progress.
+        self._excuses = {
+            name: excuse
+            for name, excuse in self._excuses.items()
+            if name in self._clocks and self._clocks[name].still_s >= now - excuse.given_at
+        }
+
+    def pause(self, now: float) -> None:
+        """Count the standstill of every role from `now`, since what came before is explained."""
+        self._paused_at = now
+
+    def list_stalls(self) -> list[Stall]:
+        """Return the roles that stand still, as far as they are not excused."""
+        stalls = []
+        for name, clock in self._clocks.items():
+            announcement = self._choose_announcement(name, clock)
+            if announcement is not None:
+                has_begun = clock.situation != "starting"
+                stall = Stall(
+                    name, clock.still_s, clock.limit_s, announcement, clock.phase, has_begun
+                )
+                stalls.append(stall)
+        return stalls
+
+    def list_resting_roles(self) -> list[str]:
+        """Return the roles that are past their limit and not excused, in whatever situation.
+
+        This is for the last look at a job, which is to say where the workers are in any case.
+        """
+        is_job_still = self._job_still_s >= min(self._limits.values(), default=0.0)
+        is_job_starting = all(worker.idle_s is None for worker in self._workers.values())
+        resting = []
+        for name, clock in self._clocks.items():
+            is_past_limit = clock.still_s >= clock.limit_s or is_job_starting
+            has_work = clock.has_work
+            if not self._roles[name].only_serves:
+                has_work = has_work or is_job_still or is_job_starting
+            if is_past_limit and has_work and self._measure_excuse(name) <= 0:
+                resting.append(name)
+        return resting
+
+    def compute_delay(self, now: float) -> float:
+        """Return the seconds until a role that was within its limit can first reach it."""
+        delays = [self._timeout_s or self._min_limit_s]
+        for name, clock in self._clocks.items():
+            delays += [self._measure_time_left(name, clock), clock.phase_left_s]
+        return min(delay for delay in delays if delay > 0) - (now - self._now)
+
+    # -- the clock of one role --------------------------------------------------------------------
+
+    def _read_clock(self, name: str, workers: Sequence[WorkerActivity]) -> _RoleClock:
+        """Measure a role's standstill. `workers` are those of it that have not returned."""
+        limit_s = self._limits[name]
+        idle_times = [worker.idle_s for worker in workers if worker.idle_s is not None]
+        still_s = min(idle_times or [worker.age_s for worker in workers])
+        in_phases = [worker for worker in workers if worker.phase]
+        if in_phases:
+            return _read_phase_clock(in_phases, still_s, limit_s)
+
+        has_work = name in self._roles_with_steps or any(worker.is_waiting for worker in workers)
+        if self._roles[name].only_serves:
+            serving_s = max(map(_measure_serving_time, workers))
+            has_work = serving_s > 0
+            still_s = min(still_s, serving_s)
+
+        situation: _Situation = "working"
+        if not idle_times:
+            situation = "starting"
+        elif self._timeout_s is None and all(map(_may_be_setting_up, workers)):
+            situation = "setting up"
+        return _RoleClock(situation, still_s, limit_s, has_work)
+
+    def _measure_time_left(self, name: str, clock: _RoleClock) -> float:
+        """Return the seconds until a role stalls. They are negative once it has."""
+        still_s = min(clock.still_s, self._now - self._paused_at)
+        left_s = clock.limit_s - still_s
+        if clock.situation == "overdue":
+            return left_s
+        if clock.situation == "in a phase":
+            return QUIET_LIMIT_S - still_s
+        return max(left_s, self._measure_excuse(name))
+
+    def _measure_excuse(self, name: str) -> float:
+        excuse = self._excuses.get(name)
+        return -math.inf if excuse is None else excuse.until - self._now
+
+    def _choose_announcement(self, name: str, clock: _RoleClock) -> Announcement | None:
+        """Return what to show of a role's standstill, or None if the role has not stalled."""
+        is_long = clock.still_s >= QUIET_LIMIT_S
+        if clock.has_work and self._measure_time_left(name, clock) <= 0:
+            match clock.situation:
+                case "working" | "overdue":
+                    return "box"
+                case "setting up":
+                    return "box" if is_long else "line"
+                case "starting" | "in a phase":
+                    return "line" if is_long else "nothing"
+
+        # No excuse explains why nothing at all happens in a job.
+        job_still_s = min(self._job_still_s, self._now - self._paused_at)
+        is_job_quiet = job_still_s >= max(QUIET_LIMIT_S, *self._limits.values())
+        may_rest = self._roles[name].only_serves or clock.situation == "in a phase"
+        is_expected_to_move = clock.has_work or not may_rest
+        if is_job_quiet and is_long and is_expected_to_move and self._is_watched(name):
+            return "line"
+        return None
+
+    def _is_watched(self, name: str) -> bool:
+        """Return whether a role's progress can be seen, unlike that of a `--no-python` program."""
+        return any(
+            worker.role == name and worker.pulse_age_s is not None
+            for worker in self._workers.values()
+        )
+
+    # -- waiting for others -----------------------------------------------------------------------
+
+    def excuse_waiting_roles(
+        self, roles: Iterable[str], waits: Sequence[WorkerWait], unavailable: Collection[str]
+    ) -> None:
+        """Excuse those of the `roles` that only wait for workers which are within their limit.
+
+        `waits` come from the look whose activity `update` has just got. `unavailable` are the
+        workers that have ended, or whose host does not answer.
+        """
+        waits_by_worker: dict[str, list[WorkerWait]] = defaultdict(list)
+        for wait in waits:
+            if wait.worker in self._workers:
+                waits_by_worker[wait.worker].append(wait)
+
+        for name in roles:
+            clock = self._clocks[name]
+            time_left = self._compute_time_left_by_worker(name, waits_by_worker, unavailable)
+            workers = self._list_workers_that_hold_up_role(name, waits_by_worker)
+            left_s = min(
+                (self._measure_waits(waits_by_worker[each], time_left) for each in workers),
+                default=0.0,
+            )
+            awaited = {
+                other for each in workers for wait in waits_by_worker[each] for other in wait.on
+            }
+            earlier_excuse = self._excuses.pop(name, None)
+            if left_s <= 0 and earlier_excuse is not None and name in self._roles_with_steps:
+                # The wait that was excused may have ended only a moment ago.
+                left_s = max((time_left.get(each, 0) for each in earlier_excuse.awaited), default=0)
+                awaited = set()
+            if left_s <= 0:
+                continue
+            if clock.situation == "starting" and any(map(self._has_made_progress, awaited)):
+                # A driver that only makes calls never has progress of its own.
+                left_s = max(left_s, QUIET_LIMIT_S)
+            self._excuses[name] = _Excuse(self._now, self._now + left_s, frozenset(awaited))
+
+    def _has_made_progress(self, name: str) -> bool:
+        return name in self._workers and self._workers[name].idle_s is not None
+
+    def _list_workers_that_hold_up_role(
+        self, name: str, waits_by_worker: Mapping[str, list[WorkerWait]]
+    ) -> list[str]:
+        """Return the workers of a role that must all be excused before the role is."""
+        role = self._roles[name]
+        workers = [worker for worker in self._workers.values() if worker.role == name]
+        if role.only_serves:
+            return [worker.name for worker in workers if _measure_serving_time(worker) > 0]
+        names = [worker.name for worker in workers if worker.name not in role.returned]
+        return [each for each in names if waits_by_worker.get(each)]
+
+    def _compute_time_left_by_worker(
+        self,
+        waiting_role: str,
+        waits_by_worker: Mapping[str, list[WorkerWait]],
+        unavailable: Collection[str],
+    ) -> dict[str, float]:
+        """Return for each worker how much longer `waiting_role` may wait for it without alarm."""
+        time_left: dict[str, float] = {}
+        for waits in waits_by_worker.values():
+            for wait in waits:
+                # A worker that is not in the look is being started, or is an attached program.
+                time_left |= dict.fromkeys(wait.on, self._limits[waiting_role])
+        time_left |= dict.fromkeys(unavailable, 0.0)
+        for name, worker in self._workers.items():
+            waits_for_others = any(map(_is_for_workers, waits_by_worker.get(name, ())))
+            time_left[name] = self._measure_own_time_left(worker, waiting_role, waits_for_others)
+
+        # A worker that waits has as much time as those that it waits for. The members of a circle
+        # gain nothing from each other.
+        has_changed = True
+        while has_changed:
+            has_changed = False
+            for name, waits in waits_by_worker.items():
+                left_s = self._measure_waits(waits, time_left)
+                if left_s > time_left[name]:
+                    time_left[name] = left_s
+                    has_changed = True
+        return time_left
+
+    def _measure_own_time_left(
+        self, worker: WorkerActivity, waiting_role: str, waits_for_others: bool
+    ) -> float:
+        """Return how much longer others may wait for a worker, apart from its own waits."""
+        role = self._roles[worker.role]
+        limit_s = self._limits[worker.role]
+        clock = self._clocks.get(worker.role)
+        if role.is_restarting:
+            return limit_s
+        if clock is not None and clock.situation == "in a phase":
+            return min(limit_s, clock.phase_left_s)
+        if self._is_starting(worker, waiting_role) and not waits_for_others:
+            return limit_s
+
+        still_s = _measure_idle_time(worker)
+        serving_s = _measure_serving_time(worker)
+        if role.only_serves and serving_s > 0:
+            still_s = min(still_s, serving_s)
+        return limit_s - still_s
+
+    def _is_starting(self, worker: WorkerActivity, waiting_role: str) -> bool:
+        """Return whether a worker may still be loading, so that no wait for it is too long."""
+        if worker.idle_s is not None:
+            return False
+        waiting_clock = self._clocks[waiting_role]
+        if worker.role == waiting_role:
+            return waiting_clock.situation == "starting"
+        if worker.incarnation > 0 or worker.age_s <= waiting_clock.still_s:
+            return True
+        # A worker that has been there while the others have done many steps has had time to load.
+        waiting = [other for other in self._workers.values() if other.role == waiting_role]
+        clock = self._clocks.get(worker.role)
+        is_role_starting = clock is not None and clock.situation == "starting"
+        return is_role_starting and all(map(_may_be_setting_up, waiting))
+
+    def _measure_waits(self, waits: Sequence[WorkerWait], time_left: Mapping[str, float]) -> float:
+        """Return how much longer the waits of one worker may last without alarm."""
+        # One of the workers that can end a wait is enough, as for the producers of a queue.
+        left_by_wait: dict[tuple[str, str], float] = {}
+        for wait in [wait for wait in waits if _is_for_workers(wait)] or waits:
+            key = (wait.kind, wait.what)
+            candidates = [left_by_wait.get(key, 0.0), *(time_left[name] for name in wait.on)]
+            role = self._workers[wait.worker].role
+            if role not in self._roles_with_steps or self._roles[role].only_serves:
+                # Nothing was expected of this worker before it began to wait.
+                candidates.append(self._limits[role] - wait.seconds)
+            left_by_wait[key] = max(candidates)
+        return min(left_by_wait.values(), default=0.0)
+
+
+def _learn_limit(workers: Sequence[WorkerActivity]) -> float:
+    """Return for how many seconds a role may stand still, judging by its gaps so far."""
+    # A role makes progress when any of its workers does, so its most active worker sets the pace.
+    pace_setter = max(workers, key=lambda worker: worker.progress_count)
+    return max(
+        _USUAL_GAP_FACTOR * pace_setter.usual_gap_s,
+        _LONGEST_GAP_FACTOR * pace_setter.longest_gap_s,
+    )
+
+
+def _read_phase_clock(
+    workers: Sequence[WorkerActivity], role_still_s: float, limit_s: float
+) -> _RoleClock:
+    """Return the clock of a role of which these `workers` are in a phase."""
+    first_due = min(workers, key=_measure_phase_time_left)
+    left_s = _measure_phase_time_left(first_due)
+    if left_s > 0:
+        still_s = min(role_still_s, max(worker.phase_s for worker in workers))
+        return _RoleClock("in a phase", still_s, limit_s, True, first_due.phase, left_s)
+
+    assert first_due.phase_timeout_s is not None
+    still_s = min(_measure_idle_time(first_due), first_due.phase_s)
+    limit_s = min(limit_s, first_due.phase_timeout_s)
+    return _RoleClock("overdue", still_s, limit_s, True, first_due.phase)
+
+
+def _measure_phase_time_left(worker: WorkerActivity) -> float:
+    if worker.phase_timeout_s is None:
+        return math.inf
+    return worker.phase_timeout_s - worker.phase_s
+
+
+def _measure_idle_time(worker: WorkerActivity) -> float:
+    """Return how long ago a worker has made progress, or else has started."""
+    return worker.age_s if worker.idle_s is None else worker.idle_s
+
+
+def _measure_serving_time(worker: WorkerActivity) -> float:
+    """Return for how long a worker may have had a call to answer, or 0 if it has none."""
+    serving_s = worker.serving_s or 0.0
+    # A handler that holds the GIL from its first moment never shows in a pulse.
+    if worker.pulse_age_s is not None and worker.pulse_age_s > _STALE_PULSE_S:
+        return max(serving_s, worker.pulse_age_s)
+    return serving_s
+
+
+def _may_be_setting_up(worker: WorkerActivity) -> bool:
+    """Return whether all of a worker's progress may have come before its first step."""
+    # Some scripts report step 0 before they begin.
+    has_done_a_step = bool(worker.step)
+    return not has_done_a_step and worker.progress_count < _SET_UP_PROGRESS_COUNT
+
+
+def _is_for_workers(wait: WorkerWait) -> bool:
+    """Return whether a wait is known to depend on other workers, unlike a wait for a key."""
+    return bool(wait.on) or wait.kind == "collective"

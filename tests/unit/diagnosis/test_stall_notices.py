@@ -1,0 +1,88 @@
+"""What the user is told in the course of a standstill, in fake time."""
+
+from __future__ import annotations
+
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
+from runtime.diagnosis.stalls import Stall
+from runtime.diagnosis.verdicts import Culprit, Verdict, VerdictKind, WorkerWait
+
+STALLS = [Stall("trainer", seconds=60, limit_s=60, announcement="box")]
+BOX = Notice(is_box=True)
+
+
+def make_verdict(kind: VerdictKind, culprit: str = "trainer-1", line: int = 88) -> Verdict:
+    return Verdict(
+        kind,
+        [Culprit(culprit, "h1", 7, "asleep", "/run/data.py", line, "load")],
+        [WorkerWait("trainer-0", "collective", "all_reduce #9", [culprit], 60)],
+        summary=f"a {kind} job",
+    )
+
+
+def make_workers(idle_s: float, incarnation: int = 0) -> list[WorkerActivity]:
+    return [WorkerActivity("trainer-1", "trainer", 1, "h1", 7, incarnation, idle_s=idle_s)]
+
+
+def tell(*verdicts: Verdict, stalls: list[Stall] = STALLS) -> list[Notice | None]:
+    standstill = Standstill(stalls, now=0)
+    return [standstill.record(verdict, stalls, [], now=0) for verdict in verdicts]
+
+
+def test_the_box_comes_once_and_a_new_culprit_gets_one_line() -> None:
+    hang = make_verdict("hang")
+    other = make_verdict("hang", "trainer-2")
+    line = Notice(False, "now trainer-0 waits for trainer-2 (asleep, data.py:88 in load)")
+    notices = tell(hang, hang, make_verdict("busy"), other, hang, other)
+    assert notices == [BOX, None, None, line, None, None]
+
+
+def test_a_busy_worker_hangs_only_when_two_verdicts_find_it_at_one_line() -> None:
+    busy = make_verdict("busy")
+    hang = make_verdict("hang")
+    notices = tell(busy, hang, busy, make_verdict("hang", line=90), hang, hang)
+    assert notices == [Notice(False, "a busy job"), None, None, None, None, BOX]
+
+
+def test_a_role_that_is_starting_is_only_reported_for_a_deadlock() -> None:
+    stalls = [Stall("trainer", 60, 60, "nothing", has_begun=False)]
+    hang = soften(make_verdict("hang"), stalls)
+    deadlock = soften(make_verdict("deadlock"), stalls)
+    assert tell(hang, deadlock, stalls=stalls) == [None, BOX]
+
+
+def test_a_long_phase_gets_a_plain_line_unless_another_role_hangs() -> None:
+    phase = Stall("trainer", 600, 60, "line", phase="saving")
+    verdict = soften(make_verdict("hang"), [phase])
+    assert (verdict.verdict, verdict.summary) == (
+        "busy",
+        "trainer has been in the phase 'saving' for 10 min 0 s; "
+        "trainer-0 waits for trainer-1 (asleep, data.py:88 in load)",
+    )
+    assert select_loudest([phase, *STALLS]) == STALLS
+
+
+def test_a_job_that_hangs_for_hours_is_looked_at_ever_more_rarely() -> None:
+    standstill = Standstill(STALLS, now=0)
+    look_count = 0
+    for now in range(3 * 3600):
+        if standstill.needs_look(STALLS, now):
+            standstill.record(make_verdict("hang"), STALLS, [], now)
+            look_count += 1
+    assert 10 < look_count < 40
+    assert standstill.needs_look([*STALLS, Stall("reward", 60, 60, "box")], now)
+
+
+def test_a_standstill_ends_with_progress_or_with_a_restart() -> None:
+    standstill = Standstill(STALLS, now=1000)
+    standstill.record(make_verdict("hang"), STALLS, make_workers(idle_s=60), now=1000)
+    assert standstill.goes_on_in([STALLS[0]._replace(seconds=160)], now=1100)
+    assert not standstill.goes_on_in(STALLS, now=1100)
+
+    assert standstill.measure_length(make_workers(idle_s=95), now=1035) is None
+    assert standstill.measure_length(make_workers(idle_s=1), now=1035) == 94
+    assert not standstill.is_outdated(make_workers(idle_s=1))
+
+    restarted = make_workers(idle_s=1, incarnation=1)
+    assert standstill.measure_length(restarted, now=1035) is None
+    assert standstill.is_outdated(restarted)

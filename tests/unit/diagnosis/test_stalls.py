@@ -1,0 +1,213 @@
+"""Which roles stand still: activity and waits in, stalls out, in fake time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.stalls import RoleState, StallTracker
+from runtime.diagnosis.verdicts import WorkerWait
+
+SERVER = RoleState(only_serves=True)
+
+
+def make_worker(name: str, idle_s: float | None, **fields: Any) -> WorkerActivity:
+    """Make a worker that has run for long, and has made progress many times unless it is new."""
+    role, _, rank = name.partition("-")
+    progress_count = 0 if idle_s is None else 100
+    defaults = {"age_s": 10_000.0, "pulse_age_s": 0.5, "progress_count": progress_count}
+    return WorkerActivity(name, role, int(rank), "h1", 7, idle_s=idle_s, **defaults | fields)
+
+
+def make_wait(worker: str, *on: str, kind: str = "call", seconds: float = 9999) -> WorkerWait:
+    return WorkerWait(worker, kind, f"a {kind}", list(on), seconds)
+
+
+class WatchedJob:
+    """Drives a tracker as the monitor does."""
+
+    def __init__(self, timeout_s: float | None = None, **roles: RoleState) -> None:
+        self.tracker = StallTracker(timeout_s)
+        self.roles = roles
+        self.now = 0.0
+
+    def check(
+        self, *workers: WorkerActivity, waits: list[WorkerWait] | None = None, exited: tuple = ()
+    ) -> dict[str, str]:
+        """Return the announcement for each stalled role. With `waits`, a look is taken, too."""
+        roles = {worker.role: RoleState() for worker in workers} | self.roles
+        self.tracker.update(workers, roles, self.now)
+        if waits is not None:
+            stalled = [stall.role for stall in self.tracker.list_stalls()]
+            self.tracker.excuse_waiting_roles(stalled, waits, exited)
+        return {stall.role: stall.announcement for stall in self.tracker.list_stalls()}
+
+
+@pytest.mark.parametrize(
+    ("timeout_s", "usual_gap_s", "longest_gap_s", "limit_s"),
+    [(None, 1, 2, 60), (None, 20, 30, 200), (None, 1, 150, 300), (5, 20, 150, 5)],
+)
+def test_a_role_stalls_at_its_limit_and_is_checked_just_then(
+    timeout_s, usual_gap_s, longest_gap_s, limit_s
+) -> None:
+    job = WatchedJob(timeout_s)
+    gaps = {"step": 3, "usual_gap_s": usual_gap_s, "longest_gap_s": longest_gap_s}
+    assert job.check(make_worker("trainer-0", limit_s - 2, **gaps)) == {}
+    assert job.tracker.compute_delay(now=0.5) == 1.5
+    assert job.check(make_worker("trainer-0", limit_s, **gaps)) == {"trainer": "box"}
+
+
+def test_a_role_moves_while_any_of_its_workers_does() -> None:
+    stuck = make_worker("rollout-0", 500, is_waiting=True)
+    assert WatchedJob().check(stuck, make_worker("rollout-1", 1)) == {}
+
+
+def test_a_role_without_steps_stalls_only_if_one_of_its_workers_has_waited_for_long() -> None:
+    job = WatchedJob()
+    late = make_worker("trainer-1", 100)
+    assert job.check(make_worker("trainer-0", 100), late) == {}
+
+    waiting = make_worker("trainer-0", 100, is_waiting=True)
+    young_wait = make_wait("trainer-0", "trainer-1", kind="collective", seconds=10)
+    assert job.check(waiting, late, waits=[young_wait]) == {}
+    assert job.tracker.compute_delay(job.now) == 50
+
+    job.now = 50
+    later = [replace(worker, idle_s=150) for worker in (waiting, late)]
+    assert job.check(*later, waits=[replace(young_wait, seconds=60)]) == {"trainer": "box"}
+
+
+def test_a_server_is_judged_by_the_age_of_its_open_call() -> None:
+    job = WatchedJob(reward=SERVER)
+    assert job.check(make_worker("reward-0", 5000, step=3, is_waiting=True)) == {}
+    assert job.check(make_worker("reward-0", 5000, serving_s=59)) == {}
+    assert job.check(make_worker("reward-0", 5000, serving_s=60), waits=[]) == {"reward": "box"}
+    # A handler that takes the GIL at once keeps the watcher from telling of its call.
+    assert job.check(make_worker("reward-0", 5000, pulse_age_s=60)) == {"reward": "box"}
+
+
+def test_before_the_first_progress_there_is_one_line_after_ten_minutes() -> None:
+    job = WatchedJob(timeout_s=5)
+    assert job.check(make_worker("trainer-0", None, age_s=599)) == {}
+    assert job.check(make_worker("trainer-0", None, age_s=600)) == {"trainer": "line"}
+    assert job.check(make_worker("trainer-0", None, age_s=600, pulse_age_s=None)) == {}
+    # Waits are looked at earlier, since they may be a deadlock.
+    waiting = make_worker("trainer-0", None, age_s=6, is_waiting=True)
+    assert job.check(waiting) == {"trainer": "nothing"}
+
+
+@pytest.mark.parametrize("step", [None, 0])
+def test_the_collectives_of_a_set_up_do_not_start_the_learned_limit(step) -> None:
+    setting_up = make_worker("trainer-0", 100, is_waiting=True, progress_count=3, step=step)
+    assert WatchedJob().check(setting_up) == {"trainer": "line"}
+    assert WatchedJob().check(replace(setting_up, idle_s=600)) == {"trainer": "box"}
+    assert WatchedJob().check(replace(setting_up, step=1)) == {"trainer": "box"}
+    assert WatchedJob(timeout_s=90).check(setting_up) == {"trainer": "box"}
+
+
+def test_a_phase_of_one_rank_covers_its_role_until_its_timeout() -> None:
+    job = WatchedJob()
+
+    def check(seconds: float, timeout_s: float | None) -> dict[str, str]:
+        phase = {"phase": "saving", "phase_s": seconds, "phase_timeout_s": timeout_s}
+        return job.check(
+            make_worker("trainer-0", seconds, step=3, **phase),
+            make_worker("trainer-1", seconds, is_waiting=True),
+            waits=[make_wait("trainer-1", "trainer-0", kind="collective")],
+        )
+
+    assert check(599, None) == {}
+    assert check(600, None) == {"trainer": "line"}
+    assert check(290, 300) == {}
+    assert job.tracker.compute_delay(job.now) == 10
+    assert check(300, 300) == {"trainer": "box"}
+    assert check(5, 5) == {"trainer": "box"}
+
+
+def test_roles_that_restart_or_have_returned_are_not_judged() -> None:
+    stalled = make_worker("trainer-0", 5000, step=3)
+    assert WatchedJob(trainer=RoleState(is_restarting=True)).check(stalled) == {}
+    assert WatchedJob(trainer=RoleState(returned=frozenset(["trainer-0"]))).check(stalled) == {}
+
+
+def test_a_pause_lets_every_role_begin_anew() -> None:
+    job = WatchedJob()
+    job.tracker.pause(0)
+    job.now = 59
+    assert job.check(make_worker("trainer-0", 5000, step=3)) == {}
+    job.now = 60
+    assert job.check(make_worker("trainer-0", 5000, step=3)) == {"trainer": "box"}
+
+
+TRAINERS = [make_worker(f"trainer-{rank}", 100, step=3, is_waiting=True) for rank in range(2)]
+TRAINER_WAITS = [
+    make_wait("trainer-0", "rollout-0", "rollout-1", kind="queue get"),
+    make_wait("trainer-0", kind="key"),
+    make_wait("trainer-1", "trainer-0", kind="collective"),
+]
+
+
+@pytest.mark.parametrize(
+    "rollout",
+    [
+        make_worker("rollout-0", 10),
+        make_worker("rollout-0", 300, usual_gap_s=100, progress_count=200),
+        make_worker("rollout-0", 300, phase="loading", phase_s=300),
+        make_worker("rollout-0", None, incarnation=1),
+        make_worker("rollout-0", None, age_s=90),
+    ],
+    ids=["moves", "is slow by habit", "is in a phase", "was restarted", "was added"],
+)
+def test_a_role_may_wait_for_a_worker_that(rollout) -> None:
+    stuck = make_worker("rollout-1", 300)
+    assert WatchedJob().check(*TRAINERS, rollout, stuck, waits=TRAINER_WAITS) == {}
+
+
+def test_a_role_may_not_wait_for_workers_that_stand_still_or_have_ended() -> None:
+    stuck = make_worker("rollout-1", 300)
+    stalled = WatchedJob().check(*TRAINERS, stuck, waits=TRAINER_WAITS, exited=("rollout-0",))
+    assert stalled == {"trainer": "box"}
+
+
+def test_an_excuse_ends_when_the_awaited_worker_reaches_its_own_limit() -> None:
+    job = WatchedJob()
+    waits = [make_wait("trainer-0", "rollout-0")]
+    assert job.check(TRAINERS[0], make_worker("rollout-0", 10), waits=waits) == {}
+    assert job.tracker.compute_delay(job.now) == 50
+    job.now = 50
+    trainer = replace(TRAINERS[0], idle_s=150)
+    assert job.check(trainer, make_worker("rollout-0", 60), waits=waits) == {"trainer": "box"}
+
+
+def test_a_role_gets_time_for_its_step_after_a_long_wait() -> None:
+    job = WatchedJob()
+    rollout = make_worker("rollout-0", 0)
+    assert job.check(TRAINERS[0], rollout, waits=[make_wait("trainer-0", "rollout-0")]) == {}
+    job.now = 60
+    assert job.check(make_worker("trainer-0", 160, step=3), rollout, waits=[]) == {}
+    job.now = 120
+    assert job.check(make_worker("trainer-0", 220, step=3), rollout, waits=[]) == {"trainer": "box"}
+
+
+def test_a_driver_that_only_waits_for_a_moving_role_is_rarely_looked_at() -> None:
+    job = WatchedJob()
+    driver = make_worker("driver-0", None, is_waiting=True)
+    trainer = make_worker("trainer-0", 1, step=3)
+    assert job.check(driver, trainer, waits=[make_wait("driver-0", "trainer-0")]) == {}
+    job.now = 599
+    assert job.check(driver, trainer) == {}
+
+
+def test_the_members_of_a_circle_do_not_excuse_each_other() -> None:
+    workers = [make_worker(name, None, age_s=70, is_waiting=True) for name in ("a-0", "b-0")]
+    waits = [make_wait("a-0", "b-0"), make_wait("b-0", "a-0")]
+    assert WatchedJob().check(*workers, waits=waits) == {"a": "nothing", "b": "nothing"}
+
+
+def test_a_wait_for_an_attached_program_gets_a_line_when_nothing_moves_for_ten_minutes() -> None:
+    waits = [make_wait("trainer-0", "driver-0", kind="queue get")]
+    assert WatchedJob().check(TRAINERS[0], waits=waits) == {}
+    assert WatchedJob().check(replace(TRAINERS[0], idle_s=600), waits=waits) == {"trainer": "line"}

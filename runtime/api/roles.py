@@ -8,6 +8,7 @@ from dataclasses import replace
 from functools import partial
 
 from runtime.api.builder import JobBuilder
+from runtime.base import waits
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
@@ -35,7 +36,8 @@ def add_roles(
     role then stays as it is.
     """
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
-    return run_with_client(partial(_add_roles, request, timeout), "add_roles_async")
+    with waits.Wait(request.list_awaited):
+        return run_with_client(partial(_add_roles, request, timeout), "add_roles_async")
 
 
 async def add_roles_async(
@@ -47,7 +49,8 @@ async def add_roles_async(
 ) -> RoleGroup:
     """Start more roles, as `add_roles` does. Cancelling this withdraws a request that waits."""
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
-    return await run_with_client_async(partial(_add_roles, request, timeout))
+    with waits.Wait(request.list_awaited, is_task=True):
+        return await run_with_client_async(partial(_add_roles, request, timeout))
 
 
 def remove_role(name: str) -> None:
@@ -57,12 +60,14 @@ def remove_role(name: str) -> None:
     Later calls to its workers raise `PeerLostError`. If the job has no such role, this raises
     `MisuseError`.
     """
-    run_with_client(partial(_remove_role, name), "remove_role_async")
+    with waits.Wait(WaitForRemoval(name).list_awaited):
+        run_with_client(partial(_remove_role, name), "remove_role_async")
 
 
 async def remove_role_async(name: str) -> None:
     """Remove a role, as `remove_role` does. If this is cancelled, the role is removed anyway."""
-    await run_with_client_async(partial(_remove_role, name))
+    with waits.Wait(WaitForRemoval(name).list_awaited, is_task=True):
+        await run_with_client_async(partial(_remove_role, name))
 
 
 def build_add_request(

@@ -45,6 +45,9 @@ WarningFilter = Callable[["Wait", Callable[[], None]], None]
 current_handler: ContextVar[Any] = ContextVar("runtime_rpc_handler", default=None)
 """The `calls.incoming.IncomingCall` whose handler this code runs in. This layer lies below that."""
 
+_followed_threads: ContextVar[tuple[int, ...]] = ContextVar("runtime_followed_threads", default=())
+"""The threads for which `list_awaited_in_background` is under way."""
+
 # Each change of a dict or a set is atomic, so threads and signal handlers need no lock here.
 _open_waits: dict[Wait, None] = {}
 _long_waits: dict[Wait, None] = {}
@@ -171,11 +174,19 @@ def in_background() -> Iterator[None]:
 
 def list_awaited_in_background(thread: int) -> list[OpenWait]:
     """Return what `thread` waits for in the background. Who waits for that thread awaits it too."""
-    awaited: list[OpenWait] = []
-    for wait in list(_open_waits):
-        if wait._is_background and wait._thread == thread:
-            awaited += wait._list_awaited()
-    return awaited
+    # That thread may wait for further ones, and they for it.
+    followed_threads = _followed_threads.get()
+    if thread in followed_threads:
+        return []
+    token = _followed_threads.set((*followed_threads, thread))
+    try:
+        awaited: list[OpenWait] = []
+        for wait in list(_open_waits):
+            if wait._is_background and wait._thread == thread:
+                awaited += wait._list_awaited()
+        return awaited
+    finally:
+        _followed_threads.reset(token)
 
 
 # -- what the watcher reads -----------------------------------------------------------------------

@@ -10,11 +10,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
+from runtime.base import waits
 from runtime.base.messages import Payload, decode, encode
+from runtime.base.wait_records import OpenWait, ServedCall
+from runtime.calls.awaited import list_awaited_calls
 from runtime.calls.caller import Caller, CallFuture
 from runtime.calls.handler_context import get_current_call
+from runtime.calls.incoming import IncomingCall
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import CallOptions
 from runtime.errors import RemoteError, RuntimeFault
@@ -84,6 +89,17 @@ class Relay:
     def __init__(self, caller: Caller, stage: Callable[[Encoded, bool], Encoded]) -> None:
         self._caller = caller
         self._stage = stage
+        self._own_answers: dict[IncomingCall, CallFuture] = {}
+        """For each broadcast that is being relayed, the answer of this process's own part."""
+        waits.served_call_sources.add(self.list_served_calls)
+
+    def list_served_calls(self) -> list[ServedCall]:
+        """Return the broadcasts that only the other members still hold up. Any thread may ask."""
+        return [
+            incoming.describe()
+            for incoming, own_answer in self._own_answers.copy().items()
+            if own_answer.done()
+        ]
 
     async def relay(self, packed_request: Encoded) -> Encoded:
         """Make the calls of a `RelayRequest`, and return all their answers, still encoded."""
@@ -104,9 +120,13 @@ class Relay:
             self._caller.call_async(target, request.method, arguments, options)
             for target in request.targets
         ]
+        self._own_answers[incoming] = answers[0]
         try:
-            await asyncio.wait(answers)
+            list_awaited = partial(_list_awaited_members, request.method, answers)
+            with waits.Wait(list_awaited, is_task=True):
+                await asyncio.wait(answers)
         finally:
+            del self._own_answers[incoming]
             for answer in answers:
                 answer.cancel()
 
@@ -126,6 +146,15 @@ class Relay:
             buffer if _is_in_shared_memory(buffer) else next(moved) for buffer in payload.buffers
         ]
         return Encoded(payload.body, buffers)
+
+
+def _list_awaited_members(method: str, answers: Sequence[CallFuture]) -> list[OpenWait]:
+    """Describe the relay's wait for the other members, which its caller cannot see."""
+    own_answer, *other_answers = answers
+    # Until the relay has done its own part, the others may well be waiting for it.
+    if not own_answer.done():
+        return []
+    return list_awaited_calls(method, [answer.call for answer in other_answers])
 
 
 def _is_in_shared_memory(buffer: Any) -> bool:

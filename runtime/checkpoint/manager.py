@@ -18,11 +18,12 @@ from functools import partial
 from typing import Any, ClassVar, Literal, TypeVar
 
 from runtime import config
-from runtime.base import ranks
+from runtime.base import ranks, waits
 from runtime.base.aio import signal_first_done
 from runtime.base.checks import check_int, encode_metadata
 from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.base.serial import SerialExecutor
+from runtime.base.wait_records import OpenWait
 from runtime.calls import context, peer_loop
 from runtime.checkpoint import background_saves, compress, lone_shards
 from runtime.checkpoint.catalog import Catalog
@@ -30,6 +31,7 @@ from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import identify_saver
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.staging import SaveHandle, SaveOptions, SaveResult, get_stager
+from runtime.control.commits.messages import describe_save_wait
 from runtime.errors import MisuseError, Timeout
 from runtime.storage.backends import StorageBackend, attach_own_lease
 from runtime.storage.files import FileSystem
@@ -234,10 +236,10 @@ class CheckpointManager:
         _check_bytes(data)
         step = check_int("step", step, 0)
         while (blocking_save := self._find_blocking_save()) is not None:
-            wait_for_all([blocking_save])
+            self._block_until_done(blocking_save)
         # No name may hold the copy of the bytes, or the traceback of an error would keep it.
         written = self._submit_save(step, *self._prepare_write(data, step))
-        wait_for_all([written])
+        self._block_until_done(written)
         background_saves.forget(written)
         try:
             written.result()
@@ -301,7 +303,7 @@ class CheckpointManager:
     def wait_sync(self, timeout: float | None = None) -> None:
         _refuse_on_peer_loop("wait_sync", "wait")
         all_written = self._executor.submit(_do_nothing)
-        if not wait_for_all([all_written], timeout):
+        if not self._block_until_done(all_written, timeout):
             raise self._make_timeout_error(timeout)
         self._raise_unseen_failures()
 
@@ -389,12 +391,24 @@ class CheckpointManager:
 
     async def _run_after_saves(self, function: Callable[..., T], *args: Any) -> T:
         """Call `function` on the background thread, after the saves so far."""
-        return await asyncio.wrap_future(self._executor.submit(function, *args))
+        with waits.Wait(self._list_awaited_saves, is_task=True):
+            return await asyncio.wrap_future(self._executor.submit(function, *args))
 
     def _run_after_saves_sync(self, async_name: str, function: Callable[..., T], *args: Any) -> T:
         """Do `_run_after_saves` and block. If blocking is refused, suggest `async_name`."""
         _refuse_on_peer_loop(f"{async_name}_sync", async_name)
-        return self._executor.submit(function, *args).result()
+        with waits.Wait(self._list_awaited_saves):
+            return self._executor.submit(function, *args).result()
+
+    def _list_awaited_saves(self) -> list[OpenWait]:
+        """Describe the save that the background thread is at. Any thread may ask."""
+        steps = list(background_saves.find_unfinished(self._executor).values())
+        return [describe_save_wait(steps[0])] if steps else []
+
+    def _block_until_done(self, future: SafeFuture[None], timeout: float | None = None) -> bool:
+        """Block until `future` has succeeded or failed. Return False if the time has run out."""
+        with waits.Wait(self._list_awaited_saves):
+            return wait_for_all([future], timeout)
 
     async def _wait_until_done(
         self, future: SafeFuture[None], timeout: float | None, description: str
@@ -402,13 +416,14 @@ class CheckpointManager:
         """Wait until `future` has succeeded or failed. Giving up does not cancel it."""
         done = signal_first_done(future)
         silent_s = _LOG_WAIT_AFTER_S if timeout is None else min(timeout, _LOG_WAIT_AFTER_S)
-        if await _wait_for_event(done, silent_s):
-            return
-        if timeout is None or timeout > silent_s:
-            log.info("%s: waiting for %s", self._path, description)
-            remaining_s = None if timeout is None else timeout - silent_s
-            if await _wait_for_event(done, remaining_s):
+        with waits.Wait(self._list_awaited_saves, is_task=True):
+            if await _wait_for_event(done, silent_s):
                 return
+            if timeout is None or timeout > silent_s:
+                log.info("%s: waiting for %s", self._path, description)
+                remaining_s = None if timeout is None else timeout - silent_s
+                if await _wait_for_event(done, remaining_s):
+                    return
         raise self._make_timeout_error(timeout)
 
     def _make_timeout_error(self, timeout: float | None) -> Timeout:

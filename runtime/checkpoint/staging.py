@@ -30,12 +30,13 @@ from runtime.agent.save_messages import (
 from runtime.base import limits, waits
 from runtime.base.aio import signal_first_done
 from runtime.base.futures import SafeFuture, wait_for_any
+from runtime.base.wait_records import OpenWait
 from runtime.checkpoint import background_saves
 from runtime.checkpoint.earlier_saves import AGENT_DID_NOT_ACCEPT
 from runtime.checkpoint.identity import SaverIdentity, count_local_ranks, identify_saver
 from runtime.checkpoint.memory import StagingMemory
 from runtime.checkpoint.role_folders import Roles
-from runtime.control.commits.messages import BeginSave
+from runtime.control.commits.messages import BeginSave, describe_save_wait
 from runtime.control.commits.state_machine import EVERY_RANK_ADVICE
 from runtime.errors import CheckpointError, MisuseError, Timeout, WireError
 from runtime.processes import descriptors
@@ -59,7 +60,8 @@ class Stage:
     An error that is raised here is not raised again by the manager's `wait`.
     """
 
-    def __init__(self, reached: SafeFuture[None], save: SafeFuture[None]) -> None:
+    def __init__(self, step: int, reached: SafeFuture[None], save: SafeFuture[None]) -> None:
+        self._step = step
         self._reached = reached
         self._save = save
 
@@ -69,7 +71,8 @@ class Stage:
 
     def result(self, timeout: float | None = None) -> None:
         """Wait until the save reaches this point. Raise its error if it fails before."""
-        wait_for_any([self._reached, self._save], timeout)
+        with waits.Wait(self._list_awaited):
+            wait_for_any([self._reached, self._save], timeout)
         if not self.done():
             raise Timeout(
                 f"after {timeout:g} s the checkpoint is still being written",
@@ -80,8 +83,12 @@ class Stage:
             self._save.result()
 
     def __await__(self) -> Generator[Any, None, None]:
-        yield from signal_first_done(self._reached, self._save).wait().__await__()
+        with waits.Wait(self._list_awaited, is_task=True):
+            yield from signal_first_done(self._reached, self._save).wait().__await__()
         self.result()
+
+    def _list_awaited(self) -> list[OpenWait]:
+        return [] if self.done() else [describe_save_wait(self._step)]
 
 
 class SaveHandle(NamedTuple):
@@ -180,8 +187,8 @@ class Stager:
 
         staged.set_result(None)
         # Nothing sets this stage's own future, so only the end of the save reaches it.
-        committed = Stage(SafeFuture(), ended)
-        return SaveHandle(step, Stage(staged, ended), Stage(durable, ended), committed)
+        committed = Stage(step, SafeFuture(), ended)
+        return SaveHandle(step, Stage(step, staged, ended), Stage(step, durable, ended), committed)
 
     @contextmanager
     def copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
@@ -197,7 +204,7 @@ class Stager:
 
     def _wait_for_save(self, save: _StartedSave) -> None:
         subject = f"step {save.step} to be saved to {self._path}"
-        with waits.Wait() as wait:
+        with waits.Wait(lambda: [describe_save_wait(save.step)]) as wait:
             if wait_for_any([save.ended], waits.WARN_AFTER_S):
                 return
             if identify_saver().world > 1:

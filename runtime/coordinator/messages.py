@@ -8,6 +8,7 @@ import msgspec
 
 from runtime.base.messages import AnswerT, Payload
 from runtime.base.version import UNSTATED
+from runtime.base.wait_records import OpenWait
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import ControlRequest
 
@@ -96,6 +97,10 @@ class WaitForAllRanks(_RegistryRequest[None], tag="gathered"):
     """Waits until every rank has registered at least once."""
 
     read_only = True
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the other ranks. A coordinator does not know them as workers."""
+        return OpenWait("barrier", "all ranks to register at the coordinator", on)
 
 
 class ListRanks(_RegistryRequest[list[RegisteredRank]], tag="list"):

@@ -8,7 +8,9 @@ import threading
 import time
 from typing import Any
 
+from runtime.base import waits
 from runtime.base.threads import start_daemon
+from runtime.base.wait_records import OpenWait
 from runtime.dataflow.packets import PICKLE_PROTOCOL, StopSignal
 from runtime.dataflow.queues import Aborted, QueueDescriptor
 from runtime.errors import Closed, Timeout
@@ -53,6 +55,8 @@ class Connection:
         self._bytes = 0
         self._stop_signal: StopSignal | None = None
         self._error: BaseException | None = None
+        self._blocked_thread = 0
+        """The `threading.get_ident()` of the thread on which a batch waits for room, or 0."""
 
     def put(self, entry: Any, timeout: float | None) -> None:
         """Put a batch or a stop signal into the queue. After `Timeout` it is tried again."""
@@ -85,6 +89,10 @@ class Connection:
             self._send(self._stop_signal, 1)
             self._stop_signal = None
 
+    def list_awaited(self) -> list[OpenWait]:
+        """Describe the wait of the batch for which there is no room. Any thread may ask."""
+        return waits.list_awaited_in_background(self._blocked_thread)
+
     def _send(self, entry: Any, packet_count: int) -> None:
         """Put `entry` into the queue, or leave it to a thread if the queue is full."""
         if self._try_to_put(entry, _FIRST_PUT_TIMEOUT_S):
@@ -97,12 +105,15 @@ class Connection:
     def _put_until_accepted(self, entry: Any, packet_count: int) -> None:
         """Put `entry` into the queue however long that takes, and then wake the sender."""
         failure = None
+        self._blocked_thread = threading.get_ident()
         try:
-            while not self._try_to_put(entry, self.queue.longest_wait):
-                pass
+            with waits.in_background():
+                while not self._try_to_put(entry, self.queue.longest_wait):
+                    pass
         except BaseException as error:  # noqa: BLE001 - `offer` raises it in the sender
             failure = error
         with self._changed:
+            self._blocked_thread = 0
             self._error = failure
             if failure is None:
                 self.delivered += packet_count

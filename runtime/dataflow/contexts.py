@@ -13,7 +13,13 @@ from runtime.dataflow.nodes import GraphNode
 from runtime.dataflow.packets import Packet
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.dataflow.router import Edge, Router
-from runtime.dataflow.service_calls import Interceptor, ProxyManager, ServiceHandle, ServiceManager
+from runtime.dataflow.service_calls import (
+    AnswerFuture,
+    Interceptor,
+    ProxyManager,
+    ServiceHandle,
+    ServiceManager,
+)
 from runtime.errors import MisuseError
 
 
@@ -26,7 +32,7 @@ class _CurrentItem(threading.local):
     """The fields of the item's `Packet`, with the payload still packed."""
 
 
-class _ServiceCallFuture(Future[Any]):
+class _ServiceCallFuture(AnswerFuture):
     """A future that passes the errors of its callbacks on. A plain future would only log them."""
 
     def __init__(self, on_callback_error: Callable[[Exception], None]) -> None:

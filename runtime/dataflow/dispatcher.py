@@ -22,8 +22,9 @@ from itertools import chain
 from typing import Any, NamedTuple, Protocol
 
 from runtime.api import implicit_job
-from runtime.base import alarms, gpu
+from runtime.base import alarms, gpu, waits
 from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base.wait_records import OpenWait
 from runtime.control.membership.messages import ListActors
 from runtime.control.public import ask_sync
 from runtime.dataflow import remote
@@ -33,13 +34,14 @@ from runtime.dataflow.factory import TaskFactory, make_task
 from runtime.dataflow.graph import ExecutionGraph
 from runtime.dataflow.nodes import IN_PROGRAM_KINDS, SOURCE_KINDS, GraphNode
 from runtime.dataflow.packets import StopSignal, unpack
-from runtime.dataflow.queues import Aborted, QueueDescriptor
+from runtime.dataflow.queues import Aborted, ControlQueueDescriptor, QueueDescriptor
 from runtime.dataflow.remote import ActorWrapper
 from runtime.dataflow.router import Edge
 from runtime.dataflow.service_calls import Interceptor, ServiceManager, settle_future
 from runtime.dataflow.service_task import DRAIN, OPEN
 from runtime.dataflow.tasks import DeadLetter, ReplicaTask, TaskReport
 from runtime.errors import DataflowError, MisuseError, RuntimeFault, Timeout
+from runtime.job import format_actor_name
 from runtime.plan import by_value
 from runtime.wire import codec
 
@@ -113,6 +115,8 @@ class Dispatcher:
         self._counts: dict[tuple[str, int, int], Counter[str]] = {}
         """The newest counts, by node name, replica index and attempt."""
         self._dead_letters: list[DeadLetter] = []
+        self._awaited_states: dict[tuple[str, int], str] = {}
+        """The status that the run waits for now, for each task that it waits for."""
 
         # The tasks, and the queues between them.
         self._tasks: dict[str, list[Any]] = {}
@@ -124,7 +128,7 @@ class Dispatcher:
         self._queues = {
             name: self._make_queue_descriptors(node) for name, node in self._nodes.items()
         }
-        self._reports = QueueDescriptor(f"flow.{self._run_token}", shared=self._is_remote)
+        self._reports = ControlQueueDescriptor(f"flow.{self._run_token}", shared=self._is_remote)
 
         # How the run ends.
         self._running_sources: list[str] = []
@@ -178,7 +182,8 @@ class Dispatcher:
         self._waiter_count += 1
         try:
             self.start()
-            wait_for_all([self._done], timeout)
+            with waits.Wait(self._list_awaited):
+                wait_for_all([self._done], timeout)
         except BaseException:
             self.cleanup()
             raise
@@ -229,6 +234,14 @@ class Dispatcher:
     def _wait_for_tasks(self) -> None:
         while self.status == "running" and not self._tasks_are_made.wait(_REPORT_POLL_INTERVAL_S):
             pass
+
+    def _list_awaited(self) -> list[OpenWait]:
+        """Describe a wait for the pipeline, as one on the processes that its run waits for."""
+        workers = []
+        for (name, replica), state in self._awaited_states.items():
+            if name in self._roles and self._task_states[name, replica] != state:
+                workers.append(format_actor_name(self._roles[name], replica))
+        return [OpenWait("other", "the end of a pipeline", on=tuple(workers))]
 
     def _sum_counts(self) -> dict[str, dict[str, int]]:
         """Return the counts of each node, summed over its replicas and their attempts."""
@@ -305,7 +318,7 @@ class Dispatcher:
         prefix = f"flow.{self._make_unique_role_name(node.name)}"
         max_batches = node.queue_size // _choose_batch_size(node)
         # The queue of a service or a source carries only the dispatcher's orders.
-        queue_class = self.env.queue_class if node.inputs else QueueDescriptor
+        queue_class = self.env.queue_class if node.inputs else ControlQueueDescriptor
         return [
             queue_class(f"{prefix}.{replica}", max_batches, self._is_remote)
             for replica in range(node.parallelism)
@@ -372,6 +385,7 @@ class Dispatcher:
     def _wait_for_state(self, names: Iterable[str], state: str) -> None:
         """Handle reports until all replicas of the named nodes are in `state`."""
         keys = [(name, replica) for name, replica in self._task_states if name in names]
+        self._awaited_states = dict.fromkeys(keys, state)
         while any(self._task_states[key] != state for key in keys):
             self._handle_stop_requests()
             with suppress(Timeout):
@@ -399,7 +413,10 @@ class Dispatcher:
         """Record a task's counts, dead letter or status. Raises `DataflowError` for a failure."""
         # Two threads of a task report, so counts may arrive out of order. `|` keeps the higher.
         key = (*report.task, report.attempt)
-        self._counts[key] = self._counts.get(key, Counter[str]()) | Counter[str](report.counts)
+        earlier_counts = self._counts.get(key, Counter[str]())
+        self._counts[key] = earlier_counts | Counter[str](report.counts)
+        # A program whose pipeline moves items makes progress, wherever the operators run.
+        waits.progress.items_moved += self._counts[key].total() - earlier_counts.total()
         if not report.status:
             if report.letter:
                 self._dead_letters.append(report.letter)

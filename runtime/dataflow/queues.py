@@ -8,8 +8,10 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from typing import Any, Self
+from functools import partial
+from typing import Any, ClassVar, Self
 
+from runtime.base import waits
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
 
@@ -36,6 +38,8 @@ class QueueDescriptor:
     something to set up. Its queue needs the `put` and `get` of `queue.Queue`.
     """
 
+    _data_queue_class: ClassVar[type[DataQueue[Any]]] = DataQueue
+
     queue_id: str
     maxsize: int = 1024
     shared: bool = False
@@ -44,7 +48,7 @@ class QueueDescriptor:
     def create(self) -> Self:
         """Make this process the owner of the queue, if it is shared. Return the descriptor."""
         if self.shared:
-            _queues[self.queue_id, True] = DataQueue(self.queue_id, True, self.maxsize)
+            _queues[self.queue_id, True] = self._data_queue_class(self.queue_id, True, self.maxsize)
         return self
 
     def get_queue(self) -> Any:
@@ -58,7 +62,7 @@ class QueueDescriptor:
         if key not in _queues:
             # `setdefault` keeps the queue of another thread that was quicker.
             if self.shared:
-                _queues.setdefault(key, DataQueue[Any](self.queue_id))
+                _queues.setdefault(key, self._data_queue_class(self.queue_id))
             else:
                 _queues.setdefault(key, queue.Queue[Any](self.maxsize))
         return _queues[key]
@@ -141,6 +145,12 @@ class QueueDescriptor:
         An item of a `DataQueue` comes back if this process dies before that. Raises `Aborted` when
         the pipeline has ended.
         """
+        # The gets time out again and again, but they are one wait.
+        list_awaited = partial(waits.list_awaited_in_background, threading.get_ident())
+        with waits.Wait(list_awaited), waits.in_background():
+            return self._poll_for_item(aborted)
+
+    def _poll_for_item(self, aborted: threading.Event) -> tuple[Any, Callable[[], object]]:
         while not aborted.is_set():
             try:
                 if not self._is_data_queue():
@@ -152,3 +162,18 @@ class QueueDescriptor:
             except Closed:
                 break
         raise Aborted
+
+
+class _ControlDataQueue(DataQueue[Any]):
+    """A `DataQueue` that the diagnosis of hangs ignores."""
+
+    _is_users = False
+
+
+class ControlQueueDescriptor(QueueDescriptor):
+    """A reference to a queue that carries the dispatcher's orders or the tasks' reports.
+
+    Waiting for such a message holds up no work, and getting one is no progress.
+    """
+
+    _data_queue_class = _ControlDataQueue

@@ -18,7 +18,7 @@ from typing import Any
 from runtime.api.roles import build_add_request
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
-from runtime.calls.method import rpc
+from runtime.calls.method import rpc, runtime_rpc
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
 from runtime.control.public import ask_sync
 from runtime.dataflow.contexts import Wiring
@@ -55,12 +55,12 @@ class ReplicaEntryPoint:
         assert isinstance(self._task, BaseServiceTask)
         return await asyncio.wrap_future(self._task.submit(method, arguments))
 
-    @rpc
+    @runtime_rpc("measure_wait")
     async def measure_wait(self, call_id: str) -> float:
         assert isinstance(self._task, BaseServiceTask)
         return self._task.measure_wait(call_id)
 
-    @rpc
+    @runtime_rpc("get_status")
     def get_status(self) -> str:
         return self._task.status
 

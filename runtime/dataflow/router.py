@@ -8,6 +8,8 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
+from runtime.base import waits
+from runtime.base.wait_records import OpenWait
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.packets import STRATEGIES, hash_key, normalize_key, pack
 from runtime.dataflow.queues import Aborted, QueueDescriptor
@@ -126,8 +128,16 @@ class Router:
 
     def _flush(self) -> None:
         self._send_gathered_packets()
-        while any(connection.delivered < connection.added for connection in self.connections):
-            self._wait_for_delivery_progress()
+        with waits.Wait(self._list_awaited):
+            while any(connection.delivered < connection.added for connection in self.connections):
+                self._wait_for_delivery_progress()
+
+    def _list_awaited(self) -> list[OpenWait]:
+        """Describe the waits of all batches for which there is no room. Any thread may ask."""
+        awaited = []
+        for connection in self.connections:
+            awaited += connection.list_awaited()
+        return awaited
 
     def _wait_for_room(self, preferred: Connection, spares: Sequence[Connection]) -> Connection:
         """Wait for room in the connection `preferred`, and return it.
@@ -135,14 +145,15 @@ class Router:
         If it stays full for `_SKIP_FULL_REPLICA_AFTER_S`, return one of `spares` that has room.
         """
         preferred.offer()
-        while preferred.is_full:
-            if time.monotonic() - preferred.blocked_since >= _SKIP_FULL_REPLICA_AFTER_S:
-                free = [spare for spare in spares if not spare.is_full]
-                if free:
-                    return free[next(self._spare_round_robin_counter) % len(free)]
-            self._wait_for_delivery_progress()
-            if self._has_ended:
-                raise self._make_ended_error()
+        with waits.Wait(preferred.list_awaited):
+            while preferred.is_full:
+                if time.monotonic() - preferred.blocked_since >= _SKIP_FULL_REPLICA_AFTER_S:
+                    free = [spare for spare in spares if not spare.is_full]
+                    if free:
+                        return free[next(self._spare_round_robin_counter) % len(free)]
+                self._wait_for_delivery_progress()
+                if self._has_ended:
+                    raise self._make_ended_error()
         return preferred
 
     def _wait_for_delivery_progress(self) -> None:

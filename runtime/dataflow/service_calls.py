@@ -15,9 +15,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
-from runtime.base import gpu
+from runtime.base import gpu, waits
 from runtime.base.checks import check_seconds
 from runtime.base.threads import ThreadRunner
+from runtime.base.wait_records import OpenWait
 from runtime.dataflow.packets import pack, unpack
 from runtime.dataflow.queues import Aborted
 from runtime.errors import MisuseError, Timeout, suggest_name
@@ -103,6 +104,21 @@ class ServiceManager:
         return unpack(answer.result())
 
 
+class AnswerFuture(Future[Any]):
+    """The answer to an asynchronous call of a service, which a thread makes in the background."""
+
+    calling_thread = 0
+    """The `threading.get_ident()` of that thread, once it has begun."""
+
+    def result(self, timeout: float | None = None) -> Any:
+        """Wait for the answer, and return it or raise its error."""
+        with waits.Wait(self._list_awaited):
+            return super().result(timeout)
+
+    def _list_awaited(self) -> list[OpenWait]:
+        return [] if self.done() else waits.list_awaited_in_background(self.calling_thread)
+
+
 class ProxyManager:
     """Takes one replica's calls through the interceptors, and runs the asynchronous ones."""
 
@@ -111,8 +127,8 @@ class ProxyManager:
         self._interceptors = interceptors
         self._threads = ThreadRunner("service calls", threads=_MAX_ASYNC_CALLS)
         self._free_slots = threading.Semaphore(_MAX_ASYNC_CALLS)
-        self._open_calls: set[Future[None]] = set()
-        """A future for each asynchronous call, which is done when the callbacks have run."""
+        self._open_calls: dict[Future[None], AnswerFuture] = {}
+        """The answer of each asynchronous call, by a future that is done after its callbacks."""
 
     def call_sync(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
         """Call a service as `call_service` does."""
@@ -120,13 +136,13 @@ class ProxyManager:
 
     def call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Begin a call as `call_service_async` does, but with no current item in callbacks."""
-        answer = Future[Any]()
+        answer = AnswerFuture()
         self.begin(answer, name, (args, kwargs), prepare=lambda: None)
         return answer
 
     def begin(
         self,
-        answer: Future[Any],
+        answer: AnswerFuture,
         name: str,
         arguments: tuple[tuple[Any, ...], dict[str, Any]],
         prepare: Callable[[], None],
@@ -141,26 +157,36 @@ class ProxyManager:
 
         def run() -> None:
             prepare()
+            answer.calling_thread = threading.get_ident()
             try:
-                with suppress(Aborted):
+                with suppress(Aborted), waits.in_background():
                     settle_future(answer, partial(self._call, True, name, *args, **kwargs))
             finally:
-                self._open_calls.discard(finished)
+                del self._open_calls[finished]
                 finished.set_result(None)
 
-        self._free_slots.acquire()
-        self._open_calls.add(finished)
+        with waits.Wait(self._list_awaited):
+            self._free_slots.acquire()
+        self._open_calls[finished] = answer
         answer.add_done_callback(lambda _: self._free_slots.release())
         self._threads.submit(gpu.bind_to_current(run))
 
     def wait_for_calls(self) -> None:
         """Wait until the asynchronous calls are over, with their callbacks."""
-        while self._open_calls:
-            wait(self._open_calls.copy())
+        with waits.Wait(self._list_awaited):
+            while self._open_calls:
+                wait(self._open_calls.copy())
 
     def close(self) -> None:
         """End the threads of the asynchronous calls."""
         self._threads.stop()
+
+    def _list_awaited(self) -> list[OpenWait]:
+        """Describe what the asynchronous calls wait for. Any thread may ask."""
+        awaited = []
+        for answer in self._open_calls.copy().values():
+            awaited += waits.list_awaited_in_background(answer.calling_thread)
+        return awaited
 
     def _call(
         self,

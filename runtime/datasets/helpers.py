@@ -28,8 +28,10 @@ from torch._utils import ExceptionWrapper
 from torch.utils.data import IterableDataset
 from torch.utils.data._utils import pin_memory, worker
 
+from runtime.base import waits
 from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.base.threads import ThreadRunner, start_daemon
+from runtime.base.wait_records import OpenWait
 from runtime.errors import DatasetError, Timeout
 
 log = logging.getLogger(__name__)
@@ -123,10 +125,14 @@ class _Helper:
             f"the DataLoader's timeout: no batch within {self._timeout} s", self._timeout or 0.0
         )
 
+    def _list_awaited(self) -> list[OpenWait]:
+        return [OpenWait("other", f"a batch from helper {self._helper_index} of a DataLoader")]
+
     def take_answer(self) -> Answer:
         """Return the helper's next batch, error or end. If it has died, ask a new one."""
         for _ in range(_MAX_CONSECUTIVE_DEATHS):
-            answer = self._wait_for_answer()
+            with waits.Wait(self._list_awaited):
+                answer = self._wait_for_answer()
             if answer is not None:
                 self.unanswered_requests.popleft()
                 self.delivered_count += 1

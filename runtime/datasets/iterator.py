@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import Future
 from typing import Any, NamedTuple, Self
 
+from runtime.base import waits
 from runtime.base.checks import check_int
 from runtime.control.shard_leases.messages import (
     ClearPositions,
@@ -119,7 +120,10 @@ class ShardIterator:
                 return self._note_lease(lease)
 
             has_free_shard = self._dataset.submit(WaitForFreeShard, epoch=self.epoch)
-            if not await asyncio.wrap_future(has_free_shard):
+            list_awaited = WaitForFreeShard(self.epoch, dataset=self._dataset.name).list_awaited
+            with waits.Wait(list_awaited, is_task=True):
+                is_shard_free = await asyncio.wrap_future(has_free_shard)
+            if not is_shard_free:
                 self._cursor.go_to_next_epoch()
                 raise StopAsyncIteration
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 import threading
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from contextlib import closing
+from functools import partial
 from itertools import islice
 from queue import SimpleQueue
 from typing import Any
 
-from runtime.base import gpu
+from runtime.base import gpu, waits
 from runtime.base.threads import start_daemon
+from runtime.base.wait_records import OpenWait
 from runtime.datasets.cursors import ReadTask
 from runtime.datasets.source import SampleSource
 
@@ -65,14 +67,21 @@ def _prefetch(items: Iterator[Any], count: int) -> MarkedItems:
 
     def fill() -> None:
         try:
-            while free_slots.acquire() and not stopped.is_set():
-                ready.put(next(items))
+            with waits.in_background():
+                while free_slots.acquire() and not stopped.is_set():
+                    ready.put(next(items))
         except BaseException as error:  # noqa: BLE001 - the consumer raises it
             ready.put(error)
 
+    def take() -> Any:
+        if not ready.empty():
+            return ready.get()
+        with waits.Wait(partial(_list_awaited_by_prefetch, thread)):
+            return ready.get()
+
     thread = start_daemon("runtime-prefetch", gpu.bind_to_current(fill))
     try:
-        while not isinstance(result := ready.get(), BaseException):
+        while not isinstance(result := take(), BaseException):
             free_slots.release()
             yield result
         if not isinstance(result, StopIteration):
@@ -82,3 +91,10 @@ def _prefetch(items: Iterator[Any], count: int) -> MarkedItems:
         free_slots.release()
         if thread is not threading.current_thread() and threading.main_thread().is_alive():
             thread.join()  # it must take no lease from now on
+
+
+def _list_awaited_by_prefetch(thread: threading.Thread) -> list[OpenWait]:
+    """Describe a wait for the prefetching `thread`, by what that waits for if it does."""
+    assert thread.ident is not None
+    awaited = waits.list_awaited_in_background(thread.ident)
+    return awaited or [OpenWait("other", "the next item of a dataset's prefetch()")]

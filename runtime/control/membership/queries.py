@@ -229,7 +229,8 @@ def _wait_for_role_removal(job: JobState, name: str) -> Later | None:
         return None
     for actor in role.actors:
         if actor.desired:
-            return Later(make_actor_topic(actor.name), f"waiting for {actor.name} to stop")
+            awaited = requests.WaitForRemoval(name).describe_wait(on=(actor.name,))
+            return Later(make_actor_topic(actor.name), f"waiting for {actor.name} to stop", awaited)
     return None
 
 

@@ -1,6 +1,11 @@
-"""Long waits warn once, in one wording."""
+"""Waits can be listed, and long ones warn once, in one wording."""
+
+import threading
+from dataclasses import replace
+from functools import partial
 
 from runtime.base import waits
+from runtime.base.wait_records import OpenWait, complete_waits
 from runtime.base.waits import Wait
 
 
@@ -44,3 +49,26 @@ def test_a_filter_decides_about_the_warning_and_learns_of_the_end(caplog):
         waits.remove_warning_filter(let_only_a_warn)
     assert caplog.messages == ["still waiting after 10 s: a"]
     assert ends == ["b", "a"]
+
+
+def test_a_wait_in_the_background_shows_only_through_who_waits_for_its_thread():
+    lock = OpenWait("lock", "lock 'a'")
+    list_awaited_by_thread = partial(waits.list_awaited_in_background, threading.get_ident())
+    with waits.in_background(), Wait(lambda: [lock]):
+        assert not waits.has_open_wait()
+
+    with Wait(list_awaited_by_thread, is_task=True):
+        assert not waits.has_open_wait()
+        # The last of these waits for its own thread.
+        with waits.in_background(), Wait(lambda: [lock]), Wait(list_awaited_by_thread):
+            (seen,) = waits.list_open_waits()
+    assert (seen.what, seen.thread, seen.count) == ("lock 'a'", 0, 1)
+
+
+def test_the_master_completes_a_workers_waits_and_adds_none():
+    own = [OpenWait("barrier", "barrier 'a'", seconds=3, thread=7), OpenWait("call", "f", ("b-0",))]
+    at_master = [
+        OpenWait("barrier", "barrier 'a'", on=("a-1", "a-2")),
+        OpenWait("checkpoint", "the checkpoint of step 1", on=("a-3",)),
+    ]
+    assert complete_waits(own, at_master) == (replace(own[0], on=("a-1", "a-2")), own[1])

@@ -12,6 +12,8 @@ from typing import Any
 
 import pytest
 
+from runtime.base import waits
+from runtime.base.wait_records import QueueLevel
 from runtime.calls import context
 from runtime.errors import Closed, LeaseLost, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
@@ -243,3 +245,33 @@ async def test_a_queue_that_is_sent_is_the_receivers_way_to_it() -> None:
         assert await owner.get_async() == ["x"]
         with pytest.raises(MisuseError):
             pickle.loads(letter)  # no job here
+
+
+async def test_waits_levels_and_moved_items_are_visible_to_a_watcher() -> None:
+    def list_awaited() -> list[tuple[str, str, tuple[str, ...]]]:
+        return [(wait.kind, wait.queue, wait.on) for wait in waits.list_open_waits()]
+
+    async with _pair(size=2) as (owner, other):
+        _, moved_before = waits.count_progress()
+        with pytest.raises(Timeout):
+            await other.get_async(timeout=1)
+        await other.statistics_async()
+        assert waits.count_progress()[1] == moved_before
+
+        getting = asyncio.create_task(other.get_async())
+        await asyncio.sleep(1)
+        assert list_awaited() == [("queue get", "q", ("a-0",))]
+
+        put = owner.put_async(1, 2, 3, 4)
+        await getting
+        assert list_awaited() == []  # Nobody waits for the put yet.
+        putting = asyncio.create_task(put)
+        await asyncio.sleep(1)
+        assert list_awaited() == [("queue put", "q", ("a-0",))]
+        assert waits.list_queue_levels() == [QueueLevel("q", "a-0", 2, 2, ("a-0",), ("a-1",))]
+        assert waits.list_served_calls() == []
+
+        await other.get_async()
+        await putting
+        assert waits.count_progress()[1] == moved_before + 4 + 2
+    assert waits.list_queue_levels() == []

@@ -288,6 +288,7 @@ def _make_child_spec(spec: WorkerSpec) -> child.ChildSpec:
         agent_pid=spec.agent_pid,
         preload=spec.preload,
         title=spec.info.name,
+        job_id=spec.job_id,
     )
 
 

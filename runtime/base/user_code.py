@@ -36,6 +36,11 @@ def is_user_file(path: str, entry_target: str = "") -> bool:
     return not is_in_own_python and re.match(_STANDARD_LIBRARY_PATTERN, path) is None
 
 
+def is_library_file(path: str) -> bool:
+    """Return whether `path` lies in an installed package other than this one."""
+    return not path.startswith(PACKAGE_FOLDER) and _find_installed_package(path) is not None
+
+
 def _find_installed_package(path: str) -> str | None:
     """Return the top-level package or module of an installed file, or None for any other file."""
     match = re.match(_INSTALLED_FILE_PATTERN, path)

@@ -27,11 +27,11 @@ from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from runtime.base import syscalls
-from runtime.processes import family, proctable, spawn
+from runtime.processes import family, proctable, spawn, titles
 
 _REPARENTING_TIMEOUT_S = 10.0
 _REPARENTING_POLL_INTERVAL_S = 0.0005
-_MAX_PROCESS_NAME_LENGTH = 15
+_PR_SET_PTRACER = 0x59616D61
 
 
 class ChildSpec(NamedTuple):
@@ -47,7 +47,9 @@ class ChildSpec(NamedTuple):
     preload: tuple[str, ...] = ()
     """The modules to import before the function runs."""
     title: str = ""
-    """The name under which `ps` shows the process. Only the first 15 characters are used."""
+    """The name under which `ps` and `top` show the process."""
+    job_id: str = ""
+    """The job that `ps` shows beside that name."""
 
 
 def pack_spec(spec: ChildSpec) -> int:
@@ -139,7 +141,8 @@ def run_worker(spec: ChildSpec) -> int:
     family.mark_as_family_head()
     _reset_signals()
     spawn.raise_oom_score()
-    _set_process_name(spec.title)
+    titles.set_title(spec.title, spec.job_id)
+    _let_agent_trace(spec.agent_pid)
     replace_environment(spec.env)
     try:
         os.chdir(spec.workdir)
@@ -226,12 +229,10 @@ def _reset_signals() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
 
-def _set_process_name(title: str) -> None:
-    try:
-        with open("/proc/self/comm", "w") as file:
-            file.write(title[:_MAX_PROCESS_NAME_LENGTH])
-    except OSError:  # The name is only cosmetic.
-        pass
+def _let_agent_trace(agent_pid: int) -> None:
+    """Let the agent's descendants read this process, so that its py-spy needs no root."""
+    with suppress(OSError):  # The kernel has no Yama, which is what would forbid it.
+        syscalls.call_libc("prctl", _PR_SET_PTRACER, agent_pid, 0, 0, 0)
 
 
 def _reopen_standard_streams() -> None:

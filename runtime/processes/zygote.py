@@ -32,7 +32,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from runtime.processes import child, spawn
+from runtime.processes import child, spawn, titles
 from runtime.processes.tunables import make_tunables
 
 WORKER_MODULES = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.zmq_transport")
@@ -124,6 +124,7 @@ def main(control_fd: int, agent_pid: int) -> None:
     child.restore_path()
     if not spawn.die_with_parent(agent_pid):
         return
+    titles.load_title_setter()
     for name in WORKER_MODULES:
         child.try_to_import(name)
     spec = _ZygoteServer(socket.socket(fileno=control_fd), agent_pid).serve()

@@ -15,7 +15,7 @@ import os
 import struct
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from zlib import crc32
 
 if TYPE_CHECKING:
@@ -37,6 +37,17 @@ _PULSE_FILE_BYTES = 4096
 _READ_ATTEMPTS = 5
 
 
+class PulseCounters(NamedTuple):
+    """The fields of a `Pulse` that the watcher thread finds out. They are explained there."""
+
+    calls_served: int = 0
+    items_moved: int = 0
+    collectives_done: int = 0
+    is_waiting: bool = False
+    waiting_for: str = ""
+    serving_s: float | None = None
+
+
 class PulseFile:
     """The file to which this worker writes its pulse. Creating it may raise `OSError`."""
 
@@ -47,27 +58,14 @@ class PulseFile:
             os.posix_fallocate(file.fileno(), 0, _PULSE_FILE_BYTES)
             self._mapped_file = mmap.mmap(file.fileno(), _PULSE_FILE_BYTES)
         self.write_phases(None, None)
-        self.write_counters()
+        self.write_counters(PulseCounters())
 
-    def write_counters(
-        self,
-        calls_served: int = 0,
-        items_moved: int = 0,
-        collectives_done: int = 0,
-        *,
-        is_waiting: bool = False,
-        waiting_for: str = "",
-    ) -> None:
-        """Store these fields of the `Pulse`, together with the present time."""
-        counters = {
-            "at": time.monotonic(),
-            "calls_served": calls_served,
-            "items_moved": items_moved,
-            "collectives_done": collectives_done,
-            "is_waiting": is_waiting,
-            "waiting_for": waiting_for[:_MAX_WAIT_DESCRIPTION_LENGTH],
-        }
-        self._write_record(_COUNTERS_OFFSET, counters)
+    def write_counters(self, counters: PulseCounters) -> None:
+        """Store the counters, together with the present time."""
+        fields = counters._asdict()
+        fields["waiting_for"] = counters.waiting_for[:_MAX_WAIT_DESCRIPTION_LENGTH]
+        fields["at"] = time.monotonic()
+        self._write_record(_COUNTERS_OFFSET, fields)
 
     def write_phases(self, innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> None:
         """Store the innermost open phase, and the open phase whose timeout runs out first."""

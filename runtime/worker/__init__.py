@@ -11,6 +11,7 @@ Begin with `main.py`, which follows a worker from its start to its exit code.
     stages, handlers  run the entry's stages, and its sync `@rpc` handlers
     connection        starts the `node` on its `node_thread`, joins the job, and leaves it
     signals           turns SIGTERM into a request to stop
+    watcher           tells the agent what the worker is doing, for when the job hangs
     debugging         makes `breakpoint()` work
     error_report      prints the program's error, and writes it down for the agent
     finalization      does what the interpreter does at a normal exit

@@ -32,6 +32,7 @@ from runtime.worker.embedded_plan import EmbeddedJob, InitSettings, RankRecord
 from runtime.worker.identity import Worker, current_worker, set_identity
 from runtime.worker.store_rendezvous import StoreRendezvous
 from runtime.worker.torchrun_env import ExternalRank, find_external_rank
+from runtime.worker.watcher.thread import Watcher, start_watcher
 
 _DEFAULT_TIMEOUT_S = 300.0
 _DRAIN_TIMEOUT_S = 60.0
@@ -51,6 +52,7 @@ class _JoinedJob(NamedTuple):
     connection: JobConnection
     rendezvous: StoreRendezvous
     """It is kept, because the script's own process groups may use the store that it serves."""
+    watcher: Watcher | None
     pid: int
 
 
@@ -113,7 +115,10 @@ def init(
         set_identity(_form_job(me, settings, rendezvous))
         worker = current_worker()
         connection = _connect_to_job(worker)
-        _init_state.joined = _JoinedJob(settings, worker, connection, rendezvous, os.getpid())
+        watcher = start_watcher(worker._spec, worker._phases)
+        _init_state.joined = _JoinedJob(
+            settings, worker, connection, rendezvous, watcher, os.getpid()
+        )
         atexit.register(_disconnect_from_job, at_exit=True)
         return worker
 
@@ -246,6 +251,8 @@ def _disconnect_from_job(*, at_exit: bool) -> None:
         # Python sets `sys.last_value` when an exception has ended the program.
         if at_exit and not hasattr(sys, "last_value"):
             joined.connection.drain(_DRAIN_TIMEOUT_S)
+        if joined.watcher is not None:
+            joined.watcher.stop()
         joined.worker._stop_request.uninstall()
         if not at_exit:
             joined.connection.leave_for_good()

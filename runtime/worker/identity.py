@@ -15,8 +15,11 @@ from runtime.job import ActorInfo, JobInfo
 from runtime.processes.jobdir import locate_stop_note
 from runtime.worker import rank_setup
 from runtime.worker.signals import StopRequest
+from runtime.worker.watcher.phases import OpenPhases, PhaseBlock
 
 if TYPE_CHECKING:
+    from contextlib import AbstractContextManager
+
     from runtime.plan.worker_spec import WorkerSpec
     from runtime.status.progress import ProgressFile
 
@@ -41,6 +44,7 @@ class Worker:
         self._job_info: JobInfo | None = None
         self._progress: ReportedProgress | None = None
         self._progress_file: ProgressFile | None = None
+        self._phases = OpenPhases()
 
     @property
     def job_info(self) -> JobInfo:
@@ -103,6 +107,15 @@ class Worker:
             step = self._progress.step
         self._publish_progress(step, metrics)
         self._progress = ReportedProgress(step, metrics, time.monotonic())
+
+    def phase(self, name: str, timeout: float | None = None) -> AbstractContextManager[None]:
+        """Mark a `with` block in which a lack of progress is no hang, such as an evaluation.
+
+        `peer-runtime status` shows the `name`. A block that lasts longer than `timeout` seconds
+        does count as a hang, but nothing is raised in it. Phases may be nested, and used by any
+        thread or task. Raises `MisuseError` for an empty name, or a timeout that is not above 0.
+        """
+        return PhaseBlock(self._phases, name, timeout)
 
     def _publish_progress(self, step: int | None, metrics: dict[str, Any]) -> None:
         """Write a report to the file that the agent reads. The first report opens the file."""

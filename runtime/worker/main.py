@@ -28,6 +28,7 @@ from runtime.worker.connection import JobConnection
 from runtime.worker.identity import Worker, current_worker, set_identity
 from runtime.worker.signals import STOPPED_EXIT_CODE
 from runtime.worker.stages import StageRunner
+from runtime.worker.watcher.thread import start_watcher
 
 if TYPE_CHECKING:
     from runtime.plan.worker_spec import WorkerSpec
@@ -85,6 +86,8 @@ class _WorkerLifecycle:
         error: BaseException | None = None
         try:
             self._install_hooks()
+            # It is never stopped: a program can also hang in its exit handlers.
+            start_watcher(self._spec, self._worker._phases)
             if self._spec.entry.form == "object":
                 self._run_function_or_class()
             else:

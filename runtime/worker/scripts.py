@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from runtime.errors import MisuseError
 from runtime.job import Entry
+from runtime.worker.watcher.thread import import_answer_builder
 
 
 class CompiledScript(NamedTuple):
@@ -208,7 +209,8 @@ def _put_first_on_sys_path(folder: str, *, always: bool = False) -> None:
 
     own_folder = os.path.join(folder, "runtime")
     if find_other_runtime_package():
-        # `import runtime` must now mean the user's package. The worker has loaded what it needs.
+        # `import runtime` must now mean the user's package, so nothing of ours can be loaded later.
+        import_answer_builder()
         our_modules = [name for name in sys.modules if name.partition(".")[0] == "runtime"]
         for name in our_modules:
             del sys.modules[name]

@@ -21,8 +21,7 @@ TWO = ("--nproc-per-node", "2", "--role", "trainer")
 
 FORKED = """
 import os, sys
-with open("/proc/self/cmdline") as f:
-    how = "forked" if "zygote" in f.read() else "execed"
+how = "forked" if "zygote" in " ".join(sys.orig_argv) else "execed"
 """
 
 

@@ -1,0 +1,83 @@
+"""Put together what a watcher says about its worker."""
+
+from __future__ import annotations
+
+import sys
+from typing import TYPE_CHECKING
+
+from runtime.base import gpu, waits
+from runtime.diagnosis.worker_state import Arrivals, WorkerState
+from runtime.status.pulse import PulseCounters
+from runtime.worker.watcher.flight_recorder import FlightRecorder
+from runtime.worker.watcher.source_lines import SourceLines
+from runtime.worker.watcher.stacks import StackReader
+
+if TYPE_CHECKING:
+    from runtime.plan.worker_spec import WorkerSpec
+
+
+class AnswerBuilder:
+    """Reads the state of this process. It imports no library, and never starts CUDA."""
+
+    def __init__(self, spec: WorkerSpec, started_at: float) -> None:
+        self._stack_reader = StackReader(spec.entry.target, SourceLines(started_at))
+        self._recorder = FlightRecorder(
+            worker_name=spec.info.name,
+            host_address=spec.host_address,
+            find_user_frame=self._stack_reader.find_user_frame,
+        )
+
+    def build_state(self) -> WorkerState:
+        """Return what the worker is doing now."""
+        open_waits = tuple(waits.list_open_waits())
+        served_calls = tuple(waits.list_served_calls())
+        working_threads = {wait.thread for wait in open_waits}
+        working_threads.update(call.thread for call in served_calls)
+        stacks = self._stack_reader.read_stacks(working_threads)
+        groups, recorder_problem = self._recorder.describe_groups()
+
+        # The allocator's lock is taken with the GIL held. Its holder may be in `cudaFree`, which
+        # waits for an open collective.
+        gpu_memory_bytes = None
+        if gpu.is_cuda_started() and not self._recorder.has_open_gpu_operation():
+            gpu_memory_bytes = _measure_gpu_memory()
+
+        return WorkerState(
+            stacks=stacks,
+            waits=open_waits,
+            served_calls=served_calls,
+            queues=tuple(waits.list_queue_levels()),
+            groups=groups,
+            recorder_problem=recorder_problem,
+            gpu_memory_bytes=gpu_memory_bytes,
+        )
+
+    def list_arrivals(self) -> list[Arrivals]:
+        """Return when this rank has entered the recent collectives of each process group."""
+        return self._recorder.list_arrivals()
+
+    def read_counters(self) -> PulseCounters:
+        """Return the counters for a pulse. This is cheap enough for every second."""
+        calls_served, items_moved = waits.count_progress()
+        collectives_done, is_in_collective = self._recorder.count_collectives()
+        oldest_wait = waits.find_oldest_wait()
+        waiting_for = ""
+        if oldest_wait is not None:
+            waiting_for = oldest_wait.what
+        elif is_in_collective:
+            waiting_for = "a collective"
+        return PulseCounters(
+            calls_served=calls_served,
+            items_moved=items_moved,
+            collectives_done=collectives_done,
+            is_waiting=oldest_wait is not None or is_in_collective,
+            waiting_for=waiting_for,
+            serving_s=max((call.seconds for call in waits.list_served_calls()), default=None),
+        )
+
+
+def _measure_gpu_memory() -> int:
+    """Return the bytes that torch has reserved. This asks only its allocator, and not CUDA."""
+    cuda = sys.modules["torch"].cuda
+    # Only the thread that has chosen the worker's GPU knows it. The others have nothing reserved.
+    return sum(cuda.memory_reserved(device) for device in range(cuda.device_count()))

@@ -1,0 +1,486 @@
+"""Read which collectives this rank has entered and completed, from torch's flight recorder.
+
+All of this is private API of torch. Where it is missing or has changed, the result names a problem
+and has no numbers. torch has one recorder for NCCL and, from version 2.8 on, one for gloo. Each
+gives two things, and holds the GIL meanwhile:
+
+- *Counters*: for each group, the last operation that was entered and the last that was completed.
+  Reading them takes microseconds, no lock and no call to CUDA. They do not name their groups.
+- *Entries*: the last 2,000 operations. Reading them takes some 30 ms. For NCCL it also asks CUDA
+  about each unfinished one, which blocks if the driver is stuck. So a pulse never reads NCCL's
+  entries, and they are not read again while the counters stand still.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import pickle
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from types import ModuleType
+from typing import Any, NamedTuple
+
+from runtime.base.imports import get_imported
+from runtime.diagnosis.worker_state import Arrivals, Collective, ProcessGroupState, StackFrame
+from runtime.worker.watcher.frames import Location
+
+_DUMP_FUNCTION_BY_BACKEND = {"gloo": "_dump_fr_trace", "nccl": "_dump_nccl_trace"}
+
+_CHANGED_API_ERRORS = (AttributeError, LookupError, TypeError, ValueError, RuntimeError)
+"""What is raised if torch's private functions or their results are not what they were."""
+
+_SETTLED_AFTER_S = 1.5
+"""How long counters must have stood still before the entries are sure to stand still, too."""
+_GLOO_CHECK_INTERVAL_S = 20.0
+"""The least time between two pulses that read gloo's entries."""
+_MAX_OPEN_COLLECTIVES = 16
+_MAX_INPUTS = 16
+_LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")
+
+_Counters = dict[str, tuple[int, int]]
+"""By a group's id in the recorder, the last operation entered and the last one completed."""
+
+
+class _RecorderProblem(Exception):
+    """The recorder cannot be used. The message is for the user."""
+
+
+class _RecordedOperation(NamedTuple):
+    """One collective, as the recorder has it."""
+
+    number: int
+    """Its place among the group's collectives, which is the same on all members."""
+    backend_count: int
+    """What its backend had counted when it was entered. gloo also counts sends and receives."""
+    name: str
+    input_sizes: tuple[tuple[int, ...], ...]
+    input_types: tuple[str, ...]
+    entered_at: float
+    is_open: bool
+    locations: list[Location]
+    """The stack that has started it, if it is open and the stack could be read."""
+
+
+class _Recording(NamedTuple):
+    """The entries of one recorder."""
+
+    operations_by_group: dict[str, dict[int, list[_RecordedOperation]]]
+    """The collectives by their group's name and then by its id, with the oldest first.
+
+    A group that is made after others were destroyed may get an old name, but always a higher id.
+    """
+    has_lost_entries: bool
+
+    def count_open_operations(self) -> int:
+        """Count the collectives that are open, in all groups."""
+        return sum(
+            operation.is_open
+            for operations_by_id in self.operations_by_group.values()
+            for operations in operations_by_id.values()
+            for operation in operations
+        )
+
+
+class _GroupBackend(NamedTuple):
+    """One backend of a process group. Each backend numbers its collectives by itself."""
+
+    group_name: str
+    recorder_name: str
+    state: ProcessGroupState
+    """The fields that do not depend on the recorder."""
+    begun: int
+    """How many operations the backend has begun."""
+
+
+class FlightRecorder:
+    """Reads the recorders of this process. No method raises because torch has changed."""
+
+    def __init__(
+        self,
+        worker_name: str,
+        host_address: str,
+        find_user_frame: Callable[[Sequence[Location]], StackFrame | None],
+    ) -> None:
+        self._worker_name = worker_name
+        self._host_address = host_address
+        self._find_user_frame = find_user_frame
+        self._recorders = {name: _BackendRecorder(name) for name in _DUMP_FUNCTION_BY_BACKEND}
+
+    def count_collectives(self) -> tuple[int, bool]:
+        """Return how many collectives are completed, and whether one is open. It is for pulses."""
+        is_any_open = False
+        for recorder in self._recorders.values():
+            # A look reports the problem.
+            with suppress(_RecorderProblem, *_CHANGED_API_ERRORS):
+                if _has_process_group() and recorder.follow_counters():
+                    is_any_open = True
+        return sum(recorder.completed for recorder in self._recorders.values()), is_any_open
+
+    def has_open_gpu_operation(self) -> bool:
+        """Return whether NCCL is known to have begun an operation and not to have completed it."""
+        with suppress(_RecorderProblem, *_CHANGED_API_ERRORS):
+            return _has_process_group() and _is_any_behind(self._recorders["nccl"].read_counters())
+        return False
+
+    def describe_groups(self) -> tuple[tuple[ProcessGroupState, ...], str]:
+        """Return where this rank stands in each process group, and what is wrong, if anything."""
+        groups, problem = self._read_groups()
+        return tuple(state for state, _ in groups), problem
+
+    def list_arrivals(self) -> list[Arrivals]:
+        """Return when this rank has entered each collective that the recorders still hold."""
+        groups, _ = self._read_groups()
+        return [
+            Arrivals(
+                group=state,
+                entered_at=tuple((each.number, each.entered_at) for each in operations),
+                operations=tuple(
+                    (each.name, sum(map(math.prod, each.input_sizes))) for each in operations
+                ),
+            )
+            for state, operations in groups
+            if operations
+        ]
+
+    def _read_groups(self) -> tuple[list[tuple[ProcessGroupState, list[_RecordedOperation]]], str]:
+        """Return the state and the collectives of each group's backends, and the problems."""
+        try:
+            if not _has_process_group():
+                return [], ""
+            recordings, problems = self._read_recordings()
+            # The backends are asked last, so that they have counted all that is recorded.
+            backends = _list_backends(self._worker_name, self._host_address)
+        except _CHANGED_API_ERRORS as error:
+            return [], _describe_change(error)
+
+        groups = []
+        for recorder_name, recording in recordings.items():
+            own_backends = [each for each in backends if each.recorder_name == recorder_name]
+            unexplained_count = recording.count_open_operations()
+            for backend, operations in _match_backends(own_backends, recording):
+                groups.append((self._fill_state(backend, operations, recording), operations))
+                unexplained_count -= sum(operation.is_open for operation in operations)
+            if unexplained_count:
+                problems[recorder_name] = (
+                    "a collective is open in a process group that torch.distributed does not list"
+                )
+
+        # A recorder that no backend needs is no problem.
+        needed = {backend.recorder_name for backend in backends if backend.begun} | set(recordings)
+        for name in needed - set(self._recorders):
+            problems[name] = f"torch's flight recorder cannot be read for the backend {name}"
+        return groups, "; ".join(problems[name] for name in sorted(needed) if name in problems)
+
+    def _read_recordings(self) -> tuple[dict[str, _Recording], dict[str, str]]:
+        """Return the recording of each recorder that works, and the problem of each other one."""
+        recordings = {}
+        problems = {}
+        for name, recorder in self._recorders.items():
+            try:
+                recordings[name] = recorder.read_recording()
+            except _RecorderProblem as problem:
+                problems[name] = str(problem)
+            except _CHANGED_API_ERRORS as error:
+                problems[name] = _describe_change(error)
+        return recordings, problems
+
+    def _fill_state(
+        self, backend: _GroupBackend, operations: list[_RecordedOperation], recording: _Recording
+    ) -> ProcessGroupState:
+        if not operations:
+            may_be_lost = backend.begun > 0 and recording.has_lost_entries
+            return replace(backend.state, is_last_entered_known=not may_be_lost)
+        open_operations = [operation for operation in operations if operation.is_open]
+        now = time.time()  # noqa: TID251 - the recorder stamps its entries with the time of day
+        open_collectives = tuple(
+            Collective(
+                number=operation.number,
+                operation=operation.name.rpartition(":")[2],
+                input_sizes=operation.input_sizes[:_MAX_INPUTS],
+                input_types=operation.input_types[:_MAX_INPUTS],
+                seconds=max(now - operation.entered_at, 0.0),
+                frame=self._find_user_frame(operation.locations),
+            )
+            for operation in open_operations[:_MAX_OPEN_COLLECTIVES]
+        )
+        return replace(
+            backend.state, last_entered=operations[-1].number, open_collectives=open_collectives
+        )
+
+
+def _describe_change(error: Exception) -> str:
+    return f"the flight recorder of this torch has changed ({error!r:.200})"
+
+
+# -- one recorder -----------------------------------------------------------------------------
+
+
+class _BackendRecorder:
+    """The recorder of all gloo groups, or that of all NCCL groups."""
+
+    def __init__(self, backend_name: str) -> None:
+        self.completed = 0
+        """How many operations have been completed. It grows whenever one is."""
+        self._backend_name = backend_name
+        self._counters: _Counters = {}
+        self._counters_since = time.monotonic()
+        self._highest_completed: dict[str, int] = {}
+        self._settled: tuple[_Counters, _Recording] | None = None
+        """A recording that holds for as long as the counters are these."""
+        self._checked_at = -math.inf
+
+    def follow_counters(self) -> bool:
+        """Update `completed`, and return whether an operation is open. Only pulses call this."""
+        counters = self.read_counters()
+        now = time.monotonic()
+        if counters != self._counters:
+            self._count_completions(counters)
+            self._counters_since = now
+            self._counters = counters
+
+        # gloo completes operations out of order, so its counters can mislead in both ways.
+        is_check_due = self._backend_name == "gloo" and (
+            now - self._checked_at >= _GLOO_CHECK_INTERVAL_S
+        )
+        if is_check_due and self._have_settled(counters) and not self._get_settled(counters):
+            self._checked_at = now
+            self.read_recording()
+
+        recording = self._get_settled(counters)
+        if recording is not None and self._backend_name == "gloo":
+            return recording.count_open_operations() > 0
+        return _is_any_behind(counters)
+
+    def read_counters(self) -> _Counters:
+        """Return the counters of all groups that have ever had an operation."""
+        return _parse_counters(self._dump())
+
+    def read_recording(self) -> _Recording:
+        """Return the entries. Raises `_RecorderProblem` if there is nothing to rely on."""
+        summary = self._dump()
+        counters = _parse_counters(summary)
+        if not counters and not summary["pg_config"]:
+            raise _RecorderProblem(
+                f"torch's flight recorder has recorded nothing of {self._backend_name}: set "
+                "TORCH_FR_BUFFER_SIZE=2000 (before torch 2.8, TORCH_NCCL_TRACE_BUFFER_SIZE)"
+            )
+        if counters and all(entered < 0 for entered, _ in counters.values()):
+            # No thread then completes the entries, and their CUDA events may have been freed.
+            raise _RecorderProblem(
+                "torch's flight recorder follows no collective, as with TORCH_NCCL_BLOCKING_WAIT=1"
+            )
+
+        recording = self._get_settled(counters)
+        if recording is None:
+            dump = self._dump(with_entries=True, with_stacks=_can_read_stacks())
+            recording = _parse_entries(dump["entries"], self._backend_name)
+            if self._have_settled(counters):
+                self._settled = (counters, recording)
+        return recording
+
+    def _dump(self, *, with_entries: bool = False, with_stacks: bool = False) -> Any:
+        name = _DUMP_FUNCTION_BY_BACKEND[self._backend_name]
+        dump = getattr(get_imported("torch._C._distributed_c10d"), name, None)
+        if dump is None:
+            raise _RecorderProblem(f"this torch has no flight recorder for {self._backend_name}")
+        # The pickle takes a fifth of the time of the JSON that torch offers as well.
+        data = dump(includeCollectives=with_entries, includeStackTraces=with_stacks)
+        try:
+            return pickle.loads(data)
+        except (pickle.UnpicklingError, EOFError) as error:
+            raise _RecorderProblem(_describe_change(error)) from None
+
+    def _have_settled(self, counters: _Counters) -> bool:
+        """Return whether the pulses have seen these same counters for a while."""
+        is_unchanged = counters == self._counters
+        return is_unchanged and time.monotonic() - self._counters_since >= _SETTLED_AFTER_S
+
+    def _get_settled(self, counters: _Counters) -> _Recording | None:
+        settled = self._settled
+        if settled is None or settled[0] != counters:
+            return None
+        return settled[1]
+
+    def _count_completions(self, counters: _Counters) -> None:
+        for group_id, (_, completed) in counters.items():
+            highest = self._highest_completed.get(group_id, 0)
+            _, completed_before = self._counters.get(group_id, (0, completed))
+            if completed > highest:
+                self.completed += completed - highest
+                self._highest_completed[group_id] = completed
+            elif completed != completed_before:
+                # NCCL numbers sends and receives apart from collectives, in the same counter.
+                self.completed += 1
+
+
+def _parse_counters(dump: Any) -> _Counters:
+    return {
+        group_id: (
+            int(status["last_enqueued_collective"]),
+            int(status["last_completed_collective"]),
+        )
+        for group_id, status in dump["pg_status"].items()
+    }
+
+
+def _is_any_behind(counters: _Counters) -> bool:
+    return any(entered != completed for entered, completed in counters.values())
+
+
+def _can_read_stacks() -> bool:
+    """Return whether the stacks of the entries can be read without a side effect or a long wait."""
+    # Reading them imports torch's compiler, and for C++ frames it runs addr2line.
+    has_cpp_frames = any(
+        os.environ.get(name, "0") != "0"
+        for name in ("TORCH_FR_CPP_STACK", "TORCH_NCCL_TRACE_CPP_STACK")
+    )
+    return get_imported("torch._inductor") is not None and not has_cpp_frames
+
+
+def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _Recording:
+    operations_by_group: dict[str, dict[int, list[_RecordedOperation]]] = {}
+    for entry in entries:
+        if entry["is_p2p"]:
+            continue
+        operation = _parse_entry(entry, backend_name)
+        group_name, _ = entry["process_group"]
+        operations = operations_by_group.setdefault(group_name, {}).setdefault(entry["pg_id"], [])
+        # NCCL records the parts of a coalesced collective, which are never completed, and then
+        # the whole under the same number.
+        if operations and operations[-1].number == operation.number:
+            operations.pop()
+        operations.append(operation)
+    has_lost_entries = bool(entries) and entries[0]["record_id"] > 0
+    return _Recording(operations_by_group, has_lost_entries)
+
+
+def _parse_entry(entry: dict[str, Any], backend_name: str) -> _RecordedOperation:
+    number = int(entry["collective_seq_id"])
+    # For gloo the state stays "scheduled". NCCL retires an entry a moment after its completion.
+    is_open = not entry["retired"] and entry["state"] != "completed"
+    stack = entry.get("frames", []) if is_open else []
+    return _RecordedOperation(
+        number=number,
+        backend_count=int(entry["op_id"]) if backend_name == "gloo" else number,
+        name=str(entry["profiling_name"]),
+        input_sizes=tuple(tuple(map(int, sizes)) for sizes in entry["input_sizes"]),
+        input_types=tuple(map(str, entry["input_dtypes"])),
+        entered_at=entry["time_created_ns"] / 1e9,
+        is_open=is_open,
+        locations=[(frame["filename"], int(frame["line"]), frame["name"]) for frame in stack],
+    )
+
+
+def _match_backends(
+    backends: list[_GroupBackend], recording: _Recording
+) -> list[tuple[_GroupBackend, list[_RecordedOperation]]]:
+    """Return each backend with its collectives, which must not be those of a destroyed group.
+
+    `backends` are in the order of their creation, and so of their ids in the recorder.
+    """
+    unmatched_by_group = {
+        name: [operations_by_id[group_id] for group_id in sorted(operations_by_id)]
+        for name, operations_by_id in recording.operations_by_group.items()
+    }
+    matches = []
+    for backend in reversed(backends):
+        unmatched = unmatched_by_group.get(backend.group_name)
+        operations = []
+        if unmatched and unmatched[-1][-1].backend_count <= backend.begun:
+            operations = unmatched.pop()
+        matches.append((backend, operations))
+    return matches[::-1]
+
+
+# -- the process groups -----------------------------------------------------------------------
+
+
+def _get_c10d() -> ModuleType | None:
+    """Return torch's module of process groups, once all of `torch.distributed` is imported."""
+    if get_imported("torch") is None or get_imported("torch.distributed") is None:
+        return None
+    return get_imported("torch.distributed.distributed_c10d")
+
+
+def _has_process_group() -> bool:
+    # Before the first group, the recorder must not be touched: it reads its settings only once.
+    c10d = _get_c10d()
+    return c10d is not None and bool(c10d._world.pg_map)
+
+
+def _list_backends(worker_name: str, host_address: str) -> list[_GroupBackend]:
+    """Return the backends of all process groups that this rank is a member of."""
+    c10d: Any = _get_c10d()
+    backends = []
+    for group, (_, store) in c10d._world.pg_map.copy().items():
+        ranks = c10d._world.pg_group_ranks.get(group)
+        config = c10d._world.pg_backend_config.get(group)
+        if ranks is None or config is None:
+            continue  # Another thread is making or destroying the group.
+        members = tuple(sorted(ranks, key=ranks.get))
+        state = ProcessGroupState(
+            name=group.group_name,
+            description=_describe_group(group),
+            members=members,
+            own_rank=members[group.rank()],
+            world=_identify_world(store, worker_name, host_address),
+        )
+        backends += _list_backends_of_group(group, config, state)
+    return backends
+
+
+def _list_backends_of_group(
+    group: Any, config: str, state: ProcessGroupState
+) -> list[_GroupBackend]:
+    """Return the backends that `config` names, which is a text such as "cpu:gloo,cuda:nccl"."""
+    torch: Any = get_imported("torch")
+    device_by_backend: dict[str, str] = {}
+    for part in config.split(","):
+        device, _, name = part.partition(":")
+        device_by_backend.setdefault(name, device)
+
+    backends = []
+    for name, device in device_by_backend.items():
+        if name not in _DUMP_FUNCTION_BY_BACKEND:
+            # Other backends may be unable to count, so they are taken to be in use.
+            backends.append(_GroupBackend(state.name, name, state, begun=1))
+            continue
+        backend = group._get_backend(torch.device(device))
+        own_state = state
+        if len(device_by_backend) > 1 and device == "cpu":
+            own_state = replace(
+                state, name=f"{state.name}:{name}", description=f"{state.description} on the CPU"
+            )
+        begun = int(backend._get_sequence_number_for_group())
+        backends.append(_GroupBackend(state.name, backend.name(), own_state, begun))
+    return backends
+
+
+def _describe_group(group: Any) -> str:
+    if group.group_desc == "default_pg":
+        return "the default group"
+    if group.group_desc in ("", "undefined"):
+        return f"group {group.group_name:.20}"  # The name may be a long hash.
+    return f"group {group.group_desc}"
+
+
+def _identify_world(store: Any, worker_name: str, host_address: str) -> str:
+    """Return a text that is equal on all ranks that have met at this store.
+
+    Sub-groups use the store of their default group. A group with a store of its own, as libraries
+    make for sending weights to another role, counts its ranks by itself and is a world of its own.
+    """
+    while hasattr(store, "underlying_store"):
+        store = store.underlying_store
+    if hasattr(store, "port"):
+        # The same port on the loopback of two hosts is not the same store.
+        is_on_own_host = store.host in _LOOPBACK_HOSTS
+        host = (host_address or "localhost") if is_on_own_host else store.host
+        return f"{host}:{store.port}"
+    if hasattr(store, "path"):
+        return f"file {store.path}"
+    # Nothing tells who shares any other store. Naming nobody is better than naming the wrong one.
+    return f"only {worker_name}"

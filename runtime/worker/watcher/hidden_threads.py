@@ -1,0 +1,57 @@
+"""Start threads that the user's program does not notice.
+
+Programs join or count all of `threading.enumerate()`, and tracers follow every `Thread`. A thread
+that `_thread` has started is known to neither. Like a daemon, it does not delay the exit.
+"""
+
+from __future__ import annotations
+
+import signal
+import threading
+from _thread import allocate_lock, get_ident, start_new_thread
+from collections.abc import Callable
+
+_FAULT_SIGNALS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
+"""The signals of a thread's own crash. If they were blocked, `faulthandler` could not report it."""
+_BLOCKED_SIGNALS = signal.valid_signals() - _FAULT_SIGNALS
+
+
+class HiddenThread:
+    """A thread that `threading` does not list, and that leaves all signals to the other threads."""
+
+    def __init__(self, function: Callable[[], None]) -> None:
+        """Start `function` on the thread. Raises `RuntimeError` if no thread can be started."""
+        self._running = allocate_lock()
+        self._running.acquire()
+        # A new thread inherits the mask, so it is never open to a signal, even for a moment.
+        own_mask = signal.pthread_sigmask(signal.SIG_BLOCK, _BLOCKED_SIGNALS)
+        try:
+            start_new_thread(self._run, (function,))
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, own_mask)
+
+    @property
+    def is_alive(self) -> bool:
+        """Return whether the function is still running."""
+        return self._running.locked()
+
+    def join(self, timeout: float) -> None:
+        """Wait until the function has returned, for at most `timeout` seconds."""
+        if self._running.acquire(timeout=timeout):
+            self._running.release()
+
+    def _run(self, function: Callable[[], None]) -> None:
+        try:
+            function()
+        finally:
+            hide_again()
+            self._running.release()
+
+
+def hide_again() -> None:
+    """Take the calling hidden thread out of `threading.enumerate()`.
+
+    `threading.current_thread()` puts it there. Logging calls that, and so may any finalizer that
+    the garbage collector happens to run on this thread.
+    """
+    threading._active.pop(get_ident(), None)  # type: ignore[attr-defined]

@@ -1,0 +1,188 @@
+"""Describe the stacks of this process's threads and asyncio tasks.
+
+Threads of this package that only wait for work are left out, and so are its own tasks.
+"""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from typing import Any
+
+from runtime.base import user_code
+from runtime.base.imports import get_imported
+from runtime.base.program import PACKAGE_FOLDER
+from runtime.diagnosis.worker_state import StackFrame, ThreadStack
+from runtime.worker.watcher import frames, hidden_threads
+from runtime.worker.watcher.frames import Location
+from runtime.worker.watcher.source_lines import SourceLines
+
+_KEPT_FRAMES_AT_EACH_END = 100
+"""A deeper stack, as of a runaway recursion, loses its middle."""
+_MAX_TASKS_READ = 10_000
+_MAX_TASK_STACKS = 50
+_COPY_ATTEMPTS = 10
+
+_WAITING_FILES = ("/threading.py", "/selectors.py", "/queue.py")
+"""The files of the standard library in which an idle thread sleeps."""
+_WAITING_FUNCTIONS = ("_run_queued_work", "_monitor_signals")
+"""The functions of this package in which an idle thread sleeps without a further frame."""
+
+_AWAITABLE_ATTRIBUTES = (("cr_frame", "cr_await"), ("gi_frame", "gi_yieldfrom"))
+"""Where a coroutine and a generator have their frame, and the object that they wait for."""
+
+
+class StackReader:
+    """Reads stacks, and marks the user's frames in them."""
+
+    def __init__(self, entry_target: str, source_lines: SourceLines) -> None:
+        self._entry_target = entry_target
+        self._source_lines = source_lines
+        self._is_user_by_file: dict[str, bool] = {}
+
+    def read_stacks(self, working_threads: Collection[int]) -> tuple[ThreadStack, ...]:
+        """Return the stacks of the main thread, of the other threads, and then of the tasks.
+
+        `working_threads` are never taken for idle, since they have an open wait or serve a call.
+        """
+        main_thread = threading.main_thread().ident
+        locations_by_thread = {
+            thread: locations
+            for thread, locations in frames.locate_threads().items()
+            if thread == main_thread or thread in working_threads or self._is_shown(locations)
+        }
+        task_names_by_locations = self._group_equal_tasks()
+        self._load_user_files([*locations_by_thread.values(), *task_names_by_locations])
+
+        names = {thread.ident: thread.name for thread in threading.enumerate()}
+        stacks = [
+            ThreadStack(
+                name=names.get(thread, "a native thread"),
+                frames=self._describe_frames(locations),
+                thread=thread,
+                is_main=thread == main_thread,
+            )
+            for thread, locations in locations_by_thread.items()
+        ]
+        stacks.sort(key=lambda stack: (not stack.is_main, stack.name))
+        for locations, task_names in task_names_by_locations.items():
+            name = min(task_names)
+            if len(task_names) > 1:
+                name += f" and {len(task_names) - 1} more"
+            stacks.append(ThreadStack(name, self._describe_frames(locations), is_task=True))
+        return tuple(stacks)
+
+    def find_user_frame(self, locations: Sequence[Location]) -> StackFrame | None:
+        """Return the first of `locations` that is in the user's code, if there is one."""
+        for location in locations:
+            if self._is_user_file(location[0]):
+                self._load_user_files([[location]])
+                return self._describe_frame(location)
+        return None
+
+    def _is_user_file(self, file: str) -> bool:
+        if file not in self._is_user_by_file:
+            self._is_user_by_file[file] = user_code.is_user_file(file, self._entry_target)
+        return self._is_user_by_file[file]
+
+    def _runs_program_code(self, locations: Sequence[Location]) -> bool:
+        """Return whether a stack has a frame that is neither Python's nor this package's."""
+        return any(
+            self._is_user_file(file) or user_code.is_library_file(file) for file, _, _ in locations
+        )
+
+    def _is_shown(self, locations: Sequence[Location]) -> bool:
+        """Return whether a thread is neither the watcher's nor an idle one of this package."""
+        outermost_file, _, _ = locations[-1]
+        if outermost_file == hidden_threads.__file__:
+            return False
+        is_ours = any(file.startswith(PACKAGE_FOLDER) for file, _, _ in locations)
+        if not is_ours or self._runs_program_code(locations):
+            return True
+        file, _, function = locations[0]
+        return not (file.endswith(_WAITING_FILES) or function in _WAITING_FUNCTIONS)
+
+    def _group_equal_tasks(self) -> dict[tuple[Location, ...], list[str]]:
+        """Return the names of the program's suspended tasks by their stacks, rare stacks first."""
+        names_by_locations: dict[tuple[Location, ...], list[str]] = {}
+        for task in _list_pending_tasks()[:_MAX_TASKS_READ]:
+            locations = _locate_awaits(task.get_coro())
+            names_by_locations.setdefault(locations, []).append(task.get_name())
+        groups = [
+            (locations, names)
+            for locations, names in names_by_locations.items()
+            if self._runs_program_code(locations)
+        ]
+        groups.sort(key=lambda group: (len(group[1]), group[0]))
+        return dict(groups[:_MAX_TASK_STACKS])
+
+    def _load_user_files(self, stacks: Sequence[Sequence[Location]]) -> None:
+        files = {file for locations in stacks for file, _, _ in locations}
+        self._source_lines.load([file for file in files if self._is_user_file(file)])
+
+    def _describe_frames(self, locations: Sequence[Location]) -> tuple[StackFrame, ...]:
+        kept = _KEPT_FRAMES_AT_EACH_END
+        if len(locations) > 2 * kept:
+            locations = [*locations[:kept], *locations[-kept:]]
+        return tuple(self._describe_frame(location) for location in locations)
+
+    def _describe_frame(self, location: Location) -> StackFrame:
+        file, line, function = location
+        if not self._is_user_file(file):
+            return StackFrame(file, line, function)
+        code = self._source_lines.get_line(file, line)
+        return StackFrame(file, line, function, code, is_user=True)
+
+
+def _list_pending_tasks() -> list[Any]:
+    """Return the unfinished tasks of all event loops, without the help of those loops."""
+    asyncio = get_imported("asyncio")
+    if asyncio is None:
+        return []
+    if sys.version_info >= (3, 14):
+        # There is no set of all tasks any more, so only the loops that are running can be found.
+        return [task for loop in _find_running_loops() for task in asyncio.all_tasks(loop)]
+
+    all_tasks = getattr(asyncio.tasks, "_scheduled_tasks", None)
+    if all_tasks is None:
+        all_tasks = asyncio.tasks._all_tasks  # This is its name in Python 3.11.
+    for _ in range(_COPY_ATTEMPTS):
+        with suppress(RuntimeError):  # Another thread has added a task meanwhile.
+            tasks = list(all_tasks)
+            return [task for task in tasks if not task.done() and not task.get_loop().is_closed()]
+    return []
+
+
+def _find_running_loops() -> set[Any]:
+    loops = set()
+    for innermost in frames.get_current_frames().values():
+        for frame in frames.list_frames(innermost):
+            if frame.f_code.co_qualname == "BaseEventLoop.run_forever":
+                loops.add(frame.f_locals["self"])
+    return loops
+
+
+def _locate_awaits(coroutine: Any) -> tuple[Location, ...]:
+    """Return where a suspended coroutine and those that it awaits are, with the innermost first.
+
+    A running one gives nothing, since it is in the stack of its thread.
+    """
+    if getattr(coroutine, "cr_running", False):
+        return ()
+    locations = []
+    awaitable = coroutine
+    while awaitable is not None:
+        frame, awaitable = _get_frame_and_awaited(awaitable)
+        if frame is not None:
+            locations.append(frames.locate_frame(frame))
+    return tuple(reversed(locations))
+
+
+def _get_frame_and_awaited(awaitable: Any) -> tuple[Any, Any]:
+    for frame_attribute, awaited_attribute in _AWAITABLE_ATTRIBUTES:
+        # Asking the type runs no `__getattr__` of the program's own objects.
+        if hasattr(type(awaitable), frame_attribute):
+            return getattr(awaitable, frame_attribute), getattr(awaitable, awaited_attribute, None)
+    return None, None

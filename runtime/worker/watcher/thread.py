@@ -1,0 +1,218 @@
+"""Run a worker's watcher: write a pulse once a second, and accept the agent's questions.
+
+Each question is answered on a thread of its own, so that a slow answer never delays a pulse. An
+error in the watcher is logged, and never reaches the program.
+
+Every worker imports this module as it starts, so it must stay light.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import select
+import socket
+import sys
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from runtime.base.imports import get_imported
+from runtime.status import watcher_protocol
+from runtime.status.pulse import PULSE_INTERVAL_S, PulseCounters, PulseFile
+from runtime.worker.watcher import frames
+from runtime.worker.watcher.hidden_threads import HiddenThread, hide_again
+from runtime.worker.watcher.stack_signal import StackSignalHandler
+
+if TYPE_CHECKING:
+    from runtime.plan.worker_spec import WorkerSpec
+    from runtime.worker.watcher.answers import AnswerBuilder
+    from runtime.worker.watcher.phases import OpenPhases
+
+logger = logging.getLogger(__name__)
+
+_MAX_ANSWERING_THREADS = 8
+_SOCKET_TIMEOUT_S = 10.0
+_STOP_TIMEOUT_S = 1.0
+_RECORDED_COLLECTIVES = "2000"
+"""How many collectives torch's flight recorder keeps. It is also the default of newer versions."""
+
+
+def start_watcher(spec: WorkerSpec, phases: OpenPhases) -> Watcher | None:
+    """Start the watcher of this process. If the system refuses that, warn and return None."""
+    _turn_on_flight_recorder()
+    watcher = Watcher(spec, phases)
+    try:
+        watcher.start()
+    except (OSError, RuntimeError) as error:
+        watcher.stop()
+        logger.warning("if this worker hangs, less can be said about why: %s", error)
+        return None
+    return watcher
+
+
+def _turn_on_flight_recorder() -> None:
+    """Give torch's flight recorder a size, unless the user has. torch reads it when it makes its
+    first process group, so this also works after torch has been imported.
+    """
+    if "TORCH_FR_BUFFER_SIZE" in os.environ or "TORCH_NCCL_TRACE_BUFFER_SIZE" in os.environ:
+        return
+    os.environ["TORCH_FR_BUFFER_SIZE"] = _RECORDED_COLLECTIVES
+    # Older versions know only the other name. Newer ones print a warning if that is set.
+    version = str(getattr(get_imported("torch"), "__version__", ""))
+    if version.startswith(("2.5.", "2.6.", "2.7.")):
+        os.environ["TORCH_NCCL_TRACE_BUFFER_SIZE"] = _RECORDED_COLLECTIVES
+
+
+@functools.cache
+def import_answer_builder() -> type[AnswerBuilder]:
+    """Import the larger part of the watcher, which a worker does not need for its start."""
+    from runtime.worker.watcher.answers import AnswerBuilder
+
+    return AnswerBuilder
+
+
+class Watcher:
+    """The watcher thread of this process, with its files and its socket."""
+
+    def __init__(self, spec: WorkerSpec, phases: OpenPhases) -> None:
+        self._spec = spec
+        self._phases = phases
+        self._stack_signal = StackSignalHandler(watcher_protocol.locate_stack_file(spec))
+        self._pulse_file: PulseFile | None = None
+        self._listener: socket.socket | None = None
+        self._threads: list[HiddenThread] = []
+        """The watcher's own thread, and then those that answer."""
+        self._counters = PulseCounters()
+        self._started_at = time.time()  # noqa: TID251 - it is compared with the times of files
+        self._is_stopped = False
+        self._has_warned = False
+
+    def start(self) -> None:
+        """Write the first pulse, and start the thread. Raises `OSError` or `RuntimeError`."""
+        self._listener = socket.socket(socket.AF_UNIX)
+        self._listener.bind(watcher_protocol.locate_watcher_socket(self._spec))
+        self._listener.listen()
+        self._listener.setblocking(False)
+        self._stack_signal.install()
+        self._pulse_file = PulseFile(self._spec)
+        self._phases.publish_to(self._pulse_file)
+        os.register_at_fork(after_in_child=self._release_resources)
+
+        poller = select.poll()
+        poller.register(self._listener, select.POLLIN)
+        self._threads.append(HiddenThread(functools.partial(self._watch, poller)))
+
+    def stop(self) -> None:
+        """End the watcher, and remove its files.
+
+        This must come before the interpreter is taken apart: a thread that is inside torch at
+        that moment can abort the process. A worker that ends by `os._exit` need not call it.
+        """
+        self._is_stopped = True
+        if self._listener is not None:
+            with suppress(OSError):
+                self._listener.shutdown(socket.SHUT_RDWR)  # This wakes the thread.
+        deadline = time.monotonic() + _STOP_TIMEOUT_S
+        for thread in self._threads:
+            thread.join(max(deadline - time.monotonic(), 0))
+
+        if self._pulse_file is not None:
+            self._pulse_file.remove()
+        for locate in (watcher_protocol.locate_stack_file, watcher_protocol.locate_watcher_socket):
+            with suppress(OSError):
+                os.unlink(locate(self._spec))
+        self._release_resources()
+
+    def _release_resources(self) -> None:
+        """Let go of the socket, the pulse and the signal. A forked child does this, too."""
+        self._phases.publish_to(None)
+        self._pulse_file = None
+        with suppress(OSError):  # The program may have closed all descriptors.
+            self._stack_signal.uninstall()
+        if self._listener is not None:
+            with suppress(OSError):
+                self._listener.close()
+
+    @functools.cached_property
+    def _answer_builder(self) -> AnswerBuilder:
+        return import_answer_builder()(self._spec, self._started_at)
+
+    def _watch(self, poller: select.poll) -> None:
+        """Write pulses and accept questions, until the watcher is stopped."""
+        next_pulse_at = time.monotonic() + PULSE_INTERVAL_S
+        while not self._is_stopped:
+            wait_s = min(next_pulse_at - time.monotonic(), PULSE_INTERVAL_S)
+            if wait_s <= 0:
+                self._write_pulse()
+                next_pulse_at = time.monotonic() + PULSE_INTERVAL_S
+            elif poller.poll(wait_s * 1000) and not self._is_stopped:
+                self._accept_question()
+            hide_again()
+
+    # -- pulses -------------------------------------------------------------------------------
+
+    def _write_pulse(self) -> None:
+        try:
+            self._phases.set_debugging(is_debugging=frames.is_in_debugger())
+            self._counters = self._read_counters()
+        except Exception:  # noqa: BLE001 - it is logged
+            self._log_failure("count its progress")
+        # Old counters are better than none, which would mean that Python cannot run here.
+        pulse_file = self._pulse_file
+        if pulse_file is not None:
+            pulse_file.write_counters(self._counters)
+
+    def _read_counters(self) -> PulseCounters:
+        if "runtime.base.waits" in sys.modules or "torch.distributed" in sys.modules:
+            return self._answer_builder.read_counters()
+        return PulseCounters()  # The program has used nothing that could be counted.
+
+    # -- questions ----------------------------------------------------------------------------
+
+    def _accept_question(self) -> None:
+        """Accept a connection, and start a thread that answers it."""
+        assert self._listener is not None
+        try:
+            connection, _ = self._listener.accept()
+        except OSError:
+            # The process has no descriptor left, or the program has closed the socket. Trying
+            # again at once would take a whole core.
+            time.sleep(PULSE_INTERVAL_S / 4)
+            return
+
+        self._threads = [thread for thread in self._threads if thread.is_alive]
+        if len(self._threads) > _MAX_ANSWERING_THREADS:
+            connection.close()
+            return
+        try:
+            self._threads.append(HiddenThread(functools.partial(self._answer, connection)))
+        except RuntimeError:  # The process may start no more threads.
+            connection.close()
+
+    def _answer(self, connection: socket.socket) -> None:
+        with connection, suppress(OSError):  # The agent may have given up.
+            connection.settimeout(_SOCKET_TIMEOUT_S)
+            answer = self._build_answer(connection.recv(1))
+            # The program may have asked to die of SIGPIPE.
+            connection.sendall(answer, socket.MSG_NOSIGNAL)
+            # Closing would not end the stream if a child has been forked meanwhile.
+            connection.shutdown(socket.SHUT_WR)
+
+    def _build_answer(self, question: bytes) -> bytes:
+        """Return the encoded answer, or nothing if the question is unknown or answering fails."""
+        try:
+            if question == watcher_protocol.STATE_QUESTION:
+                return watcher_protocol.encode_answer(self._answer_builder.build_state())
+            if question == watcher_protocol.ARRIVALS_QUESTION:
+                return watcher_protocol.encode_answer(self._answer_builder.list_arrivals())
+        except Exception:  # noqa: BLE001 - it is logged
+            self._log_failure("answer its agent")
+        return b""
+
+    def _log_failure(self, activity: str) -> None:
+        """Log the error that is being handled. Only the first is a warning."""
+        level = logging.DEBUG if self._has_warned else logging.WARNING
+        self._has_warned = True
+        logger.log(level, "the watcher could not %s; the worker goes on", activity, exc_info=True)

@@ -1,0 +1,36 @@
+"""The file through which a worker's pulse reaches its agent."""
+
+from pathlib import Path
+
+from runtime.job import Entry
+from runtime.status.pulse import MAX_PHASE_NAME_LENGTH, PulseCounters, PulseFile, read_pulse
+from tests.support.worker_process import worker_spec
+
+
+def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path) -> None:
+    spec = worker_spec(tmp_path, Entry("script", "train.py"))
+    file = PulseFile(spec)
+    name = "\U0001f600" * (MAX_PHASE_NAME_LENGTH - 1)
+    file.write_phases((name + "\udc80", 1.0, None), (name + "x", 1.0, 1e8))
+    file.write_counters(PulseCounters(1, 2, 3, True, "\udc80" + "\U0001f600" * 999, 4.0))
+
+    pulse = read_pulse(spec)
+    assert pulse is not None
+    assert (pulse.calls_served, pulse.items_moved, pulse.collectives_done) == (1, 2, 3)
+    assert (pulse.is_waiting, pulse.serving_s) == (True, 4.0)
+    assert pulse.waiting_for == "?" + "\U0001f600" * 79
+    assert pulse.phase == name + "?"
+
+
+def test_a_missing_empty_or_half_written_file_gives_no_pulse(tmp_path: Path) -> None:
+    spec = worker_spec(tmp_path, Entry("script", "train.py"))
+    assert read_pulse(spec) is None
+    file = PulseFile(spec)
+    (path,) = tmp_path.iterdir()
+    with path.open("r+b") as raw:
+        raw.seek(12)
+        raw.write(b"torn")
+    assert read_pulse(spec) is None
+    file.remove()
+    path.touch()
+    assert read_pulse(spec) is None

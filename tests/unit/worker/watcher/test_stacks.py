@@ -1,0 +1,91 @@
+"""The stacks of this very process."""
+
+import asyncio
+import linecache
+import os
+import threading
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from runtime.base.threads import ThreadRunner
+from runtime.diagnosis.worker_state import ThreadStack
+from runtime.worker.watcher.source_lines import SourceLines
+from runtime.worker.watcher.stacks import StackReader
+from tests.support.watchers import wait_for
+
+
+def read_stacks(*working_threads: int) -> tuple[ThreadStack, ...]:
+    return StackReader("", SourceLines(started_at=float("inf"))).read_stacks(working_threads)
+
+
+def list_names(*working_threads: int) -> list[str]:
+    return [stack.name for stack in read_stacks(*working_threads)]
+
+
+def test_a_thread_of_the_package_is_shown_only_while_it_works() -> None:
+    runner = ThreadRunner("pool")
+    release = threading.Event()
+    runner.submit(lambda: release.wait(60))
+    wait_for(list_names, lambda names: "pool-0" in names)
+    release.set()
+    wait_for(list_names, lambda names: "pool-0" not in names)
+    (thread,) = [thread for thread in threading.enumerate() if thread.name == "pool-0"]
+    assert "pool-0" in list_names(thread.ident or 0)
+    runner.stop()
+    thread.join()
+
+
+async def test_tasks_show_what_they_await_and_equal_ones_are_folded() -> None:
+    async def fetch() -> None:
+        await asyncio.Event().wait()
+
+    async def roll_out() -> None:
+        await fetch()
+
+    tasks = [asyncio.create_task(roll_out(), name=f"rollout-{number}") for number in range(3)]
+    await asyncio.sleep(0)
+    stacks = await asyncio.to_thread(read_stacks)
+    (stack,) = [stack for stack in stacks if stack.name.startswith("rollout")]
+    for task in tasks:
+        task.cancel()
+    await asyncio.wait(tasks)
+
+    assert (stack.name, stack.is_task) == ("rollout-0 and 2 more", True)
+    assert [frame.function for frame in stack.frames] == ["wait", "fetch", "roll_out"]
+    assert [frame.is_user for frame in stack.frames] == [False, True, True]
+
+
+def test_a_deep_stack_keeps_both_its_ends() -> None:
+    def descend(depth: int, then: Callable[[], Any]) -> Any:
+        return descend(depth - 1, then) if depth else then()
+
+    main, *_ = descend(400, read_stacks)
+    functions = [frame.function for frame in main.frames]
+    assert len(functions) == 200
+    assert "read_stacks" in functions
+    assert "test_a_deep_stack_keeps_both_its_ends" in functions
+
+
+def test_a_line_is_left_out_if_its_file_was_edited_or_its_disk_hangs(tmp_path: Path) -> None:
+    kept, edited, hanging = (str(tmp_path / name) for name in ("kept.py", "edited.py", "fifo.py"))
+    Path(kept).write_text("  first()\n")
+    Path(edited).write_text("second()\n")
+    os.mkfifo(hanging)
+    for path, changed_at in ((kept, 1), (edited, 3), (hanging, 1)):
+        os.utime(path, (changed_at, changed_at))
+
+    lines = SourceLines(started_at=2)
+    lines.load([edited, kept, hanging])
+    wait_for(lambda: lines.get_line(kept, 1), lambda line: line == "first()")
+    assert [lines.get_line(path, 1) for path in (edited, hanging)] == ["", ""]
+    Path(hanging).write_text("")
+
+
+def test_a_cell_of_a_notebook_has_its_lines() -> None:
+    cell = "/tmp/ipykernel_1/2.py"
+    linecache.cache[cell] = (0, None, ["\n", "train()\n"], cell)
+    try:
+        assert SourceLines(started_at=0).get_line(cell, 2) == "train()"
+    finally:
+        del linecache.cache[cell]

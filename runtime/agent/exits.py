@@ -13,7 +13,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from runtime.base.messages import decode, encode
 from runtime.control.failures import Death
+from runtime.diagnosis.worker_state import StackFrame
+from runtime.errors import WireError
 from runtime.plan.worker_spec import WorkerSpec
 
 logger = logging.getLogger(__name__)
@@ -80,6 +83,8 @@ def add_error_file(death: Death, path: str) -> Death:
         details = record.get("details")
         if isinstance(details, dict):
             error["details"] = _select_known_error_details(details)
+        with suppress(WireError):  # The worker's own frames, if this package has written the file.
+            error["frames"] = encode(decode(record.get("frames"), list[StackFrame]))
         death = replace(death, error=error, step=_read_training_step(record.get("step")))
 
         if "monotonic" in record:

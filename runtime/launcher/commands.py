@@ -36,7 +36,7 @@ _WIDTH_WITHOUT_TERMINAL = 160
 
 async def show_status(arguments: Namespace) -> int:
     """Print the status of a job, once or, with `--watch`, until it ends."""
-    job = await _find_job(arguments)
+    job = await find_job(arguments)
 
     def show(state: job_client.JobState) -> bool:
         """Print one state, and ask for the next."""
@@ -69,7 +69,7 @@ def _format_job_state(job: JobRecord, state: job_client.JobState) -> str:
 
 async def show_logs(arguments: Namespace) -> int:
     """Print what the workers of a job have printed."""
-    job = await _find_job(arguments)
+    job = await find_job(arguments)
     streams = (arguments.stream,) if arguments.stream else logfiles.STREAMS
     query = logfiles.LogQuery(arguments.role, arguments.rank, streams, arguments.lines)
     printer = LogPrinter(
@@ -100,7 +100,7 @@ async def show_logs(arguments: Namespace) -> int:
 
 async def stop_job(arguments: Namespace) -> int:
     """Stop a job, and report any of its processes that are still running afterwards."""
-    job = await _find_job(arguments, must_be_unique=True)
+    job = await find_job(arguments, must_be_unique=True)
     force = bool(arguments.force)
     state = await job_client.query_state(job)
     if isinstance(state, EndedJob):
@@ -258,7 +258,7 @@ async def join_job(arguments: Namespace) -> int:
     return await run_in_terminal(Launcher(options, gather_facts(options)))
 
 
-async def _find_job(arguments: Namespace, *, must_be_unique: bool = False) -> JobRecord:
+async def find_job(arguments: Namespace, *, must_be_unique: bool = False) -> JobRecord:
     """Find the job that the command means, here or at the host that `--host` names."""
     if arguments.host is None:
         return await job_client.find_job(arguments.job, must_be_unique=must_be_unique)

@@ -1,0 +1,102 @@
+"""Find slow ranks and waiting roles while the job runs. Only the master's agent does this.
+
+Once a minute it reads the flight recorders of all ranks, and every few seconds it notes what each
+worker waits for. The findings are only reported. Slowness never restarts anything.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+import time
+from collections import deque
+from collections.abc import Callable, Sequence
+
+from runtime.agent.job_looks import JobInspector
+from runtime.base import aio, threads
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.rank_waits import measure_steps
+from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
+from runtime.diagnosis.verdicts import SlowRank
+from runtime.diagnosis.waiting_shares import WaitSample, describe_waiting_shares, sample_waits
+from runtime.errors import RuntimeFault
+from runtime.status.event_log import JobEvent
+
+logger = logging.getLogger(__name__)
+
+_WINDOW_S = 55.0
+"""A rank that becomes slow early in one window is named two windows later, within 3 minutes."""
+_SAMPLES_PER_WINDOW = 25
+
+
+class SlowRankFinder(aio.Service):
+    """Keeps `slow_ranks` and `notes` up to date for as long as `is_master` returns true."""
+
+    def __init__(
+        self,
+        inspector: JobInspector,
+        is_master: Callable[[], bool],
+        append_event: Callable[[JobEvent], None],
+    ) -> None:
+        super().__init__("slow rank finder")
+        self._inspector = inspector
+        self._is_master = is_master
+        self._append_event = append_event
+        self._history = SlowRankHistory()
+        self._wait_samples: deque[WaitSample] = deque(maxlen=2 * _SAMPLES_PER_WINDOW)
+        self._ranks: set[tuple[str, int]] = set()
+        """The name and incarnation of each worker that has completed a collective."""
+
+    @property
+    def slow_ranks(self) -> list[SlowRank]:
+        """Return the ranks that are slow now, with the costliest first."""
+        return self._history.slowness.slow_ranks
+
+    @property
+    def notes(self) -> list[str]:
+        """Return sentences on uneven work, and on the time that roles spend waiting."""
+        return self._history.slowness.notes + describe_waiting_shares(self._wait_samples)
+
+    async def _on_start(self) -> None:
+        self.serve(self._watch_job(), "watch")
+
+    async def _watch_job(self) -> None:
+        window_begin = time.monotonic()
+        while True:
+            # Samples at a fixed interval could always hit the same part of a step.
+            await asyncio.sleep(random.uniform(0.5, 1.5) * _WINDOW_S / _SAMPLES_PER_WINDOW)
+            if not self._is_master():
+                continue
+            try:
+                self._take_sample(await self._inspector.fetch_activity())
+                if self._ranks and time.monotonic() - window_begin >= _WINDOW_S:
+                    window_begin = time.monotonic()
+                    await self._close_window()
+            except RuntimeFault as error:
+                logger.info("cannot look for slow ranks: %s", error)
+            except Exception:
+                logger.exception("the search for slow ranks has failed")
+
+    def _take_sample(self, activities: Sequence[WorkerActivity]) -> None:
+        """Note what the workers wait for, and forget the steps of ranks that have ended."""
+        self._wait_samples.append(sample_waits(activities))
+        ranks = {(each.name, each.incarnation) for each in activities if each.collectives_done}
+        if not self._ranks <= ranks:
+            self._history = SlowRankHistory()
+        self._ranks = ranks
+
+    async def _close_window(self) -> None:
+        """Add the steps since the last window, and log the ranks that have become slow."""
+        hosts = await self._inspector.fetch_arrivals()
+        # With hundreds of ranks this takes seconds, in which the agent must go on serving.
+        measuring = threads.run_on_thread(
+            "runtime-slow-ranks", measure_steps, hosts, self._history.measured_until
+        )
+        known_names = {rank.worker for rank in self.slow_ranks}
+        self._history.add_window(await asyncio.wrap_future(measuring))
+        for rank in self.slow_ranks:
+            if rank.worker not in known_names:
+                text = describe_slow_rank(rank)
+                event = JobEvent(kind="slow rank", text=text, worker=rank.worker, host=rank.host)
+                self._append_event(event)

@@ -38,9 +38,11 @@ What the workers are doing:
 
 The whole job, while this agent is the master:
     monitor.py              notices that the job stands still, says why, and follows `--on-hang`
+    slow_ranks.py           finds slow ranks, and how much of their time roles spend waiting
 
 The agent and the user's commands:
     admin_server.py         serves the admin endpoint, and the requests of `peer_messages.py`
+    long_waits.py           adds the workers' waits to a status, and `gpu_usage.py` their GPUs
     record.py               keeps the job's record up to date
     history.py              logs the job's events; `reports.py` follows the workers' metrics
 """

@@ -16,7 +16,11 @@ from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from typing import Any
 
+from msgspec import structs
+
 from runtime.agent import peer_messages
+from runtime.agent.gpu_usage import GpuMeter
+from runtime.agent.long_waits import LongWaitLister
 from runtime.agent.monitor import HangMonitor
 from runtime.agent.session import ControlAccess
 from runtime.agent.starting import list_all_actors, make_basic_spec
@@ -71,6 +75,8 @@ class AdminServer(aio.Service):
         self._job_inspector = monitor.inspector
         self._server: asyncio.Server | None = None
         self._ports = PortReservations()
+        self._gpu_meter = GpuMeter()
+        self._wait_lister = LongWaitLister(self._job_inspector)
         endpoint.export("agent.processes", self._answer_process_query)
         endpoint.export(peer_messages.METHOD, self._serve_peer_request)
 
@@ -116,7 +122,7 @@ class AdminServer(aio.Service):
         """Carry out one request, and return its answer."""
         match request:
             case messages.StatusRequest():
-                return await self._collect_status()
+                return await self._collect_status(request.with_details)
             case messages.LookRequest():
                 look = await self._job_inspector.look(
                     request.workers, request.children, watchers_only=request.watchers_only
@@ -170,17 +176,23 @@ class AdminServer(aio.Service):
 
     # -- status -----------------------------------------------------------------------------------
 
-    async def _collect_status(self) -> messages.StatusAnswer:
+    async def _collect_status(self, with_details: bool) -> messages.StatusAnswer:
         """Ask the master about the job, and the agent of each host about its processes."""
         live_nodes = [node for node in await self._fetch_nodes() if node.state == "up"]
-        answers = await asyncio.gather(*(self._fetch_host_processes(node) for node in live_nodes))
+        answers = await asyncio.gather(
+            *(self._fetch_host_processes(node, with_details) for node in live_nodes)
+        )
         hosts = {node.name: answer for node, answer in zip(live_nodes, answers, strict=True)}
 
-        # Only the master's list of voters is current.
+        waits = await self._wait_lister.list_long_waits(answers) if with_details else []
+
+        # Only the master's list of voters and its verdict are current.
         voters = []
+        verdict = None
         master_host = hosts.get(self._control.get_master().host)
         if isinstance(master_host, messages.HostProcesses):
             voters = master_host.voters
+            verdict = master_host.verdict
         heartbeats = await self._control.ask(GetHeartbeats())
         # The job is asked for again, since a silent host may have held this up for a while.
         job = await self._control.ask(GetMembershipStatus())
@@ -191,14 +203,18 @@ class AdminServer(aio.Service):
             hosts=hosts,
             master=self._control.get_master().peer,
             voters=voters,
+            waits=waits,
+            verdict=verdict,
         )
 
-    async def _fetch_host_processes(self, node: JobNode) -> messages.HostProcesses | str:
+    async def _fetch_host_processes(
+        self, node: JobNode, with_gpus: bool
+    ) -> messages.HostProcesses | str:
         """Return the processes of a host, or a text that says why they are not known."""
         agent = PeerAddress(node.agent, node.address, "@agent", host=node.name)
         try:
             data = await self._endpoint.call(
-                agent, "agent.processes", timeout=_AGENT_ANSWER_TIMEOUT_S
+                agent, "agent.processes", (with_gpus,), timeout=_AGENT_ANSWER_TIMEOUT_S
             )
             return decode(data, messages.HostProcesses)
         except RuntimeFault:
@@ -216,11 +232,22 @@ class AdminServer(aio.Service):
             case peer_messages.GetLastLines():
                 return await self._supervisor.read_last_lines(request.actor)
             case messages.StatusRequest():
-                return encode(await self._collect_status())
+                return encode(await self._collect_status(request.with_details))
 
-    async def _answer_process_query(self) -> Any:
-        workers = self._supervisor.list_workers()
-        return encode(messages.HostProcesses(os.getpid(), workers, self._get_voters()))
+    async def _answer_process_query(self, with_gpus: bool) -> Any:
+        """Return this host's encoded `HostProcesses`."""
+        gpu_usage = messages.HostGpuUsage()
+        if with_gpus:
+            gpu_usage = await self._gpu_meter.measure(self._supervisor.list_inspected_workers())
+        report = messages.HostProcesses(
+            pid=os.getpid(),
+            workers=self._supervisor.list_workers(),
+            voters=self._get_voters(),
+            activities=self._job_inspector.host.list_activity(),
+            gpu_usage=gpu_usage,
+            verdict=structs.replace(self._monitor.latest, waits=[], queues=[]),
+        )
+        return encode(report)
 
 
 def make_welcome(

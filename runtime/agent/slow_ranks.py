@@ -93,8 +93,9 @@ class SlowRankFinder(aio.Service):
         measuring = threads.run_on_thread(
             "runtime-slow-ranks", measure_steps, hosts, self._history.measured_until
         )
+        steps_by_world = await asyncio.wrap_future(measuring)
         known_names = {rank.worker for rank in self.slow_ranks}
-        self._history.add_window(await asyncio.wrap_future(measuring))
+        self._history.add_window(steps_by_world)
         for rank in self.slow_ranks:
             if rank.worker not in known_names:
                 text = describe_slow_rank(rank)

@@ -195,7 +195,7 @@ class Run:
 
     async def status_async(self) -> JobStatus:
         """Do `status` without blocking the event loop."""
-        state = await job_client.query_state(self._job)
+        state = await job_client.query_state(self._job, with_details=True)
         if isinstance(state, JobStatus):
             return state
         if isinstance(state, MissingJob) and self.outcome is not None:

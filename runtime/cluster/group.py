@@ -306,7 +306,8 @@ class WorkerGroup:
         """Return the status of each rank. Its `stuck_s` is how long its current call has run."""
         busy_ranks = self._supervisor.fetch_busy_ranks()
         busy_seconds = {rank: busy.seconds for rank, busy in busy_ranks.items()}
-        answer = implicit_job.ask_agent(context.get_current().control.address, StatusRequest())
+        request = StatusRequest(with_details=True)
+        answer = implicit_job.ask_agent(context.get_current().control.address, request)
         workers = group_workers_by_role(answer)[self.name]
         return [worker._replace(stuck_s=busy_seconds.get(worker.rank)) for worker in workers]
 

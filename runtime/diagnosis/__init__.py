@@ -21,4 +21,11 @@ The monitor (`agent/monitor.py`) asks for verdicts by itself, and leaves its dec
     stalls          which roles stand still, and which only wait for others that make progress
     stall_notices   what the user is told in the course of one standstill
     hang_actions    whom `--on-hang restart` kills
+
+A job that is only slow is judged from the times at which its ranks enter their collectives:
+
+    step_boundaries  where the steps begin
+    rank_waits       how long each rank has delayed the others in each step
+    slow_ranks       which ranks do that step after step
+    waiting_shares   how much of its time each role spends waiting for others
 """

@@ -49,7 +49,8 @@ async def show_status(arguments: Namespace) -> int:
         print_line(text, end="")
         return True
 
-    last_state = await job_client.query_state(job, show if arguments.watch else None)
+    on_status = show if arguments.watch else None
+    last_state = await job_client.query_state(job, on_status, with_details=True)
     show(last_state)
     return 1 if isinstance(last_state, MissingJob) else 0
 

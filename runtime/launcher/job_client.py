@@ -196,10 +196,13 @@ async def query_state(
     on_status: Callable[[JobStatus], bool] | None = None,
     interval_s: float = 1.0,
     login_limit: asyncio.Semaphore | None = None,
+    *,
+    with_details: bool = False,
 ) -> JobState:
     """Return the status of a job that runs, or how it has ended, or why that is not known.
 
     While the job runs and `on_status` returns true, query it again every `interval_s` seconds.
+    `with_details` adds the use of GPUs, and whom the workers that stand still are waiting for.
     """
     stored_end = await _try_optional_file_access(jobs.read_outcome, job)
     if stored_end is not None:
@@ -213,7 +216,7 @@ async def query_state(
             if await admin.has_processes():
                 return MissingJob("unknown", mismatch)
             return await _fetch_job_outcome(job, admin)
-        while (answer := await admin.ask_agent(StatusRequest())) is not None:
+        while (answer := await admin.ask_agent(StatusRequest(with_details))) is not None:
             job = await store_learned_hosts(job, jobs.apply_nodes(job, answer.job.nodes))
             status = build_job_status(job, answer, datetime.now(UTC).timestamp())
             if on_status is None or not on_status(status):

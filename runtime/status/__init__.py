@@ -10,7 +10,7 @@ through which commands and programs reach a job on one of its hosts.
     its history           event_log, metric_history (it records curves), and their history_files;
                           non_finite and explaining say what the events mean
     its end               outcome builds and stores it, and report formats the failure box
-    text for terminals    screens
+    text for terminals    screens; worker_table makes the cells of a status
 
 The client of the admin endpoint is `launcher/job_client.py`.
 """

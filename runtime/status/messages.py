@@ -19,9 +19,11 @@ from runtime.base.version import UNSTATED
 from runtime.control.membership.messages import MembershipStatus
 from runtime.control.membership.records import JobNode
 from runtime.diagnosis.look_packing import PackedLook
-from runtime.diagnosis.verdicts import Verdict
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.curves import Curve, CurveQuery
 from runtime.status.logfiles import LogBatch, LogQuery
+from runtime.status.records import GpuStatus
 
 
 class SenderVersion(Payload):
@@ -159,6 +161,21 @@ class WorkerProcessStatus(Payload):
     metrics: dict[str, float] = field(default_factory=dict)
 
 
+class WorkerGpuUsage(Payload):
+    """The numbers of a worker's GPUs, how busy they are, and the memory that it holds on them."""
+
+    gpus: tuple[int, ...]
+    percent: float | None
+    memory_bytes: int | None
+
+
+class HostGpuUsage(Payload):
+    """The use of a host's GPUs, and that of its workers by their names."""
+
+    gpus: list[GpuStatus] = field(default_factory=list)
+    workers: dict[str, WorkerGpuUsage] = field(default_factory=dict)
+
+
 class HostProcesses(Payload):
     """An agent's report of its own pid and its workers."""
 
@@ -166,6 +183,10 @@ class HostProcesses(Payload):
     workers: list[WorkerProcessStatus]
     voters: list[str]
     """The agents that replicate the control plane, as far as this agent knows."""
+    activities: list[WorkerActivity] = field(default_factory=list)
+    gpu_usage: HostGpuUsage = field(default_factory=HostGpuUsage)
+    verdict: Verdict | None = None
+    """The verdict that stands, without its waits. Only that of the master's agent is current."""
 
 
 class StatusAnswer(Payload):
@@ -182,10 +203,16 @@ class StatusAnswer(Payload):
     """The peer id of the agent that is the master."""
     voters: list[str]
     """The peer ids of the agents that replicate the control plane."""
+    waits: list[WorkerWait] = field(default_factory=list)
+    """The oldest wait of each worker that stands still."""
+    verdict: Verdict | None = None
 
 
 class StatusRequest(Request[StatusAnswer], tag="status"):
     """Ask for the status of the whole job."""
+
+    with_details: bool = False
+    """Also ask `nvidia-smi`, and the workers that stand still. That can take a second."""
 
 
 class LookRequest(Request[PackedLook], tag="look"):

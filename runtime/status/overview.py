@@ -7,13 +7,19 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from runtime.base.messages import decode
+from runtime.base.phrases import fold_names
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.slow_ranks import describe_slow_rank
+from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.job import WITNESS
-from runtime.status.messages import HostProcesses, StatusAnswer, WorkerProcessStatus
+from runtime.status.messages import HostProcesses, StatusAnswer, WorkerGpuUsage, WorkerProcessStatus
 from runtime.status.records import HostStatus, JobRecord, JobStatus, WorkerStatus
 
 if TYPE_CHECKING:
     from runtime.control.membership.messages import ActorStatus, MembershipStatus
     from runtime.control.membership.records import JobNode
+
+_MAX_CULPRIT_RANGES = 4
 
 
 def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> JobStatus:
@@ -35,6 +41,8 @@ def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> Job
         ),
         reason=job.reason,
         log_dir=record.log_dir,
+        verdict=answer.verdict.verdict if answer.verdict else "none",
+        verdict_line=_describe_verdict(answer.verdict),
     )
 
 
@@ -45,15 +53,24 @@ def group_workers_by_role(
     if not isinstance(answer, StatusAnswer):
         answer = decode(answer, StatusAnswer)
     processes: dict[str, WorkerProcessStatus] = {}
+    activities: dict[tuple[str, int | None], WorkerActivity] = {}
+    gpu_usages: dict[str, WorkerGpuUsage] = {}
     for report in answer.hosts.values():
         if isinstance(report, HostProcesses):
             processes |= {process.name: process for process in report.workers}
+            activities |= {(each.name, each.pid): each for each in report.activities}
+            gpu_usages |= report.gpu_usage.workers
+    waits = {wait.worker: wait for wait in answer.waits}
 
     nodes = _index_nodes_by_host_name(answer.job)
     workers_by_role: dict[str, list[WorkerStatus]] = {}
     for actor in answer.job.members:
         process = processes.get(actor.name)
         worker = _build_worker_status(answer, actor, process, nodes.get(actor.host))
+        activity = activities.get((worker.name, worker.pid))
+        if activity is not None:
+            worker = _add_activity(worker, activity, waits.get(worker.name))
+            worker = _add_gpu_usage(worker, gpu_usages.get(worker.name))
         workers_by_role.setdefault(worker.role, []).append(worker)
     return workers_by_role
 
@@ -119,6 +136,66 @@ def _build_worker_status(
     )
 
 
+def _add_activity(
+    worker: WorkerStatus, activity: WorkerActivity, long_wait: WorkerWait | None
+) -> WorkerStatus:
+    """Return the status with what the host's inspector knows of the worker's process."""
+    worker = worker._replace(
+        stuck_s=_derive_stuck_seconds(activity),
+        step_age_s=activity.step_age_s,
+        step_time_s=activity.step_time_s,
+        phase=activity.phase,
+        phase_s=activity.phase_s if activity.phase else None,
+        waits_for=activity.waiting_for,
+        cpu_percent=activity.cpu_percent,
+        memory_bytes=activity.memory_bytes,
+    )
+    if long_wait is None:
+        return worker
+    return worker._replace(
+        waits_for=long_wait.what, waits_on=tuple(long_wait.on), wait_s=long_wait.seconds
+    )
+
+
+def _derive_stuck_seconds(activity: WorkerActivity) -> float | None:
+    """Return how long a worker has had work without making progress, or None if it has no work."""
+    if activity.idle_s is None:
+        return activity.serving_s
+    if activity.serving_s is not None:
+        # The time in which a server was waiting for its next call does not count.
+        return min(activity.idle_s, activity.serving_s)
+    is_idle_server = activity.calls_served > 0 and activity.step is None and not activity.is_waiting
+    return None if is_idle_server else activity.idle_s
+
+
+def _add_gpu_usage(worker: WorkerStatus, usage: WorkerGpuUsage | None) -> WorkerStatus:
+    if usage is None:
+        return worker
+    return worker._replace(
+        gpus=usage.gpus, gpu_percent=usage.percent, gpu_memory_bytes=usage.memory_bytes
+    )
+
+
+def _describe_verdict(verdict: Verdict | None) -> str:
+    """Return a verdict as one line, or "" if nothing is wrong."""
+    if verdict is None or verdict.verdict == "none":
+        return ""
+    if verdict.verdict == "slow" and verdict.slow_ranks:
+        costliest, *others = verdict.slow_ranks
+        line = describe_slow_rank(costliest)
+        if others:
+            line += f"; also {fold_names([rank.worker for rank in others], _MAX_CULPRIT_RANGES)}"
+        return line
+    if verdict.verdict == "busy" or not verdict.culprits:
+        return verdict.summary
+
+    names = fold_names([culprit.worker for culprit in verdict.culprits], _MAX_CULPRIT_RANGES)
+    if verdict.verdict != "hang":
+        return f"{verdict.summary}: {names}"
+    label = "probably held up by" if verdict.is_guess else "held up by"
+    return f"{verdict.summary}, {label} {names}"
+
+
 def _build_host_status(answer: StatusAnswer, node: JobNode) -> HostStatus:
     """Combine the control plane's view of a host with the report of its agent."""
     status = HostStatus(
@@ -132,7 +209,8 @@ def _build_host_status(answer: StatusAnswer, node: JobNode) -> HostStatus:
     if isinstance(report, HostProcesses):
         is_witness = node.role == WITNESS
         is_spare = node.spare and not is_witness
-        return status._replace(pid=report.pid, spare=is_spare, witness=is_witness)
+        gpus = tuple(report.gpu_usage.gpus)
+        return status._replace(pid=report.pid, spare=is_spare, witness=is_witness, gpus=gpus)
     if report:
         return status._replace(problem=report)
     if node.cause:

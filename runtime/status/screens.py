@@ -9,12 +9,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from itertools import chain
 from math import isfinite
+from sys import maxsize
 from typing import Any, NamedTuple
 
+from runtime.base.columns import clip, count_columns, sanitize, wrap
 from runtime.base.phrases import format_duration
+from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import join_names
-from runtime.status import report
+from runtime.status import report, worker_table
 from runtime.status.records import (
     EndedJob,
     HostStatus,
@@ -38,12 +42,12 @@ _COLOUR_BY_STATE = {
     "failed": _RED,
     "lost": _RED,
 }
+_LABEL_WIDTH = 11
 _MIN_COLUMN_WIDTH = 8
 _COLUMN_GAP = "  "
 _MAX_BOX_WIDTH = 120
 _JOB_COLUMN_TITLES = ("job", "name", "stage", "started", "hosts", "code", "command")
-_HOST_COLUMN_TITLES = ("host", "agent", "heartbeat", "")
-_WORKER_COLUMN_TITLES = ("worker", "host", "pid", "state", "restarts", "step", "metrics", "cause")
+_HOST_COLUMN_TITLES = ("host", "agent", "heartbeat", "gpus", "")
 
 
 class ListedJob(NamedTuple):
@@ -86,16 +90,20 @@ def format_status(status: JobStatus, now: float, width: int = 80, *, colour: boo
     details["logs"] = status.log_dir
     if len(status.hosts) > 1:
         details["logs"] += " on each host"
-    lines += [f"{label:<10} {text}" for label, text in details.items() if text]
+    for label, text in details.items():
+        if text:
+            lines.append(f"{label:<{_LABEL_WIDTH}}{sanitize(text)}")
+    if status.verdict_line:
+        label = status.verdict
+        for line in wrap(escape_for_terminal(status.verdict_line), max(20, width - _LABEL_WIDTH)):
+            lines.append(f"{label:<{_LABEL_WIDTH}}{line}")
+            label = ""
 
     if status.roles:
         is_only_host = len(status.hosts) == 1
         host_rows = [_build_host_row(host, is_only_host) for host in status.hosts]
-        worker_rows: list[tuple[str, ...]] = []
-        for workers in status.roles.values():
-            worker_rows += map(_build_worker_row, workers)
         lines += ["", *format_table(_HOST_COLUMN_TITLES, host_rows, width)]
-        lines += ["", *format_table(_WORKER_COLUMN_TITLES, worker_rows, width, colour)]
+        lines += _format_worker_tables(chain.from_iterable(status.roles.values()), width, colour)
     return "\n".join(lines) + "\n"
 
 
@@ -149,13 +157,14 @@ def format_table(
 ) -> list[str]:
     """Return the lines of a table without its empty columns, narrowed to `width` if possible.
 
-    The first column is never cut, because users type its values into other commands.
+    The first column is never cut, because users type its values into other commands. Control
+    characters are spelled out.
     """
     columns = []
     for index, column in enumerate(zip(titles, *rows, strict=True)):
         if index == 0 or any(column[1:]):
-            columns.append(column)
-    widths = _narrow_columns([max(map(len, column)) for column in columns], width)
+            columns.append([escape_for_terminal(cell) for cell in column])
+    widths = _narrow_columns([max(map(count_columns, column)) for column in columns], width)
 
     lines = []
     for row in zip(*columns, strict=True):
@@ -183,7 +192,7 @@ def _format_headline(status: JobStatus, now: float, colour: bool) -> str:
     """Return a line such as "job 12 (train): running for 3 min 5 s"."""
     headline = f"job {status.job_id}"
     if status.name and status.name != status.job_id:
-        headline += f" ({status.name})"
+        headline += f" ({escape_for_terminal(status.name)})"
     headline += f": {_colour_by_state(status.stage, status.stage, colour)}"
     if not status.since:
         return headline
@@ -207,22 +216,27 @@ def _build_host_row(host: HostStatus, is_only_host: bool) -> tuple[str, ...]:
     heartbeat = ""
     if host.last_heartbeat_s is not None:
         heartbeat = f"{host.last_heartbeat_s:.0f} s ago"
-    return host.host, _format_optional_int(host.pid), heartbeat, remark
+    gpus = worker_table.summarize_gpus(host.gpus)
+    return host.host, _format_optional_int(host.pid), heartbeat, gpus, remark
 
 
-def _build_worker_row(worker: WorkerStatus) -> tuple[str, ...]:
-    """Return one worker's row of the status table, in the order of `_WORKER_COLUMN_TITLES`."""
-    metrics = [f"{name}={_format_metric(value)}" for name, value in worker.metrics.items()]
-    return (
-        worker.name,
-        worker.host,
-        _format_optional_int(worker.pid),
-        worker.state,
-        _format_optional_int(worker.restart_count or None),
-        _format_optional_int(worker.step),
-        " ".join(metrics),
-        worker.cause,
-    )
+def _format_worker_tables(workers: Iterable[WorkerStatus], width: int, colour: bool) -> list[str]:
+    """Return one table of the workers or, if that is too wide, one each for processes and progress.
+
+    An empty line comes before each table.
+    """
+    cells = [worker_table.format_worker_cells(worker) for worker in workers]
+
+    def format_columns(titles: Sequence[str], table_width: int, colour: bool) -> list[str]:
+        rows = [[row[title] for title in titles] for row in cells]
+        return ["", *format_table(titles, rows, table_width, colour)]
+
+    full_width = max(map(count_columns, format_columns(worker_table.ALL_TITLES, maxsize, False)))
+    has_progress = any(row[title] for row in cells for title in worker_table.PROGRESS_TITLES[1:])
+    if full_width <= width or not has_progress:
+        return format_columns(worker_table.ALL_TITLES, width, colour)
+    process_lines = format_columns(worker_table.PROCESS_TITLES, width, colour)
+    return process_lines + format_columns(worker_table.PROGRESS_TITLES, width, False)
 
 
 def _build_job_row(entry: ListedJob, now: float) -> tuple[str, ...]:
@@ -249,9 +263,9 @@ def _narrow_columns(widths: list[int], table_width: int) -> list[int]:
 
 
 def _pad_or_clip_cell(cell: str, width: int) -> str:
-    if len(cell) <= width:
-        return cell.ljust(width)
-    return cell[: width - 1] + "…"
+    if count_columns(cell) > width:
+        cell = clip(cell, width)
+    return cell + " " * (width - count_columns(cell))
 
 
 def _colour_by_state(text: str, state: str, use_colour: bool) -> str:
@@ -262,13 +276,6 @@ def _colour_by_state(text: str, state: str, use_colour: bool) -> str:
 
 def _format_optional_int(value: int | None) -> str:
     return "" if value is None else str(value)
-
-
-def _format_metric(value: float) -> str:
-    """Round a metric to five digits. Large values are usually counts, and keep all their digits."""
-    if 1e5 <= abs(value) < 1e15:
-        return f"{value:.0f}"
-    return f"{value:.5g}"
 
 
 def _format_date(timestamp: float) -> str:

@@ -15,6 +15,8 @@ from runtime.diagnosis.worker_state import StackFrame
 _COMPUTING_CPU_PERCENT = 20.0
 _IDLE_CPU_PERCENT = 5.0
 _RECENT_OUTPUT_S = 30.0
+_OWN_WARNING_AFTER_S = 10.0
+"""This package prints a warning in a worker when a wait or a call there has lasted so long."""
 
 
 def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
@@ -42,9 +44,7 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
         if strand.is_serving or not worker.has_only_served_calls:
             return "makes progress"
 
-    # What a worker has printed just before it got stuck is no sign of work.
-    recent_s = min(_RECENT_OUTPUT_S, stalled_s / 2)
-    if activity.output_age_s is not None and activity.output_age_s < recent_s:
+    if _is_printing(worker, stalled_s):
         return "prints"
     if _is_computing(worker):
         return "computes"
@@ -96,7 +96,7 @@ def explain_missing_lines(strand: Strand) -> str:
     if not strand.frames and look.stack_problem:
         return f"{strand.worker.name} has no stack: {look.stack_problem}"
     if stack_clues.is_waiting_for_child(strand.frames) and _find_stuck_child(strand) is None:
-        for child in look.children:
+        for child in strand.worker.children:
             if child.stack_problem:
                 return f"the children of {strand.worker.name} have no stacks: {child.stack_problem}"
     return ""
@@ -144,6 +144,17 @@ def _is_phase_overdue(worker: ObservedWorker) -> bool:
     return bool(activity.phase) and timeout_s is not None and activity.phase_s > timeout_s
 
 
+def _is_printing(worker: ObservedWorker, stalled_s: float) -> bool:
+    output_age_s = worker.activity.output_age_s
+    # What a worker has printed just before it got stuck is no sign of work.
+    if output_age_s is None or output_age_s >= min(_RECENT_OUTPUT_S, stalled_s / 2):
+        return False
+    ages = [wait.seconds for wait in worker.state.waits]
+    ages += [call.seconds for call in worker.state.served_calls]
+    warning_ages = [age - _OWN_WARNING_AFTER_S for age in ages]
+    return all(abs(warning_age - output_age_s) > 1.5 for warning_age in warning_ages)
+
+
 def _is_computing(worker: ObservedWorker) -> bool:
     lowest_percent = min(look.activity.cpu_percent for look in worker.looks)
     # On a crowded host, a process that computes gets only a small share of a core.
@@ -161,7 +172,7 @@ def _find_stuck_child(strand: Strand) -> ChildLook | None:
     """Return the child process that a strand waits for, if it is stopped or in the user's code."""
     if not stack_clues.is_waiting_for_child(strand.frames):
         return None
-    children = strand.worker.looks[-1].children
+    children = strand.worker.children
     stopped = [child for child in children if child.process_state == "stopped"]
     in_user_code = [child for child in children if _list_child_frames(child)]
     return min(stopped or in_user_code, key=lambda child: child.cpu_percent, default=None)

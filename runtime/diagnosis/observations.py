@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from runtime.base.wait_records import OpenWait, ServedCall
-from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
+from runtime.diagnosis.looks import ChildLook, JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import Collective, ProcessGroupState, ThreadStack, WorkerState
 
 STALE_PULSE_S = 2.5
@@ -98,6 +98,15 @@ class ObservedWorker:
         return next((stack for stack in self.state.stacks if stack.is_main), None)
 
     @cached_property
+    def children(self) -> tuple[ChildLook, ...]:
+        """Return the worker's children from the look that has the most of their stacks."""
+
+        def count_known(children: tuple[ChildLook, ...]) -> tuple[int, int]:
+            return sum(bool(child.stacks) for child in children), len(children)
+
+        return max((look.children for look in reversed(self.looks)), key=count_known)
+
+    @cached_property
     def waits(self) -> list[OpenWait]:
         """Return the waits for this package that every answer shows."""
         if not self.answers:
@@ -153,15 +162,22 @@ def observe_workers(looks: Sequence[JobLook]) -> dict[str, ObservedWorker]:
     """Return each worker that the last look knows of, by its name."""
     last_look = looks[-1]
     looks_by_process = defaultdict(list)
+    latest_looks = {}
     for job_look in looks:
         for look in job_look.workers:
+            latest_looks[look.activity.name] = look
             looks_by_process[_identify_process(look)].append(look)
 
     workers = {name: _make_absent_worker(name, "", EXITED) for name in last_look.exited}
+    present_looks = list(last_look.workers)
     for host, names in last_look.silent_hosts.items():
         for name in names:
-            workers[name] = _make_absent_worker(name, host, HOST_IS_SILENT)
-    for look in last_look.workers:
+            # An agent on a crowded host may miss one look. It is silent only if it misses all.
+            if name in latest_looks:
+                present_looks.append(latest_looks[name])
+            else:
+                workers[name] = _make_absent_worker(name, host, HOST_IS_SILENT)
+    for look in present_looks:
         workers[look.activity.name] = ObservedWorker(looks_by_process[_identify_process(look)])
     return dict(sorted(workers.items(), key=lambda item: _get_role_and_rank(item[1])))
 

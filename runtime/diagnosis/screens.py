@@ -14,7 +14,8 @@ from typing import NamedTuple
 from runtime.base.columns import clip, count_columns, wrap
 from runtime.base.phrases import fold_names, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
-from runtime.diagnosis.verdicts import Culprit, SlowRank, Verdict, WorkerWait
+from runtime.diagnosis.slow_ranks import describe_slow_rank
+from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
 from runtime.diagnosis.wait_graph import describe_level
 from runtime.diagnosis.worker_state import StackFrame
 
@@ -171,14 +172,15 @@ def _describe_waits(waits: Sequence[WorkerWait]) -> tuple[str, str]:
         return f"in {subject}", place.lstrip()
 
     text = "waits for " if len({wait.worker for wait in waits}) == 1 else "wait for "
-    text += subject
+    text += f"{subject},"
+    ending = ""
     if awaited and awaited_names not in first.what:
-        text += f", {_introduce_awaited(first)} {awaited_names}"
+        ending = f"{_introduce_awaited(first)} {awaited_names}, "
     duration = format_duration(max(wait.seconds for wait in waits))
     count = sum(wait.count for wait in waits)
     if first.kind == "call" and count > 1:
-        return f"{text},", f"{count} calls, the oldest for {duration}{place}"
-    return f"{text},", f"for {duration}{place}"
+        return text, f"{ending}{count} calls, the oldest for {duration}{place}"
+    return text, f"{ending}for {duration}{place}"
 
 
 def _introduce_awaited(wait: WorkerWait) -> str:
@@ -211,15 +213,8 @@ def _list_queue_rows(verdict: Verdict) -> list[_ScreenRow]:
 def _list_remark_rows(verdict: Verdict) -> list[_ScreenRow]:
     label = "slow" if verdict.verdict in ("none", "slow", "busy") else "before that"
     slow_ranks = verdict.slow_ranks[:_MAX_SLOW_RANKS]
-    rows = [_ScreenRow(label, _describe_slow_rank(slow_rank), 1) for slow_rank in slow_ranks]
+    rows = [_ScreenRow(label, describe_slow_rank(slow_rank), 1) for slow_rank in slow_ranks]
     return rows + [_ScreenRow("note", note) for note in verdict.notes[:_MAX_NOTES]]
-
-
-def _describe_slow_rank(slow_rank: SlowRank) -> str:
-    return (
-        f"{slow_rank.worker} on {slow_rank.host} came last in {100 * slow_rank.last_share:.0f} % "
-        f"of the collectives, and cost {100 * slow_rank.cost:.0f} %"
-    )
 
 
 # Layout

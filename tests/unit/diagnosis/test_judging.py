@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from runtime.base.wait_records import QueueLevel, ServedCall
+from runtime.base.waits import WARN_AFTER_S
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import ChildLook, JobLook
 from runtime.diagnosis.verdicts import Verdict
@@ -360,6 +361,20 @@ def test_calls_that_another_thread_serves_are_no_work_of_a_stuck_script() -> Non
         trainers[0].activity = {"idle_s": 0.3, "calls_served": index}
         looks.append(JobLook([trainer.look(index) for trainer in trainers]))
     assert outline(judge(looks, ["trainer"])) == ("hang", {"trainer-0": 88})
+
+
+def test_the_warning_about_a_long_call_is_no_output_of_the_worker() -> None:
+    trainers = make_waiting_trainers(2, late=0)
+    trainers[0].served_calls.append(ServedCall("f", "trainer-1", WARN_AFTER_S + 4, has_begun=False))
+    trainers[0].activity["output_age_s"] = 4.0
+    assert outline(judge_trainers(trainers)) == ("hang", {"trainer-0": 88})
+
+
+def test_a_host_that_misses_only_the_last_look_is_not_silent() -> None:
+    trainers = make_waiting_trainers(2, late=0)
+    missed_look = JobLook([], silent_hosts={"h0": ["trainer-0", "trainer-1"]})
+    verdict = judge([*take_looks(trainers, count=2), missed_look], ["trainer"])
+    assert outline(verdict) == ("hang", {"trainer-0": 88})
 
 
 def test_computing_with_the_gil_held_is_a_hang() -> None:

@@ -75,13 +75,14 @@ def test_why_follows_the_waits_across_roles() -> None:
     verdict.slow_ranks = [SlowRank("trainer-6", "h0", 0.94, 0.11)]
     assert format_why(verdict, "grpo").splitlines() == [
         "grpo: no progress in trainer for 1 min 2 s",
-        "trainer-[0-7]  wait for queue 'samples' (0 of 64), filled by rollout-[0-1],",
-        "               for 1 min 0 s at train.py:30 in main",
-        "rollout-[0-1]  wait for reward.score(), served by reward-0,",
-        "               2 calls, the oldest for 1 min 0 s at train.py:30 in main",
+        "trainer-[0-7]  wait for queue 'samples' (0 of 64),",
+        "               filled by rollout-[0-1], for 1 min 0 s at train.py:30 in main",
+        "rollout-[0-1]  wait for reward.score(),",
+        "               served by reward-0, 2 calls, the oldest for 1 min 0 s "
+        "at train.py:30 in main",
         "waited for     reward-0 on h0, pid 1000: asleep, no CPU, same line in 3 looks",
         "               train.py:52 in score    code_of_line(52)",
-        "before that    trainer-6 on h0 came last in 94 % of the collectives, and cost 11 %",
+        "before that    trainer-6 on h0 came last in 94 % of the steps, and cost 11 %",
     ]
 
 

@@ -25,6 +25,8 @@ _MAX_SOURCE_READERS = 32
 """The most threads that may read source files. Those on a disk that hangs never return."""
 
 _MAX_CODE_LENGTH = 200
+_KEPT_FRAMES_AT_EACH_END = 100
+"""A deeper stack loses its middle, as in a watcher's answer."""
 
 _STATES_BY_LETTER: dict[str, ProcessState] = {
     "R": "running",
@@ -110,10 +112,14 @@ def _run_py_spy(pid: int, timeout_s: float) -> list[py_spy.SpiedThread]:
 
 
 def _convert_thread(pid: int, thread: py_spy.SpiedThread) -> ThreadStack:
+    spied_frames = thread.frames
+    kept = _KEPT_FRAMES_AT_EACH_END
+    if len(spied_frames) > 2 * kept:
+        spied_frames = spied_frames[:kept] + spied_frames[-kept:]
     # Some versions of py-spy put the class before a method's name. The other sources never do.
     frames = tuple(
         StackFrame(frame.filename, frame.line, frame.name.rpartition(".")[2])
-        for frame in thread.frames
+        for frame in spied_frames
     )
     return ThreadStack(
         name=thread.thread_name or str(thread.os_thread_id or thread.thread_id),

@@ -8,59 +8,70 @@ them, and crashes a busy process about once in a hundred times.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import os
 import re
 from contextlib import suppress
 from typing import BinaryIO
 
-from runtime.agent.inspected import InspectedWorker
 from runtime.base import syscalls
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 from runtime.processes import process_stats
 from runtime.processes.process_stats import ProcessStats
-from runtime.status.watcher_protocol import STACK_SIGNAL, locate_stack_file
+from runtime.status.watcher_protocol import STACK_SIGNAL
 
 _POLL_INTERVAL_S = 0.001
 _CPU_MEASUREMENT_S = 0.1
 
+_STACK_HEADING = "Stack (most recent call first):\n"
 _FRAME_PATTERN = re.compile(r'^  File "(.*)", line (\d+|\?\?\?) in (.*)$', re.MULTILINE)
 _ESCAPE_PATTERN = re.compile(r"\\(?:x([0-9a-f]{2})|u([0-9a-f]{4})|U([0-9a-f]{8}))")
 
 
-async def collect_stacks(worker: InspectedWorker, deadline: float) -> tuple[ThreadStack, ...]:
-    """Return the stacks of those threads that answer before the loop's time `deadline`.
+async def collect_stacks(pid: int, stack_file: str, deadline: float) -> tuple[ThreadStack, ...]:
+    """Return the stacks of a worker whose pulse is stale, and mark the thread that holds the GIL.
 
-    Call this only if the worker's pulse is stale, and never twice at once for one worker.
+    The arguments are those of `signal_threads`.
     """
-    pid = worker.pid
+    loop = asyncio.get_running_loop()
+    started = loop.time()
     stats_before = _read_thread_stats(pid)
-    started = asyncio.get_running_loop().time()
-    stacks: dict[int, ThreadStack] = {}
-    # The threads that matter most come first, in case the time runs out.
-    thread_ids = sorted(stats_before, key=lambda tid: (stats_before[tid].state != "R", tid != pid))
+    frames_by_thread = await signal_threads(pid, stack_file, deadline)
+    if not frames_by_thread:
+        return ()
 
-    with suppress(OSError), _open_emptied_stack_file(worker) as file:
+    await asyncio.sleep(started + _CPU_MEASUREMENT_S - loop.time())
+    python_threads = {tid: stats for tid, stats in stats_before.items() if tid in frames_by_thread}
+    holder = _find_gil_holder(pid, python_threads)
+    return tuple(
+        ThreadStack(str(thread_id), frames, is_main=thread_id == pid, holds_gil=thread_id == holder)
+        for thread_id, frames in frames_by_thread.items()
+    )
+
+
+async def signal_threads(
+    pid: int, stack_file: str, deadline: float
+) -> dict[int, tuple[StackFrame, ...]]:
+    """Return the frames of each thread that writes them to `stack_file` by the loop's time
+    `deadline`. This must never run twice at once for one process.
+    """
+    stats = _read_thread_stats(pid)
+    # The threads that matter most come first, in case the time runs out.
+    thread_ids = sorted(stats, key=lambda tid: (stats[tid].state != "R", tid != pid))
+    frames_by_thread = {}
+    # An `OSError` means that the time is over, or that the worker has no such file.
+    with suppress(OSError), _open_emptied_file(stack_file) as file:
         async with asyncio.timeout_at(deadline):
             for thread_id in thread_ids:
                 frames = parse_frames(await _signal_thread(pid, thread_id, file))
                 if frames:  # A thread that runs no Python writes nothing.
-                    stacks[thread_id] = ThreadStack(
-                        str(thread_id), frames, is_main=thread_id == pid
-                    )
-    if not stacks:
-        return ()
-
-    await asyncio.sleep(started + _CPU_MEASUREMENT_S - asyncio.get_running_loop().time())
-    holder = _find_gil_holder(pid, {tid: stats_before[tid] for tid in stacks})
-    return tuple(
-        dataclasses.replace(stack, holds_gil=thread_id == holder)
-        for thread_id, stack in stacks.items()
-    )
+                    frames_by_thread[thread_id] = frames
+    return frames_by_thread
 
 
 def parse_frames(text: str) -> tuple[StackFrame, ...]:
     """Return the frames in `faulthandler`'s output for one thread, with the innermost first."""
+    if text.count(_STACK_HEADING) != 1:
+        return ()  # Another thread has written too, at a signal of an earlier look.
     frames = []
     for file, line, function in _FRAME_PATTERN.findall(text):
         line_number = int(line) if line.isdecimal() else 0
@@ -79,9 +90,7 @@ def _unescape(text: str) -> str:
     return _ESCAPE_PATTERN.sub(restore, text).encode(errors="replace").decode()
 
 
-def _open_emptied_stack_file(worker: InspectedWorker) -> BinaryIO:
-    """Open the file that the worker's threads append to. Raise `OSError` if it has none."""
-    path = locate_stack_file(worker.spec)
+def _open_emptied_file(path: str) -> BinaryIO:
     os.truncate(path, 0)
     return open(path, "rb", buffering=0)
 

@@ -19,9 +19,16 @@ from runtime.base import aio
 from runtime.diagnosis.activity import is_pulse_stale
 from runtime.diagnosis.looks import StackSource, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import ThreadStack, WorkerState
+from runtime.status.watcher_protocol import locate_stack_file
 
 _WATCHER_HEAD_START_S = 0.3
 """How long the watcher has to answer before the other ways are tried as well."""
+
+_UNLIKELY_ANSWER_WAIT_S = 0.1
+"""How long it has if its process is stopped, or if it has missed its pulses."""
+
+_TIME_FOR_SIGNALS_S = 0.3
+"""The part of a look that py-spy must leave, in case it fails."""
 
 _QUICK_LOOK_TIMEOUT_S = 0.5
 
@@ -57,7 +64,8 @@ async def look_at_worker(
 
     question = watcher_client.fetch_state(worker.spec, LOOK_TIMEOUT_S)
     async with aio.background(question, "question to a watcher") as answer:
-        await asyncio.wait([answer], timeout=_WATCHER_HEAD_START_S)
+        head_start_s = _WATCHER_HEAD_START_S if should_answer else _UNLIKELY_ANSWER_WAIT_S
+        await asyncio.wait([answer], timeout=head_start_s)
         state = answer.result() if answer.done() else None
         if state is None:
             found = await _find_stacks_from_outside(worker, activity, reader, deadline)
@@ -77,16 +85,19 @@ async def _find_stacks_from_outside(
     """Try py-spy, and then the signal if that is safe."""
     process_state, _ = read_process_state(worker.pid)
     is_stale = is_pulse_stale(activity.pulse_age_s)
-    stacks, problem = await reader.read_with_py_spy(worker, worker.pid, deadline)
+    # A stopped process would get the signal much later, when it is healthy again.
+    is_gil_kept = is_stale and process_state != "stopped"
+    py_spy_deadline = deadline - _TIME_FOR_SIGNALS_S if is_gil_kept else deadline
+    stacks, problem = await reader.read_with_py_spy(worker, worker.pid, py_spy_deadline)
     if stacks:
-        if process_state == "stopped" or not is_stale:
+        if not is_gil_kept:
             # Some thread has the GIL at almost any moment. That matters only if it keeps it.
             stacks = tuple(dataclasses.replace(stack, holds_gil=False) for stack in stacks)
         return _FoundStacks("py-spy", stacks)
 
-    # A stopped process would get the signal much later, when it is healthy again.
-    if is_stale and process_state != "stopped":
-        stacks = await signal_stacks.collect_stacks(worker, deadline)
+    if is_gil_kept:
+        stack_file = locate_stack_file(worker.spec)
+        stacks = await signal_stacks.collect_stacks(worker.pid, stack_file, deadline)
         if stacks:
             return _FoundStacks("signal", await reader.add_user_code(worker, worker.pid, stacks))
     elif activity.pulse_age_s is not None and process_state in ("running", "asleep"):

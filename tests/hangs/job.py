@@ -137,3 +137,6 @@ def train():
                 time.sleep(3600)  # stuck: misses barrier
         runtime.barrier("step")  # stuck: skipped backward
         worker.report(step=step, loss=loss.item())
+        if dist.get_rank() == 0:
+            with open("steps", "a") as steps:
+                steps.write(".")

@@ -1,7 +1,8 @@
 """Connects to the admin endpoint (`status/admin.py`) on one host of a job.
 
 On this machine the endpoint runs in our own process. On another host it is started through the
-same ssh or srun command that started the host's agent.
+same ssh or srun command that started the host's agent. A program that asks again and again keeps
+those logins in a `LoginPool`.
 """
 
 from __future__ import annotations
@@ -10,7 +11,8 @@ import asyncio
 import secrets
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from typing import Any
+from contextvars import ContextVar
+from typing import Any, NamedTuple
 
 from runtime.base.messages import AnswerT, Request, decode, decode_answer, encode
 from runtime.base.version import VERSION, describe_mismatch
@@ -31,6 +33,7 @@ ANSWER_TIMEOUT_S = 10.0
 
 _ExchangeFunction = Callable[[dict[str, Any]], Awaitable[Any]]
 """A function that sends an encoded request to an endpoint, and returns the encoded answer."""
+_current_pool: ContextVar[LoginPool | None] = ContextVar("login_pool", default=None)
 
 
 class AdminConnection:
@@ -41,6 +44,8 @@ class AdminConnection:
 
     def __init__(self, host: JobHost, exchange: _ExchangeFunction) -> None:
         self.host = host
+        self.has_failed = False
+        """Whether a request has failed. Its answer may still come, or the agent has hung up."""
         self._exchange = exchange
 
     async def ask(self, request: Request[AnswerT]) -> AnswerT:
@@ -62,12 +67,60 @@ class AdminConnection:
     async def _send(self, request: Request[Any]) -> Any:
         """Send a request with its envelope, and return the answer without decoding it."""
         envelope = {**self.host._asdict(), "version": VERSION}
-        async with _enforce_answer_timeout():
-            data = await self._exchange(envelope | encode(request))
-        problem = decode(data, AnswerCheck).problem
-        if problem is not None:
-            raise RuntimeFault(problem)
+        try:
+            async with _enforce_answer_timeout():
+                data = await self._exchange(envelope | encode(request))
+            problem = decode(data, AnswerCheck).problem
+            if problem is not None:
+                raise RuntimeFault(problem)
+        except BaseException:
+            self.has_failed = True
+            raise
         return data
+
+
+class _Login(NamedTuple):
+    """An admin endpoint that runs on another host until `stack` is closed."""
+
+    exchange: _ExchangeFunction
+    stack: AsyncExitStack
+
+
+class LoginPool:
+    """Keeps logins to other hosts open, so that `connect_admin` can use them again."""
+
+    def __init__(self) -> None:
+        self._idle_logins: dict[object, list[_Login]] = {}
+        self._is_closed = False
+
+    def use_in_this_task(self) -> None:
+        """Make `connect_admin` use this pool in the current task, and in the tasks it starts."""
+        _current_pool.set(self)
+
+    def take(self, host: JobHost) -> _Login | None:
+        """Remove an idle login to `host` from the pool and return it, if there is one."""
+        logins = self._idle_logins.get(_identify_agent(host))
+        return logins.pop() if logins else None
+
+    def keep(self, host: JobHost, exchange: _ExchangeFunction, stack: AsyncExitStack) -> None:
+        """Take over the login that `stack` would end, unless the pool is closed."""
+        if not self._is_closed:
+            login = _Login(exchange, stack.pop_all())
+            self._idle_logins.setdefault(_identify_agent(host), []).append(login)
+
+    async def close(self) -> None:
+        """End the idle logins now, and each of the others after its use."""
+        self._is_closed = True
+        closings = []
+        for logins in self._idle_logins.values():
+            closings += [login.stack.aclose() for login in logins]
+        self._idle_logins.clear()
+        await asyncio.gather(*closings)
+
+
+def _identify_agent(host: JobHost) -> object:
+    """Return the key of a host's logins. An endpoint stays with the first agent that it asks."""
+    return host.name, host.job_dir, *host.process
 
 
 @asynccontextmanager
@@ -78,9 +131,14 @@ async def connect_admin(
 
     `login_limit` is held while logging in, to bound the number of concurrent logins.
     """
+    pool = _current_pool.get()
+    idle_login = pool.take(host) if pool else None
     async with AsyncExitStack() as stack:
         exchange: _ExchangeFunction
-        if jobs.is_here(host):
+        if idle_login is not None:
+            stack.push_async_exit(idle_login.stack)
+            exchange = idle_login.exchange
+        elif jobs.is_here(host):
             endpoint = AdminEndpoint()
             stack.push_async_callback(endpoint.close)
             exchange = endpoint.answer
@@ -89,7 +147,10 @@ async def connect_admin(
         else:
             async with login_limit or nullcontext(), _enforce_answer_timeout():
                 exchange = await _start_remote_endpoint(host.name, host.way, stack)
-        yield AdminConnection(host, exchange)
+        connection = AdminConnection(host, exchange)
+        yield connection
+        if pool is not None and not connection.has_failed and not jobs.is_here(host):
+            pool.keep(host, exchange, stack)
 
 
 async def _start_remote_endpoint(

@@ -1,0 +1,99 @@
+"""Turn one worker's stacks and log into the documents for its panel on the page."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Any
+
+from runtime.base.columns import sanitize
+from runtime.diagnosis.looks import JobLook
+from runtime.diagnosis.verdicts import Verdict
+from runtime.diagnosis.worker_state import StackFrame, ThreadStack
+from runtime.status.logfiles import LogPiece
+
+_MAX_LINE_LENGTH = 2000
+_MAX_STACKS = 100
+_MAX_UNFOLDED_STACKS = 3
+
+
+def build_stacks(look: JobLook) -> dict[str, Any]:
+    """Return the document `stack.json` from a look at one worker."""
+    if not look.workers:
+        note = "The worker has no process at the moment."
+        if look.silent_hosts:
+            note = "The agent of the worker's host does not answer."
+        return {"is_live": True, "stacks": [], "notes": [note]}
+
+    worker = look.workers[0]
+    notes = [f"The process is {worker.process_state}.", worker.stack_problem]
+    stacks = _describe_stacks(worker.state.stacks, "")
+    for child in worker.children:
+        child_name = f"child {child.name}, pid {child.pid}"
+        stacks += _describe_stacks(child.stacks, f"{child_name}: ")
+        if child.stack_problem:
+            notes.append(f"{child_name} is {child.process_state}: {child.stack_problem}")
+    if len(stacks) > _MAX_STACKS:
+        notes.append(f"{len(stacks) - _MAX_STACKS} more stacks are shown by `peer-runtime stack`.")
+    return {"is_live": True, "stacks": stacks[:_MAX_STACKS], "notes": list(filter(None, notes))}
+
+
+def build_recorded_stacks(verdict: Verdict, worker: str) -> dict[str, Any]:
+    """Return `stack.json` for a job that has ended, from the frames that its verdict has kept."""
+    frames: list[StackFrame] = []
+    for wait in verdict.waits:
+        if wait.worker == worker and wait.frame is not None:
+            frames = [wait.frame]
+    for culprit in verdict.culprits:
+        if culprit.worker == worker and culprit.frames:
+            frames = list(culprit.frames)
+    if not frames:
+        note = "The job has ended, and no stack of this worker was recorded."
+        return {"is_live": False, "stacks": [], "notes": [note]}
+    stack = {"title": "as recorded in the verdict", "frames": frames, "is_open": True}
+    return {"is_live": False, "stacks": [stack], "notes": ["The job has ended."]}
+
+
+def _describe_stacks(stacks: Sequence[ThreadStack], title_prefix: str) -> list[dict[str, Any]]:
+    """Describe the stacks of one process. Those that run the user's code come first, unfolded."""
+    ordered = sorted(
+        stacks,
+        key=lambda stack: (not stack.holds_gil, not _has_user_frame(stack), not stack.is_main),
+    )
+    descriptions = []
+    for position, stack in enumerate(ordered):
+        kind = "task" if stack.is_task else "thread"
+        title = "main thread" if stack.is_main else f"{kind} {stack.name}"
+        if stack.holds_gil:
+            title += ", holds the GIL"
+        is_open = position == 0 or (_has_user_frame(stack) and position < _MAX_UNFOLDED_STACKS)
+        descriptions.append(
+            {"title": title_prefix + title, "frames": stack.frames, "is_open": is_open}
+        )
+    return descriptions
+
+
+def _has_user_frame(stack: ThreadStack) -> bool:
+    return any(frame.is_user for frame in stack.frames)
+
+
+def build_log(pieces: Sequence[LogPiece]) -> list[dict[str, Any]]:
+    """Return the document `log.json`, which has a section for each stream of each attempt."""
+    data_by_file: dict[tuple[int, str], bytearray] = defaultdict(bytearray)
+    for piece in pieces:
+        data_by_file[piece.attempt, piece.stream] += piece.data
+
+    sections = []
+    for (attempt, stream), data in sorted(data_by_file.items(), reverse=True):
+        text = data.decode(errors="backslashreplace").removesuffix("\n")
+        title = f"{stream}, attempt {attempt}" if attempt else stream
+        sections.append({"title": title, "lines": list(map(_clean_line, text.split("\n")))})
+    return sections
+
+
+def _clean_line(line: str) -> str:
+    """Return a line as a terminal would leave it: a progress bar in its last state, no colours."""
+    _, _, last_state = line.rstrip("\r").rpartition("\r")
+    if len(last_state) > _MAX_LINE_LENGTH:
+        last_state = last_state[:_MAX_LINE_LENGTH] + "…"
+    return sanitize(last_state)

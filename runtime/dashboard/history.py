@@ -1,0 +1,115 @@
+"""Turn a job's events and reported metrics into documents, and into its workers' last states."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from itertools import groupby
+from typing import Any
+
+from runtime.base.phrases import fold_names
+from runtime.status.curves import Curve, JobCurves
+from runtime.status.event_log import JobEvent
+from runtime.status.records import EndedJob, JobRecord, MissingJob, WorkerStatus
+from runtime.status.report import describe_cause
+
+_MAX_EVENT_ROWS = 300
+_MAX_NAME_RANGES = 8
+_TROUBLE_KINDS = ("death", "not finite", "host lost", "verdict", "slow rank", "gap")
+_PHRASE_BY_ROUTINE_KIND = {"start": "have started", "exit": "have ended"}
+"""The kinds of events that every worker has. Hundreds of them would bury the others."""
+_STATE_BY_KIND = {"start": "exited", "exit": "exited", "death": "failed"}
+"""The state of a worker in an ended job, by the kind of the last event about its process."""
+
+
+def build_events(events: Sequence[JobEvent]) -> dict[str, Any]:
+    """Return the document `events.json`, which has the newest events, with the oldest first."""
+    rows = []
+    for kind, run in groupby(events, key=lambda event: event.kind):
+        equal_events = list(run)
+        workers = {event.worker for event in equal_events}
+        if kind in _PHRASE_BY_ROUTINE_KIND and len(workers) > 1:
+            text = f"{fold_names(workers, _MAX_NAME_RANGES)} {_PHRASE_BY_ROUTINE_KIND[kind]}"
+            rows.append(_build_event_row(equal_events[-1], text))
+        else:
+            rows += [_build_event_row(event, event.text) for event in equal_events]
+    shown_rows = rows[-_MAX_EVENT_ROWS:]
+    return {"events": shown_rows, "omitted": len(rows) - len(shown_rows)}
+
+
+def _build_event_row(event: JobEvent, text: str) -> dict[str, Any]:
+    is_trouble = event.kind in _TROUBLE_KINDS
+    return {"at": event.at, "kind": event.kind, "text": text, "is_trouble": is_trouble}
+
+
+def build_charts(job_curves: JobCurves) -> dict[str, Any]:
+    """Return the document `curves.json`, which has a chart for each metric of each role."""
+    curves_by_chart: dict[tuple[str, str, str], list[Curve]] = defaultdict(list)
+    for curve in sorted(job_curves.curves, key=lambda curve: (curve.role, curve.rank)):
+        if curve.values:
+            curves_by_chart[curve.role, curve.metric, curve.axis].append(curve)
+    charts = [
+        {"role": role, "metric": metric, "axis": axis, "lines": list(map(_build_line, curves))}
+        for (role, metric, axis), curves in curves_by_chart.items()
+    ]
+
+    notes = list(job_curves.problems)
+    if job_curves.omitted:
+        notes.append("Only the lowest ranks of each role are drawn.")
+    return {"charts": charts, "notes": notes}
+
+
+def _build_line(curve: Curve) -> dict[str, Any]:
+    return {"worker": curve.worker, "points": list(zip(curve.steps, curve.values, strict=True))}
+
+
+def rebuild_roles(
+    job: JobRecord, end: EndedJob | MissingJob, events: Sequence[JobEvent]
+) -> dict[str, list[WorkerStatus]]:
+    """Return the last status of each worker of a job that is over, by role."""
+    # The record and the outcome also cover the hosts whose events cannot be read.
+    workers: dict[str, WorkerStatus] = {}
+    for host in job.hosts:
+        for role, rank in host.ranks:
+            worker = _make_ended_worker(role, rank, host.name)
+            workers[worker.name] = worker
+
+    for event in events:
+        if event.kind in _STATE_BY_KIND:
+            rank = int(event.worker.rpartition("-")[2])
+            workers[event.worker] = _make_ended_worker(event.role, rank, event.host)._replace(
+                state=_STATE_BY_KIND[event.kind],
+                exit_code=event.exit_code,
+                restart_count=event.incarnation or 0,
+                step=event.step,
+            )
+
+    failures = end.outcome.failures if isinstance(end, EndedJob) else ()
+    for failure in failures:
+        if failure.name in workers:
+            worker = workers[failure.name]
+            workers[failure.name] = worker._replace(state="failed", cause=describe_cause(failure))
+
+    roles: dict[str, list[WorkerStatus]] = {}
+    for worker in workers.values():
+        roles.setdefault(worker.role, []).append(worker)
+    for members in roles.values():
+        members.sort(key=lambda member: member.rank)
+    return roles
+
+
+def _make_ended_worker(role: str, rank: int, host: str) -> WorkerStatus:
+    return WorkerStatus(
+        name=f"{role}-{rank}",
+        role=role,
+        rank=rank,
+        host=host,
+        pid=None,
+        state="exited",
+        exit_code=None,
+        restart_count=0,
+        last_heartbeat_s=None,
+        step=None,
+        stuck_s=None,
+        cause="",
+    )

@@ -1,0 +1,170 @@
+"""Combine a job's status and its verdict into the document for the upper half of the page."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import chain
+from typing import Any
+
+from runtime.base.phrases import fold_names
+from runtime.base.wait_records import QueueLevel
+from runtime.diagnosis.verdicts import Verdict, WorkerWait
+from runtime.status.records import JobStatus, WorkerStatus
+
+_ENDED_STAGES = ("finished", "failed", "lost")
+_MAX_NAME_RANGES = 6
+_MIN_SHOWN_WAIT_S = 5.0
+"""Shorter waits are a part of every step. Showing them would make a healthy job flicker."""
+_TITLE_AND_TONE_BY_VERDICT = {
+    "busy": ("Busy", "warn"),
+    "slow": ("Slow", "warn"),
+    "hang": ("Hang", "bad"),
+    "mismatch": ("Mismatch", "bad"),
+    "deadlock": ("Deadlock", "bad"),
+    "failed": ("Failed", "bad"),
+}
+_TONE_BY_STAGE = {"running": "good", "finished": "good", "failed": "bad", "lost": "bad"}
+_CULPRIT_CONDITION_BY_VERDICT = {"busy": "busy", "slow": "slow", "failed": "failed"}
+
+
+@dataclass(frozen=True)
+class JobSnapshot:
+    """What is known of a job at one moment."""
+
+    status: JobStatus
+    verdict: Verdict
+    queues: Sequence[QueueLevel] = ()
+    problems: Sequence[str] = ()
+    """Sentences that say which parts could not be fetched."""
+
+    @property
+    def workers(self) -> list[WorkerStatus]:
+        """Return the workers of all roles."""
+        return list(chain.from_iterable(self.status.roles.values()))
+
+    @property
+    def has_ended(self) -> bool:
+        """Return whether the job is over."""
+        return self.status.stage in _ENDED_STAGES
+
+
+def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
+    """Return the document `overview.json`. `now` is in seconds since the epoch."""
+    status = snapshot.status
+    job = {
+        "id": status.job_id,
+        "name": status.name or status.job_id,
+        "stage": status.stage,
+        "stage_age_s": now - status.since if status.since else None,
+        "has_ended": snapshot.has_ended,
+        "restarts": status.restarts,
+    }
+    waits = _list_waits(snapshot)
+    conditions = _choose_conditions(snapshot, waits)
+    workers = [
+        {**worker._asdict(), "condition": conditions[worker.name]} for worker in snapshot.workers
+    ]
+    return {
+        "job": job,
+        "headline": _build_headline(snapshot),
+        "culprits": snapshot.verdict.culprits,
+        "workers": workers,
+        "waits": _group_waits(waits),
+        "queues": [_describe_queue(queue) for queue in snapshot.queues],
+    }
+
+
+def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
+    """Return the verdict's title, its tone (which gives the colour), its summary and its notes."""
+    status = snapshot.status
+    verdict = snapshot.verdict
+    title = status.stage.capitalize()
+    tone = _TONE_BY_STAGE.get(status.stage, "plain")
+    if verdict.verdict != "none" and status.stage != "finished":
+        title, tone = _TITLE_AND_TONE_BY_VERDICT[verdict.verdict]
+    elif status.stage == "failed":
+        # The verdict finds no fault with a job that somebody has stopped.
+        title, tone = "Stopped", "plain"
+
+    notes = list(verdict.notes)
+    if verdict.is_guess:
+        notes.append("This is a guess: these workers' stacks differ from those of the others.")
+    if status.reason and not snapshot.has_ended:
+        notes.append(status.reason)
+    if status.exit_code:
+        notes.append(f"The job has ended with exit code {status.exit_code}.")
+    notes += [f"{host.host}: {host.problem}" for host in status.hosts if host.problem]
+    notes += snapshot.problems
+    summary = "" if verdict.summary == title.lower() else verdict.summary
+    return {"title": title, "tone": tone, "summary": summary, "notes": notes}
+
+
+def _list_waits(snapshot: JobSnapshot) -> list[WorkerWait]:
+    """Return the waits of the verdict, or else the long waits that the status shows."""
+    if snapshot.verdict.waits:
+        return snapshot.verdict.waits
+    return [
+        WorkerWait(worker.name, "other", worker.waits_for, list(worker.waits_on), worker.wait_s)
+        for worker in snapshot.workers
+        if worker.wait_s is not None and worker.wait_s >= _MIN_SHOWN_WAIT_S
+    ]
+
+
+def _choose_conditions(snapshot: JobSnapshot, waits: Sequence[WorkerWait]) -> dict[str, str]:
+    """Return the word that gives each worker's square its colour and sign, by the worker's name."""
+    verdict = snapshot.verdict
+    # Each of these overrides those before it.
+    findings = {wait.worker: "waiting" for wait in waits}
+    findings |= {rank.worker: "slow" for rank in verdict.slow_ranks}
+    culprit_condition = _CULPRIT_CONDITION_BY_VERDICT.get(verdict.verdict, "culprit")
+    findings |= {culprit.worker: culprit_condition for culprit in verdict.culprits}
+
+    silent_hosts = {host.host for host in snapshot.status.hosts if host.problem}
+    return {
+        worker.name: findings.get(worker.name) or _describe_process(worker, silent_hosts)
+        for worker in snapshot.workers
+    }
+
+
+def _describe_process(worker: WorkerStatus, silent_hosts: Collection[str]) -> str:
+    """Return the condition of a worker about which the verdict says nothing."""
+    if worker.state == "failed":
+        return "failed"
+    if worker.state == "exited":
+        return "ended"
+    if worker.host in silent_hosts:
+        return "unknown"
+    return "running" if worker.state == "running" else "starting"
+
+
+def _group_waits(waits: Sequence[WorkerWait]) -> list[dict[str, Any]]:
+    """Return one row for all workers that wait for the same thing, with the largest group first."""
+    groups: dict[object, list[WorkerWait]] = defaultdict(list)
+    for wait in waits:
+        groups[wait.what, wait.detail, frozenset(wait.on), wait.frame].append(wait)
+    return [
+        {
+            "waiters": _describe_names({wait.worker for wait in group}),
+            "on": _describe_names(group[0].on),
+            "what": f"{group[0].what} {group[0].detail}".rstrip(),
+            "frame": group[0].frame,
+            "seconds": max(wait.seconds for wait in group),
+        }
+        for group in sorted(groups.values(), key=len, reverse=True)
+    ]
+
+
+def _describe_queue(queue: QueueLevel) -> dict[str, Any]:
+    return {
+        "name": queue.name,
+        "size": queue.size,
+        "capacity": queue.capacity,
+        "producers": _describe_names(queue.producers),
+        "consumers": _describe_names(queue.consumers),
+    }
+
+
+def _describe_names(names: Collection[str]) -> dict[str, Any]:
+    return {"text": fold_names(names, _MAX_NAME_RANGES), "count": len(names)}

@@ -1,0 +1,107 @@
+"""Run the dashboard of one job: its HTTP server, and the event loop on which it asks the job.
+
+Both have threads of their own, so nothing that they do holds up a launcher in the same process.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable, Mapping
+from concurrent.futures import CancelledError
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from runtime.base.loop_thread import LoopThread
+from runtime.base.threads import start_daemon
+from runtime.dashboard import history, prometheus
+from runtime.dashboard.cache import CachedAnswer
+from runtime.dashboard.overview import build_overview
+from runtime.dashboard.reader import JobReader
+from runtime.dashboard.server import HttpResponse, PageServer
+from runtime.errors import Closed
+from runtime.launcher.admin_client import LoginPool
+from runtime.status.records import JobRecord
+from runtime.status.screens import to_json_data
+
+_SHUTDOWN_POLL_S = 0.1
+
+
+class Dashboard:
+    """Serves the page of `job` from its creation until `close`. Creating it may raise
+    `ConfigError`.
+
+    A `port` of 0 takes any free port.
+    """
+
+    def __init__(self, job: JobRecord, token: str, port: int = 0) -> None:
+        self._job_id = job.job_id
+        self._reader = JobReader(job)
+        self._logins = LoginPool()
+        self._server = PageServer(port, token, self._fetch_document)
+        self._loop_thread = LoopThread(self._keep_logins(), "runtime-dashboard")
+        start_daemon("runtime-dashboard-http", lambda: self._server.serve_forever(_SHUTDOWN_POLL_S))
+
+    @property
+    def url(self) -> str:
+        """Return the address of the page, which contains the token."""
+        return self._server.url
+
+    def close(self) -> None:
+        """Stop serving, and log out of the job's hosts."""
+        self._server.shutdown()
+        self._server.server_close()
+        self._loop_thread.cancel()
+
+    async def _keep_logins(self) -> None:
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await self._logins.close()
+
+    def _fetch_document(self, path: str, query: Mapping[str, str]) -> HttpResponse | None:
+        """Build a document on the event loop, and wait for it. The server's threads call this."""
+        try:
+            future = self._loop_thread.submit(self._build_document(path, query.get("worker", "")))
+            response: HttpResponse | None = future.result()
+        except CancelledError:
+            raise Closed("the dashboard was closed") from None
+        return response
+
+    async def _build_document(self, path: str, worker: str) -> HttpResponse | None:
+        reader = self._reader
+        self._logins.use_in_this_task()
+        match path:
+            case "/overview.json":
+                snapshot = await reader.snapshot.read()
+                answered_at = datetime.now(UTC).timestamp() - snapshot.age_s
+                return encode_answer(snapshot, lambda value: build_overview(value, answered_at))
+            case "/events.json":
+                return encode_answer(await reader.events.read(), history.build_events)
+            case "/curves.json":
+                return encode_answer(await reader.curves.read(), history.build_charts)
+            case "/stack.json":
+                return encode_answer(await reader.read_stack(worker))
+            case "/log.json":
+                return encode_answer(await reader.read_log(worker))
+            case "/metrics":
+                snapshot = await reader.snapshot.read()
+                # Prometheus would store old values as if they were new.
+                current = None if snapshot.problem else snapshot.value
+                body = prometheus.format_metrics(self._job_id, current)
+                return HttpResponse(body, prometheus.CONTENT_TYPE)
+        return None
+
+
+def encode_answer(
+    answer: CachedAnswer[Any], build_document: Callable[[Any], object] | None = None
+) -> HttpResponse:
+    """Return an answer as JSON for the page. NaN and the infinities become strings."""
+    data = answer.value
+    if data is not None and build_document is not None:
+        data = build_document(data)
+    envelope = {"data": data, "age_s": answer.age_s, "problem": answer.problem}
+    plain_data = to_json_data(msgspec.to_builtins(envelope))
+    return HttpResponse(json.dumps(plain_data, allow_nan=False).encode(), "application/json")

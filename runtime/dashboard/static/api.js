@@ -1,0 +1,38 @@
+// Fetch documents from the dashboard's server. service.py lists them.
+
+const FETCH_TIMEOUT_MS = 60_000;
+
+/**
+ * Return `{data, age_s, problem}`: the job's last answer or null, its age, and why it could not be
+ * renewed. This never throws. The path is relative, so the request carries the page's token.
+ */
+export async function fetchDocument(path) {
+  let problem;
+  try {
+    const response = await fetch(path, { signal: AbortSignal.timeout(FETCH_TIMEOUT_MS) });
+    if (response.ok) {
+      return await response.json();
+    }
+    problem = (await response.text()).trim();
+  } catch {
+    problem = "The dashboard's server does not answer. `peer-runtime dashboard` starts a new one.";
+  }
+  return { data: null, age_s: 0, problem };
+}
+
+/** Call `refresh` again and again. A tab that nobody sees asks nothing. */
+export async function repeatWhileVisible(refresh, pauseSeconds) {
+  for (;;) {
+    await waitUntilVisible();
+    await refresh().catch(reportError);
+    await new Promise((resolve) => setTimeout(resolve, pauseSeconds * 1000));
+  }
+}
+
+async function waitUntilVisible() {
+  while (document.hidden) {
+    await new Promise((resolve) => {
+      document.addEventListener("visibilitychange", resolve, { once: true });
+    });
+  }
+}

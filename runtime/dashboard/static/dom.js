@@ -1,0 +1,82 @@
+// Build elements. Names, metrics and log lines come from the job, so they only ever become text.
+
+const SVG_NAMESPACE = "http://www.w3.org/2000/svg";
+// Control characters, lone surrogates, and the marks that reverse the direction of writing.
+const INVISIBLE_CHARACTERS = /[\p{Cc}\p{Cs}\u2028-\u202e\u2066-\u2069]/gu;
+
+const shownDataByContainer = new WeakMap();
+
+export function byId(id) {
+  return document.getElementById(id);
+}
+
+/** Return `text` with each invisible character written as an escape, such as \n or \x1b. */
+export function escapeInvisible(text) {
+  return String(text).replace(INVISIBLE_CHARACTERS, (character) => {
+    if (character === "\n") {
+      return "\\n";
+    }
+    const hex = character.charCodeAt(0).toString(16);
+    return hex.length <= 2 ? `\\x${hex.padStart(2, "0")}` : `\\u${hex}`;
+  });
+}
+
+/** Set the text of an element. Equal text is left alone, so that the user's selection stays. */
+export function setText(node, text) {
+  const visibleText = escapeInvisible(text);
+  if (node.textContent !== visibleText) {
+    node.textContent = visibleText;
+  }
+}
+
+/** Show `text` in an element, or hide the element if the text is empty. */
+export function setTextOrHide(node, text) {
+  setText(node, text);
+  node.hidden = !text;
+}
+
+export function makeText(tag, className, text) {
+  const node = makeBox(tag, className, []);
+  setText(node, text);
+  return node;
+}
+
+/** Return an element that holds `children`. Those that are null are left out. */
+export function makeBox(tag, className, children) {
+  const node = document.createElement(tag);
+  node.className = className;
+  node.append(...children.filter((child) => child !== null));
+  return node;
+}
+
+export function makeSvg(tag, attributes) {
+  const node = document.createElementNS(SVG_NAMESPACE, tag);
+  for (const [name, value] of Object.entries(attributes)) {
+    node.setAttribute(name, value);
+  }
+  return node;
+}
+
+/** Return a button that opens the details of a worker. main.js handles its click. */
+export function makeWorkerLink(name) {
+  const button = makeText("button", "worker-link", name);
+  button.dataset.worker = name;
+  return button;
+}
+
+/** Fill `container` with the elements that `build(data)` returns, unless it shows that data. */
+export function renderIfChanged(container, data, build) {
+  const serialized = JSON.stringify(data);
+  if (shownDataByContainer.get(container) === serialized) {
+    return;
+  }
+  shownDataByContainer.set(container, serialized);
+
+  const focusedIndex = listButtons(container).indexOf(document.activeElement);
+  container.replaceChildren(...build(data).filter((child) => child !== null));
+  listButtons(container)[focusedIndex]?.focus({ preventScroll: true });
+}
+
+function listButtons(container) {
+  return [...container.querySelectorAll("button")];
+}

@@ -1,0 +1,139 @@
+// Draw a square for each worker, by role and host.
+
+import { byId, escapeInvisible, makeBox, makeText, renderIfChanged, setText } from "./dom.js";
+import { formatCount, joinFacts } from "./format.js";
+
+/** The conditions that overview.py gives. Each has a sign, so that colour is not needed. */
+export const CONDITIONS = {
+  culprit: { sign: "!", label: "holds up others" },
+  failed: { sign: "×", label: "failed" },
+  unknown: { sign: "?", label: "not known" },
+  slow: { sign: "▾", label: "slow" },
+  busy: { sign: "▸", label: "busy" },
+  waiting: { sign: "⋯", label: "waiting" },
+  starting: { sign: "○", label: "starting" },
+  running: { sign: "", label: "running" },
+  ended: { sign: "–", label: "ended" },
+};
+
+/** Up to this many workers get large squares, which show their rank and step. */
+const MAX_LARGE_SQUARES = 32;
+
+export function renderWorkers(workers) {
+  const container = byId("workers");
+  byId("workers-section").hidden = workers.length === 0;
+  container.className = workers.length <= MAX_LARGE_SQUARES ? "large" : "small";
+
+  // The squares are built anew only when workers come, go or move. So focus and tooltips stay.
+  const layout = workers.map(({ name, role, rank, host }) => ({ name, role, rank, host }));
+  renderIfChanged(container, layout, buildRoles);
+  const workersByName = new Map(workers.map((worker) => [worker.name, worker]));
+  const squares = listSquares();
+  for (const square of squares) {
+    updateSquare(square, workersByName.get(square.dataset.worker));
+  }
+  if (squares.length > 0 && !squares.some((square) => square.tabIndex === 0)) {
+    squares[0].tabIndex = 0;
+  }
+  renderIfChanged(byId("legend"), countConditions(workers), buildLegend);
+}
+
+export function listSquares() {
+  return [...byId("workers").querySelectorAll(".square")];
+}
+
+function groupBy(workers, key) {
+  const groups = new Map();
+  for (const worker of workers) {
+    if (!groups.has(worker[key])) {
+      groups.set(worker[key], []);
+    }
+    groups.get(worker[key]).push(worker);
+  }
+  return [...groups];
+}
+
+function buildRoles(workers) {
+  return groupBy(workers, "role").map(([role, members]) => {
+    const title = makeBox("h3", "", [
+      makeText("span", "", role),
+      makeText("span", "muted", ` ${formatCount(members.length, "worker")}`),
+    ]);
+    const hosts = makeBox("div", "hosts", groupBy(members, "host").map(buildHost));
+    return makeBox("div", "role", [title, hosts]);
+  });
+}
+
+function buildHost([host, workers]) {
+  const name = makeText("div", "host-name muted", host);
+  name.title = name.textContent;
+  return makeBox("div", "host", [makeBox("div", "squares", workers.map(buildSquare)), name]);
+}
+
+function buildSquare(worker) {
+  const square = makeBox("button", "square", [
+    makeText("span", "rank", worker.rank),
+    makeText("span", "sign", ""),
+    makeText("span", "step", ""),
+  ]);
+  square.dataset.worker = worker.name;
+  square.tabIndex = -1; // All squares together are one stop of the Tab key.
+  return square;
+}
+
+function updateSquare(square, worker) {
+  const { sign, label } = CONDITIONS[worker.condition];
+  const hasStep = worker.step !== null;
+  square.dataset.condition = worker.condition;
+  setText(square.querySelector(".sign"), sign);
+  setText(square.querySelector(".step"), hasStep ? `step ${worker.step}` : "");
+
+  const facts = [worker.name, label, hasStep && `step ${worker.step}`, worker.waits_for];
+  square.title = escapeInvisible(joinFacts(facts));
+  square.setAttribute("aria-label", square.title);
+}
+
+function countConditions(workers) {
+  const counts = Object.keys(CONDITIONS).map((condition) => {
+    const count = workers.filter((worker) => worker.condition === condition).length;
+    return { condition, count };
+  });
+  return counts.filter(({ count }) => count > 0);
+}
+
+function buildLegend(counts) {
+  return counts.map(({ condition, count }) => {
+    const { sign, label } = CONDITIONS[condition];
+    const swatch = makeText("span", "swatch", sign);
+    swatch.dataset.condition = condition;
+    return makeBox("li", "", [swatch, makeText("span", "", `${label}: ${count}`)]);
+  });
+}
+
+/** Move the focus among the squares: left and right by worker, up and down by host. */
+export function moveFocusByKey(event) {
+  const squares = listSquares();
+  const index = squares.indexOf(event.target);
+  const hosts = [...byId("workers").querySelectorAll(".host")];
+  const hostIndex = hosts.indexOf(event.target.closest(".host"));
+  const squareByKey = {
+    ArrowLeft: squares[index - 1],
+    ArrowRight: squares[index + 1],
+    ArrowUp: hosts[hostIndex - 1]?.querySelector(".square"),
+    ArrowDown: hosts[hostIndex + 1]?.querySelector(".square"),
+    Home: squares[0],
+    End: squares.at(-1),
+  };
+  const next = squareByKey[event.key];
+  if (next && !event.altKey) {
+    event.preventDefault();
+    focusSquare(next);
+  }
+}
+
+export function focusSquare(square) {
+  for (const other of listSquares()) {
+    other.tabIndex = other === square ? 0 : -1;
+  }
+  square.focus();
+}

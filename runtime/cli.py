@@ -69,6 +69,7 @@ def _build_parser() -> argparse.ArgumentParser:
     _add_status_command(subparsers)
     _add_logs_command(subparsers)
     _add_stack_command(subparsers)
+    _add_dashboard_command(subparsers)
     _add_stop_command(subparsers)
     _add_list_command(subparsers)
     _add_join_command(subparsers)
@@ -86,7 +87,9 @@ def _add_command(
     return parser
 
 
-def _add_job_arguments(parser: argparse.ArgumentParser, default_job: str = "newest") -> None:
+def _add_job_arguments(
+    parser: argparse.ArgumentParser, default_job: str = "newest", *, has_json: bool = True
+) -> None:
     """Add the arguments that all commands about one existing job have."""
     parser.add_argument(
         "job",
@@ -98,7 +101,8 @@ def _add_job_arguments(parser: argparse.ArgumentParser, default_job: str = "newe
     parser.add_argument(
         "--host", help="a host of the job to ask by ssh, if this machine knows none that runs"
     )
-    _add_json_switch(parser)
+    if has_json:
+        _add_json_switch(parser)
 
 
 def _add_json_switch(parser: argparse.ArgumentParser) -> None:
@@ -163,6 +167,27 @@ async def _run_stack_command(arguments: argparse.Namespace) -> int:
     from runtime.launcher.stack_command import show_stacks
 
     return await show_stacks(arguments)
+
+
+def _add_dashboard_command(subparsers: _Subparsers) -> None:
+    summary = "serve a web page about a job on this machine, until Ctrl-C"
+    parser = _add_command(subparsers, "dashboard", _run_dashboard_command, summary)
+    _add_job_arguments(parser, has_json=False)
+    parser.add_argument(
+        "--port", type=_parse_port, default=0, help="of 127.0.0.1 (default: any free port)"
+    )
+
+
+def _parse_port(text: str) -> int:
+    if not text.isdecimal() or int(text) > 65535:
+        raise argparse.ArgumentTypeError(f"expected a port from 0 to 65535, got {text!r}")
+    return int(text)
+
+
+async def _run_dashboard_command(arguments: argparse.Namespace) -> int:
+    from runtime.dashboard.command import serve_dashboard
+
+    return await serve_dashboard(arguments)
 
 
 def _add_stop_command(subparsers: _Subparsers) -> None:

@@ -91,7 +91,7 @@ def _launch(
 ) -> int:
     """Parse the command line, do what it asks for, and return the exit code."""
     import asyncio
-    from contextlib import closing
+    from contextlib import ExitStack, closing
     from dataclasses import replace
 
     from runtime.launcher import slurm
@@ -122,9 +122,16 @@ def _launch(
     if options.dry_run:
         _print_plan(options, facts)
         return 0
-    # `asyncio.run` would wait for threads at its end, and one may be stuck on a hanging disk.
-    with closing(asyncio.new_event_loop()) as loop:
-        return loop.run_until_complete(run_in_terminal(launcher))
+    with ExitStack() as stack:
+        on_begun = None
+        if options.dashboard:
+            from runtime.dashboard.command import LaunchDashboard
+
+            dashboard = stack.enter_context(closing(LaunchDashboard(is_detached=options.detach)))
+            on_begun = dashboard.start
+        # `asyncio.run` would wait for threads at its end, and one may be stuck on a hanging disk.
+        loop = stack.enter_context(closing(asyncio.new_event_loop()))
+        return loop.run_until_complete(run_in_terminal(launcher, on_begun))
 
 
 def _explain_idle_launcher(options: LaunchOptions, facts: Facts) -> None:

@@ -360,6 +360,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             dest="config_file",
         ),
         Flag("--detach", "leave the job running when the launcher has started it"),
+        Flag("--dashboard", "serve a web page about the job on this machine, while it runs"),
         Flag("--dry-run", "print the plan and start nothing"),
         Flag("--json", "the plan as JSON"),
         Flag("-h --help", "this text"),

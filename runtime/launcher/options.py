@@ -98,6 +98,7 @@ class LaunchOptions:
     name: str | None = None
     stdin: str | None = None
     detach: bool = False
+    dashboard: bool = False
     dry_run: bool = False
     json: bool = False
     verbosity: int = 0

@@ -9,6 +9,7 @@ import asyncio
 import os
 import signal
 import sys
+from collections.abc import Callable
 
 from runtime.base import aio
 from runtime.base.logs import configure_logging
@@ -33,16 +34,22 @@ _DEFAULT_WIDTH = 100
 _MAX_WIDTH = 120
 
 
-async def run_in_terminal(launcher: Launcher) -> int:
-    """Run the job, write all its output, and return its exit code. Call it on the main thread."""
-    return await _Terminal(launcher).run()
+async def run_in_terminal(
+    launcher: Launcher, on_begun: Callable[[JobRecord], str] | None = None
+) -> int:
+    """Run the job, write all its output, and return its exit code. Call it on the main thread.
+
+    `on_begun` is called once, when the job has begun. It returns a message for the user.
+    """
+    return await _Terminal(launcher, on_begun).run()
 
 
 class _Terminal:
     """The console output and the signal handlers of one launch."""
 
-    def __init__(self, launcher: Launcher) -> None:
+    def __init__(self, launcher: Launcher, on_begun: Callable[[JobRecord], str] | None) -> None:
         self._launcher = launcher
+        self._on_begun = on_begun
         self._console = Console()
         self._running_workers: set[str] = set()
         self._signal_count = 0
@@ -95,6 +102,11 @@ class _Terminal:
             self._print(event.text)
         elif event.text:
             self._print_unless_quiet(f"runtime: {event.text}\n")
+
+        # A host that joins a job hears only that its workers have started.
+        if event.kind in ("begun", "started") and self._on_begun is not None:
+            self._print(f"runtime: {self._on_begun(self._launcher.job)}\n")
+            self._on_begun = None
 
     def _handle_stop_signal(self, number: signal.Signals) -> None:
         """Stop the job, more forcefully with each signal."""

@@ -37,7 +37,9 @@ _SCHEDULER_TASK_VARIABLES = {
 """The variables that say which task of `srun` or `mpirun` the launcher or an agent is."""
 
 _UNINHERITED_VARIABLES = (
-    IDENTITY_ENV | _SCHEDULER_TASK_VARIABLES | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY"}
+    IDENTITY_ENV
+    | _SCHEDULER_TASK_VARIABLES
+    | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY", "RUNTIME_DASHBOARD_TOKEN"}
 )
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
 

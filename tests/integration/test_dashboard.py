@@ -1,0 +1,196 @@
+"""The dashboard in a real Chromium: a job that hangs and then ends, and 512 simulated workers."""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from urllib.parse import urljoin
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.integration.test_cli import Terminal
+from tests.support.browser import Browser, open_browser, request
+from tests.support.job import Job
+from tests.support.simulated_job import make_large_snapshot, serve_snapshot
+
+pytestmark = pytest.mark.timeout(240)
+
+MARKUP = "<img src=x onerror=\"alert('x')\">"
+ODD_NAME = f"{MARKUP}\n\x1b\u202e"
+SHOWN_ODD_NAME = f"{MARKUP}\\n\\x1b\\u202e"
+
+PROGRAM = f"""
+import os
+import time
+
+import runtime
+
+ODD_NAME = {ODD_NAME!r}
+
+
+class Grader:
+    @runtime.rpc
+    def score(self, step):
+        if step < 12:
+            return step
+        print({MARKUP!r}, "</div>\\x07\\x1b[31mred", flush=True)
+        while not os.path.exists("enough"): time.sleep(0.5)  # <b>stuck</b>
+        os._exit(3)
+
+
+def train():
+    queue = runtime.DataQueue("<i>samples</i>", is_master=True, size=8)
+    queue.put(1, 2, 3)
+    for step in range(13):
+        loss = 1 / (step + 1) if step < 9 else float("nan")
+        runtime.current_worker().report(step=step, loss=loss, **{{ODD_NAME: step}})
+        runtime.RoleGroup("grader")[0].call("score", step).result()
+        time.sleep(0.5)
+"""
+
+JOB_FILE = """
+[roles.trainer]
+entry = "program:train"
+
+[roles.grader]
+entry = "program:Grader"
+driver = false
+"""
+
+
+@pytest.fixture
+def browser() -> Iterator[Browser]:
+    with open_browser() as browser:
+        yield browser
+
+
+@contextmanager
+def run_dashboard_command(job: Job, *words: str) -> Iterator[str]:
+    """Run `peer-runtime dashboard` during the block, and give the address that it prints."""
+    command = Terminal(job).start("dashboard", *words)
+    try:
+        yield command.stdout.readline().strip()
+    finally:
+        command.send_signal(signal.SIGTERM)
+        _, messages = command.communicate(timeout=30)
+    assert (command.returncode, len(messages.splitlines())) == (0, 1), messages
+
+
+def assert_all_is_text(browser: Browser) -> None:
+    assert browser.read("img, b, i, body script") == []
+    assert not re.search("[\x00-\x08\x0b-\x1f\u202e]", browser.read("html", "textContent")[0])
+    assert browser.list_errors() == []
+
+
+def check_hung_job(browser: Browser) -> None:
+    """Check each part of the page, from the top."""
+    browser.wait_for_text("#verdict h2", "Hang")
+    assert browser.read("#job-name") == [MARKUP]
+    assert browser.read("#verdict .worker-link") == ["grader-0"]
+    assert "program.py:15 in score" in browser.read("#verdict .place")
+    assert "# <b>stuck</b>" in browser.read("#verdict code")[0]
+    labels = sorted(browser.read(".square", "ariaLabel"))
+    assert labels[0] == "grader-0 · holds up others"
+    assert labels[1].startswith("trainer-0 · waiting · step 12")
+    assert sorted(browser.read(".square .sign")) == ["!", "⋯"], "colour is not the only sign"
+    assert browser.read("#waits .worker-link") == ["trainer-0", "grader-0"]
+    browser.wait_for_text("#queues", "<i>samples</i>\n3 of 8")
+    browser.wait_for_text("#curves .problem", "NaN at step")
+    assert sorted(browser.read("#curves .names")) == [SHOWN_ODD_NAME, "loss"]
+    assert len(browser.read("#curves polyline.first")) == 2
+    browser.wait_for_text("#events .kind", "verdict")
+
+    browser.click('.square[data-worker="grader-0"]')
+    browser.wait_for_text("#stack", "# <b>stuck</b>")
+    browser.wait_for_text("#log", f"{MARKUP} </div>")
+    assert_all_is_text(browser)
+
+
+def check_documents(url: str) -> None:
+    """Check that strict parsers accept the JSON and the metrics of the hung job."""
+    for name in ("overview", "events", "curves"):
+        answer = json.loads(request(f"{url}{name}.json").text, parse_constant=pytest.fail)
+        assert (bool(answer["data"]), answer["problem"]) == (True, "")
+    assert "has no worker '../x'" in request(f"{url}log.json?worker=../x").text
+
+    token = url.split("/")[-2]
+    reply = request(urljoin(url, "/metrics"), headers={"Authorization": f"Bearer {token}"})
+    samples = {family.name: family.samples for family in text_string_to_metric_families(reply.text)}
+    reported = {each.labels["metric"]: each.value for each in samples["peer_runtime_reported"]}
+    assert reported[SHOWN_ODD_NAME] == 12
+    assert math.isnan(reported["loss"])
+    assert samples["peer_runtime_job_info"][0].labels["name"] == MARKUP
+
+
+def check_ended_job(browser: Browser) -> None:
+    browser.wait_for_text("#verdict h2", "Failed")
+    assert "exit code 3" in browser.read("#verdict")[0]
+    assert "grader-0 · failed" in browser.read(".square", "ariaLabel")
+    browser.wait_for_text("#curves", SHOWN_ODD_NAME)
+    browser.wait_for_text("#events", "grader-0 has failed")
+    browser.click("#verdict .worker-link")
+    browser.wait_for_text("#stack", "The job has ended")
+    browser.wait_for_text("#log", MARKUP)
+    assert_all_is_text(browser)
+
+
+def test_a_hung_job_is_explained_and_can_still_be_read_after_its_end(
+    launch: Callable[..., Job], write: Callable[[str, str], Path], browser: Browser
+) -> None:
+    write("program.py", PROGRAM)
+    job_file = write("job.toml", JOB_FILE)
+    job = launch("--dashboard", "--hang-timeout", "4", "--name", MARKUP, "--job", job_file)
+    job.wait_for_text("dashboard at http", timeout=60)
+    url = re.search(r"dashboard at (\S+)", job.err)[1]
+    browser.open(url)
+    check_hung_job(browser)
+    check_documents(url)
+
+    # The launcher's page ends with the job, and then says that it is stale.
+    (job.cwd / "enough").touch()
+    assert job.wait() == 3, job.describe()
+    job.assert_nothing_left()
+    browser.wait_for_text("#stale", "The dashboard's server does not answer")
+    assert browser.read("#stale")[0].startswith("This is the state of ")
+    browser.open("about:blank")
+    browser.list_errors()
+
+    with run_dashboard_command(job) as url:
+        browser.open(url)
+        check_ended_job(browser)
+
+
+def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) -> None:
+    with serve_snapshot(make_large_snapshot()) as url:
+        browser.open(url)
+        browser.wait_for_text("#events", "trainer-[0-383] have started")
+        browser.wait_for_text("#verdict", "trainer-205")
+        assert len(browser.read(".square")) == 512
+        assert browser.read("#workers", "offsetHeight")[0] < 600
+        assert browser.read("html", "scrollWidth") == browser.read("html", "clientWidth")
+
+        browser.press("TAB")
+        assert browser.get_focused_worker() == "trainer-205", "the culprit comes first"
+        browser.press("TAB", "ARROW_DOWN", "ARROW_RIGHT", "ENTER")
+        assert browser.read("#details-name") == ["trainer-9"]
+        browser.press("ESCAPE")
+        assert browser.read("#details", "hidden") == [True]
+        assert browser.get_focused_worker() == "trainer-9"
+        browser.press("TAB")
+        assert browser.get_focused_worker() == "trainer-205", "all squares are one stop"
+
+        colours = set()
+        for scheme in ("light", "dark"):
+            browser.set_color_scheme(scheme)
+            script = "return getComputedStyle(document.body).backgroundColor"
+            colours.add(browser.driver.execute_script(script))
+        assert len(colours) == 2
+        assert browser.list_errors() == []
+        with pytest.raises(Exception, match="TrustedHTML"):
+            browser.driver.execute_script("document.body.innerHTML = '<b>x</b>'")

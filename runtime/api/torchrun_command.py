@@ -29,6 +29,7 @@ _JOB_OPTION_PREFIXES = (
     "job_id",
     "master_",
     "max_restarts",
+    "memory_limit",
     "monitor_",
     "nnodes",
     "node_rank",

@@ -10,7 +10,7 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
-from runtime.base.checks import parse_seconds, parse_size
+from runtime.base.checks import parse_memory_limit, parse_seconds, parse_size
 from runtime.launcher.flag_values import (
     MAX_PORT,
     PREFIX_FIELDS,
@@ -256,6 +256,12 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             "how workers start (fork)",
             "fork|spawn",
             make_choice_parser("fork", "spawn"),
+        ),
+        Flag(
+            "--memory-limit",
+            "kill a worker that uses more of the host's memory than this, such as 8GB",
+            "SIZE",
+            parse_memory_limit,
         ),
     ),
     "Between processes": (

@@ -85,6 +85,7 @@ class LaunchOptions:
     workdir: str | None = None
     preload: tuple[str, ...] | None = None
     start_method: Literal["fork", "spawn"] | None = None
+    memory_limit: int | None = None
     init_process_group: bool = False
     transport: Literal["auto", "zmq"] = "auto"
     arena: int | None = None

@@ -231,6 +231,7 @@ def _apply_options_to_role(role: RoleSpec, options: LaunchOptions) -> RoleSpec:
         workdir=options.workdir or role.workdir,
         preload=role.preload if options.preload is None else options.preload,
         start_method=options.start_method or role.start_method,
+        memory_limit=options.memory_limit or role.memory_limit,
     )
 
 

@@ -86,6 +86,7 @@ def test_the_program_begins_where_options_end(line: str, entry: Entry) -> None:
         ("--arena 8GiB", "arena", 8 * 1024**3),
         ("--arena 512MiB", "arena", 512 * 1024**2),
         ("--arena 8GB", "arena", 8 * 1024**3),
+        ("--memory-limit 8GB", "memory_limit", 8 * 1024**3),
         ("--arena 0", "arena", 0),
         ("--timeout 1.5", "timeout", 1.5),
         ("--drain-timeout 5", "drain_timeout", 5.0),
@@ -247,6 +248,7 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
             "--port-range 6:5 t.py",
             "--port-range 6:5: must be LOW:HIGH with 1 <= LOW <= HIGH <= 65535",
         ),
+        ("--memory-limit 8 t.py", "--memory-limit 8: write it as '8GB' or '512MiB'"),
         ("--preload a-b t.py", "--preload a-b: must be module names with commas between, or none"),
         ("--preload none,torch t.py", "--preload none: goes with no other module"),
         (

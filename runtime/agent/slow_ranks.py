@@ -25,7 +25,7 @@ from runtime.status.event_log import JobEvent
 
 logger = logging.getLogger(__name__)
 
-_WINDOW_S = 55.0
+WINDOW_S = 55.0
 """A rank that becomes slow early in one window is named two windows later, within 3 minutes."""
 _SAMPLES_PER_WINDOW = 25
 
@@ -65,12 +65,12 @@ class SlowRankFinder(aio.Service):
         window_begin = time.monotonic()
         while True:
             # Samples at a fixed interval could always hit the same part of a step.
-            await asyncio.sleep(random.uniform(0.5, 1.5) * _WINDOW_S / _SAMPLES_PER_WINDOW)
+            await asyncio.sleep(random.uniform(0.5, 1.5) * WINDOW_S / _SAMPLES_PER_WINDOW)
             if not self._is_master():
                 continue
             try:
                 self._take_sample(await self._inspector.fetch_activity())
-                if self._ranks and time.monotonic() - window_begin >= _WINDOW_S:
+                if self._ranks and time.monotonic() - window_begin >= WINDOW_S:
                     window_begin = time.monotonic()
                     await self._close_window()
             except RuntimeFault as error:

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from bench import common, group, overload, queue, rpc, tensor
+from bench import common, group, overload, queue, rpc, tensor, watching
 
 Turn = Callable[[], Mapping[str, float]]
 
@@ -41,6 +41,7 @@ def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
         pytest.param(lambda: tensor.run_raw("memcpy-1"), id="memcpy"),
         pytest.param(lambda: tensor.run_raw("tcp-1"), id="sendall"),
         pytest.param(lambda: tensor.run_raw("fresh-1"), id="sendall-fresh"),
+        pytest.param(lambda: watching.measure(is_watched=False), id="unwatched"),
         pytest.param(lambda: queue.run_raw("stream"), id="queue-stream"),
         pytest.param(lambda: queue.run_raw("mp"), id="queue-mp"),
     ],
@@ -73,6 +74,7 @@ def test_the_sides_that_we_are_compared_with_work(
         pytest.param(lambda: overload.run_job("cast", 32, 1.0), id="overload-casts"),
         pytest.param(lambda: overload.run_job("call", 1024, 1.0), id="overload-calls"),
         pytest.param(lambda: overload.run_job("queue", 32, 1.0), id="overload-queue"),
+        pytest.param(lambda: watching.measure(is_watched=True), id="watched"),
     ],
 )
 def test_our_own_sides_work(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,103 @@
+"""What an agent knows of its workers reaches the status, and its screen stays readable."""
+
+import json
+
+import pytest
+
+from runtime.base.columns import count_columns
+from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.verdicts import Culprit, SlowRank, Verdict
+from runtime.status import overview, screens
+from runtime.status.records import GpuStatus, HostStatus, JobStatus, WorkerStatus
+
+GIB = 2**30
+
+
+def make_status(verdict_line="", **fields):
+    items = ("trainer-0", "trainer", 0, "node-017", 48240, "running", None, 0, 0.1, 1200, 62.0, "")
+    worker = WorkerStatus(
+        *items,
+        metrics={"loss": 1.73},
+        cpu_percent=101.2,
+        memory_bytes=3 * GIB,
+        gpu_percent=98.0,
+        gpu_memory_bytes=61 * GIB,
+        step_age_s=62.0,
+        waits_for="all_reduce #9120",
+        waits_on=("trainer-5",),
+        wait_s=61.0,
+    )
+    gpus = (GpuStatus(0, 98.0, 61 * GIB, 80 * GIB), GpuStatus(1, 3.0, None, 80 * GIB))
+    host = HostStatus("node-017", 5, 0.1, gpus=gpus)
+    roles = {"trainer": [worker._replace(**fields)]}
+    return JobStatus(
+        "running", None, 0, roles, "j", hosts=(host,), verdict="hang", verdict_line=verdict_line
+    )
+
+
+def test_at_100_columns_the_workers_get_two_tables_and_nothing_is_cut():
+    status = make_status("no progress for 62 s, held up by trainer-5")
+    assert screens.format_status(status, 0.0, 100).splitlines() == [
+        "job j: running",
+        "hang       no progress for 62 s, held up by trainer-5",
+        "",
+        "host      agent  heartbeat  gpus",
+        "node-017  5      0 s ago    2: 3-98 %, 61.0 of 80.0 GiB",
+        "",
+        "worker     host      pid    state    cpu    memory   gpu",
+        "trainer-0  node-017  48240  running  101 %  3.0 GiB  98 %, 61.0 GiB",
+        "",
+        "worker     step  age        waits for                                metrics",
+        "trainer-0  1200  1 min 2 s  trainer-5: all_reduce #9120 (1 min 1 s)  loss=1.73",
+    ]
+    assert screens.format_status(status, 0.0, 160).count("trainer-0") == 1
+
+
+def test_the_users_text_stays_text():
+    odd = "\x1b[2J\n\udc80\u202e評価" * 5
+    status = make_status(odd, phase=odd, waits_for=odd, metrics={odd: float("nan")}, cause=odd)
+    status = status._replace(name=odd[:8], reason=odd[:4])
+    lines = screens.format_status(status, 0.0, 100).split("\n")
+    assert all(line.isprintable() and count_columns(line) <= 100 for line in lines)
+    document = json.loads(json.dumps(screens.to_json_data(status), allow_nan=False))
+    assert document["roles"]["trainer"][0]["phase"] == document["verdict_line"] == odd
+
+
+@pytest.mark.parametrize(
+    ("fields", "stuck_s"),
+    [
+        ({}, None),
+        ({"idle_s": 40.0, "step": 3}, 40.0),
+        ({"idle_s": 40.0, "collectives_done": 9}, 40.0),
+        ({"idle_s": 40.0, "calls_served": 9}, None),
+        ({"idle_s": 40.0, "calls_served": 9, "serving_s": 2.0}, 2.0),
+        ({"serving_s": 2.0}, 2.0),
+    ],
+)
+def test_only_a_worker_that_has_work_is_stuck(fields, stuck_s):
+    activity = WorkerActivity("t-0", "t", 0, "h1", 7, **fields)
+    assert overview._derive_stuck_seconds(activity) == stuck_s
+
+
+CULPRITS = [Culprit("t-5", "h2", 7, "asleep")]
+SLOW_RANKS = [SlowRank("t-5", "h2", 0.94, 0.11), SlowRank("t-6", "h2", 0.9, 0.1)]
+
+
+@pytest.mark.parametrize(
+    ("verdict", "line"),
+    [
+        (Verdict("none", summary="nothing stands still"), ""),
+        (Verdict("hang", CULPRITS, summary="no progress"), "no progress, held up by t-5"),
+        (
+            Verdict("hang", CULPRITS, summary="no progress", is_guess=True),
+            "no progress, probably held up by t-5",
+        ),
+        (Verdict("deadlock", CULPRITS, summary="deadlock"), "deadlock: t-5"),
+        (
+            Verdict("slow", slow_ranks=SLOW_RANKS),
+            "t-5 on h2 came last in 94 % of the steps, and cost 11 %; also t-6",
+        ),
+    ],
+)
+def test_a_verdict_becomes_one_line(verdict, line):
+    assert overview._describe_verdict(verdict) == line

@@ -31,6 +31,11 @@ class WorkerOnHost(NamedTuple):
     worker: str
     host: str
 
+    @property
+    def role(self) -> str:
+        """Return the worker's role."""
+        return self.worker.rpartition("-")[0]
+
 
 @dataclass(frozen=True)
 class MeasuredStep:
@@ -98,17 +103,19 @@ class _SecondsByRank:
 def measure_steps(
     hosts: Mapping[str, HostArrivals], measured_until: Mapping[str, float]
 ) -> dict[str, list[MeasuredStep]]:
-    """Return the whole steps that all recorders hold, by `ProcessGroupState.world`.
+    """Return the whole steps that all recorders hold, by a name for each default group.
 
-    `measured_until` has, for each world, the end of the last step that the caller has already.
+    `measured_until` has, for each of those, the end of the last step that the caller has already.
+    A group of several roles has no steps: its members do different work, so some are always late.
     """
     ranks_by_world: dict[str, dict[int, _RankArrivals]] = defaultdict(dict)
     for host_name, host in hosts.items():
         for worker, groups in host.workers.items():
-            if groups:
-                name = WorkerOnHost(worker, host_name)
-                rank = _RankArrivals(name, groups, host.clock_ahead_s, host.clock_error_s)
-                ranks_by_world[groups[0].group.world][groups[0].group.own_rank] = rank
+            name = WorkerOnHost(worker, host_name)
+            for arrivals in groups:
+                ranks = ranks_by_world[f"{name.role} at {arrivals.group.world}"]
+                rank = _RankArrivals(name, [], host.clock_ahead_s, host.clock_error_s)
+                ranks.setdefault(arrivals.group.own_rank, rank).groups.append(arrivals)
     return {
         world: _measure_world(ranks, measured_until.get(world, -math.inf))
         for world, ranks in ranks_by_world.items()
@@ -131,7 +138,8 @@ def _measure_world(ranks: Mapping[int, _RankArrivals], measured_until: float) ->
 
     meetings_by_step: dict[int, list[_Meeting]] = defaultdict(list)
     for meeting in meetings:
-        meetings_by_step[bisect_left(boundaries, _get_last_entry(meeting)) - 1].append(meeting)
+        if not _awaits_sender(meeting):
+            meetings_by_step[bisect_left(boundaries, _get_last_entry(meeting)) - 1].append(meeting)
 
     steps = []
     for index, (begin, end) in enumerate(pairwise(boundaries)):
@@ -202,6 +210,15 @@ def _match_collectives(
 
 def _get_last_entry(meeting: _Meeting) -> float:
     return max(meeting.entered_at.values())
+
+
+def _awaits_sender(meeting: _Meeting) -> bool:
+    """Return whether the ranks have waited for their first member to hand something out.
+
+    That member has work of its own, such as fetching samples for all, and is not slow.
+    """
+    is_handout = meeting.shape.operation.endswith((":broadcast", ":scatter"))
+    return is_handout and meeting.entered_at[meeting.group.members[0]] == _get_last_entry(meeting)
 
 
 def _find_bucket_sizes(shapes: Sequence[CollectiveShape]) -> set[int]:

@@ -150,8 +150,8 @@ def _describe_uneven_work(steps: Sequence[MeasuredStep]) -> list[str]:
         return []
     if max(late_counts.values()) > _MAX_UNEVEN_LATE_SHARE * len(steps):
         return []
-    roles = sorted({name.worker.rpartition("-")[0] for name in late_counts})
+    role = next(iter(late_counts)).role
     return [
-        f"uneven work in {', '.join(roles)}: the ranks wait for each other {100 * wait:.0f} % of "
+        f"uneven work in {role}: the ranks wait for each other {100 * wait:.0f} % of "
         "the time, and the last one changes from step to step"
     ]

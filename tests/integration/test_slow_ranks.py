@@ -21,6 +21,8 @@ from runtime.diagnosis.looks import HostArrivals
 from runtime.diagnosis.rank_waits import measure_steps
 from tests.support import watchers
 
+NAMES = ("t-0", "t-1")
+
 def train_and_measure(model, group):
     for step in range({STEP_COUNT}):
         time.sleep(0.2 * (rank == 1))
@@ -33,9 +35,9 @@ def train_and_measure(model, group):
     answers = [None, None]
     own = [each for each in arrivals if each.group.name == group.group_name]
     dist.all_gather_object(answers, own)
-    (steps,) = measure_steps({{"h": HostArrivals(dict(zip("ab", answers)))}}, {{}}).values()
+    (steps,) = measure_steps({{"h": HostArrivals(dict(zip(NAMES, answers)))}}, {{}}).values()
     delays = [
-        statistics.median(step.delays.get((name, "h"), 0) for step in steps) for name in "ab"
+        statistics.median(step.delays.get((name, "h"), 0) for step in steps) for name in NAMES
     ]
     return len(steps), delays
 

@@ -192,6 +192,25 @@ def test_nobody_is_named_in_place_of_a_slow_rank_that_has_not_answered():
     assert job.run(tensor_and_data_parallel_step, read_hosts=read_without_rank_1) == {}
 
 
+def test_a_rank_0_that_fetches_samples_for_all_is_not_slow():
+    def fetch_and_step(job):
+        job.clocks[0] += 2
+        job.meet("broadcast", 100)
+        ddp_step(job)
+
+    assert SimulatedJob().run(fetch_and_step) == {}
+    assert list(SimulatedJob(slowdowns={0: 0.4}).run(fetch_and_step)) == ["t-0"]
+
+
+def test_a_group_of_several_roles_has_no_slow_rank():
+    def read_two_roles(job):
+        workers = {"t-0": job.read_recorder(0), "rollout-0": job.read_recorder(1)}
+        return {"h1": HostArrivals(workers)}
+
+    job = SimulatedJob(2, slowdowns={1: 0.5})
+    assert job.run(plain_step, read_hosts=read_two_roles) == {}
+
+
 def test_a_finding_is_dropped_when_the_steps_end():
     job = SimulatedJob(slowdowns={1: 0.2})
     job.run(plain_step)

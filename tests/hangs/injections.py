@@ -40,11 +40,11 @@ driver = false
 
 
 class Fault(NamedTuple):
-    """One kind of fault, and the verdicts that are right for it."""
+    """One kind of fault, and the verdict that is right for it."""
 
     name: str
     role: str
-    verdicts: tuple[str, ...] = ("hang",)
+    verdict: str = "hang"
     is_final: bool = False
     """The job cannot go on after it."""
 
@@ -57,7 +57,7 @@ FAULTS = [
     Fault("asleep", "trainer"),
     Fault("socket", "trainer"),
     Fault("thread lock", "trainer"),
-    Fault("endless loop", "trainer", verdicts=("busy",)),
+    Fault("endless loop", "trainer", verdict="busy"),
     Fault("holds GIL", "trainer"),
     Fault("stopped", "trainer"),
     Fault("loader", "trainer"),
@@ -66,10 +66,10 @@ FAULTS = [
     Fault("reward asleep", "reward"),
     Fault("reward holds GIL", "reward"),
     Fault("reward stopped", "reward"),
-    Fault("circle", "reward", verdicts=("deadlock",)),
-    Fault("extra barrier", "trainer", verdicts=("mismatch",), is_final=True),
-    Fault("other group", "trainer", verdicts=("deadlock",), is_final=True),
-    Fault("skipped backward", "trainer", verdicts=("deadlock",), is_final=True),
+    Fault("circle", "reward", verdict="deadlock"),
+    Fault("extra barrier", "trainer", verdict="mismatch", is_final=True),
+    Fault("other group", "trainer", verdict="deadlock", is_final=True),
+    Fault("skipped backward", "trainer", verdict="deadlock", is_final=True),
 ]
 
 
@@ -95,16 +95,23 @@ def find_marked_line(fault):
     return next(number for number, line in enumerate(lines, 1) if line.endswith(marker))
 
 
+def is_blamed_rightly(fault, victim, culprits):
+    """Return whether `culprits` are those of the fault. A deadlock names its whole circle."""
+    if fault.name == "circle":
+        return sorted(culprits) == [victim, "rollout-0", "rollout-1"]
+    if fault.verdict == "deadlock":
+        return culprits[:1] == [victim]
+    return culprits == [victim]
+
+
 def list_mistakes(fault, victim, verdict, screen):
     """Return what is wrong with a verdict, and with its text on the screen."""
     mistakes = []
-    if verdict["verdict"] not in fault.verdicts:
+    if verdict["verdict"] != fault.verdict:
         mistakes.append(f"the verdict is {verdict['verdict']}")
 
     culprits = {culprit["worker"]: culprit for culprit in verdict["culprits"]}
-    # A deadlock names its whole circle, which must begin with the victim.
-    blamed = list(culprits)[:1] if verdict["verdict"] == "deadlock" else list(culprits)
-    if blamed != [victim]:
+    if not is_blamed_rightly(fault, victim, list(culprits)):
         return [*mistakes, f"the culprits are {list(culprits)}"]
     if victim not in screen:
         mistakes.append("the screen does not name the victim")

@@ -76,7 +76,7 @@ class Reward:
             if is_ordered("reward stopped"):
                 os.kill(os.getpid(), signal.SIGSTOP)
             if is_ordered("circle"):
-                runtime.barrier("never", role="*")  # stuck: circle
+                list(runtime.DataQueue("samples"))  # stuck: circle
         return len(text)
 
 

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Generic, TypeVar
 
 from runtime.base.messages import Request
+from runtime.base.version import VERSION
 from runtime.errors import RuntimeFault
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import raise_fd_limit
@@ -41,6 +42,10 @@ async def fetch_events(job: JobRecord) -> list[JobEvent]:
     """
     collector = _FileCollector(job, EventsRequest)
     await collector.run()
+    if not collector.answers and job.version != VERSION:
+        text = f"no event log was found; the job's version, {job.version}, may keep none"
+        return [JobEvent("gap", text, at=job.started)]
+
     logs = [parse_events(answer.content) for answer in collector.answers.values()]
     for host, problem in collector.list_problems():
         text = f"the events of {host.name} cannot be read: {problem}"

@@ -8,7 +8,7 @@ through which commands and programs reach a job on one of its hosts.
     its status            overview; progress carries each worker's step and metrics
     its logs              logfiles reads them, and logprint prints them
     its history           event_log, metric_history (it records curves), and their history_files;
-                          non_finite and explaining say what the events mean
+                          non_finite and explaining say what the events mean, why_screen shows that
     its end               outcome builds and stores it, and report formats the failure box
     text for terminals    screens; worker_table makes the cells of a status
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import json
+import linecache
 import logging
 import os
 import sys
@@ -21,6 +22,8 @@ from typing import Any
 from runtime.base import program
 from runtime.base.limits import ThreadLimitError
 from runtime.base.threads import start_daemon
+from runtime.base.user_code import is_user_file
+from runtime.calls import context
 from runtime.errors import (
     BarrierBroken,
     Failure,
@@ -35,6 +38,8 @@ logger = logging.getLogger(__name__)
 
 _ERROR_FILE_WRITE_TIMEOUT_S = 5.0
 """How long a worker waits for its error file to be written."""
+_MAX_STORED_FRAMES = 8
+_MAX_STORED_CODE_LENGTH = 200
 _INTERNAL_FRAME_PATH_PREFIXES = (
     program.PACKAGE_FOLDER,
     "<frozen importlib",
@@ -89,6 +94,7 @@ def report_error(
         "final": is_final,
         "monotonic": failed_at,
         "blames": list_blamed_workers(error),
+        "frames": _list_user_frames(error),
     }
     if isinstance(error, RendezvousError) and getattr(error, "details", None):
         record["details"] = error.details
@@ -99,6 +105,30 @@ def report_error(
         _write_error_file(error_file, record)
     else:
         writer.join(_ERROR_FILE_WRITE_TIMEOUT_S)
+
+
+def _list_user_frames(error: BaseException) -> list[dict[str, Any]]:
+    """Return where the user's own code has raised `error`, with the innermost frame first.
+
+    Each frame has the fields of a `StackFrame`. `peer-runtime why` shows them.
+    """
+    places = [
+        (frame.f_code.co_filename, line, frame.f_code.co_name)
+        for frame, line in traceback.walk_tb(error.__traceback__)
+    ]
+    if isinstance(error, SyntaxError) and isinstance(error.filename, str):
+        places.append((error.filename, error.lineno or 0, "<module>"))
+
+    spec = context.get_identity()
+    entry_target = spec.entry.target if spec else ""
+    frames = []
+    for file, line, function in reversed(places):
+        if len(frames) < _MAX_STORED_FRAMES and line and is_user_file(file, entry_target):
+            code = linecache.getline(file, line).strip()[:_MAX_STORED_CODE_LENGTH]
+            frames.append(
+                {"file": file, "line": line, "function": function, "code": code, "is_user": True}
+            )
+    return frames
 
 
 def list_blamed_workers(error: BaseException) -> list[str]:

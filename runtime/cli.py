@@ -20,7 +20,7 @@ from runtime.base.checks import parse_size
 from runtime.base.version import VERSION
 from runtime.check import flags as check_flags
 from runtime.errors import RuntimeFault
-from runtime.launcher import commands
+from runtime.launcher import commands, why_command
 from runtime.launcher.flags import FLAGS_BY_NAME
 from runtime.processes import spawn
 from runtime.status import logfiles
@@ -67,6 +67,7 @@ def _build_parser() -> argparse.ArgumentParser:
     subparsers = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
     subparsers.add_parser("launch", help="start a job (`launch --help` lists the options)")
     _add_status_command(subparsers)
+    _add_why_command(subparsers)
     _add_logs_command(subparsers)
     _add_stack_command(subparsers)
     _add_dashboard_command(subparsers)
@@ -114,6 +115,11 @@ def _add_status_command(subparsers: _Subparsers) -> None:
     parser = _add_command(subparsers, "status", commands.show_status, summary)
     _add_job_arguments(parser)
     parser.add_argument("--watch", action="store_true", help="again each second, until it ends")
+
+
+def _add_why_command(subparsers: _Subparsers) -> None:
+    summary = "why a job stands still, is slow, or has failed"
+    _add_job_arguments(_add_command(subparsers, "why", why_command.show_why, summary))
 
 
 def _add_logs_command(subparsers: _Subparsers) -> None:

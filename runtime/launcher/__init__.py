@@ -10,6 +10,7 @@ which talks to the agents while the job runs.
     while the job runs       session, agent_state; terminal and console show it to the user
     one launcher per host    per_node, joining
     a job from outside       commands, job_client, host_search, admin_client
+    its history              why_command, history_client
 
 To *dial* a host is to start an agent there and complete the handshake. A *link* is the connection
 to one agent. In a *per-node launch* the user starts a launcher on each host, as with torchrun.

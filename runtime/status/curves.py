@@ -81,15 +81,18 @@ def select_curves(curves: Iterable[CurveT], query: CurveQuery) -> tuple[list[Cur
         if (query.workers is None or curve.worker in query.workers)
         and (query.metrics is None or curve.metric in query.metrics)
     ]
-    # In this order `MAX_CURVES` costs further ranks before it costs a metric.
     matches.sort(key=lambda curve: (curve.rank, curve.role))
     rank_counts: Counter[tuple[str, str]] = Counter()
-    selected = []
+    places_and_curves = []
     for curve in matches:
+        place = rank_counts[curve.role, curve.metric]
         rank_counts[curve.role, curve.metric] += 1
-        if rank_counts[curve.role, curve.metric] <= query.ranks_per_role:
-            selected.append(curve)
-    selected = selected[:MAX_CURVES]
+        if place < query.ranks_per_role:
+            places_and_curves.append((place, curve))
+
+    # In this order `MAX_CURVES` costs further ranks before it costs a metric.
+    places_and_curves.sort(key=lambda pair: pair[0])
+    selected = [curve for _, curve in places_and_curves[:MAX_CURVES]]
     return selected, len(matches) - len(selected)
 
 

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 from pathlib import Path
 
+import numpy
 import pytest
 
 from runtime.job import Entry
-from runtime.status.progress import ProgressFile, read_progress, read_steps
+from runtime.plan.worker_spec import WorkerSpec
+from runtime.status.progress import ProgressFile, ProgressReader, read_progress, read_steps
 from runtime.worker.identity import Worker
 from tests.support.worker_process import worker_spec
 
@@ -51,3 +54,57 @@ def test_a_metric_may_be_named_after_a_file_whose_name_is_not_utf8(tmp_path: Pat
     spec = worker_spec(tmp_path, Entry("script", "x.py"))
     Worker(spec).report(1, **{"caf\udce9": 0.5})
     assert read_progress(spec) == {"step": 1, "metrics": {"caf?": 0.5}}
+
+
+@pytest.fixture
+def spec(tmp_path: Path) -> WorkerSpec:
+    return worker_spec(tmp_path, Entry("script", "x.py"))
+
+
+def test_the_first_value_that_is_not_finite_is_kept_with_its_step(spec: WorkerSpec) -> None:
+    worker = Worker(spec)
+    reader = ProgressReader(spec)
+    assert reader.read_news() == ({}, [])
+    worker.report(early=-math.inf)
+    for step in range(1000):
+        loss = numpy.float16("nan") if step in (17, 40) else 1.0
+        worker.report(step, loss=loss, norm=numpy.array([math.inf if step >= 500 else 2.0]))
+    _, found = reader.read_news()
+    assert [(metric, step, str(value)) for metric, step, value in found] == [
+        ("early", None, "-inf"),
+        ("loss", 17, "nan"),
+        ("norm", 500, "inf"),
+    ]
+    assert reader.read_news() == ({}, [])
+
+
+def test_a_metric_has_points_only_at_the_steps_at_which_it_was_reported(spec: WorkerSpec) -> None:
+    worker = Worker(spec)
+    reader = ProgressReader(spec)
+    for step in range(1000):
+        worker.report(step, loss=step / 2, text="no number", vector=numpy.ones(2))
+        if step % 400 == 0:
+            worker.report(accuracy=step / 4)
+    points, _ = reader.read_news()
+    assert points.keys() == {"loss", "accuracy"}
+    assert points["accuracy"] == [(0, 0, 0.0), (1, 400, 100.0), (2, 800, 200.0)]
+    assert points["loss"] == [(step, step, step / 2) for step in range(1000 - 256, 1000)]
+    worker.report(1000, loss=7)
+    assert reader.read_news() == ({"loss": [(1000, 1000, 7.0)]}, [])
+
+
+def test_a_point_of_another_writer_is_not_taken_for_a_metrics_own(spec: WorkerSpec) -> None:
+    parent = ProgressFile(spec)
+    forked_child = ProgressFile(spec)
+    parent.write(1, {"loss": 1.0})
+    forked_child.write(1, {"rows": 64})
+    parent.write(2, {"loss": 2.0})
+    assert ProgressReader(spec).read_news() == ({"loss": [(1, 2, 2.0)]}, [])
+
+
+def test_the_most_metrics_with_the_longest_names_all_fit(spec: WorkerSpec) -> None:
+    names = [chr(0x1F600 + number) * 100 for number in range(70)]
+    Worker(spec).report(2**70, **dict.fromkeys(names, math.nan))
+    points, found = ProgressReader(spec).read_news()
+    assert list(points) == [value.metric for value in found] == [name[:48] for name in names[:64]]
+    assert all(points.values())

@@ -1,0 +1,116 @@
+"""`peer-runtime why` with real jobs, and the events and curves that they leave."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from runtime.launcher import job_client
+from runtime.status import jobs
+from runtime.status.curves import CurveQuery
+from tests.integration.test_cli import Terminal
+from tests.support.job import Job
+
+DIVERGES_AND_CRASHES = """\
+import json, os, signal
+import runtime, torch
+
+worker = runtime.current_worker()
+me = worker.actor_info
+
+def parse(text):
+    return json.loads(text)
+
+first_step = 30 * me.restart_count
+for step in range(first_step, first_step + 50):
+    loss = torch.tensor(float("nan") if step >= 42 and not me.restart_count else 1.0 + first_step)
+    worker.report(step, loss=loss.bfloat16().requires_grad_())
+    if step % 20 == 0:
+        worker.report(accuracy=step)
+runtime.barrier("all have reported")
+if me.rank == 1 and not me.restart_count:
+    os.kill(os.getpid(), signal.SIGKILL)
+if me.rank == 1:
+    parse("no JSON")
+worker.stop_event.wait()
+"""
+
+DIES_AFTER_NAN = """\
+import os, runtime
+runtime.current_worker().report(3, **{"loss\\x1b[2J": float("inf")})
+os._exit(7)
+"""
+
+
+def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(
+    launch: Callable[..., Job], write: Callable[[str, str], Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    script = write("t.py", DIVERGES_AND_CRASHES)
+    job = launch("--nproc-per-node", "2", "--max-restarts", "1", script)
+    assert job.wait(120) == 1, job.describe()
+    assert job.err.count("became NaN") == 1, job.describe()
+    assert "loss became NaN at step 42 in default-[0-1]" in job.err
+
+    terminal = Terminal(job)
+    document = terminal.json("why")
+    assert (document["verdict"], document["stage"], document["exit_code"]) == (
+        "failed",
+        "failed",
+        1,
+    )
+    [culprit] = document["culprits"]
+    place = (culprit["worker"], culprit["file"], culprit["line"], culprit["function"])
+    assert place == ("default-1", str(script), 8, "parse")
+    assert [(nan["step"], nan["value"]) for nan in document["non_finite"]] == [(42, "nan")] * 2
+    kinds = [event["kind"] for event in document["events"]]
+    assert [kinds.count(kind) for kind in ("start", "restart", "end", "gap")] == [4, 1, 1, 0]
+
+    code, out, _ = terminal.run("why")
+    assert code == 0
+    for words in (
+        "failed after 1 restart",
+        "t.py:8 in parse    return json.loads(text)",
+        "loss became NaN at step 42 in default-[0-1]",
+        "default-1 has failed: SIGKILL",
+        "attempt 1 of 1",
+    ):
+        assert words in out
+
+    monkeypatch.setenv("HOME", str(job.home))
+    [record] = jobs.find_matching(None)
+    found = asyncio.run(job_client.fetch_metrics(record, CurveQuery(workers=["default-1"])))
+    curves = {curve.metric: curve for curve in found.curves}
+    assert curves["loss"].steps == list(range(80))
+    assert curves["loss"].values == [1.0] * 30 + [31.0] * 50
+    assert curves["accuracy"].steps == curves["accuracy"].values == [0, 20, 40, 60]
+
+    # Without its event log, as a job of an earlier version is, it still has its outcome.
+    shutil.rmtree(Path(record.log_dir, "history"))
+    code, out, _ = terminal.run("why")
+    assert (code, "t.py:8 in parse" in out, "cannot be read" in out) == (0, True, True), out
+
+
+def test_the_last_report_outlives_its_worker_and_is_not_taken_for_a_later_jobs(
+    launch: Callable[..., Job], write: Callable[[str, str], Path], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = launch("--job-id", "same", write("t.py", DIES_AFTER_NAN))
+    assert job.wait() == 7, job.describe()
+    assert "loss\\x1b[2J became inf at step 3 in default-0" in job.err
+    terminal = Terminal(job)
+    [culprit] = terminal.json("why")["culprits"]
+    assert (culprit["state"], culprit["file"], culprit["line"]) == ("exited", None, None)
+    monkeypatch.setenv("HOME", str(job.home))
+    [curve] = asyncio.run(job_client.fetch_metrics(jobs.read("same"))).curves
+    assert (curve.steps, curve.values) == ([3], [math.inf])
+
+    again = launch("--job-id", "same", write("good.py", "pass"), env={"HOME": str(job.home)})
+    assert again.wait() == 0, again.describe()
+    document = json.loads(terminal.run("why", "same", "--json")[1])
+    assert (document["verdict"], document["culprits"], document["non_finite"]) == ("none", [], [])
+    assert [event["kind"] for event in document["events"]] == ["start", "exit", "end"]

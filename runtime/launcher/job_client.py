@@ -306,9 +306,12 @@ async def fetch_verdict_or_end(job: JobRecord, *, fresh: bool) -> Verdict | Ende
 
     Raise `RuntimeFault` if it is not known whether the job runs.
     """
-    state = await query_state(job)
-    if isinstance(state, JobStatus):
-        return Verdict("none", summary=state.stage)
+    try:
+        return await fetch_verdict(job, fresh)
+    except RuntimeFault:
+        state = await query_state(job)
+        if isinstance(state, JobStatus):
+            raise
     if isinstance(state, MissingJob) and state.stage == "unknown":
         raise RuntimeFault(f"job {job.job_id}: {state.reason}")
     return state

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -74,15 +75,43 @@ def _explain_failure(outcome: Outcome, stall: Verdict | None) -> Verdict:
         return verdict
 
     for seen in stall.culprits:
-        if seen.worker == first.name and not culprit.frames:
-            # It was killed, so only the look at the hang knows where it was.
-            verdict.culprits = [replace(seen, state=culprit.state, detail=culprit.detail)]
+        if seen.worker == first.name and not first.error:
+            # It has left no traceback, so only the look at it knows where it was.
+            detail = f"until then {', '.join(filter(None, (seen.state, seen.detail)))}"
+            if first.hung_at is None:
+                detail = f"{culprit.detail}; {detail}"
+            verdict.culprits = [replace(seen, state=culprit.state, detail=detail)]
     verdict.waits = stall.waits
     verdict.seconds = stall.seconds
     return verdict
 
 
-def _name_way_of_failing(failure: Death) -> str:
+def _blame_failure(failure: Death) -> Culprit:
+    """Return a worker that has failed as a culprit, with its line if the failure tells that."""
+    culprit = Culprit(failure.name, failure.host, failure.pid or None, _name_end_state(failure))
+    if failure.hung_at is not None:
+        culprit.detail = failure.evidence
+        file, _, line = failure.hung_at.rpartition(":")
+        if line.isdecimal():
+            culprit.file = file
+            culprit.line = int(line)
+        return culprit
+
+    cause = describe_cause(failure) if failure.error else failure.cause
+    culprit.detail = "; ".join(filter(None, (cause, failure.evidence)))
+    with suppress(WireError):
+        culprit.frames = decode(failure.error.get("frames", ()), tuple[StackFrame, ...])
+    if culprit.frames:
+        innermost = culprit.frames[0]
+        culprit.file = innermost.file
+        culprit.line = innermost.line
+        culprit.function = innermost.function
+    return culprit
+
+
+def _name_end_state(failure: Death) -> str:
+    if failure.hung_at is not None:
+        return "hung"
     if failure.lost:
         return "lost"
     if failure.error:
@@ -90,24 +119,3 @@ def _name_way_of_failing(failure: Death) -> str:
     if not failure.pid:
         return "not started"
     return "killed" if failure.signal else "exited"
-
-
-def _blame_failure(failure: Death) -> Culprit:
-    cause = describe_cause(failure) if failure.error else failure.cause
-    culprit = Culprit(
-        worker=failure.name,
-        host=failure.host,
-        pid=failure.pid or None,
-        state=_name_way_of_failing(failure),
-        detail="; ".join(filter(None, (cause, failure.evidence))),
-    )
-    try:
-        frames = decode(failure.error.get("frames", ()), tuple[StackFrame, ...])
-    except WireError:
-        return culprit
-    if not frames:
-        return culprit
-    place = frames[0]
-    return replace(
-        culprit, file=place.file, line=place.line, function=place.function, frames=frames
-    )

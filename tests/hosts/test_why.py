@@ -39,7 +39,7 @@ def test_the_events_of_all_hosts_are_merged_after_the_master_was_lost(
     hosts: Hosts, tmp_path: Path
 ) -> None:
     (tmp_path / "t.py").write_text(DIVERGES)
-    options = "--hosts host[1-3] --nnodes 2:3 --max-restarts 1 --log-dir /tmp/logs t.py"
+    options = "--hosts host[1-3] --nnodes 2:3 --log-dir /tmp/logs t.py"
     env = {"HOME": str(tmp_path), "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "6000"}
     job = HostsJob(hosts, *options.split(), cwd=tmp_path, launcher="host4", env=env)
     try:

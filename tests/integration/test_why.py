@@ -6,6 +6,7 @@ import asyncio
 import json
 import math
 import shutil
+import signal
 from collections.abc import Callable
 from pathlib import Path
 
@@ -46,6 +47,48 @@ import os, runtime
 runtime.current_worker().report(3, **{"loss\\x1b[2J": float("inf")})
 os._exit(7)
 """
+
+WAITS_FOR_RANK_1 = """\
+import os, time
+import runtime
+
+def load_batch(step):
+    while step in (5, 10) and os.environ["RANK"] == "1" and not os.path.exists(f"go{step}"):
+        time.sleep(0.1 if step == 5 else 600)
+
+for step in range(20):
+    load_batch(step)
+    runtime.barrier("step")
+    runtime.current_worker().report(step)
+"""
+
+
+def test_a_hang_is_explained_while_it_lasts_and_after_the_job_was_stopped(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    job = launch("--nproc-per-node", "2", "--hang-timeout", "1", write("t.py", WAITS_FOR_RANK_1))
+    terminal = Terminal(job)
+
+    def list_kinds() -> list[str]:
+        return [event["kind"] for event in terminal.json("why")["events"]]
+
+    job.wait_for_text("load_batch")
+    (job.cwd / "go5").touch()
+    job.wait_until(lambda: list_kinds()[-2:] == ["moving again", "verdict"], "a second hang", 90)
+    running = terminal.json("why")
+    job.signal(signal.SIGINT)
+    assert job.wait() == 130
+    ended = terminal.json("why")
+
+    assert (running["stage"], ended["exit_code"]) == ("running", 130)
+    for document in (running, ended):
+        [culprit] = document["culprits"]
+        assert (document["verdict"], culprit["worker"], culprit["line"]) == ("hang", "default-1", 6)
+        [wait] = document["waits"]
+        assert (wait["worker"], wait["kind"], wait["on"]) == ("default-0", "barrier", ["default-1"])
+    _, out, _ = terminal.run("why")
+    for words in ("t.py:6 in load_batch", "ended in this state: stopped by", "moving again after"):
+        assert words in out
 
 
 def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(

@@ -62,11 +62,14 @@ def test_a_hang_is_the_verdict_only_if_the_job_has_ended_in_it(
 
 
 def test_a_worker_that_was_killed_for_hanging_is_blamed_with_the_line_of_its_hang() -> None:
-    killed = Death("t-5", "t", 5, "h2", 48240, signal=9, cause="hung")
-    verdict = explain(Outcome(137, "failed", failures=(killed,)), [HANG])
+    killed = Death("t-5", "t", 5, "h2", 48240, signal=9, cause="hung", hung_at="/run/data.py:88")
+    outcome = Outcome(137, "failed", failures=(killed,))
+    verdict = explain(outcome, [HANG])
     [culprit] = verdict.culprits
     assert (verdict.verdict, verdict.waits) == ("failed", [WAIT])
-    assert (culprit.state, culprit.detail, culprit.line) == ("killed", "hung", 88)
+    assert (culprit.state, culprit.line, culprit.function) == ("hung", 88, "load_batch")
+    [without_log] = explain(outcome).culprits
+    assert (without_log.file, without_log.line) == ("/run/data.py", 88)
 
 
 def test_a_lost_job_is_explained_by_its_events() -> None:

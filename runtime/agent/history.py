@@ -130,11 +130,7 @@ class HostHistory(aio.Service):
                 text = f"{host} has become the master"
                 self._event_log.append(JobEvent(kind="master", text=text, host=host))
             case ActorsRestarting():
-                worker = event.failure.name if event.failure else ""
-                text = describe_restart(event)
-                self._event_log.append(
-                    JobEvent(kind="restart", text=text, worker=worker, role=event.role)
-                )
+                self._event_log.append(_make_restart_event(event))
             case HostsChanged():
                 self._log_host_changes(event)
 
@@ -164,6 +160,15 @@ class HostHistory(aio.Service):
             job_time = await self._endpoint.call(master, _CLOCK_METHOD, timeout=_CLOCK_TIMEOUT_S)
             # The error is the time that the answer has travelled.
             self._event_log.set_job_clock(job_time)
+
+
+def _make_restart_event(restart: ActorsRestarting) -> JobEvent:
+    """Return the event of a restart. Its worker is the one whose failure has caused it."""
+    event = JobEvent(kind="restart", text=describe_restart(restart), role=restart.role)
+    if restart.failure is not None:
+        event.worker = restart.failure.name
+        event.incarnation = restart.failure.incarnation
+    return event
 
 
 def _make_worker_event(kind: str, text: str, spec: WorkerSpec) -> JobEvent:

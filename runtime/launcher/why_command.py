@@ -13,10 +13,7 @@ from runtime.status.explaining import explain_end
 
 async def show_why(arguments: Namespace) -> int:
     """Print the verdict on a job and what has happened to it. Return 0, whatever the verdict is."""
-    if arguments.host is None:
-        job = await job_client.find_job(arguments.job)
-    else:
-        job = await job_client.find_job_via(arguments.job, arguments.host)
+    job = await commands.find_job(arguments)
     found = await job_client.fetch_verdict_or_end(job, fresh=True)
     events = await job_client.fetch_events(job)
     if isinstance(found, Verdict):

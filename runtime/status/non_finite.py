@@ -30,57 +30,47 @@ def make_non_finite_event(spec: WorkerSpec, found: NonFiniteValue) -> JobEvent:
         metric=found.metric,
         value=str(found.value),
     )
-    return replace(event, text=_describe_first_values([event]))
+    return replace(event, text=f"{event.metric} {_describe_spread([event])}")
 
 
 def fold_non_finite_events(events: Iterable[JobEvent]) -> list[JobEvent]:
-    """Return one "not finite" event for each role and restart. It names those that came first.
+    """Fold "not finite" events into one for each metric of a role, with the earliest step first.
 
-    A NaN spreads to other metrics and ranks within a step or two. Where it began tells most.
+    It names the workers that came first, and then those to which the value has spread. Metrics of
+    which the same is to be said share an event. A restarted role gets new ones.
     """
-    events_by_run: dict[tuple[str, int | None], list[JobEvent]] = defaultdict(list)
-    for event in events:
-        events_by_run[event.role, event.incarnation].append(event)
+    events_by_metric: dict[tuple[str, int | None, str], list[JobEvent]] = defaultdict(list)
+    for event in sorted(events, key=lambda event: event.step or 0):
+        events_by_metric[event.role, event.incarnation, event.metric].append(event)
 
-    folded = []
-    for group in events_by_run.values():
-        group.sort(key=lambda event: -1 if event.step is None else event.step)
-        first = group[0]
-        firsts = _select_equal_events(group)
-        text = _describe_first_values(firsts)
-        if len(firsts) < len(group):
-            text += f"; {_describe_followers(group, firsts)}"
-        folded.append(replace(first, text=text))
-    return folded
+    firsts_by_predicate: dict[str, list[JobEvent]] = defaultdict(list)
+    for metric_events in events_by_metric.values():
+        firsts_by_predicate[_describe_spread(metric_events)].append(metric_events[0])
+    return [
+        replace(firsts[0], text=f"{_join_metrics(firsts)} {predicate}")
+        for predicate, firsts in firsts_by_predicate.items()
+    ]
 
 
-def _select_equal_events(group: Sequence[JobEvent]) -> list[JobEvent]:
-    """Return the events that one sentence can tell together with the first."""
-    first = group[0]
-    workers_by_metric: dict[str, set[str]] = defaultdict(set)
-    alike = [event for event in group if (event.step, event.value) == (first.step, first.value)]
-    for event in alike:
-        workers_by_metric[event.metric].add(event.worker)
-    workers = workers_by_metric[first.metric]
-    return [event for event in alike if workers_by_metric[event.metric] == workers]
-
-
-def _describe_first_values(events: Sequence[JobEvent]) -> str:
+def _describe_spread(events: Sequence[JobEvent]) -> str:
+    """Describe the sorted events of one metric, as in "became NaN at step 7 in trainer-2"."""
     first = events[0]
-    value = "NaN" if first.value == "nan" else first.value
-    when = "" if first.step is None else f" at step {first.step}"
-    return f"{_join_metrics(events)} became {value}{when} in {_fold_workers(events)}"
+    alike = [event for event in events if (event.step, event.value) == (first.step, first.value)]
+    others = [event for event in events if (event.step, event.value) != (first.step, first.value)]
 
-
-def _describe_followers(group: Sequence[JobEvent], firsts: Sequence[JobEvent]) -> str:
-    described = {(event.worker, event.metric) for event in firsts}
-    others = [event for event in group if (event.worker, event.metric) not in described]
-    when = "" if others[0].step is None else f" from step {others[0].step} on"
-    return f"also not finite{when}: {_join_metrics(others)} in {_fold_workers(others)}"
+    text = "became NaN" if first.value == "nan" else f"became {first.value}"
+    if first.step is not None:
+        text += f" at step {first.step}"
+    text += f" in {_fold_workers(alike)}"
+    if first.incarnation:
+        text += f" (attempt {first.incarnation})"
+    if others:
+        text += f"; then also not finite in {_fold_workers(others)}"
+    return text
 
 
 def _join_metrics(events: Sequence[JobEvent]) -> str:
-    return join_names(list(dict.fromkeys(event.metric for event in events)), _MAX_NAMED_METRICS)
+    return join_names([event.metric for event in events], _MAX_NAMED_METRICS)
 
 
 def _fold_workers(events: Sequence[JobEvent]) -> str:

@@ -89,7 +89,16 @@ def format_answer(answer: WhyAnswer) -> str:
 
 def _list_notable_events(events: Sequence[JobEvent]) -> list[JobEvent]:
     """Return the events that may explain a job's state, folded over workers."""
-    others = [event for event in events if event.kind not in (*_ROUTINE_KINDS, "not finite")]
+    # A restart names the failure that has caused it.
+    named_deaths = {
+        ("death", event.worker, event.incarnation) for event in events if event.kind == "restart"
+    }
+    others = [
+        event
+        for event in events
+        if event.kind not in (*_ROUTINE_KINDS, "not finite")
+        and (event.kind, event.worker, event.incarnation) not in named_deaths
+    ]
     notable = []
     for kind, run in groupby(others, lambda event: event.kind):
         if kind == "death":

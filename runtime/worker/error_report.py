@@ -121,7 +121,7 @@ def _list_user_frames(error: BaseException) -> list[dict[str, Any]]:
 
     spec = context.get_identity()
     entry_target = spec.entry.target if spec else ""
-    frames = []
+    frames: list[dict[str, Any]] = []
     for file, line, function in reversed(places):
         if len(frames) < _MAX_STORED_FRAMES and line and is_user_file(file, entry_target):
             code = linecache.getline(file, line).strip()[:_MAX_STORED_CODE_LENGTH]

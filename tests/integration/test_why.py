@@ -120,8 +120,7 @@ def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(
         "failed after 1 restart",
         "t.py:8 in parse    return json.loads(text)",
         "loss became NaN at step 42 in default-[0-1]",
-        "default-1 has failed: SIGKILL",
-        "attempt 1 of 1",
+        "default-1 failed (SIGKILL): restarting all 2",
     ):
         assert words in out
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from runtime.base import strict_json
 from runtime.control.failures import Death
@@ -90,25 +91,16 @@ def test_an_outcome_of_an_earlier_version_names_the_first_failure() -> None:
     pytest.fail("no stored outcome has a failure")
 
 
-@pytest.mark.parametrize(
-    ("events", "text"),
-    [
-        (
-            [make_nan(rank, metric, 7) for rank in range(512) for metric in ("loss", "norm")],
-            "loss, norm became NaN at step 7 in t-[0-511]",
-        ),
-        (
-            [make_nan(0, "loss", 8), make_nan(1, "loss", 8), make_nan(2, "norm", 7, "inf")],
-            "norm became inf at step 7 in t-2; also not finite from step 8 on: loss in t-[0-1]",
-        ),
-        (
-            [make_nan(0, "loss", None), make_nan(1, "norm", None)],
-            "loss became NaN in t-0; also not finite: norm in t-1",
-        ),
-    ],
-)
-def test_the_first_nan_of_many_ranks_is_one_sentence(events: list[JobEvent], text: str) -> None:
-    assert [event.text for event in fold_non_finite_events(events)] == [text]
+def test_the_first_nan_of_each_metric_is_folded_over_ranks_and_equal_metrics() -> None:
+    events = [make_nan(rank, metric, 9) for rank in range(512) for metric in ("loss", "kl")]
+    events += [make_nan(0, "norm", 8), make_nan(1, "norm", 8), make_nan(2, "norm", 7, "inf")]
+    events += [make_nan(0, "best", None, "-inf"), replace(make_nan(0, "loss", 9), incarnation=1)]
+    assert [event.text for event in fold_non_finite_events(events)] == [
+        "best became -inf in t-0",
+        "norm became inf at step 7 in t-2; then also not finite in t-[0-1]",
+        "loss, kl became NaN at step 9 in t-[0-511]",
+        "loss became NaN at step 9 in t-0 (attempt 1)",
+    ]
 
 
 def test_a_long_past_fits_a_screen_and_keeps_the_first_nan() -> None:

@@ -33,7 +33,7 @@ def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdi
     if outcome.failures:
         return _explain_failure(outcome, stall)
     if stall is not None:
-        note = f"the job has ended in this state: {outcome.reason}"
+        note = f"the job has ended in this state: {outcome.summary} (exit code {outcome.code})"
         return replace(stall, notes=[note, *stall.notes])
 
     was_stopped = outcome.code in _SIGNAL_EXIT_CODES

@@ -11,7 +11,7 @@ import math
 from bisect import bisect_left
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from statistics import median_high
 from typing import NamedTuple
@@ -98,6 +98,21 @@ class _SecondsByRank:
 
     def __getitem__(self, rank: int) -> float:
         return self._sums[rank] + self._maxima[rank]
+
+
+def select_newest(groups: list[Arrivals], max_count: int) -> list[Arrivals]:
+    """Return one worker's arrivals with only its newest `max_count` collectives."""
+    times = sorted(at for arrivals in groups for _, at in arrivals.entered_at)
+    if len(times) <= max_count:
+        return groups
+    selected = []
+    for arrivals in groups:
+        count = sum(at >= times[-max_count] for _, at in arrivals.entered_at)
+        if count:
+            entered_at = arrivals.entered_at[-count:]
+            operations = arrivals.operations[-count:]
+            selected.append(replace(arrivals, entered_at=entered_at, operations=operations))
+    return selected
 
 
 def measure_steps(

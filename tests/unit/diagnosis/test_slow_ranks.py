@@ -6,7 +6,7 @@ from collections import defaultdict
 import pytest
 
 from runtime.diagnosis.looks import HostArrivals
-from runtime.diagnosis.rank_waits import measure_steps
+from runtime.diagnosis.rank_waits import measure_steps, select_newest
 from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
 from runtime.diagnosis.worker_state import Arrivals, ProcessGroupState
 
@@ -209,6 +209,18 @@ def test_a_group_of_several_roles_has_no_slow_rank():
 
     job = SimulatedJob(2, slowdowns={1: 0.5})
     assert job.run(plain_step, read_hosts=read_two_roles) == {}
+
+
+@pytest.mark.parametrize(("max_count", "names"), [(100, ["t-1"]), (12, [])])
+def test_a_part_of_the_recorders_is_enough_if_it_holds_some_steps(max_count, names):
+    def read_newest(job):
+        workers = job.read_hosts()["h1"].workers
+        newest = {name: select_newest(groups, max_count) for name, groups in workers.items()}
+        assert sum(len(arrivals.entered_at) for arrivals in newest["t-0"]) == max_count
+        return {"h1": HostArrivals(newest)}
+
+    job = SimulatedJob(slowdowns={1: 0.2})
+    assert list(job.run(tensor_and_data_parallel_step, read_hosts=read_newest)) == names
 
 
 def test_a_finding_is_dropped_when_the_steps_end():

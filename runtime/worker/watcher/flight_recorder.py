@@ -449,6 +449,11 @@ def _list_backends_of_group(
             backends.append(_GroupBackend(state.name, name, state, begun=1))
             continue
         backend = group._get_backend(torch.device(device))
+        if hasattr(backend, "wrapped_pg"):
+            # The wrapper adds collectives of its own, and the entries name no group.
+            wrapped_name = f"{name} under TORCH_DISTRIBUTED_DEBUG=DETAIL"
+            backends.append(_GroupBackend(state.name, wrapped_name, state, begun=1))
+            continue
         own_state = state
         if len(device_by_backend) > 1 and device == "cpu":
             own_state = replace(

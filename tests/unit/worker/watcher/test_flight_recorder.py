@@ -144,6 +144,19 @@ def test_a_missing_changed_or_disabled_recorder_gives_a_problem_and_no_numbers(
     assert not recorder.count_collectives()[1]
 
 
+def test_a_group_that_torchs_debug_mode_has_wrapped_gives_no_numbers(
+    recorder: FlightRecorder,
+) -> None:
+    dist.set_debug_level(dist.DebugLevel.DETAIL)
+    try:
+        dist.barrier(dist.new_group([0]))
+    finally:
+        dist.set_debug_level(dist.DebugLevel.OFF)
+    groups, problem = recorder.describe_groups()
+    assert [group.description for group in groups] == ["the default group"]
+    assert "TORCH_DISTRIBUTED_DEBUG=DETAIL" in problem
+
+
 def test_a_collective_of_an_unlisted_group_is_not_taken_for_the_default_groups(
     recorder: FlightRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,6 +9,7 @@ Starting and ending processes:
     starter.py      starts workers by fork or by exec; it is the agent's side of the zygote
     zygote.py       the fork server, which imports torch once
     child.py        what a new worker process does before its `main`
+    titles.py       what `ps` shows for a worker
     tunables.py     the C library's settings for workers
     reaper.py       the agent's parent, which cleans up if the agent is killed
     guard.py        the reaper's name in version 0.1

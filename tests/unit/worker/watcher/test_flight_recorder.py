@@ -157,6 +157,17 @@ def test_a_group_that_torchs_debug_mode_has_wrapped_gives_no_numbers(
     assert "TORCH_DISTRIBUTED_DEBUG=DETAIL" in problem
 
 
+def test_a_world_is_known_by_its_store_and_by_the_host_of_a_loopback_address() -> None:
+    first, second = (dist.TCPStore("127.0.0.1", 0, 1, is_master=True) for _ in range(2))
+    client = dist.PrefixStore("group 1", dist.TCPStore("localhost", first.port))
+    identify = flight_recorder._identify_world
+    world = identify(first, "trainer-0", "10.0.0.1")
+    assert identify(client, "rollout-3", "10.0.0.1") == world
+    assert identify(second, "reward-0", "10.0.0.1") != world
+    assert identify(first, "trainer-8", "10.0.0.2") != world
+    assert identify(dist.HashStore(), "a-0", "") != identify(dist.HashStore(), "a-1", "")
+
+
 def test_a_collective_of_an_unlisted_group_is_not_taken_for_the_default_groups(
     recorder: FlightRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

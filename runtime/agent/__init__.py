@@ -39,6 +39,7 @@ What the workers are doing:
 The whole job, while this agent is the master:
     monitor.py              notices that the job stands still, says why, and follows `--on-hang`
     slow_ranks.py           finds slow ranks, and how much of their time roles spend waiting
+    last_look.py            looks at the job just before `--timeout` ends it
 
 The agent and the user's commands:
     admin_server.py         serves the admin endpoint, and the requests of `peer_messages.py`

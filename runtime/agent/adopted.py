@@ -20,6 +20,7 @@ import os
 import pickle
 import signal
 import struct
+import sys
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -127,7 +128,9 @@ def _log_event(event: AgentEvent) -> None:
     if isinstance(event, MessageEvent | DrainingEvent):
         logger.warning("%s", event.text)
     elif isinstance(event, VerdictEvent):
-        logger.warning("the job stands still\n%s", event.box.rstrip())
+        # The log would put the box on one line.
+        with suppress(OSError):
+            os.write(sys.stderr.fileno(), event.box.encode(errors="backslashreplace"))
 
 
 class _AdoptedRank(NamedTuple):

@@ -11,27 +11,33 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from runtime.agent.job_looks import JobInspector
+from runtime.agent.last_look import LOOK_COUNT, LOOK_INTERVAL_S, LastLook
 from runtime.agent.messages import AgentEvent, MessageEvent, VerdictEvent
 from runtime.agent.session import AgentSession
+from runtime.agent.slow_ranks import SlowRankFinder
 from runtime.base import aio
 from runtime.base.messages import AnswerT, decode, encode
 from runtime.base.phrases import format_duration
 from runtime.calls.endpoint import Endpoint
 from runtime.control.failures import HUNG, TIMED_OUT
+from runtime.control.membership.hangs import describe_hang
 from runtime.control.membership.messages import FailHungJob, GetRoleStates, ReportHang, RoleStates
-from runtime.control.membership.records import Hang, HungWorker
+from runtime.control.membership.records import Hang
 from runtime.control.state_machine import ControlRequest
 from runtime.diagnosis import hang_actions, screens
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import JobLook, WorkerActivity
+from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
 from runtime.diagnosis.stalls import Stall, StallTracker
-from runtime.diagnosis.verdicts import Verdict
+from runtime.diagnosis.verdicts import Culprit, Verdict
 from runtime.diagnosis.wait_graph import list_waits
 from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
@@ -41,14 +47,9 @@ logger = logging.getLogger(__name__)
 
 _VERDICT_METHOD = "agent.verdict"
 
-_LOOK_COUNT = 3
-_LOOK_INTERVAL_S = 1.0
 _MIN_CHECK_INTERVAL_S = 1.0
 _MAX_CHECK_INTERVAL_S = 5.0
 """The longest time between two checks. A phase with a short timeout may begin at any moment."""
-
-_LAST_LOOK_LEAD_S = 3.5
-"""How long before `--timeout` ends the job the last looks begin."""
 
 _MASTER_TIMEOUT_S = 2.0
 _VERDICT_TIMEOUT_S = 7.5
@@ -102,13 +103,21 @@ class HangMonitor(aio.Service):
         self._standstill: Standstill | None = None
         self._standing_verdict = _NOTHING_STANDS_STILL
         self._killed_processes: set[tuple[str, int]] = set()
+        self._last_look = LastLook(inspector, lambda: self._job.roles)
         self._last_look_task: asyncio.Task[None] | None = None
-        self._verdict_before_timeout: Verdict | None = None
+        self._slow_rank_finder = SlowRankFinder(
+            inspector, lambda: session.is_master, self._handle_slow_rank
+        )
+        self._announced_slow_ranks: set[str] = set()
         endpoint.export(_VERDICT_METHOD, self._answer_verdict_query)
 
     async def _on_start(self) -> None:
         if not self._policy.is_off:
+            await self._slow_rank_finder.start()
             self.serve(self._watch(), "watch")
+
+    async def _on_close(self) -> None:
+        await self._slow_rank_finder.close()
 
     # -- verdicts on request ----------------------------------------------------------------------
 
@@ -134,8 +143,28 @@ class HangMonitor(aio.Service):
     async def _answer_verdict_query(self, fresh: bool) -> Any:
         return encode(await self.judge_now() if fresh else self.latest)
 
+    # -- slow ranks -------------------------------------------------------------------------------
+
     def _add_slow_ranks(self, verdict: Verdict) -> Verdict:
-        return verdict
+        """Return `verdict` with the slow ranks. They are its culprits if nothing stands still."""
+        slow_ranks = self._slow_rank_finder.slow_ranks
+        notes = [*verdict.notes, *self._slow_rank_finder.notes]
+        verdict = replace(verdict, slow_ranks=list(slow_ranks), notes=notes)
+        if verdict.verdict != "none" or not slow_ranks:
+            return verdict
+        culprits = [
+            Culprit(rank.worker, rank.host, self._tracker.get_pid(rank.worker), "slow")
+            for rank in slow_ranks
+        ]
+        summary = describe_slow_rank(slow_ranks[0])
+        return replace(verdict, verdict="slow", culprits=culprits, summary=summary)
+
+    def _handle_slow_rank(self, event: JobEvent) -> None:
+        """Log that a rank has become slow, and show that if it is the rank's first time."""
+        self._outlets.event_log.append(event)
+        if event.worker not in self._announced_slow_ranks:
+            self._announced_slow_ranks.add(event.worker)
+            self._show_line(event.text)
 
     # -- watching ---------------------------------------------------------------------------------
 
@@ -186,8 +215,8 @@ class HangMonitor(aio.Service):
         looks: list[JobLook] = []
         stalls: list[Stall] = []
         started_at = self._clock()
-        for number in range(_LOOK_COUNT):
-            await asyncio.sleep(started_at + number * _LOOK_INTERVAL_S - self._clock())
+        for number in range(LOOK_COUNT):
+            await asyncio.sleep(started_at + number * LOOK_INTERVAL_S - self._clock())
             # The first look often only shows that a role waits for one that makes progress.
             looks.append(await self._look(children=number > 0))
             stalls = self._tracker.list_stalls() if self._job.is_running else []
@@ -195,7 +224,8 @@ class HangMonitor(aio.Service):
                 break
 
         stalls = select_loudest(stalls)
-        verdict = await _judge_on_thread(looks, [stall.role for stall in stalls])
+        # With hundreds of workers this takes too long for the event loop.
+        verdict = await asyncio.to_thread(judge, looks, [stall.role for stall in stalls])
         if stalls:
             verdict = soften(verdict, stalls)
         workers = {worker.activity.name: worker.activity for worker in looks[-1].workers}
@@ -233,7 +263,7 @@ class HangMonitor(aio.Service):
             text = f"moving again after {format_duration(length_s)}"
             self._outlets.event_log.append(JobEvent("moving again", text))
             if standstill.has_shown_box:
-                self._outlets.send_event(MessageEvent(f"{self._title}: {text}"))
+                self._show_line(text)
         await self._ask_master(ReportHang(Hang()))
 
     # -- what follows from a verdict --------------------------------------------------------------
@@ -253,7 +283,7 @@ class HangMonitor(aio.Service):
         is_certain = verdict.verdict in ("mismatch", "deadlock")
         is_over_limit = stalls[0].announcement == "box" and verdict.verdict != "none"
         if self._policy.action == "report" or not (is_certain or is_over_limit):
-            await self._ask_master(ReportHang(_describe_hang(verdict, workers)))
+            await self._ask_master(ReportHang(describe_hang(verdict, workers)))
             if notice is not None:
                 self._show(verdict, notice, self._describe_how_to_go_on())
         elif self._policy.action == "fail":
@@ -270,7 +300,7 @@ class HangMonitor(aio.Service):
         processes = {(worker.name, worker.incarnation) for worker in plan.workers}
         if processes <= self._killed_processes:
             return  # A process that is stuck in the kernel outlives SIGKILL.
-        hang = _describe_hang(verdict, workers, killed=plan.workers)
+        hang = describe_hang(verdict, workers, killed=plan.workers)
         await self._ask_master(ReportHang(hang))
         self._show_with_next_step(verdict, plan.explanation)
 
@@ -291,7 +321,7 @@ class HangMonitor(aio.Service):
         if self._policy.timeout_s is None:
             limit = "RUNTIME_HANG_TIMEOUT=S" if self._is_adopted else "--hang-timeout S"
             options = f"{limit} {options}"
-        return f"the job is left running; {options} would kill who hangs"
+        return f"the job is left running; {options} would restart what hangs"
 
     def _show_with_next_step(self, verdict: Verdict, next_step: str) -> None:
         """Show a verdict in any case, since something is about to be done because of it."""
@@ -306,89 +336,25 @@ class HangMonitor(aio.Service):
             box = screens.format_verdict(verdict, self._title, next_step)
             self._outlets.send_event(VerdictEvent(f"{box}\n"))
         else:
-            line = escape_for_terminal(f"{self._title}: {notice.line}")
-            self._outlets.send_event(MessageEvent(line))
+            self._show_line(notice.line)
+
+    def _show_line(self, text: str) -> None:
+        self._outlets.send_event(MessageEvent(escape_for_terminal(f"{self._title}: {text}")))
 
     # -- the last look before `--timeout` ---------------------------------------------------------
 
     def show_last_look(self) -> None:
         """Show what the job was doing, because `--timeout` has just begun to stop it."""
-        verdict = self._verdict_before_timeout
-        if verdict is not None and verdict.verdict not in ("none", "slow"):
-            self._show_with_next_step(verdict, "the job is stopped, since its --timeout is over")
+        verdict = self._last_look.verdict
+        if verdict is not None and verdict.verdict != "none":
+            next_step = "the job is stopped, since its --timeout is over"
+            self._show_with_next_step(self._add_slow_ranks(verdict), next_step)
 
     def _schedule_last_look(self) -> None:
         if self._job.timeout_in_s is not None and self._last_look_task is None:
-            delay_s = self._job.timeout_in_s - _LAST_LOOK_LEAD_S
-            self._last_look_task = self.spawn(self._take_last_looks(delay_s), "last look")
-
-    async def _take_last_looks(self, delay_s: float) -> None:
-        """Look at the job shortly before its end. The end does not wait for that."""
-        await asyncio.sleep(delay_s)
-        looks: list[JobLook] = []
-        try:
-            for _ in range(_LOOK_COUNT):
-                next_look_at = self._clock() + _LOOK_INTERVAL_S
-                looks.append(await self.inspector.look())
-                verdict = await self._judge_resting_roles(looks)
-                self._verdict_before_timeout = self._add_slow_ranks(verdict)
-                await asyncio.sleep(next_look_at - self._clock())
-        except RuntimeFault as error:
-            logger.info("the last look is left out: %s", error)
-        except Exception:  # The diagnosis must never harm the job.
-            logger.exception("the last look has failed")
-
-    async def _judge_resting_roles(self, looks: Sequence[JobLook]) -> Verdict:
-        """Judge the roles that rest for unusually long, even if they are within their limit."""
-        look = looks[-1]
-        waits = await asyncio.to_thread(list_waits, look)
-        tracker = StallTracker(timeout_s=None, min_limit_s=_LAST_LOOK_LEAD_S)
-        tracker.update([worker.activity for worker in look.workers], self._job.roles, 0.0)
-        resting = tracker.list_resting_roles()
-        tracker.excuse_waiting_roles(resting, waits, look.exited)
-        return await _judge_on_thread(looks, tracker.list_resting_roles())
+            looking = self._last_look.take(self._job.timeout_in_s)
+            self._last_look_task = self.spawn(looking, "last look")
 
     async def _ask_master(self, request: ControlRequest[AnswerT]) -> AnswerT:
         # A failure here must not cut this host off, so this does not go through `session.ask`.
         return await self._session.client.ask(request, _MASTER_TIMEOUT_S, quiet=True)
-
-
-async def _judge_on_thread(looks: Sequence[JobLook], roles: Collection[str]) -> Verdict:
-    """Judge beside the event loop, since that takes a while for hundreds of workers."""
-    return await asyncio.to_thread(judge, looks, roles)
-
-
-def _describe_hang(
-    verdict: Verdict,
-    workers: Mapping[str, WorkerActivity],
-    killed: Sequence[WorkerActivity] = (),
-) -> Hang:
-    """Return what the master must know of a verdict to explain the deaths that follow."""
-    places = {
-        culprit.worker: f"{culprit.file}:{culprit.line}" if culprit.file else ""
-        for culprit in verdict.culprits
-    }
-    blamed = killed
-    if not killed and not verdict.is_guess:
-        blamed = [workers[name] for name in places if name in workers]
-
-    # Often only rank 0 reports the steps of its role.
-    steps = {worker.role: worker.step for worker in workers.values() if worker.step is not None}
-    evidence = hang_actions.summarize_in_one_line(verdict)
-    culprits = [
-        HungWorker(
-            name=worker.name,
-            incarnation=worker.incarnation,
-            pid=worker.pid,
-            place=places.get(worker.name, ""),
-            step=steps.get(worker.role) if worker.step is None else worker.step,
-            evidence=evidence,
-        )
-        for worker in blamed
-    ]
-    waiting = {
-        wait.worker: (workers[wait.worker].incarnation, workers[wait.worker].step)
-        for wait in verdict.waits
-        if wait.worker in workers and wait.worker not in places
-    }
-    return Hang(culprits, waiting, are_killed=bool(killed))

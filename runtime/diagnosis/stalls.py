@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
 from runtime.base.messages import Payload
+from runtime.diagnosis.activity import is_pulse_stale
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.verdicts import WorkerWait
 
@@ -29,9 +30,6 @@ QUIET_LIMIT_S = 600.0
 _SET_UP_PROGRESS_COUNT = 10
 """A role without steps may still be setting up until it has made progress this often."""
 
-_STALE_PULSE_S = 2.0
-"""The age of a pulse from which on it no longer tells what the worker is doing."""
-
 Announcement = Literal["box", "line", "nothing"]
 """What the user gets to see of a stall, unless it turns out to be a deadlock or a mismatch."""
 
@@ -42,11 +40,13 @@ class RoleState(Payload):
     """What the control plane knows about a role, and its workers' activity does not show."""
 
     only_serves: bool = False
-    """Whether the role only answers calls, so that it may rest between them."""
+    """Whether the role is known to do nothing but answer calls."""
+    is_driver: bool = True
+    """Whether the job lasts until the role has returned."""
     is_restarting: bool = False
     """Whether the role is being restarted as a whole, or is being removed."""
     returned: frozenset[str] = frozenset()
-    """The workers whose program has returned, while their process stays to serve others."""
+    """The workers whose program has ended. Their process may stay to serve others, or to exit."""
     has_restarts_left: bool = False
 
 
@@ -102,6 +102,8 @@ class StallTracker:
         """The clock of each role that runs, and has not returned."""
         self._limits: dict[str, float] = {}
         self._roles_with_steps: set[str] = set()
+        self._servers: set[str] = set()
+        """The roles that may rest between calls."""
         self._excuses: dict[str, _Excuse] = {}
         self._paused_at = -math.inf
         self._job_still_s = 0.0
@@ -122,10 +124,13 @@ class StallTracker:
         }
         self._job_still_s = min(map(_measure_idle_time, self._workers.values()), default=0.0)
 
+        self._servers = set()
         self._limits = {}
         self._clocks = {}
         for name, workers in workers_by_role.items():
             role = roles[name]
+            if role.only_serves or (not role.is_driver and any(map(_has_been_called, workers))):
+                self._servers.add(name)
             self._limits[name] = self._timeout_s or max(self._min_limit_s, _learn_limit(workers))
             working = [worker for worker in workers if worker.name not in role.returned]
             if working and not role.is_restarting:
@@ -166,11 +171,15 @@ class StallTracker:
         for name, clock in self._clocks.items():
             is_past_limit = clock.still_s >= clock.limit_s or is_job_starting
             has_work = clock.has_work
-            if not self._roles[name].only_serves:
+            if self._drives(name):
                 has_work = has_work or is_job_still or is_job_starting
             if is_past_limit and has_work and self._measure_excuse(name) <= 0:
                 resting.append(name)
         return resting
+
+    def get_pid(self, name: str) -> int | None:
+        """Return the process id of a worker, or None if it did not run at the last update."""
+        return self._workers[name].pid if name in self._workers else None
 
     def compute_delay(self, now: float) -> float:
         """Return the seconds until a role that was within its limit can first reach it."""
@@ -191,10 +200,12 @@ class StallTracker:
             return _read_phase_clock(in_phases, still_s, limit_s)
 
         has_work = name in self._roles_with_steps or any(worker.is_waiting for worker in workers)
-        if self._roles[name].only_serves:
+        if name in self._servers:
             serving_s = max(map(_measure_serving_time, workers))
             has_work = serving_s > 0
             still_s = min(still_s, serving_s)
+        elif any((worker.serving_s or 0.0) >= limit_s for worker in workers):
+            has_work = True
 
         situation: _Situation = "working"
         if not idle_times:
@@ -232,11 +243,15 @@ class StallTracker:
         # No excuse explains why nothing at all happens in a job.
         job_still_s = min(self._job_still_s, self._now - self._paused_at)
         is_job_quiet = job_still_s >= max(QUIET_LIMIT_S, *self._limits.values())
-        may_rest = self._roles[name].only_serves or clock.situation == "in a phase"
+        may_rest = not self._drives(name) or clock.situation == "in a phase"
         is_expected_to_move = clock.has_work or not may_rest
         if is_job_quiet and is_long and is_expected_to_move and self._is_watched(name):
             return "line"
         return None
+
+    def _drives(self, name: str) -> bool:
+        """Return whether a role runs a program of its own, for whose end the job waits."""
+        return self._roles[name].is_driver and name not in self._servers
 
     def _is_watched(self, name: str) -> bool:
         """Return whether a role's progress can be seen, unlike that of a `--no-python` program."""
@@ -292,7 +307,7 @@ class StallTracker:
         """Return the workers of a role that must all be excused before the role is."""
         role = self._roles[name]
         workers = [worker for worker in self._workers.values() if worker.role == name]
-        if role.only_serves:
+        if name in self._servers:
             return [worker.name for worker in workers if _measure_serving_time(worker) > 0]
         names = [worker.name for worker in workers if worker.name not in role.returned]
         return [each for each in names if waits_by_worker.get(each)]
@@ -342,7 +357,7 @@ class StallTracker:
 
         still_s = _measure_idle_time(worker)
         serving_s = _measure_serving_time(worker)
-        if role.only_serves and serving_s > 0:
+        if worker.role in self._servers and serving_s > 0:
             still_s = min(still_s, serving_s)
         return limit_s - still_s
 
@@ -369,7 +384,7 @@ class StallTracker:
             key = (wait.kind, wait.what)
             candidates = [left_by_wait.get(key, 0.0), *(time_left[name] for name in wait.on)]
             role = self._workers[wait.worker].role
-            if role not in self._roles_with_steps or self._roles[role].only_serves:
+            if role not in self._roles_with_steps or role in self._servers:
                 # Nothing was expected of this worker before it began to wait.
                 candidates.append(self._limits[role] - wait.seconds)
             left_by_wait[key] = max(candidates)
@@ -417,9 +432,13 @@ def _measure_serving_time(worker: WorkerActivity) -> float:
     """Return for how long a worker may have had a call to answer, or 0 if it has none."""
     serving_s = worker.serving_s or 0.0
     # A handler that holds the GIL from its first moment never shows in a pulse.
-    if worker.pulse_age_s is not None and worker.pulse_age_s > _STALE_PULSE_S:
+    if worker.pulse_age_s is not None and is_pulse_stale(worker.pulse_age_s):
         return max(serving_s, worker.pulse_age_s)
     return serving_s
+
+
+def _has_been_called(worker: WorkerActivity) -> bool:
+    return worker.calls_served > 0 or worker.serving_s is not None
 
 
 def _may_be_setting_up(worker: WorkerActivity) -> bool:

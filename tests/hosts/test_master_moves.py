@@ -7,11 +7,13 @@ import json
 import os
 import random
 import re
+import shutil
 import time
 
 import pytest
 
 from tests.support.hosts_job import HostsJob
+from tests.support.job import ROOT
 
 BEATS = {
     "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
@@ -185,3 +187,27 @@ def test_two_voters_at_once_end_the_job(hosts, start):
     assert job.wait() == 69
     assert "QuorumLost" in job.box
     job.assert_nothing_left()
+
+
+def test_a_new_master_names_the_rank_that_hangs_in_the_log_of_a_detached_job(
+    hosts, start, tmp_path
+):
+    shutil.copy(ROOT / "tests/support/hang_program.py", tmp_path / "t.py")
+    options = "--hosts host1,host2,host3 --nnodes 2:3 --max-restarts 1 --hang-timeout 2"
+    job = start(f"{options} --detach --name hangs")
+    assert job.wait() == 0
+
+    def wait_for_verdict(text):
+        until = time.monotonic() + 90
+        while not any(text in log.read_text() for log in tmp_path.rglob("agent_*.log")):
+            assert time.monotonic() < until, job.describe()
+            time.sleep(0.1)
+
+    try:
+        wait_for_verdict("waited for  default-2 on host3")
+        hosts.kill("host1")
+        wait_for_verdict("waited for  default-1 on host3")
+    finally:
+        hosts.python(
+            "host5", "-m", "runtime", "stop", "--force", "hangs", env={"HOME": str(tmp_path)}
+        )

@@ -351,3 +351,15 @@ def test_a_master_that_never_answers_does_not_hold_init(
                 rank.send_signal(signal.SIGINT)
             assert outside.wait(30) == [-signal.SIGINT if ctrl_c else 1], outside.output()
     assert ctrl_c or "what answers there is no store of this job" in outside.output()
+
+
+def test_a_hung_rank_is_named_on_stderr_and_killed_if_that_is_asked_for(
+    outside: Outside, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    outside.env |= {"RUNTIME_HANG_TIMEOUT": "2", "RUNTIME_ON_HANG": "restart"}
+    outside.start_ranks(2, ROOT / "tests/support/hang_program.py")
+    assert outside.wait()[1] == -signal.SIGKILL, outside.output()
+    assert outside.lines("waited for  default-1"), outside.output()
+    assert "default-1 is killed (RUNTIME_ON_HANG=restart)" in outside.output()
+    outside.assert_nothing_left()

@@ -7,28 +7,34 @@ monitor kills a worker that hangs, or a worker that waits for it gives up at a t
 from __future__ import annotations
 
 import signal
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from runtime.control.failures import HUNG, Death
 from runtime.control.membership.messages import RoleStates
-from runtime.control.membership.records import Actor, HungWorker
+from runtime.control.membership.records import Actor, Hang, HungWorker
 from runtime.control.membership.state import JobState
+from runtime.diagnosis.hang_actions import summarize_in_one_line
+from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.stalls import RoleState
+from runtime.diagnosis.verdicts import Verdict
 
 
 def describe_roles(job: JobState) -> RoleStates:
-    """Return what the monitor must know about the roles whose processes the job runs."""
+    """Return what the monitor must know about the roles of the job's workers."""
     states = {}
     for role in job.roles.values():
-        if role.is_external:
+        if job.is_attached(role):
             continue
         # A gang counts its restarts at rank 0.
         counting_actors = role.actors[:1] if role.policy == "gang" else role.actors
         has_restarts_left = any(actor.restarts < role.max for actor in counting_actors)
+        finished = [actor for actor in role.actors if actor.returned or not actor.live]
         states[role.name] = RoleState(
             only_serves=role.serves,
+            is_driver=role.driver,
             is_restarting=role.restarting or role.removing,
-            returned=frozenset(actor.name for actor in role.actors if actor.returned),
+            returned=frozenset(actor.name for actor in finished),
             has_restarts_left=has_restarts_left and role.policy != "never",
         )
 
@@ -37,6 +43,45 @@ def describe_roles(job: JobState) -> RoleStates:
     if is_running and job.deadline is not None and not job.settings.embedded:
         timeout_in_s = job.deadline - job.now
     return RoleStates(is_running, states, timeout_in_s)
+
+
+def describe_hang(
+    verdict: Verdict,
+    workers: Mapping[str, WorkerActivity],
+    killed: Sequence[WorkerActivity] = (),
+) -> Hang:
+    """Return what the master must know of a verdict to explain the deaths that follow.
+
+    `workers` are those of the verdict's last look, and `killed` those that are about to be killed.
+    """
+    places = {
+        culprit.worker: f"{culprit.file}:{culprit.line}" if culprit.file else ""
+        for culprit in verdict.culprits
+    }
+    blamed = killed
+    if not killed and not verdict.is_guess:
+        blamed = [workers[name] for name in places if name in workers]
+
+    # Often only rank 0 reports the steps of its role.
+    steps = {worker.role: worker.step for worker in workers.values() if worker.step is not None}
+    evidence = summarize_in_one_line(verdict)
+    culprits = [
+        HungWorker(
+            name=worker.name,
+            incarnation=worker.incarnation,
+            pid=worker.pid,
+            place=places.get(worker.name, ""),
+            step=steps.get(worker.role) if worker.step is None else worker.step,
+            evidence=evidence,
+        )
+        for worker in blamed
+    ]
+    waiting = {
+        wait.worker: (workers[wait.worker].incarnation, workers[wait.worker].step)
+        for wait in verdict.waits
+        if wait.worker in workers and wait.worker not in places
+    }
+    return Hang(culprits, waiting, are_killed=bool(killed))
 
 
 def explain_death(job: JobState, actor: Actor, death: Death) -> Death:

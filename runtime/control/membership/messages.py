@@ -165,7 +165,7 @@ class MembershipStatus(Payload):
     since_s: float
     """How long the job has been in this stage."""
     members: list[ActorStatus]
-    """The actors whose processes the job starts itself."""
+    """The job's workers, without the programs that are attached to it."""
     nodes: list[JobNode]
     reservations: list[Reservation]
 

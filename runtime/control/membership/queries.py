@@ -190,7 +190,7 @@ def _find_exit_cause(job: JobState, peer: str) -> str | Later | None:
 
 def _build_membership_status(job: JobState) -> MembershipStatus:
     """Return a snapshot of the whole job."""
-    workers = [actor for actor in job.iter_actors() if not job.roles[actor.role].is_external]
+    workers = [actor for actor in job.iter_actors() if not job.is_attached(job.roles[actor.role])]
     return MembershipStatus(
         stage=job.stage,
         code=job.code,

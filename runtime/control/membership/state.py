@@ -179,6 +179,10 @@ class JobState:
         """Return whether an actor's host is lost, and it has no other yet."""
         return self.nodes[actor.node].state == "lost"
 
+    def is_attached(self, role: Role) -> bool:
+        """Return whether a role is that of programs which attach to the job, and has no workers."""
+        return role.is_external and not self.settings.embedded
+
     def is_orphaned(self, role: Role) -> bool:
         """Return whether a role runs on the bundles of a reservation that has ended."""
         return bool(role.reservation) and role.reservation not in self.reservations

@@ -89,6 +89,13 @@ def test_a_server_is_judged_by_the_age_of_its_open_call() -> None:
     assert job.check(make_worker("reward-0", 5000, pulse_age_s=60)) == {"reward": "box"}
 
 
+def test_a_role_that_is_no_driver_counts_as_a_server_once_it_has_been_called() -> None:
+    job = WatchedJob(rollout=RoleState(is_driver=False))
+    assert job.check(make_worker("rollout-0", 5000, step=3)) == {"rollout": "box"}
+    assert job.check(make_worker("rollout-0", 5000, step=3, calls_served=1)) == {}
+    assert job.check(make_worker("rollout-0", None)) == {}
+
+
 def test_before_the_first_progress_there_is_one_line_after_ten_minutes() -> None:
     job = WatchedJob(timeout_s=5)
     assert job.check(make_worker("trainer-0", None, age_s=599)) == {}

@@ -89,6 +89,8 @@ def test_the_program_begins_where_options_end(line: str, entry: Entry) -> None:
         ("--memory-limit 8GB", "memory_limit", 8 * 1024**3),
         ("--arena 0", "arena", 0),
         ("--timeout 1.5", "timeout", 1.5),
+        ("--hang-timeout 0", "hang_timeout", 0.0),
+        ("--hang-timeout 90 --on-hang restart", "on_hang", "restart"),
         ("--drain-timeout 5", "drain_timeout", 5.0),
         ("--connect-timeout 5", "connect_timeout", 5.0),
         ("--launcher ssh", "launcher", "ssh"),
@@ -302,6 +304,12 @@ def test_what_is_wrong_is_said_with_what_is_allowed(line: str, message: str | No
         assert options(line).entry is not None
     else:
         assert problems(line) == [message]
+
+
+@pytest.mark.parametrize("flags", ["--on-hang fail", "--on-hang restart --hang-timeout 0"])
+def test_only_a_limit_of_the_users_own_may_end_a_hung_worker(flags: str) -> None:
+    (problem,) = problems(f"{flags} t.py")
+    assert "add --hang-timeout SECONDS, above 0" in problem
 
 
 def test_all_mistakes_come_together() -> None:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from runtime.errors import RendezvousError
+from runtime.errors import ConfigError, RendezvousError
 from runtime.transport.security import Security
 from runtime.worker.embedded_plan import EmbeddedJob, InitSettings, RankRecord
 
@@ -78,3 +78,20 @@ def test_the_first_host_is_where_the_others_see_it() -> None:
     assert first.security == keys._replace(allowed=frozenset({b"0" * 32, b"1" * 32}))
     other = job.build_assignment(1, settings)
     assert job.add_network(other, keys).address == "10.0.0.2"
+
+
+@pytest.mark.parametrize(
+    ("timeout", "action", "problem"),
+    [
+        ("soon", "", "RUNTIME_HANG_TIMEOUT: soon: must be a number of seconds"),
+        ("", "restart", "set RUNTIME_HANG_TIMEOUT"),
+        ("90", "fail", "RUNTIME_ON_HANG: fail: must be report or restart"),
+    ],
+)
+def test_every_rank_refuses_a_hang_policy_that_cannot_work(
+    timeout: str, action: str, problem: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RUNTIME_HANG_TIMEOUT", timeout)
+    monkeypatch.setenv("RUNTIME_ON_HANG", action)
+    with pytest.raises(ConfigError, match=problem):
+        EmbeddedJob("run", [record("a", "", 0)])

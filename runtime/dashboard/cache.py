@@ -36,7 +36,7 @@ class AnswerCache(Generic[T]):
 
     def __init__(self, ask: Callable[[], Awaitable[T]], pause_s: float) -> None:
         self._ask = ask
-        self._pause_s = pause_s
+        self.pause_s = pause_s
         self._lock = asyncio.Lock()
         self._value: T | None = None
         self._problem = ""
@@ -53,9 +53,8 @@ class AnswerCache(Generic[T]):
             return CachedAnswer(None, problem=self._problem)
         return CachedAnswer(self._value, clock() - self._answered_at, self._problem)
 
-    def reset(self, pause_s: float) -> None:
-        """Make the next `read` ask again, and use another pause from then on."""
-        self._pause_s = pause_s
+    def expire(self) -> None:
+        """Make the next `read` ask again."""
         self._expires_at = -math.inf
 
     async def _renew(self) -> None:
@@ -72,4 +71,4 @@ class AnswerCache(Generic[T]):
             self._problem = ""
             self._answered_at = clock()
         added_pause_s = _PAUSE_PER_SECOND_OF_ASKING * (clock() - asked_at)
-        self._expires_at = clock() + self._pause_s + min(added_pause_s, _MAX_ADDED_PAUSE_S)
+        self._expires_at = clock() + self.pause_s + min(added_pause_s, _MAX_ADDED_PAUSE_S)

@@ -23,7 +23,7 @@ _STATUS_PAUSE_S = 1.5
 _QUEUE_PAUSE_S = 4.0
 _HISTORY_PAUSE_S = 4.0
 _DETAILS_PAUSE_S = 2.0
-_QUEUE_SEARCH_PAUSE_S = 60.0
+_MAX_QUEUE_SEARCH_PAUSE_S = 60.0
 _ENDED_JOB_PAUSE_S = 20.0
 """An ended job is still asked, because a host may be late with its last events or its answer."""
 _LOG_LINES = 200
@@ -38,7 +38,7 @@ class JobReader:
         self.events = AnswerCache(lambda: job_client.fetch_events(self._job), _HISTORY_PAUSE_S)
         self.curves = AnswerCache(lambda: job_client.fetch_metrics(self._job), _HISTORY_PAUSE_S)
         self._verdict = AnswerCache(self._fetch_verdict, _STATUS_PAUSE_S)
-        self._queue_owners = AnswerCache(self._find_queue_owners, _QUEUE_SEARCH_PAUSE_S)
+        self._queue_owners = AnswerCache(self._find_queue_owners, _QUEUE_PAUSE_S)
         self._queues = AnswerCache(self._fetch_queues, _QUEUE_PAUSE_S)
         self._stack_caches: dict[str, AnswerCache[Any]] = {}
         self._log_caches: dict[str, AnswerCache[Any]] = {}
@@ -95,13 +95,18 @@ class JobReader:
             problems.append(f"The verdict is not up to date: {verdict.problem}")
         if queues.problem:
             problems.append(f"The queue levels are not up to date: {queues.problem}")
-        return JobSnapshot(status, verdict.value or Verdict("none"), queues.value or (), problems)
+        standing_verdict = verdict.value or Verdict("none")
+        # A hang may involve a queue that the search has not found yet.
+        levels = (*standing_verdict.queues, *(queues.value or ()))
+        newest_levels = {(queue.owner, queue.name): queue for queue in levels}
+        return JobSnapshot(status, standing_verdict, list(newest_levels.values()), problems)
 
     async def _complete_ended_job(self, end: EndedJob | MissingJob) -> JobSnapshot:
         """Rebuild the last state of a job from the files that it has left."""
         if self._final_verdict is None:
-            self.events.reset(_ENDED_JOB_PAUSE_S)
-            self.curves.reset(_ENDED_JOB_PAUSE_S)
+            for cache in (self.events, self.curves):
+                cache.expire()
+                cache.pause_s = _ENDED_JOB_PAUSE_S
         events = (await self.events.read()).value or []
         roles = history.rebuild_roles(self._job, end, events)
         status = screens.build_ended_status(self._job, end)._replace(roles=roles)
@@ -124,7 +129,10 @@ class JobReader:
         return await self._look_at_queues(owners.value)
 
     async def _find_queue_owners(self) -> list[str]:
+        """Ask all workers, and less often each time, since most queues are made at the start."""
         queues = await self._look_at_queues(None)
+        longer_pause_s = 1.5 * self._queue_owners.pause_s
+        self._queue_owners.pause_s = min(longer_pause_s, _MAX_QUEUE_SEARCH_PAUSE_S)
         return sorted({queue.owner for queue in queues})
 
     async def _look_at_queues(self, workers: list[str] | None) -> list[QueueLevel]:

@@ -43,7 +43,7 @@ async def test_a_job_that_answers_slowly_is_asked_less_often() -> None:
     await cache.read()
     await asyncio.sleep(10)
     assert await cache.read() == CachedAnswer(1, pytest.approx(10))
-    cache.reset(2)
+    cache.expire()
     assert (await cache.read()).value == 2
 
 

@@ -18,6 +18,7 @@ _OPERATIONS_WITH_EQUAL_INPUTS = {
     "allreduce_coalesced",
     "broadcast",
     "reduce",
+    "all_gather",
     "all_gather_into_tensor",
     "_all_gather_base",
     "_allgather_base",
@@ -173,8 +174,7 @@ def _find_ambiguous_worlds(memberships: list[tuple[ObservedWorker, ProcessGroupS
 
 def _may_be_in_collective(worker: ObservedWorker) -> bool:
     """Return whether a worker that has reported nothing about a group seems to wait in it."""
-    has_working_recorder = bool(worker.answers) and not worker.state.recorder_problem
-    if worker.is_halted or has_working_recorder or worker.main_stack is None:
+    if worker.is_halted or worker.has_recorder or worker.main_stack is None:
         return False
     frames = worker.main_stack.frames
     return stack_clues.is_in_torch_distributed(frames) or stack_clues.is_in_backward(frames)

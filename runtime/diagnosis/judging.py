@@ -179,7 +179,8 @@ class _StalledJob:
         verdict.is_guess = is_guess
         if is_guess:
             verdict.notes.insert(0, _GUESS_NOTE)
-        verdict.notes += self._explain_dead_ends(strands)
+        else:
+            verdict.notes += self._explain_dead_ends(strands)
         verdict.notes += list(filter(None, map(explain_missing_lines, strands)))[:1]
         return verdict
 

@@ -92,6 +92,11 @@ class ObservedWorker:
         states = [look.state for look in self.looks if look.state.stacks]
         return states[-1] if states else WorkerState()
 
+    @property
+    def has_recorder(self) -> bool:
+        """Return whether the looks would show it if the worker were in a collective."""
+        return bool(self.answers) and not self.state.recorder_problem
+
     @cached_property
     def main_stack(self) -> ThreadStack | None:
         """Return the stack of the main thread, if it is known."""

@@ -84,7 +84,7 @@ class Strand:
         if stack_clues.is_in_torch_distributed(self.frames):
             return True
         # With a recorder, a backward pass that waits would show as an open collective.
-        return bool(self.worker.state.recorder_problem) and stack_clues.is_in_backward(self.frames)
+        return not self.worker.has_recorder and stack_clues.is_in_backward(self.frames)
 
     @cached_property
     def own_waits(self) -> list[OpenWait]:

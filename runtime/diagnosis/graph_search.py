@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from runtime.diagnosis.strands import Strand
 from runtime.diagnosis.wait_graph import Blockers, WaitEdge
@@ -13,22 +13,34 @@ Vertex = TypeVar("Vertex", bound=Hashable)
 EdgesByStrand = Mapping[Strand, Sequence[WaitEdge]]
 
 
-def find_stuck_ends(edges: EdgesByStrand, busy: Iterable[Strand]) -> list[list[Strand]]:
-    """Return where the waits end that the `busy` strands will not resolve.
+class StuckWaits(NamedTuple):
+    """The part of a graph of waits that no busy strand will resolve."""
 
-    Each end is a list: either of one strand that waits for nobody, or of the strands of a circle.
-    """
+    ends: list[list[Strand]]
+    """Where those waits end: each at one strand that waits for nobody, or in a circle."""
+    awaited: set[Strand]
+    """The strands that those waits are for."""
+
+
+def find_stuck_waits(
+    edges: EdgesByStrand, first_strands: Iterable[Strand], busy: Iterable[Strand]
+) -> StuckWaits:
+    """Follow the waits of `first_strands` as far as the `busy` strands will not resolve them."""
     successors = _link_vertices(edges)
     free_vertices = _find_free_vertices(successors, busy)
+    # The walk treats the free vertices as visited, so it leaves out what only they lead to.
+    visited = set(free_vertices)
     stuck_successors = {
-        vertex: [target for target in targets if target not in free_vertices]
-        for vertex, targets in successors.items()
-        if vertex not in free_vertices
+        vertex: [target for target in successors[vertex] if target not in free_vertices]
+        for strand in first_strands
+        for vertex in _walk_depth_first(successors, strand, visited)
     }
-    return [
+    ends = [
         [vertex for vertex in component if isinstance(vertex, Strand)]
-        for component in find_closed_components(stuck_successors)
+        for component in _find_closed_components(stuck_successors)
     ]
+    stuck_blockers = [vertex for vertex in stuck_successors if isinstance(vertex, Blockers)]
+    return StuckWaits(ends, {strand for blockers in stuck_blockers for strand in blockers.strands})
 
 
 def _link_vertices(edges: EdgesByStrand) -> dict[Strand | Blockers, Sequence[Strand | Blockers]]:
@@ -65,7 +77,7 @@ def _find_free_vertices(
     return free_vertices
 
 
-def find_closed_components(successors: Mapping[Vertex, Sequence[Vertex]]) -> list[list[Vertex]]:
+def _find_closed_components(successors: Mapping[Vertex, Sequence[Vertex]]) -> list[list[Vertex]]:
     """Return the strongly connected components that no edge leaves, by Kosaraju's algorithm."""
     predecessors: dict[Vertex, list[Vertex]] = {vertex: [] for vertex in successors}
     for vertex, targets in successors.items():

@@ -25,7 +25,7 @@ from runtime.diagnosis.culprits import (
     find_sign_of_work,
     trace_frames,
 )
-from runtime.diagnosis.graph_search import find_stuck_ends
+from runtime.diagnosis.graph_search import find_stuck_waits
 from runtime.diagnosis.guessing import guess_culprits, list_minority
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.observations import ObservedWorker, observe_workers
@@ -66,9 +66,11 @@ class _StalledJob:
         outside_edges = [
             edge for worker in self._stalled_workers for edge in graph.make_outside_edges(worker)
         ]
-        first_strands = [graph.get_strand(worker) for worker in self._stalled_workers]
-        first_strands += [strand for edge in outside_edges for strand in edge.blockers.strands]
-        self._edges_by_strand = graph.follow(first_strands)
+        called_strands = [strand for edge in outside_edges for strand in edge.blockers.strands]
+        main_strands = [graph.get_strand(worker) for worker in self._stalled_workers]
+        self._called_from_outside = set(called_strands)
+        self._first_strands = main_strands + called_strands
+        self._edges_by_strand = graph.follow(self._first_strands)
 
         self._edges = list(outside_edges)
         for edges in self._edges_by_strand.values():
@@ -95,11 +97,12 @@ class _StalledJob:
         busy = [
             strand
             for strand in self._edges_by_strand
-            if not self._waits_for_somebody(strand) and find_sign_of_work(strand, self._seconds)
+            if not self._is_held_up(strand) and find_sign_of_work(strand, self._seconds)
         ]
+        stuck_waits = find_stuck_waits(self._edges_by_strand, self._first_strands, busy)
         stuck = []
         circles = []
-        for end in find_stuck_ends(self._edges_by_strand, busy):
+        for end in stuck_waits.ends:
             if not self._waits_for_somebody(end[0]):
                 stuck += end
                 continue
@@ -111,17 +114,21 @@ class _StalledJob:
         if circles:
             return self._report_deadlock([strand for circle in circles for strand in circle])
 
-        awaited = [strand for strand in stuck if strand in self._awaited]
-        working = [strand for strand in awaited if find_sign_of_work(strand, self._seconds)]
-        if len(working) < len(awaited):
-            return self._report_awaited(list(set(awaited).difference(working)))
-        working += [strand for strand in busy if strand in self._awaited]
-        if working:
-            return self._report_busy(working)
+        awaited_in_vain = stuck_waits.awaited | self._called_from_outside
+        stuck = [strand for strand in stuck if strand in awaited_in_vain]
+        if stuck:
+            return self._report_awaited(stuck)
+        busy = [strand for strand in busy if strand in self._awaited]
+        if busy:
+            return self._report_busy(busy)
         return self._judge_by_stacks()
 
     def _waits_for_somebody(self, strand: Strand) -> bool:
         return any(edge.blockers.strands for edge in self._edges_by_strand[strand])
+
+    def _is_held_up(self, strand: Strand) -> bool:
+        """Return whether it is certain that a strand waits, and known for whom."""
+        return self._waits_for_somebody(strand) and self._is_certainly_waiting(strand)
 
     def _is_certainly_waiting(self, strand: Strand) -> bool:
         return any(edge.is_certain for edge in self._edges_by_strand[strand])

@@ -24,6 +24,8 @@ _CHILD_PROCESS_PATHS = (
     "/subprocess.py",
     "/concurrent/futures/",
 )
+# Other libraries have a folder "runtime" too, such as DeepSpeed.
+_OWN_PATHS = ("/runtime/base/", "/runtime/api/", "/runtime/calls/", "/runtime/worker/")
 # Torch wraps its functions in decorators and dispatchers, which add a few frames.
 _WRAPPER_DEPTH = 3
 
@@ -62,7 +64,7 @@ def is_blocked(frames: Frames) -> bool:
 
 def is_blocked_in_this_package(frames: Frames) -> bool:
     """Return whether the user's code has called this package, and that call has not returned."""
-    return _is_in_library(frames, ["/runtime/"]) and find_user_frame(frames) is not None
+    return _is_in_library(frames, _OWN_PATHS) and find_user_frame(frames) is not None
 
 
 def is_waiting_for_child(frames: Frames) -> bool:

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import random
 from dataclasses import replace
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 
-from runtime.base.wait_records import QueueLevel, ServedCall
+from runtime.base.wait_records import QueueLevel, ServedCall, WaitKind
 from runtime.base.waits import WARN_AFTER_S
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import ChildLook, JobLook
+from runtime.diagnosis.screens import format_verdict, format_why
 from runtime.diagnosis.verdicts import Verdict
 from runtime.diagnosis.worker_state import ThreadStack
 from tests.support.simulated_looks import (
@@ -243,12 +244,15 @@ def test_a_background_wait_does_not_excuse_a_stuck_main_thread() -> None:
     assert outline(judge_trainers([*trainers, driver])) == ("hang", {"trainer-1": 88})
 
 
-def test_a_polled_call_is_followed_unless_it_leads_back() -> None:
+def test_a_polled_call_is_followed_unless_the_caller_works_or_it_leads_back() -> None:
     trainers = make_waiting_trainers(2, late=1)
     (reward,) = make_role("reward", 1)
     trainers[1].wait("call", [reward.name], thread=0)
     reward.serve("score", "trainer-1", in_user_code("score", 52))
     assert outline(judge_trainers([*trainers, reward])) == ("hang", {"reward-0": 52})
+    trainers[1].activity["cpu_percent"] = 100.0
+    assert outline(judge_trainers([*trainers, reward])) == ("busy", {"trainer-1": 88})
+    trainers[1].activity.clear()
     reward.wait("lock", ["trainer-1"], thread=2)
     assert outline(judge_trainers([*trainers, reward])) == ("hang", {"trainer-1": 88})
 
@@ -262,6 +266,9 @@ def test_a_queue_needs_only_one_producer() -> None:
     assert outline(judge_trainers(trainers + rollouts)) == ("hang", {"rollout-1": 20})
     rollouts[1].activity["cpu_percent"] = 100.0
     assert outline(judge_trainers(trainers + rollouts)) == ("busy", {"rollout-1": 20})
+    sleeping_producer = SimulatedWorker("rollout", 0).run("generate", 21)
+    verdict = judge_trainers([*trainers, sleeping_producer, rollouts[1]])
+    assert outline(verdict) == ("busy", {"rollout-1": 20})
     rollouts[1].wait("call", ["trainer-0"])
     verdict = judge_trainers(trainers + rollouts)
     assert outline(verdict) == ("deadlock", {"trainer-0": 30, "rollout-0": 30, "rollout-1": 30})
@@ -563,6 +570,43 @@ def test_a_chain_that_is_closed_is_a_deadlock() -> None:
         assert kind == "deadlock", seed
         assert {first.name, last_link.name} <= lines.keys(), seed
         assert not any(name.startswith("logger") for name in lines), seed
+
+
+def make_chaotic_worker(rng: random.Random, rank: int, names: list[str]) -> SimulatedWorker:
+    """Return a trainer that does a few arbitrary things, which need not fit together."""
+    worker = SimulatedWorker("trainer", rank).join(tuple(range(len(names))), done=rng.randint(8, 9))
+    frames = rng.choice([(), BLOCKED, IN_ALL_REDUCE, IN_BACKWARD, IN_EVENT_LOOP, IN_RUNTIME])
+    others = rng.sample(names, rng.randint(0, 2))
+    thread = rng.randint(0, 2)
+    actions = [
+        lambda: worker.enter(rng.choice(["barrier", "all_reduce"])),
+        lambda: worker.run("main", 5, frames),
+        lambda: worker.wait(rng.choice(get_args(WaitKind)), others, thread=thread, queue="q"),
+        lambda: worker.serve("f", rng.choice(names), frames + in_user_code("f", 3), thread),
+        lambda: worker.queues.append(QueueLevel("q", worker.name, 0, 1, tuple(others))),
+        lambda: worker.activity.update(cpu_percent=100.0, idle_s=rng.choice([None, 0.1])),
+        lambda: rng.choice([worker.stop, worker.hold_gil])(),
+    ]
+    for action in rng.choices(actions, k=rng.randint(0, 3)):
+        action()
+    return worker
+
+
+def test_any_looks_give_a_verdict_that_names_only_workers_of_the_job() -> None:
+    kinds = set()
+    for seed in range(400):
+        rng = random.Random(seed)
+        names = [f"trainer-{rank}" for rank in range(rng.randint(2, 5))]
+        workers = [make_chaotic_worker(rng, rank, names) for rank in range(len(names) - 1)]
+        exited = names[-1:] if rng.random() < 0.3 else []
+        verdict = judge(take_looks(workers, rng.randint(1, 3), exited=exited), ["trainer"])
+        named = {culprit.worker for culprit in verdict.culprits}
+        assert named <= {*names[:-1], *exited}, seed
+        assert named or verdict.verdict == "none" or verdict.notes, seed
+        assert verdict.summary in format_verdict(verdict, "job"), seed
+        assert format_why(verdict, "job").startswith("job: "), seed
+        kinds.add(verdict.verdict)
+    assert kinds == {"none", "busy", "hang", "mismatch", "deadlock"}
 
 
 def test_a_chain_may_be_longer_than_the_limit_on_recursion() -> None:

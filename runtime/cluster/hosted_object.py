@@ -6,7 +6,6 @@ import asyncio
 import contextvars
 import functools
 import inspect
-import sys
 import threading
 import time
 import traceback
@@ -19,6 +18,7 @@ from runtime.calls.handler_context import current_handler
 from runtime.calls.method import copy_rpc_options
 from runtime.cluster import usage
 from runtime.errors import Closed
+from runtime.worker.watcher import frames
 
 _POLL_INTERVAL_S = 0.01
 _END_OF_STREAM = object()
@@ -40,14 +40,12 @@ class RunningCall(NamedTuple):
 
         An async call has none while its event loop is idle.
         """
-        innermost = sys._current_frames().get(self.thread_id)
-        if innermost is None:
-            return []
-        stack = traceback.extract_stack(innermost)
-        own_depths = [depth for depth, frame in enumerate(stack) if frame.filename == __file__]
-        if not own_depths:
-            return []
-        return stack[own_depths[-1] + 1 :]
+        user_frames: list[traceback.FrameSummary] = []
+        for file, line, function in frames.locate_threads().get(self.thread_id, []):
+            if file == __file__:
+                return user_frames[::-1]
+            user_frames.append(traceback.FrameSummary(file, line, function, lookup_line=False))
+        return []
 
 
 class HostedObject:

@@ -22,7 +22,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
 from runtime.base.wait_records import OpenWait, unite_workers
-from runtime.base.waits import Wait
+from runtime.base.waits import AwaitedLister, Wait
 
 logger = logging.getLogger(__name__)
 
@@ -48,6 +48,8 @@ class SafeFuture(concurrent.futures.Future[T]):
     """A `concurrent.futures.Future` whose users take no lock that the settling thread needs."""
 
     _done_callbacks: list[Callable[[Any], object]]
+    _list_awaited: AwaitedLister = tuple
+    """Returns what a wait for this pending future is a wait for."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -178,10 +180,6 @@ class SafeFuture(concurrent.futures.Future[T]):
     def _withdraw(self) -> None:
         """Stop the work behind a future that has been cancelled. It may be called twice."""
 
-    def _list_awaited(self) -> Sequence[OpenWait]:
-        """Return what a wait for this pending future is a wait for. Any thread may ask."""
-        return ()
-
     def _wait(self, timeout: float | None) -> None:
         if not self._done_within(timeout):
             raise TimeoutError
@@ -243,6 +241,15 @@ class SafeFuture(concurrent.futures.Future[T]):
     # `concurrent.futures.wait` and `as_completed` read `_state` under `_condition`, and then wait
     # for an event. Where one of their locks is taken, a thread of its own waits for it, not a loop.
 
+    @property  # type: ignore[override]
+    def _waiters(self) -> _StandardWaiters:
+        """Return the object in which those two functions enter their waiters."""
+        return _StandardWaiters(self)
+
+    @_waiters.setter
+    def _waiters(self, _empty_list: object) -> None:
+        self._standard_waiters: dict[Any, Wait] = {}
+
     def _notify_standard_waiters_later(self) -> None:
         # After this time, a signal has left the lock held.
         self._notify_standard_waiters(self._condition.acquire(timeout=_HANDOVER_TIMEOUT_S))
@@ -252,11 +259,12 @@ class SafeFuture(concurrent.futures.Future[T]):
         try:
             was_notified = self._state in (FINISHED, CANCELLED_AND_NOTIFIED)
             self._state = CANCELLED_AND_NOTIFIED if self.cancelled() else FINISHED
-            waiters: list[Any] = [] if was_notified else self._waiters.copy()
+            waiters = {} if was_notified else self._standard_waiters.copy()
         finally:
             if has_lock:
                 self._condition.release()
-        for waiter in waiters:
+        for waiter, wait in waiters.items():
+            wait.end()  # A waiter that Ctrl-C has interrupted is never removed.
             if self.cancelled():
                 notify = waiter.add_cancelled
             elif self._decisions[_OUTCOME_KEY][1] is None:
@@ -268,6 +276,37 @@ class SafeFuture(concurrent.futures.Future[T]):
                 _thread.start_new_thread(notify, (self,))
             else:
                 notify(self)
+
+
+class _StandardWaiters:
+    """Stands for a future's list of the waiters of `concurrent.futures.wait` and `as_completed`.
+
+    Those functions call no method of the future, so only this object learns of their waits. They
+    hold the future's `_condition` when they use it.
+    """
+
+    def __init__(self, future: SafeFuture[Any]) -> None:
+        self._future = future
+
+    def append(self, waiter: Any) -> None:
+        """Add a waiter, and register its wait."""
+        # The future will hold the wait, so the wait must not hold the future.
+        future = self._future
+        list_awaited = future._list_awaited
+
+        def list_awaited_while_blocked() -> Sequence[OpenWait]:
+            # The waiter of `as_completed` stays here while the body of its loop runs.
+            is_blocked = bool(waiter.event._cond._waiters)
+            return list_awaited() if is_blocked else ()
+
+        wait = Wait(list_awaited_while_blocked)
+        future._standard_waiters[waiter] = wait
+        if future.done():
+            wait.end()
+
+    def remove(self, waiter: Any) -> None:
+        """Remove a waiter, and end its wait."""
+        self._future._standard_waiters.pop(waiter).end()
 
 
 def cancel_all(futures: Sequence[SafeFuture[Any]]) -> bool:

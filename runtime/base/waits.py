@@ -49,14 +49,15 @@ _followed_threads: ContextVar[tuple[int, ...]] = ContextVar("runtime_followed_th
 """The threads for which `list_awaited_in_background` is under way."""
 
 # Each change of a dict or a set is atomic, so threads and signal handlers need no lock here.
-_open_waits: dict[Wait, None] = {}
-_long_waits: dict[Wait, None] = {}
+# The references are weak, since a signal may keep a wait from its `end`.
+_open_waits: dict[weakref.ref[Wait], None] = {}
+_long_waits: dict[weakref.ref[Wait], None] = {}
 _background_threads: set[int] = set()
 _warning_filters: list[WarningFilter] = []
 
 
 class Wait:
-    """One wait of this process, registered from its creation until `end`.
+    """One wait of this process, registered from its creation until `end`, or until it is dropped.
 
     `list_awaited` gives the `kind`, `what`, `on` and `queue` of what is awaited. It is called only
     when somebody asks, so a wait costs almost nothing. A wait that lists nothing serves only for
@@ -64,9 +65,11 @@ class Wait:
     """
 
     __slots__ = (
+        "__weakref__",
         "_handler",
         "_is_background",
         "_list_awaited",
+        "_reference",
         "_started_at",
         "_thread",
         "on_end",
@@ -83,12 +86,13 @@ class Wait:
         """What was passed to `warn`. It is None until the wait has become long."""
         self.on_end: Callable[[], None] | None = None
         """A function that the warning filter wants to be called when the wait ends."""
-        _open_waits[self] = None
+        self._reference = weakref.ref(self)
+        _open_waits[self._reference] = None
 
     @property
     def is_open(self) -> bool:
         """Return whether the wait has not ended yet."""
-        return self in _open_waits
+        return self._reference in _open_waits
 
     def describe(self) -> list[OpenWait]:
         """Return what is awaited, with the age of this wait and with who is waiting."""
@@ -108,11 +112,11 @@ class Wait:
         `subject` says what is awaited, in words that are the same on every rank that waits for it.
         `explanation` replaces it in the warning, and may say who is missing.
         """
-        is_repeated = any(other.subject == subject for other in list(_long_waits))
+        is_repeated = any(other.subject == subject for other in _iterate_living(_long_waits))
         self.subject = subject
-        _long_waits[self] = None
+        _long_waits[self._reference] = None
         if not self.is_open:  # Another thread has ended it just now.
-            _long_waits.pop(self, None)
+            _long_waits.pop(self._reference, None)
             return
         if is_repeated:
             return
@@ -128,10 +132,10 @@ class Wait:
 
     def end(self) -> None:
         """Take the wait out of the registry. A second call does nothing."""
-        _open_waits.pop(self, None)
+        _open_waits.pop(self._reference, None)
         if self.subject is None:
             return
-        _long_waits.pop(self, None)
+        _long_waits.pop(self._reference, None)
         on_end = self.on_end
         if on_end is not None:
             self.on_end = None
@@ -181,7 +185,7 @@ def list_awaited_in_background(thread: int) -> list[OpenWait]:
     token = _followed_threads.set((*followed_threads, thread))
     try:
         awaited: list[OpenWait] = []
-        for wait in list(_open_waits):
+        for wait in _iterate_living(_open_waits):
             if wait._is_background and wait._thread == thread:
                 awaited += wait._list_awaited()
         return awaited
@@ -270,9 +274,19 @@ def count_progress() -> tuple[int, int]:
 
 
 def _describe_users_waits() -> Iterator[OpenWait]:
-    for wait in list(_open_waits):
+    for wait in _iterate_living(_open_waits):
         if not wait._is_background:
             yield from wait.describe()
+
+
+def _iterate_living(registry: dict[weakref.ref[Wait], None]) -> Iterator[Wait]:
+    """Yield the waits of `registry`, and drop those that were collected without having ended."""
+    for reference in list(registry):
+        wait = reference()
+        if wait is None:
+            registry.pop(reference, None)
+        else:
+            yield wait
 
 
 def _forget_parents_state() -> None:

@@ -20,7 +20,6 @@ from typing import Any, NoReturn, TypeVar
 
 from runtime.base import gpu, waits
 from runtime.base.futures import SafeFuture, cancel_all
-from runtime.base.wait_records import OpenWait
 from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.outgoing import OutgoingCall
@@ -89,49 +88,6 @@ class _UnreadError:
     __del__ = report
 
 
-class _StandardWaiters(list[Any]):
-    """The list in which `concurrent.futures.wait` and `as_completed` enter themselves as waiters.
-
-    Those functions call no method of a future, so only this list learns of their waits.
-    """
-
-    __slots__ = ("_wait_by_waiter", "future")
-
-    future: weakref.ref[Future[Any]]
-    _wait_by_waiter: dict[Any, waits.Wait]
-
-    def append(self, waiter: Any) -> None:
-        super().append(waiter)
-        future = self.future()
-        assert future is not None
-        if future.done():
-            return
-
-        def list_awaited() -> Sequence[OpenWait]:
-            # The waiter of `as_completed` stays here while the body of its loop runs.
-            is_blocked = bool(waiter.event._cond._waiters)
-            return future._list_awaited() if is_blocked else ()
-
-        if not hasattr(self, "_wait_by_waiter"):
-            self._wait_by_waiter = {}
-            # A waiter that Ctrl-C has interrupted is never removed.
-            future._wake_functions.append(self._end_all_waits)
-        self._wait_by_waiter[waiter] = waits.Wait(list_awaited)
-        if future.done():
-            self._end_all_waits(future)
-
-    def remove(self, waiter: Any) -> None:
-        super().remove(waiter)
-        wait = getattr(self, "_wait_by_waiter", {}).pop(waiter, None)
-        if wait is not None:
-            wait.end()
-
-    def _end_all_waits(self, _future: object) -> None:
-        for wait in list(self._wait_by_waiter.values()):
-            wait.end()
-        self._wait_by_waiter.clear()
-
-
 class Future(SafeFuture[T], SharedAwaitable[T]):
     """The result of a call: a `concurrent.futures.Future` that can also be awaited."""
 
@@ -153,11 +109,8 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         self._calls = calls
         self._describe = describe
         self._abandon = abandon
-        self._awaited_lister = list_awaited
+        self._list_awaited = list_awaited
         self._unread: _UnreadError | None = None
-        standard_waiters = _StandardWaiters()
-        standard_waiters.future = weakref.ref(self)
-        self._waiters = standard_waiters
 
     # -- for users ------------------------------------------------------------------------------
 
@@ -225,7 +178,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             self.cancel()
 
         derived: Future[U] = Future(
-            self._mailbox, self._calls, self._describe, abandon, self._awaited_lister
+            self._mailbox, self._calls, self._describe, abandon, self._list_awaited
         )
         self.add_done_callback(settle_derived)
         return derived
@@ -303,9 +256,6 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             # This is posted even on the loop's thread, since the call may still be in the mailbox.
             self._mailbox.post(self._abandon, self._calls)
 
-    def _list_awaited(self) -> Sequence[OpenWait]:
-        return self._awaited_lister()
-
     def _may_be_signal(self, error: BaseException) -> bool:
         return super()._may_be_signal(error) and not self._mailbox.is_loop_thread()
 
@@ -325,7 +275,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         started_at = time.monotonic()
         if handler is not None:
             handler.begin_wait(self._calls)
-        wait = waits.Wait(self._awaited_lister)
+        wait = waits.Wait(self._list_awaited)
         try:
             if timeout is not None and timeout <= waits.WARN_AFTER_S:
                 is_done = self._done_within(timeout)
@@ -373,7 +323,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             except RuntimeError:
                 logger.debug("the loop that awaited %s is closed", self._describe())
 
-        wait = waits.Wait(self._awaited_lister, is_task=True)
+        wait = waits.Wait(self._list_awaited, is_task=True)
         warning_timer = loop.call_later(waits.WARN_AFTER_S, self._warn_of_long_wait, wait)
         if handler is not None:
             handler.begin_wait(self._calls)

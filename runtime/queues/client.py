@@ -107,7 +107,7 @@ class PendingRequest(Generic[AnswerT]):
             (),
             partial(client.describe_wait, type(message)),
             lambda _: client.withdraw(weak_self()),
-            partial(client.list_awaited, type(message)),
+            lambda: client.list_awaited(weak_self()),
         )
 
     def handle_call_end(self, call: OutgoingCall, value: Encoded, error: Exception | None) -> None:
@@ -170,15 +170,15 @@ class QueueClient:
         awaited = _WAIT_DESCRIPTION_BY_REQUEST.get(message_class, "an answer")
         return f"queue {self._name!r} of {self._owner.peer}: waiting for {awaited}"
 
-    def list_awaited(self, message_class: type) -> list[OpenWait]:
-        """Describe as data what a request of this class waits for."""
-        if not self._is_users:
+    def list_awaited(self, request: PendingRequest[Any] | None) -> list[OpenWait]:
+        """Describe as data what a request still waits for."""
+        if request is None or request.future.done() or not self._is_users:
             return []
         owner = self._owner
         on = () if owner is None else (get_actor_name(owner.peer),)
-        if message_class is GetItems:
+        if isinstance(request.message, GetItems):
             return [OpenWait("queue get", f"items of queue {self._name!r}", on, queue=self._name)]
-        if message_class is PutItems:
+        if isinstance(request.message, PutItems):
             return [OpenWait("queue put", f"room in queue {self._name!r}", on, queue=self._name)]
         return [OpenWait("other", f"the owner of queue {self._name!r}", on)]
 

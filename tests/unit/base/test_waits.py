@@ -72,3 +72,10 @@ def test_the_master_completes_a_workers_waits_and_adds_none():
         OpenWait("checkpoint", "the checkpoint of step 1", on=("a-3",)),
     ]
     assert complete_waits(own, at_master) == (replace(own[0], on=("a-1", "a-2")), own[1])
+
+
+def test_a_wait_that_a_signal_has_kept_from_its_end_does_not_stay():
+    wait = Wait(lambda: [OpenWait("lock", "lock 'a'")])
+    assert waits.has_open_wait()
+    del wait
+    assert not waits.has_open_wait()

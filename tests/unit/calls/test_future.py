@@ -57,7 +57,8 @@ async def test_giving_up_the_wait_is_not_giving_up_the_call(job: World) -> None:
             Timeout, match=r"no result within 0\.01 s: .*gated\(\) of w-0.*w-0 runs it"
         ):
             await blocking(future.result, 0.01)
-    assert future._done_callbacks == future._waiters == [], "waits that were given up leave nothing"
+    assert not future._done_callbacks, "waits that were given up leave nothing"
+    assert not future._standard_waiters
     with pytest.raises(Timeout):
         await blocking(future.exception, 0)
     gate.set()
@@ -176,7 +177,7 @@ async def test_a_long_wait_says_once_what_it_waits_for(
     said = [r for r in caplog.records if "still waiting after 0.02 s" in r.getMessage()]
     assert len(said) == 1
     assert "hang() of role w: no answer yet from w-0" in said[0].getMessage()
-    assert not waits._open_waits
+    assert not waits.has_open_wait()
     future.cancel()
 
 
@@ -191,7 +192,7 @@ async def test_a_long_await_says_once_what_it_waits_for(
     (said,) = [r.getMessage() for r in caplog.records if "still waiting" in r.getMessage()]
     assert said.startswith("still waiting after 10 s: the result of hang() of role w: ")
     assert "no answer yet from w-0" in said
-    assert not waits._open_waits
+    assert not waits.has_open_wait()
     caplog.clear()
     assert await RoleGroup("w").call("who") == [0, 1, 2]
     await asyncio.sleep(11)

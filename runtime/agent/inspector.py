@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,7 +21,7 @@ from runtime.agent import look_messages, watcher_client
 from runtime.agent.child_looks import look_at_children
 from runtime.agent.exits import read_wall_clock
 from runtime.agent.inspected import InspectedWorker, WorkerOwner
-from runtime.agent.outside_stacks import OutsideStackReader
+from runtime.agent.outside_stacks import OutsideStackReader, read_process_state
 from runtime.agent.worker_looks import look_at_worker, look_through_watcher
 from runtime.base import aio
 from runtime.base.messages import decode, encode
@@ -51,8 +51,8 @@ class HostInspector(aio.Service):
         self._trackers: dict[str, ActivityTracker] = {}
         """The tracker of each running process, by its peer name."""
         self._stack_reader = OutsideStackReader()
-        self._work_under_way: dict[tuple[str, str], asyncio.Task[Any]] = {}
-        """By a process's peer name and the kind of work, the task that is doing it."""
+        self._work_under_way: dict[tuple[str, ...], asyncio.Task[Any]] = {}
+        """By the kind of work and the peer names of its workers, the task that is doing it."""
         endpoint.export(look_messages.METHOD, self._serve_request)
 
     async def _on_start(self) -> None:
@@ -74,12 +74,25 @@ class HostInspector(aio.Service):
         With `watchers_only`, a worker whose watcher does not answer is left alone, and has no
         stacks.
         """
-        looks = [
-            self._look_at_family(worker, activity, children, watchers_only)
+        sampled = [
+            (worker, activity)
             for worker, activity in self._sample_workers()
             if names is None or activity.name in names
         ]
-        return await asyncio.gather(*looks)
+        worker_looks = asyncio.gather(
+            *(self._look_at_worker(worker, activity, watchers_only) for worker, activity in sampled)
+        )
+        if not children:
+            return await worker_looks
+
+        workers = [worker for worker, _ in sampled]
+        look_at_them = partial(look_at_children, workers, self._stack_reader)
+        looks, children_by_pid = await asyncio.gather(
+            worker_looks, self._run_once("look at the children", workers, look_at_them)
+        )
+        if children_by_pid is None:
+            return [replace(look, are_children_missing=True) for look in looks]
+        return [replace(look, children=tuple(children_by_pid[look.activity.pid])) for look in looks]
 
     # -- samples ----------------------------------------------------------------------------------
 
@@ -113,52 +126,45 @@ class HostInspector(aio.Service):
 
     # -- looks ------------------------------------------------------------------------------------
 
-    async def _look_at_family(
-        self, worker: InspectedWorker, activity: WorkerActivity, children: bool, watchers_only: bool
+    async def _look_at_worker(
+        self, worker: InspectedWorker, activity: WorkerActivity, watchers_only: bool
     ) -> WorkerLook:
-        """Look at one worker and, at the same time, at its children if they are wanted."""
+        """Look at one worker without its children."""
         if watchers_only:
-            look_at_it = partial(look_through_watcher, worker, activity)
-            own_work = self._start_once(worker, "quick look", look_at_it)
+            work = partial(look_through_watcher, worker, activity)
+            look = await self._run_once("quick look", [worker], work)
         else:
-            look_at_it = partial(look_at_worker, worker, activity, self._stack_reader)
-            own_work = self._start_once(worker, "look", look_at_it)
-        children_work = None
-        if children:
-            look_at_them = partial(look_at_children, worker, self._stack_reader)
-            children_work = self._start_once(worker, "look at the children", look_at_them)
-
-        # The tasks are shielded, since other looks may be waiting for them too.
-        look = await asyncio.shield(own_work)
-        if look is None:
-            look = WorkerLook(activity, "asleep", stack_problem="the look has failed in the agent")
-        if children_work is None:
+            work = partial(look_at_worker, worker, activity, self._stack_reader)
+            look = await self._run_once("look", [worker], work)
+        if look is not None:
             return look
-        return replace(look, children=await asyncio.shield(children_work) or ())
+        process_state, _ = read_process_state(worker.pid)
+        return WorkerLook(activity, process_state, stack_problem="its agent has had an error")
 
-    def _start_once(
-        self, worker: InspectedWorker, kind: str, work: Callable[[], Coroutine[Any, Any, T]]
-    ) -> asyncio.Task[T | None]:
-        """Return the task that does this kind of work for a worker. Start one if there is none.
+    async def _run_once(
+        self, kind: str, workers: Sequence[InspectedWorker], work: Callable[[], Awaitable[T]]
+    ) -> T | None:
+        """Return the result of `work`, or None if it fails.
 
-        So looks that overlap share their answers, and never signal a worker at the same time. The
-        task's result is None if the work fails.
+        If this kind of work is under way for the same workers, wait for that instead. So looks that
+        overlap share their answers, and never signal a worker at the same time.
         """
-        key = (worker.spec.peer, kind)
-        description = f"{kind} of {worker.spec.info.name}"
+        key = (kind, *(worker.spec.peer for worker in workers))
 
         async def run() -> T | None:
             try:
                 return await work()
             except Exception:
-                logger.exception("the %s has failed", description)
+                logger.exception("a %s has failed", kind)
                 return None
             finally:
                 del self._work_under_way[key]
 
         if key not in self._work_under_way:
-            self._work_under_way[key] = self.spawn(run(), description)
-        return self._work_under_way[key]
+            self._work_under_way[key] = self.spawn(run(), kind)
+        # The task goes on if this look is cancelled, since others may be waiting for it.
+        result: T | None = await asyncio.shield(self._work_under_way[key])
+        return result
 
     async def _collect_arrivals(self) -> dict[str, list[Arrivals]]:
         """Ask all watchers at once, and leave out the workers whose watchers do not answer."""

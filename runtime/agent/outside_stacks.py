@@ -19,7 +19,8 @@ from runtime.processes.disks import run_on_disk
 
 LOOK_TIMEOUT_S = 1.0
 
-_PY_SPY_RUNS_AT_ONCE = 4
+_MIN_PY_SPY_RUNS_AT_ONCE = 4
+_MAX_PY_SPY_RUNS_AT_ONCE = 16
 _SOURCE_TIMEOUT_S = 0.25
 _MAX_SOURCE_READERS = 32
 """The most threads that may read source files. Those on a disk that hangs never return."""
@@ -55,9 +56,11 @@ class OutsideStackReader:
     """Runs py-spy for one agent, a few at a time, and finds the code of the user's frames."""
 
     def __init__(self) -> None:
+        half_the_cores = len(os.sched_getaffinity(0)) // 2
+        runs_at_once = min(max(half_the_cores, _MIN_PY_SPY_RUNS_AT_ONCE), _MAX_PY_SPY_RUNS_AT_ONCE)
         # Children have turns of their own, so that hundreds of them do not hold up a worker.
-        self._worker_turns = asyncio.Semaphore(_PY_SPY_RUNS_AT_ONCE)
-        self._child_turns = asyncio.Semaphore(_PY_SPY_RUNS_AT_ONCE)
+        self._worker_turns = asyncio.Semaphore(runs_at_once)
+        self._child_turns = asyncio.Semaphore(runs_at_once)
         self._source_readers: list[Future[_Stacks]] = []
 
     async def read_with_py_spy(
@@ -67,13 +70,15 @@ class OutsideStackReader:
 
         If there are none by the loop's time `deadline`, the second value says why.
         """
+        if not _may_be_python(pid):
+            return (), "it is not a Python program"
         turns = self._worker_turns if pid == worker.pid else self._child_turns
         try:
             async with asyncio.timeout_at(deadline), turns:
                 timeout_s = deadline - asyncio.get_running_loop().time()
                 spied_threads = await run_on_disk(_run_py_spy, pid, timeout_s)
         except TimeoutError:
-            return (), "py-spy has not finished in time; try `stack --worker` with one worker"
+            return (), "py-spy has not finished in time; a look at fewer workers leaves it more"
         except (py_spy.PySpyError, OSError) as error:
             return (), str(error)
 
@@ -88,6 +93,8 @@ class OutsideStackReader:
         The lines are left out if their disk hangs, which may be why the worker does.
         """
         stacks = tuple(_mark_user_frames(worker, pid, stack) for stack in stacks)
+        if not any(frame.is_user for stack in stacks for frame in stack.frames):
+            return stacks
         self._source_readers = [reader for reader in self._source_readers if not reader.done()]
         if len(self._source_readers) >= _MAX_SOURCE_READERS:
             return stacks
@@ -99,12 +106,15 @@ class OutsideStackReader:
         return stacks
 
 
+def _may_be_python(pid: int) -> bool:
+    try:
+        return "python" in os.path.basename(os.readlink(f"/proc/{pid}/exe"))
+    except OSError:
+        return True  # py-spy will say what is wrong.
+
+
 def _run_py_spy(pid: int, timeout_s: float) -> list[py_spy.SpiedThread]:
     """Return the threads of a process, or raise `PySpyError`. This blocks."""
-    with suppress(OSError):
-        program_name = os.path.basename(os.readlink(f"/proc/{pid}/exe"))
-        if "python" not in program_name:
-            raise py_spy.PySpyError("it is not a Python program")
     program = py_spy.find_program()
     if program is None:
         raise py_spy.PySpyError("py-spy would show it: pip install 'peer-runtime[debug]'")

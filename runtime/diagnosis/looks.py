@@ -95,6 +95,8 @@ class WorkerLook(Payload):
     stack_problem: str = ""
     """Why there are no stacks."""
     children: tuple[ChildLook, ...] = ()
+    are_children_missing: bool = False
+    """Whether the children were asked for, but could not be listed in time."""
 
 
 class JobLook(Payload):

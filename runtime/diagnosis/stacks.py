@@ -67,6 +67,9 @@ def format_stacks(look: JobLook, *, full: bool = False) -> str:
     ]
     blocks += _format_groups(workers, formatter)
     blocks += _format_groups(children, formatter)
+    unlisted = [worker.activity.name for worker in look.workers if worker.are_children_missing]
+    if unlisted:
+        blocks.append([f"the children of {fold_names(unlisted)} could not be listed in time"])
     if look.exited:
         blocks.append([f"{fold_names(look.exited)}: ended"])
     return "\n\n".join("\n".join(map(escape_for_terminal, block)) for block in blocks)
@@ -86,7 +89,7 @@ def convert_stacks_to_json(look: JobLook) -> dict[str, Any]:
                 "host": worker.activity.host,
                 "stack_source": worker.stack_source,
                 **_convert_process(_select_worker(worker)),
-                "children": children,
+                "children": None if worker.are_children_missing else children,
             }
         )
     return {"workers": workers, "silent_hosts": look.silent_hosts, "exited": look.exited}
@@ -159,9 +162,9 @@ def _format_heading(group: Sequence[_ShownProcess]) -> str:
     if len(group) == 1:
         who = f"{who} on {first.host}, pid {first.pid}"
         if first.child_name is not None:
-            who = f"child {first.child_name} of {who}"
+            who = f"child of {who} ({first.child_name})"
     elif first.child_name is not None:
-        who = f"{len(group)} children {first.child_name} of {who}"
+        who = f"{len(group)} children of {who} ({first.child_name})"
     else:
         who = f"{who} ({len(group)} workers)"
 

@@ -159,12 +159,13 @@ def test_py_spy_shows_workers_that_cannot_answer_and_children(launch: Launch, wr
     assert list_user_functions(workers[4], holds_gil=True) == []
     sleep, fork = sorted(workers[5]["children"], key=lambda child: child["pid"])
     assert (sleep["name"], sleep["stack_problem"]) == ("sleep", "it is not a Python program")
+    assert fork["name"] == "fork"
     assert list_user_functions(fork) == ["load_batch", "start_children", "<module>"]
 
     folded = "default-[0,2,6] (3 workers): "
     gil = "  thread grader, holds the GIL\n    train.py:7 in grade    re.match("
     screen = wait_for_screen(job, [folded, gil, "train.py:4 in load_batch    time.sleep(600)"])
-    assert screen.index(gil) < screen.index(folded) < screen.index("child sleep of default-5")
+    assert screen.index(gil) < screen.index(folded) < screen.index("child of default-5")
     assert "runpy" not in screen
 
     one_worker = wait_for_screen(job, ["worker/main.py"], "--worker", "default-2", "--full")

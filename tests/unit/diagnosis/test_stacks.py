@@ -56,7 +56,9 @@ def test_the_full_screen_has_all_threads_frames_and_paths() -> None:
 def test_a_worker_in_an_unusual_state_stands_apart() -> None:
     stack = make_main_thread(MAIN)
     in_kernel = make_worker(2, stack, process_state="in the kernel", kernel_function="nfs_wait")
-    stopped = make_worker(3, process_state="stopped", stack_problem="py-spy would show it")
+    stopped = make_worker(
+        3, process_state="stopped", stack_problem="py-spy would show it", are_children_missing=True
+    )
     look = JobLook(
         [make_worker(0, stack), make_worker(1, stack), in_kernel, stopped],
         silent_hosts={"h1": ["trainer-8", "trainer-9"]},
@@ -68,6 +70,7 @@ def test_a_worker_in_an_unusual_state_stands_apart() -> None:
         "trainer-2 on h0, pid 102: in the kernel (nfs_wait), 0 % CPU",
         "trainer-3 on h0, pid 103: stopped, 0 % CPU",
         "trainer-[0-1] (2 workers): asleep, 0 % CPU",
+        "the children of trainer-3 could not be listed in time",
         "reward-0: ended",
     ]
     assert "  no stack: py-spy would show it" in screen
@@ -85,7 +88,7 @@ def test_threads_recursions_and_children_are_folded() -> None:
         "    load.py:88 in load_batch    sock.recv(size)",
         "    ... 90 times in a row",
         "",
-        "6 children pt_data_worker of trainer-[0-1]: asleep, 0 % CPU",
+        "6 children of trainer-[0-1] (pt_data_worker): asleep, 0 % CPU",
     ]
 
 

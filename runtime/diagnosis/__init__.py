@@ -6,6 +6,9 @@ Begin with `looks.py` and `verdicts.py`, which declare the two.
     worker_state    what a worker's watcher thread reports from inside the process
     looks           what the agents add to that from outside
     verdicts        who is waited for, and by whom
+    activity        a worker's progress, from its agent's samples
+    look_packing    the form in which a look is sent
+    stacks          the screen of `peer-runtime stack`
 
 `judging.py` makes a verdict from looks, and `screens.py` formats it. The steps between are:
 

@@ -9,7 +9,7 @@ which talks to the agents while the job runs.
     starting the agents      addresses, assigning
     while the job runs       session, agent_state; terminal and console show it to the user
     one launcher per host    per_node, joining
-    a job from outside       commands, job_client, host_search, admin_client
+    a job from outside       commands, stack_command, job_client, host_search, admin_client
     its history              why_command, history_client
 
 To *dial* a host is to start an agent there and complete the handshake. A *link* is the connection

@@ -172,8 +172,20 @@ class _StalledJob:
         are_all_alike = len(guessed) == len(strands) and len(set(map(_get_line, strands))) == 1
         are_all_waiting = all(self._edges_by_strand[strand] for strand in guessed)
         if are_all_alike and are_all_waiting and len(strands) > 1:
-            return self._report_hang([], is_guess=False)
+            return self._report_common_wait()
         return self._report_hang(guessed, is_guess=not are_all_alike)
+
+    def _report_common_wait(self) -> Verdict:
+        """Report that all wait at one line for somebody unknown. A queue's owner stands in."""
+        queue = next((edge.queue for edge in self._edges if edge.queue), None)
+        if queue is None:
+            return self._report_hang([], is_guess=False)
+        owner = self._graph.get_strand(self._graph.workers[queue.owner])
+        verdict = self._report_hang([owner], is_guess=True)
+        verdict.notes[0] = (
+            f"no worker has used the other end of queue '{queue.name}' yet, so its owner is named"
+        )
+        return verdict
 
     def _report_hang(self, strands: list[Strand], *, is_guess: bool) -> Verdict:
         summary = f"no progress for {format_duration(self._seconds)}"
@@ -251,7 +263,7 @@ class _StalledJob:
         if activity.phase:
             place = f"in the phase '{activity.phase}'"
             seconds = activity.phase_s
-        elif function and function != "<module>":
+        elif function:
             place = f"in {function}()"
         else:
             place = "busy"
@@ -259,6 +271,9 @@ class _StalledJob:
         summary = (
             f"{fold_names(names, _NAME_LIMIT)} {verb} been {place} for {format_duration(seconds)}"
         )
+        frame = stack_clues.find_user_frame(strands[0].frames)
+        if frame is not None:
+            summary += f", now at {stack_clues.format_place(frame)}"
         waiter_count = len({edge.wait.worker for edge in self._edges} - names)
         if waiter_count:
             summary += "; 1 waits" if waiter_count == 1 else f"; {waiter_count} wait"

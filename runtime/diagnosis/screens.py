@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Sequence
-from pathlib import PurePosixPath
 from typing import NamedTuple
 
 from runtime.base.columns import clip, count_columns, wrap
 from runtime.base.phrases import fold_names, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.slow_ranks import describe_slow_rank
+from runtime.diagnosis.stack_clues import format_place
 from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
 from runtime.diagnosis.wait_graph import describe_level
 from runtime.diagnosis.worker_state import StackFrame
@@ -136,7 +136,7 @@ def _list_frame_lines(culprit: Culprit) -> list[str]:
 
 
 def _format_frame(frame: StackFrame) -> str:
-    return f"{PurePosixPath(frame.file).name}:{frame.line} in {frame.function}"
+    return f"{format_place(frame)} in {frame.function}"
 
 
 # Waits

@@ -40,6 +40,11 @@ def find_user_frame(frames: Frames) -> StackFrame | None:
     return next((frame for frame in frames if frame.is_user), None)
 
 
+def format_place(frame: StackFrame) -> str:
+    """Return a frame's file without its folders, and its line, as in "train.py:44"."""
+    return f"{frame.file.rpartition('/')[2]}:{frame.line}"
+
+
 def find_torch_function(frames: Frames) -> str:
     """Return the function that a thread in `torch.distributed` or in a backward pass is in."""
     if is_in_backward(frames):
@@ -119,7 +124,9 @@ def find_lasting_function(stacks: Sequence[Frames]) -> str | None:
     for frames_at_depth in zip(*paths, strict=False):
         if len({(frame.file, frame.function) for frame in frames_at_depth}) > 1:
             break
-        function = frames_at_depth[0].function
+        # Names such as "<module>", "<lambda>" and "<genexpr>" tell the user nothing.
+        if not frames_at_depth[0].function.startswith("<"):
+            function = frames_at_depth[0].function
     return function
 
 

@@ -47,6 +47,8 @@ class WaitEdge:
     """False if the worker has this wait, but the strand may be stuck on something else."""
     attendance: Attendance | None = None
     """Where the other ranks stand, if the wait is for a collective."""
+    queue: QueueLevel | None = None
+    """The queue that the wait is for, if its owner has described it."""
 
 
 def list_waits(look: JobLook) -> list[WorkerWait]:
@@ -183,6 +185,7 @@ class WaitGraph:
     def _make_wait_edge(self, strand: Strand, wait: OpenWait) -> WaitEdge:
         worker = strand.worker
         detail = ""
+        queue = None
         if wait.kind == "call":
             blockers = self._find_callees(worker, wait)
         elif wait.kind in ("queue get", "queue put"):
@@ -206,7 +209,7 @@ class WaitGraph:
             detail=detail,
             count=wait.count,
         )
-        return WaitEdge(worker_wait, blockers)
+        return WaitEdge(worker_wait, blockers, queue=queue)
 
     def _find_callees(self, caller: ObservedWorker, wait: OpenWait) -> Blockers:
         strands = []
@@ -242,10 +245,9 @@ class WaitGraph:
         key = (wait.kind, queue.owner, queue.name)
         if key not in self._shared_blockers:
             names = queue.producers if wait.kind == "queue get" else queue.consumers
-            users = self._list_workers(names)
-            remaining_users = [user for user in users if not user.has_exited]
-            strands = [self.get_strand(user) for user in remaining_users or users]
-            self._shared_blockers[key] = Blockers(strands, is_any_enough=True)
+            users = [self.get_strand(worker) for worker in self._list_workers(names)]
+            active_users = [user for user in users if _may_move_items(user)]
+            self._shared_blockers[key] = Blockers(active_users or users, is_any_enough=True)
         return self._shared_blockers[key]
 
     def _share_blockers(self, names: tuple[str, ...]) -> Blockers:
@@ -263,6 +265,16 @@ def describe_level(queue: QueueLevel) -> str:
     if queue.capacity is None:
         return f"{queue.size} queued"
     return f"{queue.size} of {queue.capacity}"
+
+
+def _may_move_items(strand: Strand) -> bool:
+    """Return whether a worker that has once used a queue can be expected to use it again."""
+    worker = strand.worker
+    if worker.has_exited or strand.is_idle:
+        return False
+    # A server that completes one call after another without moving an item has other business.
+    has_old_call = any(call.seconds >= worker.observed_s for call in worker.running_calls)
+    return has_old_call or not (strand.is_serving and worker.has_only_served_calls)
 
 
 def _is_other_thread_communicating(strand: Strand) -> bool:

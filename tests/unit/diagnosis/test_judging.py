@@ -284,6 +284,23 @@ def test_producers_that_have_exited_are_named_only_if_none_is_left() -> None:
     assert outline(verdict) == ("hang", {"rollout-0": None, "rollout-1": None})
 
 
+def test_an_idle_server_that_once_used_a_queue_does_not_hide_a_deadlock() -> None:
+    trainers = make_role("trainer", 1)
+    rollout, server = make_role("rollout", 2)
+    connect_by_queue(trainers, [rollout, server])
+    rollout.wait("lock", ["trainer-0"])
+    verdict = judge_trainers([*trainers, rollout, server])
+    assert outline(verdict) == ("deadlock", {"trainer-0": 30, "rollout-0": 30})
+
+
+def test_the_owner_stands_in_for_producers_that_never_came() -> None:
+    trainers = make_role("trainer", 2)
+    connect_by_queue(trainers, [])
+    verdict = judge_trainers(trainers)
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 30}), True)
+    assert "other end of queue 'samples'" in verdict.notes[0]
+
+
 def test_a_queue_whose_owner_does_not_answer_leads_to_the_owner() -> None:
     trainers = make_role("trainer", 2)
     rollouts = make_role("rollout", 1)
@@ -398,7 +415,7 @@ def test_computing_with_the_gil_held_is_a_hang() -> None:
         ([(), in_library("pathlib.py", "exists"), ()], "no progress for 1 min 2 s"),
         (
             [in_user_code("load", 3), in_user_code("score", 6), ()],
-            "trainer-0 has been in evaluate() for 1 min 2 s; 2 wait",
+            "trainer-0 has been in evaluate() for 1 min 2 s, now at train.py:72; 2 wait",
         ),
     ],
 )

@@ -58,7 +58,10 @@ def test_a_busy_job_gets_one_line() -> None:
     trainers = make_waiting_trainers(8, late=0)
     trainers[0].activity = {"phase": "evaluation", "phase_s": 120.0}
     line = format_verdict(judge(take_looks(trainers), ["trainer"]), "job 7", "it runs on")
-    assert line == "job 7: trainer-0 has been in the phase 'evaluation' for 2 min 0 s; 7 wait"
+    assert line == (
+        "job 7: trainer-0 has been in the phase 'evaluation' for 2 min 0 s, now at train.py:88; "
+        "7 wait"
+    )
 
 
 def test_why_follows_the_waits_across_roles() -> None:

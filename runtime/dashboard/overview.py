@@ -10,7 +10,7 @@ from typing import Any
 
 from runtime.base.phrases import fold_names
 from runtime.base.wait_records import QueueLevel
-from runtime.diagnosis.verdicts import Verdict, WorkerWait
+from runtime.diagnosis.verdicts import SlowRank, Verdict, WorkerWait
 from runtime.status.records import JobStatus, WorkerStatus
 
 _ENDED_STAGES = ("finished", "failed", "lost")
@@ -59,6 +59,7 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
         "stage": status.stage,
         "stage_age_s": now - status.since if status.since else None,
         "has_ended": snapshot.has_ended,
+        "exit_code": status.exit_code,
         "restarts": status.restarts,
     }
     waits = _list_waits(snapshot)
@@ -84,21 +85,30 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     tone = _TONE_BY_STAGE.get(status.stage, "plain")
     if verdict.verdict != "none" and status.stage != "finished":
         title, tone = _TITLE_AND_TONE_BY_VERDICT[verdict.verdict]
+        if snapshot.has_ended and verdict.verdict != "failed":
+            title = f"Ended: {verdict.verdict}"
     elif status.stage == "failed":
         # The verdict finds no fault with a job that somebody has stopped.
         title, tone = "Stopped", "plain"
 
     notes = list(verdict.notes)
+    if verdict.verdict != "slow":  # That verdict has them as its culprits.
+        notes += map(_describe_slow_rank, verdict.slow_ranks)
     if verdict.is_guess:
         notes.append("This is a guess: these workers' stacks differ from those of the others.")
     if status.reason and not snapshot.has_ended:
         notes.append(status.reason)
-    if status.exit_code:
-        notes.append(f"The job has ended with exit code {status.exit_code}.")
     notes += [f"{host.host}: {host.problem}" for host in status.hosts if host.problem]
     notes += snapshot.problems
     summary = "" if verdict.summary == title.lower() else verdict.summary
     return {"title": title, "tone": tone, "summary": summary, "notes": notes}
+
+
+def _describe_slow_rank(rank: SlowRank) -> str:
+    return (
+        f"{rank.worker} on {rank.host} came last in {rank.last_share:.0%} of the awaited "
+        f"collectives, which cost the others {rank.cost:.0%} of their time."
+    )
 
 
 def _list_waits(snapshot: JobSnapshot) -> list[WorkerWait]:
@@ -115,17 +125,18 @@ def _list_waits(snapshot: JobSnapshot) -> list[WorkerWait]:
 def _choose_conditions(snapshot: JobSnapshot, waits: Sequence[WorkerWait]) -> dict[str, str]:
     """Return the word that gives each worker's square its colour and sign, by the worker's name."""
     verdict = snapshot.verdict
-    # Each of these overrides those before it.
+    silent_hosts = {host.host for host in snapshot.status.hosts if host.problem}
+    conditions = {each.name: _describe_process(each, silent_hosts) for each in snapshot.workers}
+
+    # The verdict can be older than the status, so a worker that has ended no longer waits.
     findings = {wait.worker: "waiting" for wait in waits}
     findings |= {rank.worker: "slow" for rank in verdict.slow_ranks}
-    culprit_condition = _CULPRIT_CONDITION_BY_VERDICT.get(verdict.verdict, "culprit")
-    findings |= {culprit.worker: culprit_condition for culprit in verdict.culprits}
-
-    silent_hosts = {host.host for host in snapshot.status.hosts if host.problem}
-    return {
-        worker.name: findings.get(worker.name) or _describe_process(worker, silent_hosts)
-        for worker in snapshot.workers
-    }
+    for name, finding in findings.items():
+        if conditions.get(name) == "running":
+            conditions[name] = finding
+    for culprit in verdict.culprits:
+        conditions[culprit.worker] = _CULPRIT_CONDITION_BY_VERDICT.get(verdict.verdict, "culprit")
+    return conditions
 
 
 def _describe_process(worker: WorkerStatus, silent_hosts: Collection[str]) -> str:

@@ -130,7 +130,7 @@ def check_documents(url: str) -> None:
 
 def check_ended_job(browser: Browser) -> None:
     browser.wait_for_text("#verdict h2", "Failed")
-    assert "exit code 3" in browser.read("#verdict")[0]
+    assert "exit code 3" in browser.read("#job-facts")[0]
     assert "grader-0 · failed" in browser.read(".square", "ariaLabel")
     browser.wait_for_text("#curves", SHOWN_ODD_NAME)
     browser.wait_for_text("#events", "grader-0 has failed")

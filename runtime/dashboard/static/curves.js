@@ -1,6 +1,7 @@
 // Draw a chart for each metric that a role has given to `report()`, with a line for each worker.
 
-import { byId, makeBox, makeSvg, makeText, renderIfChanged, setText, setTextOrHide } from "./dom.js";
+import { byId, makeBox, makeSvg, makeText, renderIfChanged } from "./dom.js";
+import { setText, setTextOrHide } from "./dom.js";
 import { formatCount, formatNumber } from "./format.js";
 
 // The size of a chart in its own coordinates. CSS stretches it to the room that there is.
@@ -9,7 +10,7 @@ const HEIGHT = 100;
 
 export function renderCurves({ charts, notes }) {
   renderIfChanged(byId("curves"), charts, () => charts.map(buildChart));
-  const advice = "No metric is recorded. current_worker().report(step=…, loss=…) draws a curve.";
+  const advice = "Nothing is recorded. current_worker().report(loss=...) draws a curve.";
   setTextOrHide(byId("curves-notes"), notes.join(" · ") || (charts.length === 0 ? advice : ""));
 }
 

@@ -16,7 +16,8 @@ export function openDetails(name) {
   setText(byId("details-name"), name);
   byId("details-name").focus();
   renderSelection();
-  renderIfChanged(byId("log"), null, () => [makeText("p", "muted", "Reading…")]);
+  renderIfChanged(byId("log"), null, () => []);
+  setTextOrHide(byId("log-problem"), "");
   refreshStack();
   refreshLog();
 }
@@ -33,6 +34,7 @@ export function closeDetails() {
 
 export function updateDetails(overview) {
   workersByName = new Map(overview.workers.map((worker) => [worker.name, worker]));
+  byId("stack-again").hidden = overview.job.has_ended;
   renderSelection();
 }
 
@@ -140,7 +142,7 @@ function buildFrame(frame) {
 }
 
 export async function refreshLog() {
-  if (selectedName === null) {
+  if (selectedName === null || isReadingLog()) {
     return;
   }
   const answer = await fetchForSelected("log.json");
@@ -148,13 +150,22 @@ export async function refreshLog() {
     return;
   }
   setTextOrHide(byId("log-problem"), answer.problem);
-  renderIfChanged(byId("log"), answer.data, buildLog);
+  if (answer.data !== null) {
+    renderIfChanged(byId("log"), answer.data, buildLog);
+  }
+}
+
+/** Return whether the user has scrolled back in the log or selected a part. Drawing undoes that. */
+function isReadingLog() {
+  const log = byId("log");
+  const selection = document.getSelection();
+  const hasSelection = !selection.isCollapsed && log.contains(selection.anchorNode);
+  // These boxes count their scroll position from their end.
+  const boxes = [...log.querySelectorAll(".log-lines")];
+  return hasSelection || boxes.some((box) => box.scrollTop < -1);
 }
 
 function buildLog(sections) {
-  if (sections === null) {
-    return [];
-  }
   if (sections.length === 0) {
     return [makeText("p", "muted", "This worker has printed nothing.")];
   }

@@ -57,9 +57,10 @@ export function formatTime(unixSeconds) {
   return `${date.toLocaleDateString("en-GB", { day: "numeric", month: "short" })} ${time}`;
 }
 
-/** Format a stack frame as "train.py:44 in main". */
+/** Format a stack frame as "train.py:44 in main". A library's file also gets its folder. */
 export function formatFrame(frame) {
-  const fileName = frame.file.split("/").pop();
+  const partCount = frame.is_user === false ? 2 : 1;
+  const fileName = frame.file.split("/").slice(-partCount).join("/");
   return `${fileName}:${frame.line} in ${frame.function}`;
 }
 

@@ -32,7 +32,7 @@ function renderOverview(overview) {
   renderHeader(overview);
   renderVerdict(overview);
   renderWorkers(overview.workers);
-  renderWaits(overview.waits);
+  renderWaits(overview.waits, overview.job.has_ended);
   renderQueues(overview.queues);
   updateDetails(overview);
 }
@@ -47,6 +47,7 @@ function renderHeader({ job, workers, headline }) {
   const facts = [
     job.id,
     stage,
+    job.exit_code !== null && `exit code ${job.exit_code}`,
     `${formatCount(workers.length, "worker")} on ${formatCount(hosts.size, "host")}`,
     job.restarts > 0 && formatCount(job.restarts, "restart"),
   ];
@@ -65,7 +66,7 @@ function renderFreshness() {
   const age = formatDuration(ageSeconds);
   const isStale = overviewProblem !== "" || ageSeconds > STALE_AFTER_S;
   const reason = overviewProblem || "Waiting for the job's answer.";
-  setText(byId("freshness"), ageSeconds < 5 ? "up to date" : `updated ${age} ago`);
+  setText(byId("freshness"), !isStale && ageSeconds < 5 ? "up to date" : `updated ${age} ago`);
   setTextOrHide(byId("stale"), isStale ? `This is the state of ${age} ago. ${reason}` : "");
   byId("page").classList.toggle("is-stale", isStale);
 }

@@ -1,11 +1,12 @@
 // Draw who waits for whom, and how full the queues are.
 
-import { byId, makeBox, makeText, makeWorkerLink, renderIfChanged } from "./dom.js";
+import { byId, makeBox, makeText, makeWorkerLink, renderIfChanged, setText } from "./dom.js";
 import { formatDuration, formatFrame, joinFacts } from "./format.js";
 
 const MAX_WAITS = 12;
 
-export function renderWaits(waits) {
+export function renderWaits(waits, hasJobEnded) {
+  setText(byId("waits-title"), hasJobEnded ? "Who waited for whom" : "Who waits for whom");
   byId("waits-section").hidden = waits.length === 0;
   renderIfChanged(byId("waits"), waits, buildWaits);
 }

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 
 from runtime.dashboard.overview import JobSnapshot, build_overview
-from runtime.diagnosis.verdicts import Culprit, Verdict
+from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
 from runtime.status.records import JobStatus
 from tests.support.simulated_job import make_large_snapshot, make_worker
 
@@ -18,7 +18,9 @@ def test_512_workers_have_their_conditions_and_two_rows_of_waits() -> None:
         ("trainer-[0-204,206-383]", "trainer-205"),
         ("rollout-[0-69]", "trainer-[0-383]"),
     ]
-    assert overview["headline"]["notes"] == ["node-60: its agent does not answer"]
+    slow_note, host_note = overview["headline"]["notes"]
+    assert slow_note.startswith("trainer-77 on node-09 came last in 94%")
+    assert host_note == "node-60: its agent does not answer"
 
 
 def test_a_healthy_job_shows_only_long_waits() -> None:
@@ -33,6 +35,15 @@ def test_a_healthy_job_shows_only_long_waits() -> None:
     assert conditions == ["running", "waiting", "starting"]
     assert [row["what"] for row in overview["waits"]] == ["b.f()"]
     assert (overview["headline"]["title"], overview["headline"]["tone"]) == ("Running", "good")
+
+
+def test_a_job_that_has_ended_in_a_hang_says_so_and_nobody_waits_any_more() -> None:
+    wait = WorkerWait("a-1", "call", "a.f()", ["a-0"], 70.0)
+    verdict = Verdict("hang", [Culprit("a-0", "h1", 1, "asleep")], [wait])
+    workers = [make_worker("a", rank, state="exited") for rank in range(2)]
+    overview = build_overview(JobSnapshot(JobStatus("failed", 130, 0, {"a": workers}), verdict), 0)
+    assert overview["headline"]["title"] == "Ended: hang"
+    assert [worker["condition"] for worker in overview["workers"]] == ["culprit", "ended"]
 
 
 def test_a_guess_is_called_one() -> None:

@@ -29,6 +29,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.diagnosis.activity import SAMPLE_INTERVAL_S, ActivityTracker, AwakeClock, Sample
 from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
+from runtime.diagnosis.rank_waits import select_newest
 from runtime.diagnosis.worker_state import Arrivals
 from runtime.processes import process_stats
 from runtime.status.progress import read_progress
@@ -166,13 +167,13 @@ class HostInspector(aio.Service):
         result: T | None = await asyncio.shield(self._work_under_way[key])
         return result
 
-    async def _collect_arrivals(self) -> dict[str, list[Arrivals]]:
+    async def _collect_arrivals(self, max_count: int) -> dict[str, list[Arrivals]]:
         """Ask all watchers at once, and leave out the workers whose watchers do not answer."""
         specs = [worker.spec for worker in self._owner.list_inspected_workers()]
         questions = [watcher_client.fetch_arrivals(spec, _ARRIVALS_TIMEOUT_S) for spec in specs]
         answers = await asyncio.gather(*questions)
         return {
-            spec.info.name: answer
+            spec.info.name: select_newest(answer, max_count)
             for spec, answer in zip(specs, answers, strict=True)
             if answer is not None
         }
@@ -189,7 +190,7 @@ class HostInspector(aio.Service):
                 )
                 return encode(pack_look(JobLook(workers)))
             case look_messages.ListArrivals():
-                return encode(await self._collect_arrivals())
+                return encode(await self._collect_arrivals(request.max_count))
             case look_messages.ReadClock():
                 return read_wall_clock()
             case look_messages.KillWorker(name, incarnation, cause, evidence):

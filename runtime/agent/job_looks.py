@@ -10,6 +10,7 @@ import dataclasses
 import logging
 import time
 from collections.abc import Collection, Mapping, Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -35,6 +36,15 @@ _AGENT_TIMEOUT_S = 3.0
 """How long an agent may take to answer. Its look at its own host takes about a second at most."""
 
 _CLOCK_READINGS = 5
+_MAX_ARRIVALS = 256_000
+"""How many arrivals all workers send together. Decoding them takes about half a second."""
+
+
+class _ClockComparison(NamedTuple):
+    """How far a host's clock is ahead of ours, and by how much that can be wrong."""
+
+    ahead_s: float
+    error_s: float
 
 
 class JobInspector:
@@ -109,12 +119,17 @@ class JobInspector:
 
         A host that does not answer is missing.
         """
-        nodes = _list_live_nodes(await self._fetch_membership())
-        answers = await asyncio.gather(*(self._fetch_host_arrivals(node) for node in nodes))
+        job = await self._fetch_membership()
+        nodes = _list_live_nodes(job)
+        request = look_messages.ListArrivals(_MAX_ARRIVALS // max(1, len(job.members)))
+        # The clocks come first, since decoding the arrivals would lengthen the round trips.
+        clocks = await asyncio.gather(*(self._compare_clock(node) for node in nodes))
+        questions = [self._ask_agent(node, request) for node in nodes]
+        answers = await asyncio.gather(*questions)
         return {
-            node.name: answer
-            for node, answer in zip(nodes, answers, strict=True)
-            if answer is not None
+            node.name: HostArrivals(workers, clock.ahead_s, clock.error_s)
+            for node, workers, clock in zip(nodes, answers, clocks, strict=True)
+            if workers is not None and clock is not None
         }
 
     async def kill_worker(self, name: str, incarnation: int, cause: str, evidence: str) -> bool:
@@ -147,13 +162,10 @@ class JobInspector:
             return JobLook([], silent_hosts={node.name: request.names})
         return unpack_look(packed)
 
-    async def _fetch_host_arrivals(self, node: JobNode) -> HostArrivals | None:
-        """Ask one host for its workers' arrivals, and compare its clock with ours."""
-        workers = await self._ask_agent(node, look_messages.ListArrivals())
-        if workers is None:
-            return None
+    async def _compare_clock(self, node: JobNode) -> _ClockComparison | None:
+        """Compare a host's clock with ours a few times, and return the most exact result."""
         if node.agent == self._endpoint.peer:
-            return HostArrivals(workers)
+            return _ClockComparison(0.0, 0.0)
 
         estimates = []
         for _ in range(_CLOCK_READINGS):
@@ -164,8 +176,8 @@ class JobInspector:
                 return None
             # The host has read its clock at some moment of the round trip.
             error_s = (time.monotonic() - started) / 2
-            estimates.append(HostArrivals(workers, their_time - (asked_at + error_s), error_s))
-        return min(estimates, key=lambda estimate: estimate.clock_error_s)
+            estimates.append(_ClockComparison(their_time - (asked_at + error_s), error_s))
+        return min(estimates, key=lambda estimate: estimate.error_s)
 
     async def _ask_agent(self, node: JobNode, request: Request[AnswerT]) -> AnswerT | None:
         """Return the answer of a host's inspector, or None if it gives none."""

@@ -25,6 +25,9 @@ class LookAtWorkers(Request[PackedLook], tag="look"):
 class ListArrivals(Request[dict[str, list[Arrivals]]], tag="arrivals"):
     """Ask when each worker has entered its recent collectives."""
 
+    max_count: int
+    """How many of its newest collectives each worker contributes at most."""
+
 
 class ReadClock(Request[float], tag="clock"):
     """Ask for the host's time of day, in seconds since the epoch."""

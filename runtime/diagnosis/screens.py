@@ -186,7 +186,7 @@ def _describe_waits(waits: Sequence[WorkerWait]) -> tuple[str, str]:
 def _introduce_awaited(wait: WorkerWait) -> str:
     """Return the words that stand before the names of the workers that a wait is for."""
     if wait.kind in ("queue get", "queue put") and not wait.detail:
-        return "owned by"  # The owner has not told the queue's level and its users.
+        return "held up by"  # No owner has told the queue's level and its users.
     words_by_kind = {
         "call": "served by",
         "queue get": "filled by",

@@ -159,7 +159,9 @@ def _find_handler_stack(worker: ObservedWorker, call: ServedCall) -> ThreadStack
         for stack in user_stacks
         if any(frame.function == call.method for frame in stack.frames)
     ]
-    return _choose_stack(worker, handlers or [stack for stack in user_stacks if stack.is_task])
+    tasks = [stack for stack in user_stacks if stack.is_task]
+    # A handler of this package, such as a pipeline's, may have passed the work to a thread.
+    return _choose_stack(worker, handlers or tasks or user_stacks)
 
 
 def _list_user_stacks(worker: ObservedWorker) -> list[ThreadStack]:

@@ -240,8 +240,8 @@ class WaitGraph:
     def _find_queue_users(self, wait: OpenWait, queue: QueueLevel | None) -> Blockers:
         """Return the producers for a get, and the consumers for a put."""
         if queue is None:
-            # Only the owner knows them, and it has given no answer.
-            return self._share_blockers(wait.on)
+            # The wait names the owner, which has given no answer, or a pipeline's next stage.
+            return self._share_blockers(wait.on, is_any_enough=True)
         key = (wait.kind, queue.owner, queue.name)
         if key not in self._shared_blockers:
             names = queue.producers if wait.kind == "queue get" else queue.consumers
@@ -250,11 +250,12 @@ class WaitGraph:
             self._shared_blockers[key] = Blockers(active_users or users, is_any_enough=True)
         return self._shared_blockers[key]
 
-    def _share_blockers(self, names: tuple[str, ...]) -> Blockers:
-        if names not in self._shared_blockers:
+    def _share_blockers(self, names: tuple[str, ...], *, is_any_enough: bool = False) -> Blockers:
+        key = (names, is_any_enough)
+        if key not in self._shared_blockers:
             strands = [self.get_strand(worker) for worker in self._list_workers(names)]
-            self._shared_blockers[names] = Blockers(strands)
-        return self._shared_blockers[names]
+            self._shared_blockers[key] = Blockers(strands, is_any_enough)
+        return self._shared_blockers[key]
 
     def _list_workers(self, names: Iterable[str]) -> list[ObservedWorker]:
         return [self.workers[name] for name in names if name in self.workers]

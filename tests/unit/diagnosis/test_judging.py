@@ -219,6 +219,15 @@ def test_the_code_that_blocks_an_event_loop_is_blamed_for_its_tasks() -> None:
     assert outline(judge_trainers([trainer, reward])) == ("hang", {"reward-0": 60})
 
 
+def test_an_async_handler_of_this_package_leads_to_the_thread_that_does_the_work() -> None:
+    (trainer,) = make_role("trainer", 1)
+    (service,) = make_role("service", 1)
+    trainer.wait("call", [service.name])
+    service.serve("serve", trainer.name, in_library("runtime/dataflow/remote.py", "serve"), 0)
+    service.other_stacks.append(ThreadStack("pool", in_user_code("process", 8), thread=4))
+    assert outline(judge_trainers([trainer, service])) == ("hang", {"service-0": 8})
+
+
 def test_a_call_that_waits_for_its_turn_leads_to_the_running_one() -> None:
     (trainer,) = make_role("trainer", 1)
     (reward,) = make_role("reward", 1)

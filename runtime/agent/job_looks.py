@@ -62,13 +62,8 @@ class JobInspector:
     async def fetch_activity(self) -> list[WorkerActivity]:
         """Return the activity of the workers on all hosts that answer, without disturbing them."""
         job = await self._fetch_membership()
-        activities: list[WorkerActivity] = []
-
-        async def add_activities_of(node: JobNode) -> None:
-            answer = await self._ask_agent(node, look_messages.ListActivity())
-            activities.extend(answer or ())
-
-        await asyncio.gather(*map(add_activities_of, _list_live_nodes(job)))
+        answers = await self._ask_agents(_list_live_nodes(job), look_messages.ListActivity())
+        activities = [activity for answer in answers.values() for activity in answer]
         return sorted(activities, key=lambda activity: (activity.role, activity.rank))
 
     async def look(
@@ -124,12 +119,11 @@ class JobInspector:
         request = look_messages.ListArrivals(_MAX_ARRIVALS // max(1, len(job.members)))
         # The clocks come first, since decoding the arrivals would lengthen the round trips.
         clocks = await asyncio.gather(*(self._compare_clock(node) for node in nodes))
-        questions = [self._ask_agent(node, request) for node in nodes]
-        answers = await asyncio.gather(*questions)
+        answers = await self._ask_agents(nodes, request)
         return {
-            node.name: HostArrivals(workers, clock.ahead_s, clock.error_s)
-            for node, workers, clock in zip(nodes, answers, clocks, strict=True)
-            if workers is not None and clock is not None
+            node.name: HostArrivals(answers[node.agent], clock.ahead_s, clock.error_s)
+            for node, clock in zip(nodes, clocks, strict=True)
+            if node.agent in answers and clock is not None
         }
 
     async def kill_worker(self, name: str, incarnation: int, cause: str, evidence: str) -> bool:
@@ -178,6 +172,20 @@ class JobInspector:
             error_s = (time.monotonic() - started) / 2
             estimates.append(_ClockComparison(their_time - (asked_at + error_s), error_s))
         return min(estimates, key=lambda estimate: estimate.error_s)
+
+    async def _ask_agents(
+        self, nodes: Sequence[JobNode], request: Request[AnswerT]
+    ) -> dict[str, AnswerT]:
+        """Ask several hosts at once, and return the answers that come by the agent's peer name."""
+        answers: dict[str, AnswerT] = {}
+
+        async def ask(node: JobNode) -> None:
+            answer = await self._ask_agent(node, request)
+            if answer is not None:
+                answers[node.agent] = answer
+
+        await asyncio.gather(*map(ask, nodes))
+        return answers
 
     async def _ask_agent(self, node: JobNode, request: Request[AnswerT]) -> AnswerT | None:
         """Return the answer of a host's inspector, or None if it gives none."""

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
+_PULSE_JITTER = 0.3
+"""The largest share of the interval by which a pulse comes early."""
 _MAX_ANSWERING_THREADS = 8
 _SOCKET_TIMEOUT_S = 10.0
 _STOP_TIMEOUT_S = 1.0
@@ -63,6 +65,13 @@ def _turn_on_flight_recorder() -> None:
     version = str(getattr(get_imported("torch"), "__version__", ""))
     if version.startswith(("2.5.", "2.6.", "2.7.")):
         os.environ["TORCH_NCCL_TRACE_BUFFER_SIZE"] = _RECORDED_COLLECTIVES
+
+
+def _choose_pulse_interval() -> float:
+    """Return the time until the next pulse. A fixed one may always hit one part of a step."""
+    # Drawing from `random` would change the numbers that a seeded program gets.
+    chance = os.urandom(1)[0] / 255
+    return PULSE_INTERVAL_S * (1 - _PULSE_JITTER * chance)
 
 
 @functools.cache
@@ -146,7 +155,7 @@ class Watcher:
             wait_s = min(next_pulse_at - time.monotonic(), PULSE_INTERVAL_S)
             if wait_s <= 0:
                 self._write_pulse()
-                next_pulse_at = time.monotonic() + PULSE_INTERVAL_S
+                next_pulse_at = time.monotonic() + _choose_pulse_interval()
             elif poller.poll(wait_s * 1000) and not self._is_stopped:
                 self._accept_question()
             hide_again()

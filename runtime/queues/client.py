@@ -168,7 +168,7 @@ class QueueClient:
         if self._owner is None:
             return f"queue {self._name!r}: it has no owner (is_master=True) yet, or none any more"
         awaited = _WAIT_DESCRIPTION_BY_REQUEST.get(message_class, "an answer")
-        return f"queue {self._name!r} of {self._owner.peer}: waiting for {awaited}"
+        return f"queue {self._name!r} of {get_actor_name(self._owner.peer)}: waiting for {awaited}"
 
     def list_awaited(self, request: PendingRequest[Any] | None) -> list[OpenWait]:
         """Describe as data what a request still waits for."""

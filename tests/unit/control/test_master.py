@@ -11,8 +11,10 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from runtime.base.messages import decode_answer, encode
+from runtime.base.wait_records import OpenWait
 from runtime.control.master import Master
-from runtime.control.messages import Envelope
+from runtime.control.messages import Envelope, ListWaits
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Fail, Reply
 
@@ -64,6 +66,12 @@ class Start:
             )
             self.ask(call.client, "news", since=value["version"], wait=True)
 
+    def list_waits(self) -> dict[str, list[OpenWait]]:
+        request = ListWaits()
+        command = Envelope(request.state_machine, encode(request))
+        (reply,) = self._plane.handle(command, CallId("agent-0", 0), 0.0)
+        return decode_answer(request, reply.value)
+
     @property
     def entries(self) -> int:
         return len(self._plane.plane.journal)
@@ -85,6 +93,23 @@ def lines_run(work: Callable[[int], object], size: int) -> int:
     finally:
         sys.settrace(before)
     return lines
+
+
+def test_the_users_waits_are_listed_without_a_log_entry_and_long_polls_are_not() -> None:
+    start = Start(8)
+    assert start.list_waits() == {}
+
+    for rank in range(6):
+        start.ask(f"t-{rank}.00000000", "arrive", "barrier", name="late")
+    for rank in (6, 7):
+        start.ask(f"t-{rank}.00000000", "acquire", "locks", name="one", claim="c")
+    entries = start.entries
+    at_barrier = [OpenWait("barrier", "barrier 'late'", on=("t-6", "t-7"))]
+    assert start.list_waits() == {
+        **{f"t-{rank}": at_barrier for rank in range(6)},
+        "t-7": [OpenWait("lock", "lock 'one'", on=("t-6",))],
+    }
+    assert start.entries == entries
 
 
 def test_only_hosts_joins_and_arrivals_are_entries() -> None:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.dataflow.nodes import GraphNode
-from runtime.dataflow.packets import Packet
+from runtime.dataflow.packets import Packet, StopSignal
 from runtime.dataflow.queues import QueueDescriptor
 from runtime.dataflow.router import Edge, Router
 from runtime.dataflow.service_calls import (
@@ -64,6 +64,13 @@ class Wiring(NamedTuple):
     services: Mapping[str, ServiceHandle]
     interceptors: Sequence[Interceptor]
     service_manager_class: type[ServiceManager] = ServiceManager
+    upstream_workers: Sequence[tuple[StopSignal, str]] = ()
+    """The stop signal and the worker's name of each upstream replica that has a process."""
+
+
+def format_replica_name(node_name: str, replica: int) -> str:
+    """Return the name that a replica gives in its stop signals."""
+    return f"{node_name}-{replica}"
 
 
 class BaseRuntimeContext:
@@ -146,7 +153,7 @@ class TaskContext(BaseRuntimeContext):
 
     def __init__(self, wiring: Wiring, parallel_index: int = 0, restart_count: int = 0) -> None:
         super().__init__(wiring, parallel_index, restart_count)
-        replica_name = f"{self.name}-{parallel_index}"
+        replica_name = format_replica_name(self.name, parallel_index)
         self.router = Router(replica_name, wiring.edges, self.aborted, first_turn=parallel_index)
 
     @property

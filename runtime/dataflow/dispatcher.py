@@ -29,7 +29,7 @@ from runtime.control.membership.messages import ListActors
 from runtime.control.public import ask_sync
 from runtime.dataflow import remote
 from runtime.dataflow.connection import Connection
-from runtime.dataflow.contexts import Wiring
+from runtime.dataflow.contexts import Wiring, format_replica_name
 from runtime.dataflow.factory import TaskFactory, make_task
 from runtime.dataflow.graph import ExecutionGraph
 from runtime.dataflow.nodes import IN_PROGRAM_KINDS, SOURCE_KINDS, GraphNode
@@ -332,15 +332,30 @@ class Dispatcher:
     def _has_processes(self, node: GraphNode) -> bool:
         return self._is_remote and node.kind not in IN_PROGRAM_KINDS
 
+    def _list_workers(self, node: GraphNode) -> list[str]:
+        """Return the worker's name of each replica of `node`, or nothing if they are threads."""
+        if not self._has_processes(node):
+            return []
+        role = self._make_unique_role_name(node.name)
+        return [format_actor_name(role, replica) for replica in range(node.parallelism)]
+
     def _make_wiring(self, node: GraphNode) -> Wiring:
         """Return the queues, edges and services that connect `node` to the pipeline."""
+        connection_class = self.env.connection_class
         edges = []
         for reader in self._nodes.values():
             queues = self._queues[reader.name]
             batch_size = _choose_batch_size(reader)
+            workers = self._list_workers(reader)
             for input_index, input_name in enumerate(reader.inputs):
                 if input_name == node.name:
-                    edges.append(Edge(queues, input_index, batch_size, self.env.connection_class))
+                    edges.append(Edge(queues, input_index, batch_size, connection_class, workers))
+
+        upstream_workers = []
+        for input_index, input_name in enumerate(node.inputs):
+            for replica, worker in enumerate(self._list_workers(self._nodes[input_name])):
+                stop_signal = StopSignal(format_replica_name(input_name, replica), input_index)
+                upstream_workers.append((stop_signal, worker))
         return Wiring(
             node=node,
             queues=self._queues[node.name],
@@ -350,6 +365,7 @@ class Dispatcher:
             services=self._services,
             interceptors=self.env.interceptors,
             service_manager_class=self.env.service_manager_class,
+            upstream_workers=upstream_workers,
         )
 
     def _make_tasks(self, name: str) -> None:

@@ -15,12 +15,14 @@ from functools import partial
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Any
 
+from runtime.base import waits
+from runtime.base.wait_records import OpenWait
 from runtime.dataflow import callables
 from runtime.dataflow.contexts import TaskContext
 from runtime.dataflow.items import iterate_results, iterate_rows
 from runtime.dataflow.nodes import SOURCE_KINDS
 from runtime.dataflow.packets import Packet, StopSignal, unpack
-from runtime.dataflow.queues import Aborted
+from runtime.dataflow.queues import Aborted, name_other_end
 from runtime.dataflow.tasks import DeadLetter, NotRun, ReplicaTask, rebuild_packet
 from runtime.errors import MisuseError
 
@@ -207,13 +209,22 @@ class BaseTask(ReplicaTask):
 
     # -- operators with inputs ----------------------------------------------------------------
 
+    def _list_awaited_input(self, thread: int, stop_signals: set[StopSignal]) -> list[OpenWait]:
+        """Describe the wait of `thread` for a batch from the replicas that have not stopped."""
+        upstream = self.ctx.wiring.upstream_workers
+        workers = [worker for stop_signal, worker in upstream if stop_signal not in stop_signals]
+        return name_other_end(waits.list_awaited_in_background(thread), workers)
+
     def _consume_input_batches(self) -> None:
         """Process batches until every upstream replica has sent its stop signal."""
         ctx = self.ctx
         functions = self._bind_input_functions()
         stop_signals: set[StopSignal] = set()
+        list_awaited = partial(self._list_awaited_input, threading.get_ident(), stop_signals)
         while len(stop_signals) < ctx.wiring.producers:
-            batch, acknowledge = ctx.input_qd.lease(ctx.aborted)
+            # The gets of a lease time out again and again, but they are one wait.
+            with waits.Wait(list_awaited), waits.in_background():
+                batch, acknowledge = ctx.input_qd.lease(ctx.aborted)
             if isinstance(batch, StopSignal):
                 stop_signals.add(batch)
                 self._late_acks.append(acknowledge)

@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 import queue
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
-from functools import partial
 from typing import Any, ClassVar, Self
 
-from runtime.base import waits
+from runtime.base.wait_records import OpenWait
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
 
@@ -145,12 +144,6 @@ class QueueDescriptor:
         An item of a `DataQueue` comes back if this process dies before that. Raises `Aborted` when
         the pipeline has ended.
         """
-        # The gets time out again and again, but they are one wait.
-        list_awaited = partial(waits.list_awaited_in_background, threading.get_ident())
-        with waits.Wait(list_awaited), waits.in_background():
-            return self._poll_for_item(aborted)
-
-    def _poll_for_item(self, aborted: threading.Event) -> tuple[Any, Callable[[], object]]:
         while not aborted.is_set():
             try:
                 if not self._is_data_queue():
@@ -177,3 +170,16 @@ class ControlQueueDescriptor(QueueDescriptor):
     """
 
     _data_queue_class = _ControlDataQueue
+
+
+def name_other_end(queue_waits: Iterable[OpenWait], workers: Iterable[str]) -> list[OpenWait]:
+    """Return the waits for a pipeline's queue as waits on the `workers` at its other end.
+
+    The queue's owner knows them too. But that is the program, which may be no worker of the job.
+    Without `workers`, the other end is in the program, and the waits stay on the owner.
+    """
+    on = tuple(dict.fromkeys(workers))
+    if not on:
+        return list(queue_waits)
+    # The kinds "queue get" and "queue put" would say that `on` is the owner.
+    return [OpenWait("other", wait.what, on) for wait in queue_waits]

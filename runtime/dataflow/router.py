@@ -6,13 +6,14 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.packets import STRATEGIES, hash_key, normalize_key, pack
-from runtime.dataflow.queues import Aborted, QueueDescriptor
+from runtime.dataflow.queues import Aborted, QueueDescriptor, name_other_end
 from runtime.errors import MisuseError
 
 _SKIP_FULL_REPLICA_AFTER_S = 1.0
@@ -30,6 +31,8 @@ class Edge(NamedTuple):
     batch: int = 1
     """The most packets in one batch."""
     connection_class: type[Connection] = Connection
+    workers: Sequence[str] = ()
+    """The name of the worker that reads each queue, if the replicas have processes."""
 
 
 class Router:
@@ -47,6 +50,9 @@ class Router:
         self._changed = threading.Condition(self._lock)
         self._connections_by_edge = [self._make_connections(edge) for edge in edges]
         self.connections = list(itertools.chain(*self._connections_by_edge))
+        self._reader_by_connection: dict[Connection, str] = {}
+        for edge, connections in zip(edges, self._connections_by_edge, strict=True):
+            self._reader_by_connection.update(zip(connections, edge.workers, strict=False))
         self._added_at_last_mark = dict.fromkeys(self.connections, 0)
         self._round_robin_counter = itertools.count(first_turn)
         self._spare_round_robin_counter = itertools.count(first_turn)
@@ -128,15 +134,16 @@ class Router:
 
     def _flush(self) -> None:
         self._send_gathered_packets()
-        with waits.Wait(self._list_awaited):
+        with waits.Wait(partial(self._list_awaited, self.connections)):
             while any(connection.delivered < connection.added for connection in self.connections):
                 self._wait_for_delivery_progress()
 
-    def _list_awaited(self) -> list[OpenWait]:
-        """Describe the waits of all batches for which there is no room. Any thread may ask."""
+    def _list_awaited(self, connections: Sequence[Connection]) -> list[OpenWait]:
+        """Describe the waits of the batches for which there is no room. Any thread may ask."""
         awaited = []
-        for connection in self.connections:
-            awaited += connection.list_awaited()
+        for connection in connections:
+            reader = self._reader_by_connection.get(connection)
+            awaited += name_other_end(connection.list_awaited(), [reader] if reader else [])
         return awaited
 
     def _wait_for_room(self, preferred: Connection, spares: Sequence[Connection]) -> Connection:
@@ -145,7 +152,7 @@ class Router:
         If it stays full for `_SKIP_FULL_REPLICA_AFTER_S`, return one of `spares` that has room.
         """
         preferred.offer()
-        with waits.Wait(preferred.list_awaited):
+        with waits.Wait(partial(self._list_awaited, [preferred])):
             while preferred.is_full:
                 if time.monotonic() - preferred.blocked_since >= _SKIP_FULL_REPLICA_AFTER_S:
                     free = [spare for spare in spares if not spare.is_full]

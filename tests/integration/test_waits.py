@@ -159,6 +159,7 @@ class Judge:
         # The service waits for the dispatcher's orders meanwhile.
         assert not waits.has_open_wait()
         until_seen("service")
+        until_seen("items")
         until_seen("pipeline")
         return number
 
@@ -172,8 +173,15 @@ class Score:
 
 
 class Flood:
+    def open(self):
+        self.expectation = expect("items", "other: items of queue 'flow.Flood.*' on Score.*-0")
+        self.expectation.__enter__()
+
+    def close(self):
+        self.expectation.__exit__(None, None, None)
+
     def execute(self, number):
-        with expect("room", "queue put: room in queue 'flow.Sink.*' on *-0"):
+        with expect("room", "other: room in queue 'flow.Sink.*' on Sink.*-0"):
             yield from range(20)
 
 

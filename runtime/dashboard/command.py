@@ -12,7 +12,6 @@ from runtime.dashboard.access import choose_token
 from runtime.dashboard.service import Dashboard
 from runtime.errors import ConfigError
 from runtime.launcher import commands
-from runtime.launcher.dial import raise_fd_limit
 from runtime.status.records import JobRecord
 from runtime.status.report import get_own_command
 
@@ -21,7 +20,6 @@ async def serve_dashboard(arguments: Namespace) -> int:
     """Print the address of a job's page, and serve it until Ctrl-C or SIGTERM."""
     token = choose_token(os.environ)
     job = await commands.find_job(arguments)
-    raise_fd_limit(len(job.hosts))
     terminated = asyncio.Event()
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminated.set)
     with closing(Dashboard(job, token, arguments.port)) as dashboard:

@@ -10,7 +10,8 @@ from typing import Any
 
 from runtime.base.phrases import fold_names
 from runtime.base.wait_records import QueueLevel
-from runtime.diagnosis.verdicts import SlowRank, Verdict, WorkerWait
+from runtime.diagnosis.slow_ranks import describe_slow_rank
+from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.records import JobStatus, WorkerStatus
 
 _ENDED_STAGES = ("finished", "failed", "lost")
@@ -92,8 +93,8 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
         title, tone = "Stopped", "plain"
 
     notes = list(verdict.notes)
-    if verdict.verdict != "slow":  # That verdict has them as its culprits.
-        notes += map(_describe_slow_rank, verdict.slow_ranks)
+    slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)
+    notes += [note for note in slow_rank_notes if note != verdict.summary]
     if verdict.is_guess:
         notes.append("This is a guess: these workers' stacks differ from those of the others.")
     if status.reason and not snapshot.has_ended:
@@ -102,13 +103,6 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     notes += snapshot.problems
     summary = "" if verdict.summary == title.lower() else verdict.summary
     return {"title": title, "tone": tone, "summary": summary, "notes": notes}
-
-
-def _describe_slow_rank(rank: SlowRank) -> str:
-    return (
-        f"{rank.worker} on {rank.host} came last in {rank.last_share:.0%} of the awaited "
-        f"collectives, which cost the others {rank.cost:.0%} of their time."
-    )
 
 
 def _list_waits(snapshot: JobSnapshot) -> list[WorkerWait]:

@@ -19,7 +19,7 @@ def test_512_workers_have_their_conditions_and_two_rows_of_waits() -> None:
         ("rollout-[0-69]", "trainer-[0-383]"),
     ]
     slow_note, host_note = overview["headline"]["notes"]
-    assert slow_note.startswith("trainer-77 on node-09 came last in 94%")
+    assert slow_note.startswith("trainer-77 on node-09 came last in 94 %")
     assert host_note == "node-60: its agent does not answer"
 
 

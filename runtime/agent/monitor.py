@@ -51,6 +51,9 @@ _MIN_CHECK_INTERVAL_S = 1.0
 _MAX_CHECK_INTERVAL_S = 5.0
 """The longest time between two checks. A phase with a short timeout may begin at any moment."""
 
+_MAX_LOOKING_S = 3.5
+"""No further look begins after this time. Each look waits for the hosts that do not answer."""
+
 _MASTER_TIMEOUT_S = 2.0
 _VERDICT_TIMEOUT_S = 7.5
 """How long the master's agent may take for a verdict that a command has asked for."""
@@ -73,6 +76,7 @@ class _Diagnosis(NamedTuple):
     verdict: Verdict
     stalls: list[Stall]
     workers: dict[str, WorkerActivity]
+    has_silent_host: bool
 
 
 class HangMonitor(aio.Service):
@@ -220,7 +224,7 @@ class HangMonitor(aio.Service):
             # The first look often only shows that a role waits for one that makes progress.
             looks.append(await self._look(children=number > 0))
             stalls = self._tracker.list_stalls() if self._job.is_running else []
-            if not stalls:
+            if not stalls or self._clock() - started_at > _MAX_LOOKING_S:
                 break
 
         stalls = select_loudest(stalls)
@@ -229,7 +233,8 @@ class HangMonitor(aio.Service):
         if stalls:
             verdict = soften(verdict, stalls)
         workers = {worker.activity.name: worker.activity for worker in looks[-1].workers}
-        return _Diagnosis(self._add_slow_ranks(verdict), stalls, workers)
+        has_silent_host = bool(looks[-1].silent_hosts)
+        return _Diagnosis(self._add_slow_ranks(verdict), stalls, workers, has_silent_host)
 
     async def _look(self, *, children: bool) -> JobLook:
         """Look at all workers, and excuse the stalled roles that wait for good reason."""
@@ -270,7 +275,7 @@ class HangMonitor(aio.Service):
 
     async def _follow_diagnosis(self, diagnosis: _Diagnosis) -> None:
         """Show what is new in a verdict, and restart workers or end the job if that is wished."""
-        verdict, stalls, workers = diagnosis
+        verdict, stalls, workers, has_silent_host = diagnosis
         if not stalls or self._outlets.is_screen_suspended():
             return
         if self._standstill is None:
@@ -282,7 +287,9 @@ class HangMonitor(aio.Service):
 
         is_certain = verdict.verdict in ("mismatch", "deadlock")
         is_over_limit = stalls[0].announcement == "box" and verdict.verdict != "none"
-        if self._policy.action == "report" or not (is_certain or is_over_limit):
+        # The heartbeats decide about a silent host, and its loss uses up no restart.
+        may_act = (is_certain or is_over_limit) and not has_silent_host
+        if self._policy.action == "report" or not may_act:
             await self._ask_master(ReportHang(describe_hang(verdict, workers)))
             if notice is not None:
                 self._show(verdict, notice, self._describe_how_to_go_on())
@@ -315,6 +322,9 @@ class HangMonitor(aio.Service):
         self._tracker.pause(self._clock())  # The other roles need time to recover.
 
     def _describe_how_to_go_on(self) -> str:
+        """Return the last row of a box after which nothing is done."""
+        if self._policy.action != "report":
+            return "the job is left running until every host answers, or counts as lost"
         options = "--on-hang restart"
         if self._is_adopted:
             options = "RUNTIME_ON_HANG=restart"

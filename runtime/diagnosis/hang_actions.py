@@ -47,8 +47,6 @@ def plan_kills(
         stalled = [worker for worker in workers.values() if worker.role in verdict.roles]
         targets = (waiting or stalled)[:1]
         remark = ", though it may not be the cause"
-    if not targets:
-        return KillPlan([], "no worker can be killed, so the job is left running")
 
     names = fold_names([worker.name for worker in targets], _NAME_LIMIT)
     verb = "is" if len(targets) == 1 else "are"

@@ -203,11 +203,7 @@ def test_a_new_master_names_the_rank_that_hangs_in_the_log_of_a_detached_job(
             assert time.monotonic() < until, job.describe()
             time.sleep(0.1)
 
-    try:
-        wait_for_verdict("waited for  default-2 on host3")
-        hosts.kill("host1")
-        wait_for_verdict("waited for  default-1 on host3")
-    finally:
-        hosts.python(
-            "host5", "-m", "runtime", "stop", "--force", "hangs", env={"HOME": str(tmp_path)}
-        )
+    wait_for_verdict("waited for  default-2 on host3")
+    hosts.kill("host1")
+    wait_for_verdict("waited for  default-1 on host3")
+    hosts.python("host5", "-m", "runtime", "stop", "hangs", env={"HOME": str(tmp_path)}, timeout=90)

@@ -24,7 +24,7 @@ from runtime.control.membership import messages as requests
 from runtime.control.membership.events import JobBegun
 from runtime.control.membership.messages import MembershipChange, MembershipQuery, MembershipRequest
 from runtime.control.membership.reconcile import reconcile
-from runtime.control.membership.records import Actor, Role
+from runtime.control.membership.records import Actor, Hang, Role
 from runtime.control.membership.state import JobState
 from runtime.control.state_machine import (
     CallId,
@@ -281,6 +281,7 @@ class Membership(StateMachine):
         node = job.nodes[job.find_node_of_agent(agent) or 0]
         job.notify_user(f"the master is on {node.name} now")
         job.mark_hosts_changed()
+        job.hang = Hang()  # The new master's monitor would never withdraw the old one's verdict.
         if job.stage == "running":
             job.emit(JobBegun())
 

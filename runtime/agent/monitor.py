@@ -134,7 +134,7 @@ class HangMonitor(aio.Service):
         """Look at the job, and return a verdict. Raise `RuntimeFault` if the master is silent."""
         self._job = await self._ask_master(GetRoleStates())
         diagnosis = await self._diagnose()
-        return diagnosis.verdict
+        return self._add_slow_ranks(diagnosis.verdict)
 
     async def fetch_verdict(self, *, fresh: bool) -> Verdict:
         """Return the `latest` verdict of the master's agent or, with `fresh`, a new one."""
@@ -234,7 +234,7 @@ class HangMonitor(aio.Service):
             verdict = soften(verdict, stalls)
         workers = {worker.activity.name: worker.activity for worker in looks[-1].workers}
         has_silent_host = bool(looks[-1].silent_hosts)
-        return _Diagnosis(self._add_slow_ranks(verdict), stalls, workers, has_silent_host)
+        return _Diagnosis(verdict, stalls, workers, has_silent_host)
 
     async def _look(self, *, children: bool) -> JobLook:
         """Look at all workers, and excuse the stalled roles that wait for good reason."""
@@ -341,6 +341,7 @@ class HangMonitor(aio.Service):
     def _show(self, verdict: Verdict, notice: Notice, next_step: str) -> None:
         """Show a verdict on the launcher's screen, and write it to the event log."""
         summary = hang_actions.summarize_in_one_line(verdict)
+        verdict = self._add_slow_ranks(verdict)
         self._outlets.event_log.append(JobEvent("verdict", summary, verdict=verdict))
         if notice.is_box:
             box = screens.format_verdict(verdict, self._title, next_step)
@@ -358,7 +359,7 @@ class HangMonitor(aio.Service):
         verdict = self._last_look.verdict
         if verdict is not None and verdict.verdict != "none":
             next_step = "the job is stopped, since its --timeout is over"
-            self._show_with_next_step(self._add_slow_ranks(verdict), next_step)
+            self._show_with_next_step(verdict, next_step)
 
     def _schedule_last_look(self) -> None:
         if self._job.timeout_in_s is not None and self._last_look_task is None:

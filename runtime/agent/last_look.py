@@ -9,7 +9,8 @@ from collections.abc import Callable, Mapping, Sequence
 from runtime.agent.job_looks import JobInspector
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import JobLook
-from runtime.diagnosis.stalls import RoleState, StallTracker
+from runtime.diagnosis.role_state import RoleState
+from runtime.diagnosis.stalls import StallTracker
 from runtime.diagnosis.verdicts import Verdict
 from runtime.diagnosis.wait_graph import list_waits
 from runtime.errors import RuntimeFault

@@ -21,6 +21,7 @@ Begin with `looks.py` and `verdicts.py`, which declare the two.
 
 The monitor (`agent/monitor.py`) asks for verdicts by itself, and leaves its decisions to:
 
+    role_state      what the control plane knows about a role
     stalls          which roles stand still, and which only wait for others that make progress
     stall_notices   what the user is told in the course of one standstill
     hang_actions    whom `--on-hang restart` kills

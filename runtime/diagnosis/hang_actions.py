@@ -8,8 +8,8 @@ from typing import NamedTuple
 from runtime.base.phrases import fold_names
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.stall_notices import describe_who_waits
-from runtime.diagnosis.stalls import RoleState
 from runtime.diagnosis.verdicts import Verdict
 
 _NAME_LIMIT = 4

@@ -15,9 +15,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from runtime.base.messages import Payload
 from runtime.diagnosis.activity import is_pulse_stale
 from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.verdicts import WorkerWait
 
 MIN_LEARNED_LIMIT_S = 60.0
@@ -34,20 +34,6 @@ Announcement = Literal["box", "line", "nothing"]
 """What the user gets to see of a stall, unless it turns out to be a deadlock or a mismatch."""
 
 _Situation = Literal["starting", "setting up", "working", "in a phase", "overdue"]
-
-
-class RoleState(Payload):
-    """What the control plane knows about a role, and its workers' activity does not show."""
-
-    only_serves: bool = False
-    """Whether the role is known to do nothing but answer calls."""
-    is_driver: bool = True
-    """Whether the job lasts until the role has returned."""
-    is_restarting: bool = False
-    """Whether the role is being restarted as a whole, or is being removed."""
-    returned: frozenset[str] = frozenset()
-    """The workers whose program has ended. Their process may stay to serve others, or to exit."""
-    has_restarts_left: bool = False
 
 
 class Stall(NamedTuple):

@@ -16,7 +16,7 @@ from runtime.control.membership.records import Actor, Hang, HungWorker
 from runtime.control.membership.state import JobState
 from runtime.diagnosis.hang_actions import summarize_in_one_line
 from runtime.diagnosis.looks import WorkerActivity
-from runtime.diagnosis.stalls import RoleState
+from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.verdicts import Verdict
 
 

@@ -21,7 +21,7 @@ from runtime.control.membership.records import (
     TiedBundles,
 )
 from runtime.control.state_machine import ControlRequest
-from runtime.diagnosis.stalls import RoleState
+from runtime.diagnosis.role_state import RoleState
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 
 # -- answers ------------------------------------------------------------------------------------

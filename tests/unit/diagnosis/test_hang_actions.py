@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from runtime.diagnosis.hang_actions import plan_kills, summarize_in_one_line
 from runtime.diagnosis.looks import WorkerActivity
-from runtime.diagnosis.stalls import RoleState
+from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
 
 WORKERS = {f"w-{rank}": WorkerActivity(f"w-{rank}", "w", rank, "h1", 7) for rank in range(2)}

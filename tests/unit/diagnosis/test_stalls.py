@@ -8,7 +8,8 @@ import pytest
 from msgspec.structs import replace
 
 from runtime.diagnosis.looks import WorkerActivity
-from runtime.diagnosis.stalls import RoleState, StallTracker
+from runtime.diagnosis.role_state import RoleState
+from runtime.diagnosis.stalls import StallTracker
 from runtime.diagnosis.verdicts import WorkerWait
 
 SERVER = RoleState(only_serves=True)

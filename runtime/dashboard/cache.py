@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 _PAUSE_PER_SECOND_OF_ASKING = 4.0
 """An answer that was slow to come is kept longer, so a large or busy job is asked less often."""
-_MAX_ADDED_PAUSE_S = 20.0
+_MAX_ADDED_PAUSE_S = 10.0
 
 
 @dataclass(frozen=True)

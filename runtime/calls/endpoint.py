@@ -89,10 +89,10 @@ class Endpoint(Service):
         self.role = role
         self.rank = rank
         self.directory = directory
-        self.verdict_s = 0.0
+        self.ruling_timeout_s = 0.0
         """How long the job may take to declare a silent host lost. Set it before `start`.
 
-        When the link of a call with `retry` breaks, the call waits this long for that verdict.
+        When the link of a call with `retry` breaks, the call waits this long for that ruling.
         """
         self.has_user_loop = False
         """True keeps the user's code off the peer loop. Set it before `start`.
@@ -174,7 +174,7 @@ class Endpoint(Service):
         self._caller = Caller(
             self._connect,
             self._mailbox,
-            Locator(self.directory, self.mark_dead, self._fence, self.verdict_s),
+            Locator(self.directory, self.mark_dead, self._fence, self.ruling_timeout_s),
             self.spawn,
             control_only=self.peer.startswith("@"),
             decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,

@@ -129,8 +129,8 @@ def _verify_steps(catalog: Catalog, arguments: Namespace) -> int:
             _print_output_line(str(error))
             exit_code = 1
         else:
-            verdict = "ok" if has_digests else "has no digest to compare with"
-            _print_output_line(f"step {step}: {verdict}")
+            finding = "ok" if has_digests else "has no digest to compare with"
+            _print_output_line(f"step {step}: {finding}")
     return exit_code
 
 

@@ -445,11 +445,11 @@ class LaunchSession(aio.Service):
 
     def _find_report_with_outcome(self) -> EndEvent | None:
         """Return a final report that has the job's outcome. The master's wins over others."""
-        verdicts = []
+        end_reports = []
         for agent in self._agents:
             if isinstance(agent.final_report, EndEvent) and agent.final_report.outcome is not None:
-                verdicts.append(agent.final_report)
-        return max(verdicts, key=lambda verdict: verdict.decides, default=None)
+                end_reports.append(agent.final_report)
+        return max(end_reports, key=lambda each: each.decides, default=None)
 
     def _finish_if_over(self) -> None:
         """End the session if the job has ended, is detached, or can no longer have a master."""
@@ -458,8 +458,8 @@ class LaunchSession(aio.Service):
             agent.node in self._voters for agent in done_agents if agent.loss_cause
         )
         has_lost_majority = bool(self._voters) and 2 * lost_voter_count >= len(self._voters)
-        verdict = self._find_report_with_outcome()
-        has_master_decided = verdict is not None and verdict.decides
+        end_report = self._find_report_with_outcome()
+        has_master_decided = end_report is not None and end_report.decides
         are_all_done = len(done_agents) == len(self._agents)
         if has_master_decided or has_lost_majority or are_all_done or self._is_detached():
             self._job_over.set()
@@ -467,16 +467,16 @@ class LaunchSession(aio.Service):
     async def _dismiss_remaining_agents(self) -> None:
         """Tell the agents that still run to leave, and kill the links of those that do not."""
         remaining = [agent for agent in self._agents if not agent.done.is_set()]
-        verdict = self._find_report_with_outcome()
-        if verdict is None:
+        end_report = self._find_report_with_outcome()
+        if end_report is None:
             command = LeaveCommand("the control plane is lost", after_s=0.0)
         else:
             # The agents learn of the end from the master, unless it could not tell them.
-            after_s = 0.0 if verdict.undecided else _WAIT_FOR_MASTER_OUTCOME_S
+            after_s = 0.0 if end_report.undecided else _WAIT_FOR_MASTER_OUTCOME_S
             command = LeaveCommand("the job has ended", after_s)
         for agent in remaining:
             # Do not wait for a lost host. If it comes back, it cleans up by itself.
-            if verdict is not None and agent.node in verdict.lost_hosts:
+            if end_report is not None and agent.node in end_report.lost_hosts:
                 agent.link.kill()
             agent.send(command)
 
@@ -499,9 +499,9 @@ class LaunchSession(aio.Service):
                 detail = self._format_host_prefix(agent) + agent.final_report.text
                 return replace(outcome, code=USAGE, summary="could not start", detail=detail)
 
-        verdict = self._find_report_with_outcome()
-        if verdict is not None and verdict.outcome is not None:
-            return verdict.outcome
+        end_report = self._find_report_with_outcome()
+        if end_report is not None and end_report.outcome is not None:
+            return end_report.outcome
 
         code, summary = self._first_stop_request or (HOST_LOST, "lost a host")
         loss = explain_master_loss(self._agents, self._voters)

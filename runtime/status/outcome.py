@@ -1,4 +1,4 @@
-"""Builds a job's `Outcome` from the control plane's verdict, and stores it in `outcome.json`.
+"""Builds a job's `Outcome` from the control plane's decision, and stores it in `outcome.json`.
 
 The master's agent builds the outcome. Agents on other hosts contribute the last lines of the
 workers that failed there. The file lies in the job's log folder, for commands that ask later.
@@ -38,7 +38,7 @@ def list_failures(end: JobEnd) -> list[Death]:
 
 
 def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death] = ()) -> Outcome:
-    """Convert the control plane's verdict to an outcome.
+    """Convert the control plane's decision to an outcome.
 
     `base` has the job's id, name, log folder and restarts. `detailed_failures` replace the same
     failures in `end`, since they also have the last lines, which only their own hosts know.

@@ -1,7 +1,7 @@
 """Simulate a job whose hosts come, die and are cut off.
 
 Its agents follow their desired state. Its workers use the control plane, add and remove roles, and
-end in all sorts of ways. `verdicts.Umpire` compares the master's decisions with this truth.
+end in all sorts of ways. `umpire.Umpire` compares the master's decisions with this truth.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from runtime.control.membership.messages import (
 from runtime.control.messages import Heartbeat
 from runtime.control.state_machine import ControlRequest
 from tests.sim.referee import HEARTBEAT_TIMEOUT, Violation, demand
-from tests.sim.verdicts import Umpire
+from tests.sim.umpire import Umpire
 from tests.sim.world import Client, World
 
 _EPOCH = 1000.0

@@ -105,7 +105,7 @@ class Handlers:
         return name
 
 
-VERDICT_S = 90.0
+RULING_S = 90.0
 SLOW_WIRE = NetworkSettings(delay_s=(0.01, 0.05))
 
 
@@ -142,7 +142,7 @@ class World:
             rank=int(rank),
             runner=runner,
         )
-        endpoint.verdict_s = VERDICT_S
+        endpoint.ruling_timeout_s = RULING_S
         for method, function in handlers.items():
             endpoint.export(method, function)
         await endpoint.start()

@@ -6,6 +6,7 @@ screen. The user's text is escaped where the rows are laid out, in `_lay_out`.
 
 from __future__ import annotations
 
+import posixpath
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -23,7 +24,7 @@ WIDTH = 100
 MAX_LINES = 24
 _MAX_LABEL_WIDTH = 28
 _MAX_LINES_PER_ROW = 2
-_MAX_RANGES = 4
+_MAX_NAME_RANGES = 4
 _MAX_CULPRIT_GROUPS = 3
 _MAX_FRAMES = 4
 _MAX_NOTES = 3
@@ -96,7 +97,9 @@ def _list_culprit_rows(verdict: Verdict) -> list[_ScreenRow]:
     """Return the state and the frames of each group of culprits that are alike."""
     culprits_by_place = defaultdict(list)
     for culprit in verdict.culprits:
-        culprits_by_place[culprit.state, culprit.function, culprit.line].append(culprit)
+        # The folders are left out, since they may differ from host to host.
+        file_name = posixpath.basename(culprit.file or "")
+        culprits_by_place[culprit.state, file_name, culprit.function, culprit.line].append(culprit)
     groups = list(culprits_by_place.values())
 
     label = _CULPRIT_LABELS.get(verdict.verdict, "waited for" if verdict.waits else "stuck")
@@ -109,13 +112,13 @@ def _list_culprit_rows(verdict: Verdict) -> list[_ScreenRow]:
         rows += [_ScreenRow("", line, 1) for line in _list_frame_lines(group[0])[:frame_limit]]
     others = [culprit.worker for group in groups[_MAX_CULPRIT_GROUPS:] for culprit in group]
     if others:
-        rows.append(_ScreenRow(label, f"at other lines: {fold_names(others, _MAX_RANGES)}", 1))
+        rows.append(_ScreenRow(label, f"at other lines: {fold_names(others, _MAX_NAME_RANGES)}", 1))
     return rows
 
 
 def _describe_culprits(culprits: Sequence[Culprit]) -> str:
     first = culprits[0]
-    text = fold_names([culprit.worker for culprit in culprits], _MAX_RANGES)
+    text = fold_names([culprit.worker for culprit in culprits], _MAX_NAME_RANGES)
     hosts = {culprit.host for culprit in culprits if culprit.host}
     if hosts:
         text += f" on {fold_names(hosts, 2)}"
@@ -146,11 +149,11 @@ def _list_wait_rows(waits: Sequence[WorkerWait]) -> list[_ScreenRow]:
     """Return one row for each set of equal waits, labelled with the workers that wait."""
     waits_by_subject = defaultdict(list)
     for wait in waits:
-        line = (wait.frame.function, wait.frame.line) if wait.frame else None
-        waits_by_subject[wait.kind, wait.what, wait.detail, line].append(wait)
+        place = _format_frame(wait.frame) if wait.frame else None
+        waits_by_subject[wait.kind, wait.what, wait.detail, place].append(wait)
     rows = []
     for equal_waits in waits_by_subject.values():
-        names = fold_names([wait.worker for wait in equal_waits], _MAX_RANGES)
+        names = fold_names([wait.worker for wait in equal_waits], _MAX_NAME_RANGES)
         text, ending = _describe_waits(equal_waits)
         rows.append(_ScreenRow(names, text, ending=ending))
     return rows
@@ -162,7 +165,7 @@ def _describe_waits(waits: Sequence[WorkerWait]) -> tuple[str, str]:
     # Equal waits mostly share one list of names, which may be long.
     name_lists = {id(wait.on): wait.on for wait in waits}
     awaited = {name for names in name_lists.values() for name in names}
-    awaited_names = fold_names(awaited, _MAX_RANGES)
+    awaited_names = fold_names(awaited, _MAX_NAME_RANGES)
     subject = f"{first.what} {first.detail}".rstrip()
     place = f" at {_format_frame(first.frame)}" if first.frame else ""
 

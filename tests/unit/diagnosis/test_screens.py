@@ -10,7 +10,8 @@ from runtime.base.columns import count_columns
 from runtime.base.wait_records import QueueLevel
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.screens import MAX_LINES, WIDTH, format_verdict, format_why
-from runtime.diagnosis.verdicts import SlowRank
+from runtime.diagnosis.verdicts import Culprit, SlowRank, Verdict, WorkerWait
+from runtime.diagnosis.worker_state import StackFrame
 from tests.support.simulated_looks import (
     SimulatedWorker,
     in_user_code,
@@ -51,6 +52,26 @@ def test_the_box_of_a_mismatch() -> None:
         "at train.py:44 in main",
         "trainer-[0-2,4-7]  in all_reduce #10 of the default group with 100 × Float "
         "at train.py:44 in main",
+    ]
+
+
+def test_equal_lines_of_different_files_get_rows_of_their_own() -> None:
+    paths = ["/h1/train.py", "/h2/train.py", "/h1/serve.py"]
+    culprits = [
+        Culprit(f"a-{rank}", "", None, "asleep", path, 7, "main") for rank, path in enumerate(paths)
+    ]
+    waits = [
+        WorkerWait(f"b-{rank}", "key", "key 'go'", [], 70.0, StackFrame(path, 9, "main"))
+        for rank, path in enumerate(paths)
+    ]
+    box = format_verdict(Verdict("hang", culprits, waits), "job 7")
+    assert box.splitlines()[1:-1] == [
+        "waited for  a-[0-1]: asleep",
+        "            train.py:7 in main",
+        "waited for  a-2: asleep",
+        "            serve.py:7 in main",
+        "waiting     b-[0-1] wait for key 'go', for 1 min 10 s at train.py:9 in main",
+        "waiting     b-2 waits for key 'go', for 1 min 10 s at serve.py:9 in main",
     ]
 
 

@@ -46,6 +46,7 @@ The agent and the user's commands:
     long_waits.py           adds the workers' waits to a status, and `gpu_usage.py` their GPUs
     record.py               keeps the job's record up to date
     history.py              logs the job's events; `reports.py` follows the workers' metrics
+    non_finite.py           tells the user of the first NaN in a metric
 """
 
 from typing import Any

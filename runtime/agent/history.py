@@ -11,7 +11,8 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack, suppress
 
 from runtime.agent.messages import AgentEvent, MessageEvent
-from runtime.agent.reports import NonFiniteAnnouncer, ReportRecorder
+from runtime.agent.non_finite import NonFiniteAnnouncer
+from runtime.agent.reports import ReportRecorder
 from runtime.agent.session import AgentSession
 from runtime.base import aio
 from runtime.calls.endpoint import Endpoint

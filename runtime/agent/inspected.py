@@ -1,4 +1,4 @@
-"""Declare what an inspector needs from the supervisor, or from the watcher of adopted ranks."""
+"""Declare what an inspector needs from `supervisor.py`, or for adopted ranks from `adopted.py`."""
 
 from __future__ import annotations
 

@@ -176,7 +176,7 @@ class JobInspector:
     async def _ask_agents(
         self, nodes: Sequence[JobNode], request: Request[AnswerT]
     ) -> dict[str, AnswerT]:
-        """Ask several hosts at once, and return the answers that come by the agent's peer name."""
+        """Ask several hosts at once. Return the answers that arrive, by their agent's peer name."""
         answers: dict[str, AnswerT] = {}
 
         async def ask(node: JobNode) -> None:

@@ -67,7 +67,7 @@ class LongWaitLister:
 
 
 def _select_long_waiters(reports: Iterable[HostProcesses | str]) -> dict[str, float]:
-    """Return the seconds without progress of each worker that is waiting, if they are many."""
+    """Return the seconds without progress of each worker that has been waiting for a while."""
     idle_s_by_name = {}
     for report in reports:
         for activity in report.activities if isinstance(report, HostProcesses) else ():

@@ -1,7 +1,6 @@
-"""Follow what this host's workers pass to `report()`: keep curves, and announce the first NaN.
+"""Follow what this host's workers pass to `report()`: keep curves, and notice the first NaN.
 
-A NaN goes into this host's event log, and to the master's agent. That agent collects those of all
-hosts for a moment, so that the screen gets one line and not one for each rank.
+A NaN goes into this host's event log, and `non_finite.py` brings it to the screen.
 """
 
 from __future__ import annotations
@@ -9,21 +8,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable
 from contextlib import suppress
 
+from runtime.agent.non_finite import NonFiniteAnnouncer
 from runtime.base import aio
-from runtime.base.messages import decode, encode
-from runtime.calls.directory import PeerAddress
-from runtime.calls.endpoint import Endpoint
-from runtime.diagnosis.escaping import escape_for_terminal
-from runtime.errors import RuntimeFault
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.disks import run_on_disk
 from runtime.status import history_files
-from runtime.status.event_log import EventLog, JobEvent
+from runtime.status.event_log import EventLog
 from runtime.status.metric_history import MetricHistory
-from runtime.status.non_finite import fold_non_finite_events, make_non_finite_event
+from runtime.status.non_finite import make_non_finite_event
 from runtime.status.progress import ProgressReader
 
 logger = logging.getLogger(__name__)
@@ -36,79 +30,6 @@ _STORE_INTERVAL_PER_AGE = 0.01
 """The curves are stored less often as the job grows older, since less of them is new each time."""
 _LAST_STORE_TIMEOUT_S = 0.5
 """How long a stuck disk may delay the agent's end."""
-
-_ANNOUNCE_METHOD = "agent.announce_non_finite"
-_ANNOUNCE_TIMEOUT_S = 0.5
-_FOLD_WINDOW_S = 1.5 * _READ_INTERVAL_S
-"""How long the master waits for the other ranks' NaN. Each agent reads its workers once in that."""
-
-
-class NonFiniteAnnouncer(aio.Service):
-    """Tells the user, through `show`, of metrics that have become NaN or infinite."""
-
-    def __init__(
-        self, endpoint: Endpoint, get_master: Callable[[], PeerAddress], show: Callable[[str], None]
-    ) -> None:
-        super().__init__("non-finite metrics")
-        self._endpoint = endpoint
-        self._get_master = get_master
-        self._show = show
-        self._sending: set[asyncio.Task[None]] = set()
-        self._collected: list[JobEvent] = []
-        self._shown: set[tuple[str, int | None, str]] = set()
-        """The role, incarnation and metric of each event that has been on the screen."""
-        endpoint.export(_ANNOUNCE_METHOD, self._receive)
-
-    def announce(self, events: list[JobEvent]) -> None:
-        """Have "not finite" events of this host shown soon."""
-        if self.running and self._get_master().peer != self._endpoint.peer:
-            task = self.spawn(self._send_to_master(events), "send")
-            self._sending.add(task)
-            task.add_done_callback(self._sending.discard)
-        else:
-            self._collect(events)
-
-    async def wait_until_sent(self) -> None:
-        """Wait until the master has this host's events, or has not answered in time."""
-        if self._sending:
-            await asyncio.wait(self._sending)
-
-    async def _send_to_master(self, events: list[JobEvent]) -> None:
-        try:
-            await self._endpoint.call(
-                self._get_master(), _ANNOUNCE_METHOD, (encode(events),), timeout=_ANNOUNCE_TIMEOUT_S
-            )
-        except (RuntimeFault, TimeoutError):
-            self._collect(events)  # A second line is better than none.
-
-    async def _receive(self, data: object) -> None:
-        self._collect(decode(data, list[JobEvent]))
-
-    def _collect(self, events: list[JobEvent]) -> None:
-        is_first = not self._collected
-        self._collected += events
-        if not self.running:
-            self._show_collected()
-        elif is_first:
-            self.spawn(self._show_after_window(), "show")
-
-    async def _show_after_window(self) -> None:
-        await asyncio.sleep(_FOLD_WINDOW_S)
-        self._show_collected()
-
-    def _show_collected(self) -> None:
-        new_events = [event for event in self._collected if _identify(event) not in self._shown]
-        self._collected = []
-        self._shown.update(map(_identify, new_events))
-        for event in fold_non_finite_events(new_events):
-            self._show(escape_for_terminal(event.text))
-
-    async def _on_close(self) -> None:
-        self._show_collected()
-
-
-def _identify(event: JobEvent) -> tuple[str, int | None, str]:
-    return event.role, event.incarnation, event.metric
 
 
 class ReportRecorder(aio.Service):

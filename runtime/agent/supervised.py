@@ -26,7 +26,7 @@ class SupervisedProcess:
 
     spec: WorkerSpec
     capture: Capture
-    watcher: ChildWatcher
+    exit_watcher: ChildWatcher
     family: Family
     oom_kills_at_start: int
     """How often the kernel had killed for lack of memory when the process was started."""
@@ -56,19 +56,19 @@ class SupervisedProcess:
         this signal instead of SIGTERM.
         """
         self.dismissed = True
-        if self.watcher.exit is not None:
+        if self.exit_watcher.exit is not None:
             return
         self._record_stop_time()
         self._write_stop_note(time.monotonic() + grace_s, code)
         number = code - 128
         if number not in spawn.WARNING_SIGNALS:
             number = signal.SIGTERM
-        self.signalled = spawn.ask_to_stop(self.watcher.pid, number)
+        self.signalled = spawn.ask_to_stop(self.exit_watcher.pid, number)
 
     def kill(self) -> None:
         """Kill the process and everything that it has started."""
         self.dismissed = True
-        if self.watcher.exit is None and not self.kill_reason:
+        if self.exit_watcher.exit is None and not self.kill_reason:
             self._record_stop_time()
         self.family.kill()
         self.signalled = ()
@@ -95,7 +95,7 @@ class SupervisedProcess:
             info.role,
             info.rank,
             info.host,
-            self.watcher.pid,
+            self.exit_watcher.pid,
             incarnation=self.spec.incarnation,
             code=status.code,
             signal=status.signal,
@@ -114,7 +114,7 @@ class SupervisedProcess:
         """Record when the stop reached the process, so that a later failure is put down to the
         stop.
         """
-        if self.stopped_at is None and not is_exiting(self.watcher.pid):
+        if self.stopped_at is None and not is_exiting(self.exit_watcher.pid):
             self.stopped_at = time.monotonic()
 
     def _write_stop_note(self, deadline: float, code: int) -> None:

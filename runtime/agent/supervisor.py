@@ -190,7 +190,7 @@ class Supervisor(aio.Service):
             fields = {
                 "name": name,
                 "incarnation": process.spec.incarnation,
-                "pid": process.watcher.pid,
+                "pid": process.exit_watcher.pid,
                 **read_progress(process.spec),
             }
             workers.append(decode(fields, WorkerProcessStatus))
@@ -199,7 +199,9 @@ class Supervisor(aio.Service):
     def list_inspected_workers(self) -> list[InspectedWorker]:
         """Return the worker processes that run on this host, for the inspector."""
         return [
-            InspectedWorker(each.spec, each.watcher.pid, each.started_at, each.capture.output_at)
+            InspectedWorker(
+                each.spec, each.exit_watcher.pid, each.started_at, each.capture.output_at
+            )
             for each in self._processes.values()
         ]
 
@@ -279,8 +281,8 @@ class Supervisor(aio.Service):
         for pid, (spec, capture, _) in zip(pids, prepared, strict=True):
             name = spec.info.name
             capture.pid = pid
-            watcher = ChildWatcher(pid, self._handle_exit)
-            process = SupervisedProcess(spec, capture, watcher, Family(pid), oom_kills)
+            exit_watcher = ChildWatcher(pid, self._handle_exit)
+            process = SupervisedProcess(spec, capture, exit_watcher, Family(pid), oom_kills)
             self._processes[name] = process
             self._captures[name, spec.incarnation] = capture
             self._history.note_start(spec, pid)
@@ -332,7 +334,7 @@ class Supervisor(aio.Service):
         process = self._processes.get(name)
         if process is None or process.spec.incarnation != incarnation:
             return False
-        if process.dismissed or process.watcher.exit is not None:
+        if process.dismissed or process.exit_watcher.exit is not None:
             return False
         process.kill_reason = cause
         process.kill_evidence = evidence
@@ -391,23 +393,27 @@ class Supervisor(aio.Service):
         """Reap orphans regularly, and kill the workers that exceed their memory limit."""
         while True:
             await asyncio.sleep(_REAP_AND_MEMORY_CHECK_INTERVAL_S)
-            worker_pids = [process.watcher.pid for process in self._processes.values()]
+            worker_pids = [process.exit_watcher.pid for process in self._processes.values()]
             spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
             for process in self._processes.values():
-                excess = explain_memory_excess(process.spec, process.watcher.pid)
+                excess = explain_memory_excess(process.spec, process.exit_watcher.pid)
                 if excess:
                     process.kill_reason = excess
                     process.kill()
 
     # -- exits ------------------------------------------------------------------------------------
 
-    def _handle_exit(self, watcher: ChildWatcher, status: spawn.ExitStatus) -> None:
+    def _handle_exit(self, exit_watcher: ChildWatcher, status: spawn.ExitStatus) -> None:
         """Record that a worker's process has exited, and have that reported soon."""
         loop = asyncio.get_running_loop()
-        process = next(other for other in self._processes.values() if other.watcher is watcher)
+        process = next(
+            other for other in self._processes.values() if other.exit_watcher is exit_watcher
+        )
         if any(proctable.is_alive(info) for info in process.signalled):
             # A shell has exited, and its program is still saving.
-            loop.call_later(_SHELL_CHILDREN_POLL_INTERVAL_S, self._handle_exit, watcher, status)
+            loop.call_later(
+                _SHELL_CHILDREN_POLL_INTERVAL_S, self._handle_exit, exit_watcher, status
+            )
             return
 
         del self._processes[process.spec.info.name]
@@ -422,7 +428,7 @@ class Supervisor(aio.Service):
     def _queue_new_exits(self) -> None:
         # Workers that have died in the same moment belong in the same batch.
         for process in list(self._processes.values()):
-            process.watcher.poll()
+            process.exit_watcher.poll()
         self._exit_report_queue.put_nowait(self._new_exits)
         self._new_exits = []
 

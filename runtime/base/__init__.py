@@ -1,4 +1,13 @@
 """Provide what every layer may use: tasks, threads, futures, checks of arguments, and logs.
 
 Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every background task.
+
+    tasks and threads   aio, threads, serial, loop_thread, executors, futures
+    waits               waits registers them for the watcher, as the data in wait_records
+    messages            messages, version; extended_tuple lets a public tuple gain fields
+    the user's input    checks, textfile, toml
+    the user's program  program, user_code, ranks, imports, alarms, exit_checks
+    text for the user   logs, phrases, columns, strict_json
+    the machine         gpu, limits, syscalls
+    others              geometry (of a tensor's shards), exports (that are imported on first use)
 """

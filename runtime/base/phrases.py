@@ -1,4 +1,4 @@
-"""Format durations and lists of workers briefly, for screens and messages."""
+"""Format counts, sizes, durations and lists of workers briefly, for screens and messages."""
 
 from __future__ import annotations
 
@@ -6,7 +6,23 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable
 
+_MIB = 2**20
+_GIB = 2**30
 _ROLE_AND_RANK_PATTERN = re.compile(r"(.+)-(0|[1-9][0-9]{0,8})", re.DOTALL)
+
+
+def format_count(count: int, noun: str) -> str:
+    """Return a number with its noun, such as "1 rank" or "3 ranks"."""
+    if count == 1:
+        return f"1 {noun}"
+    return f"{count} {noun}s"
+
+
+def format_size(size: int) -> str:
+    """Format a number of bytes, such as "512 MiB" or "1.5 GiB"."""
+    if size < _GIB:
+        return f"{size // _MIB} MiB"
+    return f"{size / _GIB:.1f} GiB"
 
 
 def format_duration(seconds: float) -> str:
@@ -23,10 +39,10 @@ def format_duration(seconds: float) -> str:
     return f"{whole_seconds} s"
 
 
-def fold_names(names: Iterable[str], limit: int | None = None) -> str:
+def fold_names(names: Iterable[str], max_ranges: int | None = None) -> str:
     """Fold the names of workers into a text such as "reward-1, trainer-[0-4,6-15]".
 
-    At most `limit` ranges of ranks are shown. The other workers are counted: "... and 7 more".
+    At most `max_ranges` ranges of ranks are shown. The other workers are counted: "... and 7 more".
     """
     ranks_by_role: dict[str, list[int]] = defaultdict(list)
     other_names = []
@@ -38,7 +54,7 @@ def fold_names(names: Iterable[str], limit: int | None = None) -> str:
         else:
             other_names.append(name)
 
-    free_places = len(unique_names) if limit is None else limit
+    free_places = len(unique_names) if max_ranges is None else max_ranges
     parts = []
     shown_count = 0
     for role, ranks in sorted(ranks_by_role.items()):

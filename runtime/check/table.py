@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from itertools import chain, zip_longest
 from typing import NamedTuple
 
+from runtime.base.phrases import format_count
 from runtime.check.records import Check, Finding, Status
 
 _MAX_ROWS_PER_STATUS = 4
@@ -46,9 +47,9 @@ def summarize(findings: Sequence[Finding]) -> str:
     counts = Counter(status for _, status in {(item.check, item.status) for item in findings})
     failures = counts[Status.FAILED]
     warnings = counts[Status.WARNING]
-    text = f"{_format_count(failures, 'check')} failed" if failures else "passed"
+    text = f"{format_count(failures, 'check')} failed" if failures else "passed"
     if warnings:
-        text += f", with {_format_count(warnings, 'warning')}"
+        text += f", with {format_count(warnings, 'warning')}"
     return text
 
 
@@ -179,7 +180,3 @@ def _format_advice(findings: Sequence[Finding], width: int) -> list[str]:
 def _wrap_text(text: str, width: int) -> list[str]:
     """Wrap at spaces only, so that names, paths and flags can be copied."""
     return textwrap.wrap(text, width, break_long_words=False, break_on_hyphens=False)
-
-
-def _format_count(number: int, noun: str) -> str:
-    return f"{number} {noun}" if number == 1 else f"{number} {noun}s"

@@ -11,6 +11,7 @@ import errno
 import os
 from pathlib import Path
 
+from runtime.base.phrases import format_size
 from runtime.processes import cgroups
 
 _ALLOCATION_STEP_BYTES = 16 << 20
@@ -76,16 +77,10 @@ def _allocate(fd: int, start: int, size: int) -> None:
 def _explain_memory_shortage(
     size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int
 ) -> str:
-    text = f"a copy of the state needs {_format_size(size)} of memory"
-    text += f", and {_format_size(free)} are free"
+    text = f"a copy of the state needs {format_size(size)} of memory"
+    text += f", and {format_size(free)} are free"
     if limit is not None:
-        text += f" within the limit of {_format_size(limit.size)} (cgroup {limit.folder})"
+        text += f" within the limit of {format_size(limit.size)} (cgroup {limit.folder})"
     if local_ranks > 1:
         text += f"; each of the {local_ranks} ranks on this host keeps a copy of its own"
     return f"{text}. Give the job more memory, or save less"
-
-
-def _format_size(size: int) -> str:
-    if size < 1 << 30:
-        return f"{size >> 20} MiB"
-    return f"{size / 2**30:.1f} GiB"

@@ -8,6 +8,7 @@ from typing import Any
 
 from runtime.base.columns import sanitize
 from runtime.diagnosis.looks import JobLook
+from runtime.diagnosis.stack_clues import runs_user_code, sort_by_interest
 from runtime.diagnosis.verdicts import Verdict
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 from runtime.status.logfiles import LogPiece
@@ -56,25 +57,17 @@ def build_recorded_stacks(verdict: Verdict, worker: str) -> dict[str, Any]:
 
 def _describe_stacks(stacks: Sequence[ThreadStack], title_prefix: str) -> list[dict[str, Any]]:
     """Describe the stacks of one process. Those that run the user's code come first, unfolded."""
-    ordered = sorted(
-        stacks,
-        key=lambda stack: (not stack.holds_gil, not _has_user_frame(stack), not stack.is_main),
-    )
     descriptions = []
-    for position, stack in enumerate(ordered):
+    for position, stack in enumerate(sort_by_interest(stacks)):
         kind = "task" if stack.is_task else "thread"
         title = "main thread" if stack.is_main else f"{kind} {stack.name}"
         if stack.holds_gil:
             title += ", holds the GIL"
-        is_open = position == 0 or (_has_user_frame(stack) and position < _MAX_UNFOLDED_STACKS)
+        is_open = position == 0 or (runs_user_code(stack) and position < _MAX_UNFOLDED_STACKS)
         descriptions.append(
             {"title": title_prefix + title, "frames": stack.frames, "is_open": is_open}
         )
     return descriptions
-
-
-def _has_user_frame(stack: ThreadStack) -> bool:
-    return any(frame.is_user for frame in stack.frames)
 
 
 def build_log(pieces: Sequence[LogPiece]) -> list[dict[str, Any]]:

@@ -9,6 +9,7 @@ Begin with `looks.py` and `verdicts.py`, which declare the two.
     activity        a worker's progress, from its agent's samples
     look_packing    the form in which a look is sent
     stacks          the screen of `peer-runtime stack`
+    escaping        makes the user's text safe to print
 
 `judging.py` makes a verdict from looks, and `screens.py` formats it. The steps between are:
 

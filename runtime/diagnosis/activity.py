@@ -100,7 +100,6 @@ class ActivityTracker:
 
         self._step: int | None = None
         self._step_at: float | None = None
-        self._step_count = 0
         self._step_changes: deque[_StepChange] = deque(maxlen=_REMEMBERED_GAPS)
         self._had_phase_in_step = False
 
@@ -164,7 +163,6 @@ class ActivityTracker:
             cpu_percent=self._cpu_percent,
             memory_bytes=self._latest.memory_bytes,
             progress_count=self._progress_count,
-            step_count=self._step_count,
             collectives_done=self._pulse.collectives_done,
             calls_served=self._pulse.calls_served,
             items_moved=self._pulse.items_moved,
@@ -198,7 +196,6 @@ class ActivityTracker:
                 self._step_changes.append(_StepChange(steps, seconds))
         self._step = sample.step
         self._step_at = sample.at
-        self._step_count += 1
         self._had_phase_in_step = False
 
     def _estimate_step_time(self) -> float | None:

@@ -17,6 +17,8 @@ _IDLE_CPU_PERCENT = 5.0
 _RECENT_OUTPUT_S = 30.0
 _OWN_WARNING_AFTER_S = 10.0
 """This package prints a warning in a worker when a wait or a call there has lasted so long."""
+_OWN_WARNING_TOLERANCE_S = 1.5
+"""Output that comes this close to the time of such a warning is taken to be the warning."""
 
 
 def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
@@ -152,7 +154,7 @@ def _is_printing(worker: ObservedWorker, stalled_s: float) -> bool:
     ages = [wait.seconds for wait in worker.state.waits]
     ages += [call.seconds for call in worker.state.served_calls]
     warning_ages = [age - _OWN_WARNING_AFTER_S for age in ages]
-    return all(abs(warning_age - output_age_s) > 1.5 for warning_age in warning_ages)
+    return all(abs(age - output_age_s) > _OWN_WARNING_TOLERANCE_S for age in warning_ages)
 
 
 def _is_computing(worker: ObservedWorker) -> bool:

@@ -7,7 +7,8 @@ def escape_for_terminal(text: str) -> str:
     r"""Return `text` as one line in which each unprintable character is spelled out, as "\x1b".
 
     That covers control characters, line breaks, marks that change the direction of the text, and
-    lone surrogates. Escaping a text twice changes nothing more.
+    lone surrogates. Escaping a text twice changes nothing more. For a program's output, whose
+    colours should vanish and not be spelled out, there is `base.columns.sanitize`.
     """
     if text.isprintable():
         return text

@@ -58,8 +58,6 @@ class WorkerActivity(Payload):
     The collectives of a set-up, such as DDP's constructor, give only a few. The end of a phase is
     not counted here.
     """
-    step_count: int = 0
-    """In how many of those samples the step was new."""
     collectives_done: int = 0
     calls_served: int = 0
     items_moved: int = 0

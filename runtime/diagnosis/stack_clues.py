@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import takewhile
 
-from runtime.diagnosis.worker_state import StackFrame
+from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 
 Frames = Sequence[StackFrame]
 """The frames of one stack, with the innermost first."""
@@ -38,6 +38,20 @@ def list_user_frames(frames: Frames) -> tuple[StackFrame, ...]:
 def find_user_frame(frames: Frames) -> StackFrame | None:
     """Return the innermost frame of the user's own code, if there is one."""
     return next((frame for frame in frames if frame.is_user), None)
+
+
+def runs_user_code(stack: ThreadStack) -> bool:
+    """Return whether a thread or a task has any frame of the user's own code."""
+    return find_user_frame(stack.frames) is not None
+
+
+def sort_by_interest(stacks: Iterable[ThreadStack]) -> list[ThreadStack]:
+    """Sort stacks for a screen: the GIL's holder first, then those that run the user's code."""
+
+    def get_position(stack: ThreadStack) -> tuple[bool, ...]:
+        return not stack.holds_gil, not runs_user_code(stack), not stack.is_main, stack.is_task
+
+    return sorted(stacks, key=get_position)
 
 
 def format_place(frame: StackFrame) -> str:

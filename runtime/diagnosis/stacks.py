@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from runtime.base.phrases import fold_names
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.looks import ChildLook, JobLook, ProcessState, WorkerLook
+from runtime.diagnosis.stack_clues import runs_user_code, sort_by_interest
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 
 _MAX_USER_LINES = 20
@@ -187,8 +188,8 @@ def _describe_state(process: _ShownProcess) -> str:
 def _fold_threads(process: _ShownProcess, formatter: _FrameFormatter) -> dict[_ShownThreads, str]:
     """Return the threads and tasks to show, each with the name of the first that looks like it."""
     names_by_look: dict[tuple[str, bool, tuple[str, ...]], list[str]] = defaultdict(list)
-    for stack in sorted(process.stacks, key=_rank_by_interest):
-        if formatter.full or stack.is_main or stack.holds_gil or _runs_user_code(stack):
+    for stack in sort_by_interest(process.stacks):
+        if formatter.full or stack.is_main or stack.holds_gil or runs_user_code(stack):
             lines = formatter.format_frames(stack.frames)
             names_by_look[_name_kind(stack), stack.holds_gil, lines].append(stack.name)
     return {_ShownThreads(*look, len(names)): names[0] for look, names in names_by_look.items()}
@@ -210,14 +211,6 @@ def _format_threads(process: _ShownProcess, formatter: _FrameFormatter) -> list[
     if process.stack_problem:
         lines.append(f"{_INDENT}no stack: {process.stack_problem}")
     return lines
-
-
-def _rank_by_interest(stack: ThreadStack) -> tuple[bool, ...]:
-    return not stack.holds_gil, not _runs_user_code(stack), not stack.is_main, stack.is_task
-
-
-def _runs_user_code(stack: ThreadStack) -> bool:
-    return any(frame.is_user for frame in stack.frames)
 
 
 def _name_kind(stack: ThreadStack) -> str:

@@ -40,7 +40,6 @@ from runtime.launcher.ssh import DialSettings
 from runtime.plan.plan import Host
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.status import jobs, logfiles
-from runtime.status.explaining import explain_end
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.messages import (
     LogsRequest,
@@ -288,17 +287,6 @@ async def wait_for_end(job: JobRecord) -> EndedJob | MissingJob:
 
 
 # Why it stands still or has ended
-
-
-async def explain_job(job: JobRecord, *, fresh: bool = True) -> Verdict:
-    """Return the verdict on a job that runs or has ended. Raise `RuntimeFault` if that is unknown.
-
-    `fresh` has the workers of a running job looked at, which takes a few seconds.
-    """
-    found = await fetch_verdict_or_end(job, fresh=fresh)
-    if isinstance(found, Verdict):
-        return found
-    return explain_end(found, await fetch_events(job))
 
 
 async def fetch_verdict_or_end(job: JobRecord, *, fresh: bool) -> Verdict | EndedJob | MissingJob:

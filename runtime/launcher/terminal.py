@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 from runtime.base import aio
 from runtime.base.logs import configure_logging
-from runtime.base.phrases import format_duration
+from runtime.base.phrases import format_count, format_duration
 from runtime.launcher.console import Console
 from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
@@ -169,7 +169,7 @@ class _Terminal:
 def _describe_finished_job(outcome: report.Outcome, duration: str) -> str:
     text = f"runtime: job {outcome.job_id} ({outcome.job_name}) finished in {duration}"
     if outcome.restarts:
-        text += f", {report.format_count(outcome.restarts, 'restart')}"
+        text += f", {format_count(outcome.restarts, 'restart')}"
     return text + "\n"
 
 

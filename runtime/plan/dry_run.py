@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
 
+from runtime.base.phrases import format_count
 from runtime.job import WITNESS, Restart, RoleSpec
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Host, Launch, Plan
@@ -59,7 +60,7 @@ def _convert_for_json(value: Any) -> Any:
 
 def format_as_text(plan: Plan) -> str:
     """Return the hosts, the roles, and each worker with its command line and environment."""
-    lines = [f"job {plan.job_id} ({plan.job.name}): {_format_count(len(plan.launches), 'worker')}"]
+    lines = [f"job {plan.job_id} ({plan.job.name}): {format_count(len(plan.launches), 'worker')}"]
     lines += [_format_host(host) for host in plan.hosts]
     has_spares = any(host.spare for host in plan.hosts)
     for role in plan.job.roles.values():
@@ -72,7 +73,7 @@ def format_as_text(plan: Plan) -> str:
 
 def _format_host(host: Host) -> str:
     if not host.spare:
-        use = _format_count(host.slots or 0, "slot")
+        use = format_count(host.slots or 0, "slot")
     elif host.role == WITNESS:
         use = "witness"
     else:
@@ -83,7 +84,7 @@ def _format_host(host: Host) -> str:
 
 def _format_role(role: RoleSpec, launches: list[Launch], has_spares: bool) -> list[str]:
     """Return the lines of one role. The variables that all its workers share are shown once."""
-    size = _format_count(len(launches), "worker")
+    size = format_count(len(launches), "worker")
     restart = _format_restart_policy(role.restart, has_spares)
     title = f"role {role.name}: {role.kind}, {size}, restart {restart}"
     if not role.driver:
@@ -124,10 +125,6 @@ def _format_restart_policy(restart: Restart, has_spares: bool) -> str:
     else:
         words = "never"
     return f"{words} if killed" if restart.only_killed else words
-
-
-def _format_count(count: int, noun: str) -> str:
-    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _format_env(env: Mapping[str, str]) -> str:

@@ -57,11 +57,6 @@ def read_kernel_function(pid: int) -> str:
     return "" if name == "0" else name
 
 
-def read_thread_name(pid: int, thread_id: int) -> str:
-    """Return the kernel's name for a thread, or "" if the thread is gone."""
-    return _read_text(f"/proc/{pid}/task/{thread_id}/comm").strip()
-
-
 def would_handle_signal(pid: int, thread_id: int, number: int) -> bool:
     """Return whether a thread would run a handler for a signal that is sent to it now.
 

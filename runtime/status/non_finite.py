@@ -14,7 +14,7 @@ from runtime.status.event_log import JobEvent
 from runtime.status.progress import NonFiniteValue
 
 _MAX_NAMED_METRICS = 4
-_MAX_NAMED_RANK_RANGES = 6
+_MAX_NAME_RANGES = 6
 
 
 def make_non_finite_event(spec: WorkerSpec, found: NonFiniteValue) -> JobEvent:
@@ -74,4 +74,4 @@ def _join_metrics(events: Sequence[JobEvent]) -> str:
 
 
 def _fold_workers(events: Sequence[JobEvent]) -> str:
-    return fold_names((event.worker for event in events), _MAX_NAMED_RANK_RANGES)
+    return fold_names((event.worker for event in events), _MAX_NAME_RANGES)

@@ -12,10 +12,11 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, fields, replace
 from typing import TYPE_CHECKING, Any
 
+from runtime.base.phrases import format_count
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
 from runtime.processes.spawn import name_signal
 from runtime.status.records import EndedJob
-from runtime.status.report import Outcome, format_count
+from runtime.status.report import Outcome
 
 if TYPE_CHECKING:
     from runtime.control.membership.messages import JobEnd

@@ -15,7 +15,7 @@ from sys import maxsize
 from typing import Any, NamedTuple
 
 from runtime.base.columns import clip, count_columns, sanitize, wrap
-from runtime.base.phrases import format_duration
+from runtime.base.phrases import format_count, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import join_names
 from runtime.status import report, worker_table
@@ -66,7 +66,7 @@ def describe_start(job: JobRecord) -> str:
     workers = []
     for role, count in counts.items():
         if role == "default":
-            workers.append(report.format_count(count, "worker"))
+            workers.append(format_count(count, "worker"))
         else:
             workers.append(f"{count} × {role}")
     hosts = join_names([host.name for host in job.hosts if host.ranks], 3)

@@ -23,7 +23,7 @@ _ROUTINE_KINDS = ("start", "exit", "end", "gap")
 _MAX_SHOWN_EVENTS = 10
 _MAX_SHOWN_GAPS = 3
 _MAX_LINES_PER_EVENT = 2
-_MAX_NAMED_RANK_RANGES = 4
+_MAX_NAME_RANGES = 4
 
 
 class WhyAnswer(NamedTuple):
@@ -83,7 +83,7 @@ def format_answer(answer: WhyAnswer) -> str:
     for text in gaps[:_MAX_SHOWN_GAPS]:
         lines += _format_row("incomplete  ", text)
     if len(gaps) > _MAX_SHOWN_GAPS:
-        lines += _format_row("incomplete  ", _count_hidden(len(gaps) - _MAX_SHOWN_GAPS))
+        lines += _format_row("incomplete  ", _describe_hidden(len(gaps) - _MAX_SHOWN_GAPS))
     return "\n".join(lines)
 
 
@@ -114,7 +114,7 @@ def _fold_deaths(deaths: Sequence[JobEvent]) -> JobEvent:
     first, *later = deaths
     if not later:
         return first
-    names = fold_names((death.worker for death in later), _MAX_NAMED_RANK_RANGES)
+    names = fold_names((death.worker for death in later), _MAX_NAME_RANGES)
     return replace(first, text=f"{clip(first.text, WIDTH)}; also failed: {names}")
 
 
@@ -130,7 +130,7 @@ def _format_events(events: Sequence[JobEvent]) -> list[str]:
         lines += _format_event(first_nan)
         hidden_count -= 1
     if hidden_count:
-        lines.append(f"  {_count_hidden(hidden_count)}")
+        lines.append(f"  {_describe_hidden(hidden_count)}")
     for event in shown:
         lines += _format_event(event)
     return lines
@@ -150,5 +150,5 @@ def _format_row(label: str, text: str) -> list[str]:
     return [label + first, *(" " * len(label) + line for line in others)]
 
 
-def _count_hidden(count: int) -> str:
+def _describe_hidden(count: int) -> str:
     return f"… {count} more, which `why --json` lists"

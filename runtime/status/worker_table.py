@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from runtime.base.phrases import fold_names, format_duration
+from runtime.base.phrases import fold_names, format_duration, format_size
 from runtime.status.records import GpuStatus, WorkerStatus
 
 PROCESS_TITLES = ("worker", "host", "pid", "state", "restarts", "cpu", "memory", "gpu", "cause")
 PROGRESS_TITLES = ("worker", "step", "age", "phase", "waits for", "metrics")
 ALL_TITLES = (*PROCESS_TITLES[:-1], *PROGRESS_TITLES[1:], "cause")
 
-_MIB = 2**20
 _GIB = 2**30
 _MAX_AWAITED_RANGES = 2
 
@@ -81,11 +80,7 @@ def _format_percent(percent: float | None) -> str:
 
 
 def _format_bytes(size: int | None) -> str:
-    if size is None:
-        return ""
-    if size < _GIB:
-        return f"{size // _MIB} MiB"
-    return f"{size / _GIB:.1f} GiB"
+    return "" if size is None else format_size(size)
 
 
 def _format_metric(value: float) -> str:

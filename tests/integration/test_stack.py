@@ -259,7 +259,7 @@ time.sleep(600)
 
     started = time.monotonic()
     before = asyncio.run(fetch_activity())
-    assert (before.step, before.step_count, before.progress_count) == (3, 1, 1)
+    assert (before.step, before.progress_count) == (3, 1)
     assert before.memory_bytes > 1_000_000
     assert before.output_age_s is not None
     pids = [process.pid for process in job.processes()]

@@ -50,10 +50,10 @@ def test_a_counter_is_progress_only_when_it_changes(counter: str) -> None:
 def test_a_set_up_is_told_from_training_by_its_few_signs_of_progress() -> None:
     sampler = Sampler()
     compiling = sampler.run(300, collectives_done=3)
-    assert (compiling.progress_count, compiling.step_count, compiling.collectives_done) == (1, 0, 3)
+    assert (compiling.progress_count, compiling.step, compiling.collectives_done) == (1, None, 3)
     for step in range(10):
         training = sampler.run(2, step, collectives_done=4 + step)
-    assert (training.progress_count, training.step_count) == (11, 10)
+    assert (training.progress_count, training.step) == (11, 9)
     assert (training.usual_gap_s, training.longest_gap_s) == (2, 300)
 
 

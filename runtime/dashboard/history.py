@@ -8,6 +8,7 @@ from itertools import groupby
 from typing import Any
 
 from runtime.base.phrases import fold_names
+from runtime.job import format_actor_name
 from runtime.status.curves import Curve, JobCurves
 from runtime.status.event_log import JobEvent
 from runtime.status.records import EndedJob, JobRecord, MissingJob, WorkerStatus
@@ -100,7 +101,7 @@ def rebuild_roles(
 
 def _make_ended_worker(role: str, rank: int, host: str) -> WorkerStatus:
     return WorkerStatus(
-        name=f"{role}-{rank}",
+        name=format_actor_name(role, rank),
         role=role,
         rank=rank,
         host=host,

@@ -8,11 +8,10 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from runtime.base.wait_records import OpenWait, ServedCall
+from runtime.diagnosis.activity import is_pulse_stale
 from runtime.diagnosis.looks import ChildLook, JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import Collective, ProcessGroupState, ThreadStack, WorkerState
 
-STALE_PULSE_S = 2.5
-"""A watcher writes its pulse once a second. An older one than this means that Python cannot run."""
 EXITED = "has exited"
 HOST_IS_SILENT = "its host does not answer"
 
@@ -74,8 +73,7 @@ class ObservedWorker:
         """Return whether no Python code can run in the worker, as when the GIL is never freed."""
         if self.is_halted:
             return True
-        pulse_age_s = self.activity.pulse_age_s
-        return not self.answers and pulse_age_s is not None and pulse_age_s > STALE_PULSE_S
+        return not self.answers and is_pulse_stale(self.activity.pulse_age_s)
 
     @cached_property
     def answers(self) -> list[WorkerState]:

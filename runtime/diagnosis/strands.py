@@ -165,7 +165,7 @@ def _find_handler_stack(worker: ObservedWorker, call: ServedCall) -> ThreadStack
 
 
 def _list_user_stacks(worker: ObservedWorker) -> list[ThreadStack]:
-    return [stack for stack in worker.state.stacks if stack_clues.find_user_frame(stack.frames)]
+    return [stack for stack in worker.state.stacks if stack_clues.runs_user_code(stack)]
 
 
 def _choose_stack(worker: ObservedWorker, stacks: list[ThreadStack]) -> ThreadStack | None:

@@ -6,11 +6,11 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 
 from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.worker_state import SOME_COLLECTIVE
 
 WaitSample = Mapping[str, Counter[str]]
 """For each role, how many of its workers wait for each thing. "" counts those that do not wait."""
 
-_COLLECTIVE = "a collective"
 _MIN_SAMPLE_COUNT = 10
 _MIN_SHARE = 0.1
 _MAX_WAITS_SHOWN = 2
@@ -40,7 +40,7 @@ def describe_waiting_shares(samples: Iterable[WaitSample]) -> list[str]:
         for what, count in counts.most_common():
             share = count / counts.total()
             # An open collective may well overlap with computing. Slow ranks cover that case.
-            if what not in ("", _COLLECTIVE) and share >= _MIN_SHARE:
+            if what not in ("", SOME_COLLECTIVE) and share >= _MIN_SHARE:
                 shares.append(f"about {5 * round(20 * share)} % of the time for {what}")
         if shares and sample_counts[role] >= _MIN_SAMPLE_COUNT:
             notes.append(f"{role} waits {', and '.join(shares[:_MAX_WAITS_SHOWN])}")

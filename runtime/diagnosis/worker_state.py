@@ -9,6 +9,9 @@ from dataclasses import dataclass
 
 from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
 
+SOME_COLLECTIVE = "a collective"
+"""What a pulse says that a rank in a collective waits for. Only a look tells which one it is."""
+
 
 @dataclass(frozen=True)
 class Pulse:
@@ -29,7 +32,7 @@ class Pulse:
     """The `time.monotonic()` at which that phase began."""
     phase_timeout_s: float | None = None
     waiting_for: str = ""
-    """The `what` of the worker's oldest wait, or "a collective", or "" if it does not wait."""
+    """The `what` of the worker's oldest wait, or `SOME_COLLECTIVE`, or "" if it does not wait."""
     serving_s: float | None = None
     """How long before `at` the oldest unanswered call arrived, or None if there is no such call."""
 

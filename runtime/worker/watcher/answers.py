@@ -6,7 +6,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from runtime.base import gpu, waits
-from runtime.diagnosis.worker_state import Arrivals, WorkerState
+from runtime.diagnosis.worker_state import SOME_COLLECTIVE, Arrivals, WorkerState
 from runtime.status.pulse import PulseCounters
 from runtime.worker.watcher.flight_recorder import FlightRecorder
 from runtime.worker.watcher.source_lines import SourceLines
@@ -65,7 +65,7 @@ class AnswerBuilder:
         if oldest_wait is not None:
             waiting_for = oldest_wait.what
         elif is_in_collective:
-            waiting_for = "a collective"
+            waiting_for = SOME_COLLECTIVE
         return PulseCounters(
             calls_served=calls_served,
             items_moved=items_moved,

@@ -310,7 +310,8 @@ class _StalledJob:
             known_times = [seconds for seconds in times if seconds is not None]
             if known_times:
                 idle_times.append(min(known_times))
-        wait_times = [edge.wait.seconds for edge in self._edges]
+        # A wait that is only guessed from a stack has no age before the first progress.
+        wait_times = [edge.wait.seconds for edge in self._edges if edge.wait.seconds > 0]
         ages = [worker.activity.age_s for worker in self._stalled_workers]
         return max(idle_times or wait_times or ages)
 

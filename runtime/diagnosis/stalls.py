@@ -47,6 +47,8 @@ class Stall(NamedTuple):
     """The phase that the role is in, or whose timeout is over."""
     has_begun: bool = True
     """False if the role has made no progress at all."""
+    lacks_only_steps: bool = False
+    """Whether the steps have stopped while calls, items or awaited workers go on."""
 
 
 @dataclass(frozen=True)
@@ -71,6 +73,13 @@ class _Excuse(NamedTuple):
     awaited: frozenset[str] = frozenset()
 
 
+class _CollectiveCount(NamedTuple):
+    """How many collectives a role has completed, and since when it has done none."""
+
+    total: int
+    since: float
+
+
 class StallTracker:
     """Follows the roles of one job.
 
@@ -91,6 +100,7 @@ class StallTracker:
         self._servers: set[str] = set()
         """The roles that may rest between calls."""
         self._excuses: dict[str, _Excuse] = {}
+        self._collective_counts: dict[str, _CollectiveCount] = {}
         self._paused_at = -math.inf
         self._job_still_s = 0.0
         """How long ago any worker has started or made progress."""
@@ -121,6 +131,7 @@ class StallTracker:
             working = [worker for worker in workers if worker.name not in role.returned]
             if working and not role.is_restarting:
                 self._clocks[name] = self._read_clock(name, working)
+            self._count_collectives(name, workers)
 
         # An excuse ends with the role's next progress.
         self._excuses = {
@@ -144,6 +155,8 @@ class StallTracker:
                     name, clock.still_s, clock.limit_s, announcement, clock.phase, has_begun
                 )
                 stalls.append(stall)
+            elif (stall_of_steps := self._find_stall_of_steps(name, clock)) is not None:
+                stalls.append(stall_of_steps)
         return stalls
 
     def list_resting_roles(self) -> list[str]:
@@ -245,6 +258,35 @@ class StallTracker:
             worker.role == name and worker.pulse_age_s is not None
             for worker in self._workers.values()
         )
+
+    # -- steps that stop while other progress goes on ---------------------------------------------
+
+    def _count_collectives(self, name: str, workers: Sequence[WorkerActivity]) -> None:
+        """Note the time if a role has completed a collective, or is excused by a phase."""
+        total = sum(worker.collectives_done for worker in workers)
+        count = self._collective_counts.get(name)
+        if count is None or count.total != total or any(worker.phase for worker in workers):
+            self._collective_counts[name] = _CollectiveCount(total, self._now)
+
+    def _find_stall_of_steps(self, name: str, clock: _RoleClock) -> Stall | None:
+        """Return the stall of a driver that has long done no step, whatever else has moved.
+
+        A health check or a thread that sends logs is progress, and would hide a hang for ever. It
+        cannot be told from real work, so this stall gets only a line.
+        """
+        if not self._drives(name) or clock.situation != "working":
+            return None
+        workers = [worker for worker in self._workers.values() if worker.role == name]
+        step_times = [worker.step_time_s for worker in workers if worker.step_time_s is not None]
+        step_ages = [worker.step_age_s for worker in workers if worker.step_age_s is not None]
+        if not step_times or not step_ages:
+            return None
+        since = max(self._collective_counts[name].since, self._paused_at)
+        still_s = min(self._now - since, *step_ages)
+        limit_s = max(QUIET_LIMIT_S, clock.limit_s, _USUAL_GAP_FACTOR * max(step_times))
+        if still_s < limit_s:
+            return None
+        return Stall(name, still_s, limit_s, "line", lacks_only_steps=True)
 
     # -- waiting for others -----------------------------------------------------------------------
 

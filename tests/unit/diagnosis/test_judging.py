@@ -474,6 +474,17 @@ def test_ranks_that_wait_for_a_key_lead_to_the_one_that_does_not() -> None:
     assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 15}), True)
 
 
+def test_a_hang_before_the_first_collective_is_as_old_as_the_workers() -> None:
+    first, second = make_role("trainer", 2)
+    first.run("main", 8, in_library("torch/distributed/rendezvous.py", "_create_c10d_store"))
+    second.run("prepare", 15)
+    for trainer in (first, second):
+        trainer.activity["idle_s"] = None
+    verdict = judge_trainers([first, second])
+    assert outline(verdict) == ("hang", {"trainer-1": 15})
+    assert verdict.seconds > 0
+
+
 def test_a_lone_worker_is_its_own_culprit() -> None:
     verdict = judge_trainers([make_role("trainer", 1)[0].run("load_batch", 88)])
     assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 88}), False)

@@ -219,3 +219,27 @@ def test_a_wait_for_an_attached_program_gets_a_line_when_nothing_moves_for_ten_m
     waits = [make_wait("trainer-0", "driver-0", kind="queue get")]
     assert WatchedJob().check(TRAINERS[0], waits=waits) == {}
     assert WatchedJob().check(replace(TRAINERS[0], idle_s=600), waits=waits) == {"trainer": "line"}
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({}, {"trainer": "line"}),
+        ({"collectives_done": 1}, {}),
+        ({"phase": "evaluation"}, {}),
+        ({"step_time_s": 100}, {}),
+    ],
+    ids=["stuck", "evaluates with collectives", "was in a phase", "has long steps"],
+)
+def test_calls_that_a_trainer_serves_do_not_hide_for_ever_that_its_steps_have_stopped(
+    changes, expected
+) -> None:
+    job = WatchedJob(timeout_s=5)
+    trainer = make_worker("trainer-0", 1, step=20, step_age_s=0, step_time_s=2)
+    assert job.check(trainer) == {}
+
+    job.now = 599
+    trainer = replace(trainer, step_age_s=599, **changes)
+    assert job.check(trainer) == {}
+    job.now = 600
+    assert job.check(replace(trainer, step_age_s=600, phase="")) == expected

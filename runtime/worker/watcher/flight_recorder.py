@@ -13,6 +13,7 @@ gives two things, and holds the GIL meanwhile:
 
 from __future__ import annotations
 
+import ctypes
 import math
 import os
 import pickle
@@ -39,6 +40,7 @@ _GLOO_CHECK_INTERVAL_S = 20.0
 _MAX_OPEN_COLLECTIVES = 16
 _MAX_INPUTS = 16
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")
+_CU_STREAM_CAPTURE_MODE_THREAD_LOCAL = 1
 
 _Counters = dict[str, tuple[int, int]]
 """By a group's id in the recorder, the last operation entered and the last one completed."""
@@ -275,11 +277,23 @@ class _BackendRecorder:
 
         recording = self._get_settled(counters)
         if recording is None:
+            if self._backend_name == "nccl":
+                self._prepare_event_queries(counters)
             dump = self._dump(with_entries=True, with_stacks=_can_read_stacks())
             recording = _parse_entries(dump["entries"], self._backend_name)
             if self._have_settled(counters):
                 self._settled = (counters, recording)
         return recording
+
+    def _prepare_event_queries(self, counters: _Counters) -> None:
+        """Make it safe for torch to query the entries' CUDA events, or raise `_RecorderProblem`."""
+        # torch queries them without a lock, while its watchdog may be releasing them.
+        if not _are_cuda_events_cached() and not self._have_settled(counters):
+            raise _RecorderProblem(
+                "NCCL's flight recorder is read only at a standstill, unless you set "
+                "TORCH_NCCL_CUDA_EVENT_CACHE=1"
+            )
+        _ignore_graph_captures_of_other_threads()
 
     def _dump(self, *, with_entries: bool = False, with_stacks: bool = False) -> Any:
         name = _DUMP_FUNCTION_BY_BACKEND[self._backend_name]
@@ -328,6 +342,28 @@ def _parse_counters(dump: Any) -> _Counters:
 
 def _is_any_behind(counters: _Counters) -> bool:
     return any(entered != completed for entered, completed in counters.values())
+
+
+def _are_cuda_events_cached() -> bool:
+    """Return whether torch keeps the CUDA events of completed collectives, and never frees them."""
+    setting = os.environ.get("TORCH_NCCL_CUDA_EVENT_CACHE")
+    if setting is not None:
+        return setting.lower() in ("1", "y", "yes", "t", "true")
+    version = str(getattr(get_imported("torch"), "__version__", ""))
+    return not version.startswith("2.5.")
+
+
+def _ignore_graph_captures_of_other_threads() -> None:
+    """Let this thread query CUDA events while another one captures a CUDA graph.
+
+    By default such a query ruins the capture. torch's watchdog changes its own mode in this way.
+    """
+    try:
+        driver = ctypes.CDLL("libcuda.so.1", mode=os.RTLD_NOLOAD)
+    except OSError:
+        return  # The program has not loaded NVIDIA's driver.
+    mode = ctypes.c_int(_CU_STREAM_CAPTURE_MODE_THREAD_LOCAL)
+    driver.cuThreadExchangeStreamCaptureMode(ctypes.pointer(mode))
 
 
 def _can_read_stacks() -> bool:

@@ -5,9 +5,11 @@ torch's `FlightRecorderDetail.hpp` and `ProcessGroupNCCL.cpp` make them. Real re
 in `tests/integration/test_watcher.py`.
 """
 
+import ctypes
 import pickle
 import sys
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -94,6 +96,38 @@ def test_of_nccls_unretired_entries_only_unfinished_collectives_are_open(
     assert (problem, group.last_entered) == ("", 3)
     assert [(each.number, each.operation) for each in group.open_collectives] == [(3, "broadcast")]
     assert recorder.has_open_gpu_operation()
+
+
+def test_the_reading_thread_ignores_graph_captures_before_cuda_is_asked(
+    recorder: FlightRecorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dump = Dump(3, 2, build_entry(3, retired=False))
+    pretend_nccl(monkeypatch, dump)
+    modes_and_reads = []
+
+    def exchange_mode(mode: Any) -> None:
+        modes_and_reads.append((mode.contents.value, dump.entry_reads))
+
+    driver = SimpleNamespace(cuThreadExchangeStreamCaptureMode=exchange_mode)
+    monkeypatch.setattr(ctypes, "CDLL", lambda name, mode: driver)
+    assert recorder.list_arrivals()
+    assert modes_and_reads == [(1, 0)]
+
+
+def test_cuda_events_that_may_be_freed_are_asked_only_at_a_standstill(
+    recorder: FlightRecorder, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TORCH_NCCL_CUDA_EVENT_CACHE", "0")
+    dump = Dump(3, 2, build_entry(3, retired=False))
+    pretend_nccl(monkeypatch, dump)
+    _, problem = recorder.describe_groups()
+    assert "TORCH_NCCL_CUDA_EVENT_CACHE=1" in problem
+    assert dump.entry_reads == 0
+
+    monkeypatch.setattr(flight_recorder, "_SETTLED_AFTER_S", 0)
+    recorder.count_collectives()
+    (group,), problem = recorder.describe_groups()
+    assert (problem, group.last_entered) == ("", 3)
 
 
 def test_cuda_is_asked_by_no_pulse_and_only_once_in_a_standstill(

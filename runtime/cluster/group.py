@@ -53,7 +53,6 @@ _NEEDS_ARGUMENTS_HINT = (
 )
 _PRACTICALLY_INFINITE_TIMEOUT_S = 1e6
 _DEFAULT_MAX_RESTARTS = 3
-"""A smaller limit is a number whose unit was forgotten."""
 _MAX_NAME_LENGTH = 50
 _LOG_UNSEEN_ERROR_AFTER_S = 1.0
 """With `async_communication`, an error is logged if nobody has asked for it in this time."""

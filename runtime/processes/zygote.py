@@ -35,7 +35,12 @@ from typing import NamedTuple
 from runtime.processes import child, spawn, titles
 from runtime.processes.tunables import make_tunables
 
-WORKER_MODULES = ("runtime.worker.main", "runtime.worker.node", "runtime.transport.zmq_transport")
+WORKER_MODULES = (
+    "runtime.worker.main",
+    "runtime.worker.node",
+    "runtime.worker.watcher.answers",
+    "runtime.transport.zmq_transport",
+)
 """The modules that every worker imports.
 
 They read no environment variable of a role, so a zygote can import them before it knows its role.

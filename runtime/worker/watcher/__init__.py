@@ -9,7 +9,7 @@ Once a second it writes a pulse (`status/pulse.py`), and it answers the agent's 
     frames           reads the frames of all threads, and notices a debugger
     stack_signal     lets a thread write its own stack while the GIL is held
 
-A worker's start must stay short, so these are imported only when they are first needed:
+A worker's start must stay short, so these come from the zygote, or when they are first needed:
 
     answers          puts the answers and the counters together
     stacks           describes the stacks of threads and of asyncio tasks

@@ -29,10 +29,15 @@ class StackSignalHandler:
         # process (cpython#116008).
         faulthandler.register(STACK_SIGNAL, self._fd, all_threads=False)
 
+    def abandon(self) -> None:
+        """Remove the handler from this process, and leave its descriptor alone."""
+        if self._fd is not None:
+            self._fd = None
+            faulthandler.unregister(STACK_SIGNAL)
+
     def uninstall(self) -> None:
         """Remove the handler from this process, and close its file."""
         fd = self._fd
         if fd is not None:
-            self._fd = None
-            faulthandler.unregister(STACK_SIGNAL)
+            self.abandon()
             os.close(fd)

@@ -40,10 +40,16 @@ _STOP_TIMEOUT_S = 1.0
 _RECORDED_COLLECTIVES = "2000"
 """How many collectives torch's flight recorder keeps. It is also the default of newer versions."""
 
+_abandoned_pulse_files: list[PulseFile | None] = []
+"""Files that must never be collected, since that would close a descriptor of the program's."""
+
 
 def start_watcher(spec: WorkerSpec, phases: OpenPhases) -> Watcher | None:
     """Start the watcher of this process. If the system refuses that, warn and return None."""
     _turn_on_flight_recorder()
+    if _has_something_to_count():
+        # On the watcher's thread, the import would disturb a loop over `sys.modules`.
+        import_answer_builder()
     watcher = Watcher(spec, phases)
     try:
         watcher.start()
@@ -65,6 +71,20 @@ def _turn_on_flight_recorder() -> None:
     version = str(getattr(get_imported("torch"), "__version__", ""))
     if version.startswith(("2.5.", "2.6.", "2.7.")):
         os.environ["TORCH_NCCL_TRACE_BUFFER_SIZE"] = _RECORDED_COLLECTIVES
+
+
+def _has_something_to_count() -> bool:
+    """Return whether this process can have waits, served calls or collectives."""
+    return "runtime.base.waits" in sys.modules or "torch.distributed" in sys.modules
+
+
+def _identify_file(fd: int) -> tuple[int, int] | None:
+    """Return the device and the inode behind a descriptor, or None if it is closed."""
+    try:
+        status = os.fstat(fd)
+    except OSError:
+        return None
+    return status.st_dev, status.st_ino
 
 
 def _choose_pulse_interval() -> float:
@@ -91,6 +111,7 @@ class Watcher:
         self._stack_signal = StackSignalHandler(watcher_protocol.locate_stack_file(spec))
         self._pulse_file: PulseFile | None = None
         self._listener: socket.socket | None = None
+        self._listener_identity: tuple[int, int] | None = None
         self._threads: list[HiddenThread] = []
         """The watcher's own thread, and then those that answer."""
         self._counters = PulseCounters()
@@ -101,6 +122,7 @@ class Watcher:
     def start(self) -> None:
         """Write the first pulse, and start the thread. Raises `OSError` or `RuntimeError`."""
         self._listener = socket.socket(socket.AF_UNIX)
+        self._listener_identity = _identify_file(self._listener.fileno())
         self._listener.bind(watcher_protocol.locate_watcher_socket(self._spec))
         self._listener.listen()
         self._listener.setblocking(False)
@@ -120,6 +142,7 @@ class Watcher:
         that moment can abort the process. A worker that ends by `os._exit` need not call it.
         """
         self._is_stopped = True
+        self._abandon_closed_descriptors()
         if self._listener is not None:
             with suppress(OSError):
                 self._listener.shutdown(socket.SHUT_RDWR)  # This wakes the thread.
@@ -136,13 +159,29 @@ class Watcher:
 
     def _release_resources(self) -> None:
         """Let go of the socket, the pulse and the signal. A forked child does this, too."""
+        self._abandon_closed_descriptors()
         self._phases.publish_to(None)
         self._pulse_file = None
         with suppress(OSError):  # The program may have closed all descriptors.
             self._stack_signal.uninstall()
-        if self._listener is not None:
+        listener = self._listener
+        if listener is not None:
+            self._listener = None
             with suppress(OSError):
-                self._listener.close()
+                listener.close()
+
+    def _abandon_closed_descriptors(self) -> None:
+        """Stop using the watcher's descriptors if the program has closed all that it had.
+
+        Their numbers may belong to the program's own files by now. The pulses go on.
+        """
+        listener = self._listener
+        if listener is None or _identify_file(listener.fileno()) == self._listener_identity:
+            return
+        _abandoned_pulse_files.append(self._pulse_file)
+        self._stack_signal.abandon()
+        listener.detach()
+        self._listener = None
 
     @functools.cached_property
     def _answer_builder(self) -> AnswerBuilder:
@@ -152,10 +191,13 @@ class Watcher:
         """Write pulses and accept questions, until the watcher is stopped."""
         next_pulse_at = time.monotonic() + PULSE_INTERVAL_S
         while not self._is_stopped:
+            self._abandon_closed_descriptors()
             wait_s = min(next_pulse_at - time.monotonic(), PULSE_INTERVAL_S)
             if wait_s <= 0:
                 self._write_pulse()
                 next_pulse_at = time.monotonic() + _choose_pulse_interval()
+            elif self._listener is None:
+                time.sleep(wait_s)
             elif poller.poll(wait_s * 1000) and not self._is_stopped:
                 self._accept_question()
             hide_again()
@@ -174,7 +216,7 @@ class Watcher:
             pulse_file.write_counters(self._counters)
 
     def _read_counters(self) -> PulseCounters:
-        if "runtime.base.waits" in sys.modules or "torch.distributed" in sys.modules:
+        if _has_something_to_count():
             return self._answer_builder.read_counters()
         return PulseCounters()  # The program has used nothing that could be counted.
 
@@ -182,12 +224,14 @@ class Watcher:
 
     def _accept_question(self) -> None:
         """Accept a connection, and start a thread that answers it."""
-        assert self._listener is not None
+        self._abandon_closed_descriptors()
+        listener = self._listener
+        if listener is None:
+            return
         try:
-            connection, _ = self._listener.accept()
+            connection, _ = listener.accept()
         except OSError:
-            # The process has no descriptor left, or the program has closed the socket. Trying
-            # again at once would take a whole core.
+            # The process has no descriptor left. Trying again at once would take a whole core.
             time.sleep(PULSE_INTERVAL_S / 4)
             return
 

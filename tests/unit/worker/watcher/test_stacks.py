@@ -1,8 +1,10 @@
 """The stacks of this very process."""
 
 import asyncio
+import gc
 import linecache
 import os
+import sys
 import threading
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +12,7 @@ from typing import Any
 
 from runtime.base.threads import ThreadRunner
 from runtime.diagnosis.worker_state import ThreadStack
+from runtime.worker.watcher.frames import get_current_frames
 from runtime.worker.watcher.source_lines import SourceLines
 from runtime.worker.watcher.stacks import StackReader
 from tests.support.watchers import wait_for
@@ -89,3 +92,15 @@ def test_a_cell_of_a_notebook_has_its_lines() -> None:
         assert SourceLines(started_at=0).get_line(cell, 2) == "train()"
     finally:
         del linecache.cache[cell]
+
+
+def test_reading_frames_never_shows_another_thread_a_changed_collector() -> None:
+    # A profile function runs wherever the interpreter could switch to another thread.
+    states = set()
+    sys.setprofile(lambda *_: states.add(gc.isenabled()))
+    try:
+        frames = get_current_frames()
+    finally:
+        sys.setprofile(None)
+    assert threading.get_ident() in frames
+    assert states == {gc.isenabled()}

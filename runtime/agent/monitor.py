@@ -34,6 +34,7 @@ from runtime.diagnosis import hang_actions, screens
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import JobLook, WorkerActivity
+from runtime.diagnosis.pauses import mention_pause
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
 from runtime.diagnosis.stalls import Stall, StallTracker
@@ -79,6 +80,13 @@ class _Diagnosis(NamedTuple):
     has_silent_host: bool
 
 
+def _identify_starter(assignment: Assignment) -> hang_actions.JobStarter:
+    if assignment.embedded is not None:
+        return "another launcher"
+    # Only a Python program passes its import path on to the workers.
+    return "program" if assignment.path else "command line"
+
+
 class HangMonitor(aio.Service):
     """Watches the whole job for hangs, while this agent is the master."""
 
@@ -93,6 +101,7 @@ class HangMonitor(aio.Service):
         super().__init__("monitor")
         self._policy = assignment.hang_policy
         self._is_adopted = assignment.embedded is not None
+        self._starter = _identify_starter(assignment)
         self._title = f"job {assignment.job_id}"
         if assignment.job.name != assignment.job_id:
             self._title += f" ({assignment.job.name})"
@@ -152,7 +161,10 @@ class HangMonitor(aio.Service):
     def _add_slow_ranks(self, verdict: Verdict) -> Verdict:
         """Return `verdict` with the slow ranks. They are its culprits if nothing stands still."""
         slow_ranks = self._slow_rank_finder.slow_ranks
-        notes = [*verdict.notes, *self._slow_rank_finder.notes]
+        notes = list(verdict.notes)
+        # In a job that hangs, the shares of time spent waiting only measure the hang.
+        if verdict.verdict in ("none", "busy"):
+            notes += self._slow_rank_finder.notes
         verdict = replace(verdict, slow_ranks=list(slow_ranks), notes=notes)
         if verdict.verdict != "none" or not slow_ranks:
             return verdict
@@ -232,6 +244,8 @@ class HangMonitor(aio.Service):
         verdict = await asyncio.to_thread(judge, looks, [stall.role for stall in stalls])
         if stalls:
             verdict = soften(verdict, stalls)
+        elif self._job.is_running:
+            verdict = await asyncio.to_thread(mention_pause, verdict, looks[-1], self._job.roles)
         workers = {worker.activity.name: worker.activity for worker in looks[-1].workers}
         has_silent_host = bool(looks[-1].silent_hosts)
         return _Diagnosis(verdict, stalls, workers, has_silent_host)
@@ -325,13 +339,10 @@ class HangMonitor(aio.Service):
         """Return the last row of a box after which nothing is done."""
         if self._policy.action != "report":
             return "the job is left running until every host answers, or counts as lost"
-        options = "--on-hang restart"
-        if self._is_adopted:
-            options = "RUNTIME_ON_HANG=restart"
-        if self._policy.timeout_s is None:
-            limit = "RUNTIME_HANG_TIMEOUT=S" if self._is_adopted else "--hang-timeout S"
-            options = f"{limit} {options}"
-        return f"the job is left running; {options} would restart what hangs"
+        advice = hang_actions.advise_restarts(
+            self._starter, has_timeout=self._policy.timeout_s is not None
+        )
+        return f"the job is left running; {advice}"
 
     def _show_with_next_step(self, verdict: Verdict, next_step: str) -> None:
         """Show a verdict in any case, since something is about to be done because of it."""

@@ -106,14 +106,15 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
 
 
 def _list_waits(snapshot: JobSnapshot) -> list[WorkerWait]:
-    """Return the waits of the verdict, or else the long waits that the status shows."""
-    if snapshot.verdict.waits:
-        return snapshot.verdict.waits
-    return [
+    """Return the waits of the verdict, and the other workers' long waits that the status shows."""
+    # A verdict has only the waits that lead from the stalled roles to the culprit.
+    explained = {wait.worker for wait in snapshot.verdict.waits}
+    long_waits = [
         WorkerWait(worker.name, "other", worker.waits_for, list(worker.waits_on), worker.wait_s)
         for worker in snapshot.workers
         if worker.wait_s is not None and worker.wait_s >= _MIN_SHOWN_WAIT_S
     ]
+    return [*snapshot.verdict.waits, *(wait for wait in long_waits if wait.worker not in explained)]
 
 
 def _choose_conditions(snapshot: JobSnapshot, waits: Sequence[WorkerWait]) -> dict[str, str]:

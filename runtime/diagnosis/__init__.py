@@ -25,6 +25,7 @@ The monitor (`agent/monitor.py`) asks for verdicts by itself, and leaves its dec
     role_state      what the control plane knows about a role
     stalls          which roles stand still, and which only wait for others that make progress
     stall_notices   what the user is told in the course of one standstill
+    pauses          what `why` says of a role that rests, but has not reached its limit
     hang_actions    whom `--on-hang restart` kills
 
 A job that is only slow is judged from the times at which its ranks enter their collectives:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from runtime.base.phrases import fold_names
 from runtime.diagnosis.escaping import escape_for_terminal
@@ -13,6 +13,9 @@ from runtime.diagnosis.stall_notices import describe_who_waits
 from runtime.diagnosis.verdicts import Verdict
 
 _NAME_LIMIT = 4
+
+JobStarter = Literal["command line", "program", "another launcher"]
+"""What has started a job. Each has its own way to write the options about hangs."""
 
 
 class KillPlan(NamedTuple):
@@ -28,6 +31,21 @@ def summarize_in_one_line(verdict: Verdict) -> str:
     if verdict.summary.endswith(who_waits):
         return escape_for_terminal(verdict.summary)
     return escape_for_terminal(f"{verdict.summary}; {who_waits}")
+
+
+def advise_restarts(starter: JobStarter, *, has_timeout: bool) -> str:
+    """Say which options restart a hung worker, as the user has to write them."""
+    if starter == "command line":
+        timeout, action = "--hang-timeout S ", "--on-hang restart"
+        condition = "if its role has restarts (--max-restarts, or restart in a job file)"
+    elif starter == "program":
+        timeout, action = "hang_timeout=S, ", 'on_hang="restart" (in start() or launch_options)'
+        condition = "if its role or group may restart"
+    else:
+        timeout, action = "RUNTIME_HANG_TIMEOUT=S ", "RUNTIME_ON_HANG=restart"
+        condition = "if your launcher restarts failed ranks"
+    options = action if has_timeout else timeout + action
+    return f"{options} would restart what hangs, {condition}"
 
 
 def plan_kills(

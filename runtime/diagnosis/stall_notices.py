@@ -69,7 +69,11 @@ def describe_who_waits(verdict: Verdict) -> str:
             return "it is not known where"
         return f"{fold_names(waiting, _NAME_LIMIT)} {verb} in {verdict.waits[0].what}"
 
-    culprits = f"{fold_names(culprit_names, _NAME_LIMIT)} ({describe_state(verdict.culprits[0])})"
+    first = verdict.culprits[0]
+    state = describe_state(first)
+    if any(describe_state(culprit) != state for culprit in verdict.culprits):
+        state = f"{first.worker}: {state}"
+    culprits = f"{fold_names(culprit_names, _NAME_LIMIT)} ({state})"
     if verdict.is_guess:
         return f"the cause is probably {culprits}"
     if not waiting:

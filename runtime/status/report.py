@@ -36,7 +36,7 @@ _HINT_BY_SIGNAL = {
     int(signal.SIGBUS): "bus error: often /dev/shm or a mapped file is full",
     int(signal.SIGILL): "illegal instruction: a library built for another processor",
     int(signal.SIGFPE): "arithmetic error in native code",
-    int(signal.SIGABRT): "native code gave up: see its last lines",
+    int(signal.SIGABRT): "native code gave up: stderr.log says why, above the Python stacks",
     int(signal.SIGTERM): "somebody asked it to stop",
     int(signal.SIGPIPE): "wrote to a pipe that nobody reads",
 }

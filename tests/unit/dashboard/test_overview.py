@@ -51,3 +51,18 @@ def test_a_guess_is_called_one() -> None:
     status = JobStatus("running", None, 0, {"a": [make_worker("a", 0)]})
     (note,) = build_overview(JobSnapshot(status, verdict), 0)["headline"]["notes"]
     assert "This is a guess" in note
+
+
+def test_a_worker_that_waits_outside_the_verdict_is_not_shown_as_running() -> None:
+    wait = WorkerWait("a-1", "call", "a.f()", ["a-0"], 70.0)
+    verdict = Verdict("hang", [Culprit("a-0", "h1", 1, "asleep")], [wait])
+    workers = [
+        make_worker("a", 0),
+        make_worker("a", 1, waits_for="a.f()", waits_on=("a-0",), wait_s=75.0),
+        make_worker("a", 2, waits_for="a.g()", waits_on=("a-0",), wait_s=75.0),
+    ]
+    status = JobStatus("running", None, 0, {"a": workers})
+    overview = build_overview(JobSnapshot(status, verdict), 0)
+    conditions = [worker["condition"] for worker in overview["workers"]]
+    assert conditions == ["culprit", "waiting", "waiting"]
+    assert [row["what"] for row in overview["waits"]] == ["a.f()", "a.g()"]

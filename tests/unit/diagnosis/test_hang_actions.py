@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from runtime.diagnosis.hang_actions import plan_kills, summarize_in_one_line
+from runtime.diagnosis.hang_actions import advise_restarts, plan_kills, summarize_in_one_line
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
@@ -45,3 +45,11 @@ def test_the_evidence_is_one_harmless_line() -> None:
     evidence = summarize_in_one_line(HANG)
     assert evidence.startswith("no progress for 62 s; w-0 waits for w-1 (asleep, ")
     assert evidence.isprintable()
+
+
+def test_the_advice_fits_the_way_in_which_the_job_was_started() -> None:
+    flags = advise_restarts("command line", has_timeout=False)
+    assert flags.startswith("--hang-timeout S --on-hang restart would")
+    assert "--max-restarts" in flags
+    assert advise_restarts("program", has_timeout=True).startswith('on_hang="restart"')
+    assert "RUNTIME_ON_HANG=restart" in advise_restarts("another launcher", has_timeout=False)

@@ -3,7 +3,13 @@
 from __future__ import annotations
 
 from runtime.diagnosis.looks import WorkerActivity
-from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
+from runtime.diagnosis.stall_notices import (
+    Notice,
+    Standstill,
+    describe_who_waits,
+    select_loudest,
+    soften,
+)
 from runtime.diagnosis.stalls import Stall
 from runtime.diagnosis.verdicts import Culprit, Verdict, VerdictKind, WorkerWait
 
@@ -86,3 +92,10 @@ def test_a_standstill_ends_with_progress_or_with_a_restart() -> None:
     restarted = make_workers(idle_s=1, incarnation=1)
     assert standstill.measure_length(restarted, now=1035) is None
     assert standstill.is_outdated(restarted)
+
+
+def test_the_line_of_one_culprit_is_not_given_as_that_of_all() -> None:
+    verdict = make_verdict("mismatch", "trainer-0", line=10)
+    verdict.culprits += make_verdict("mismatch", "trainer-1", line=13).culprits
+    text = describe_who_waits(verdict)
+    assert text == "see trainer-[0-1] (trainer-0: asleep, data.py:10 in load)"

@@ -1,0 +1,51 @@
+"""Describe a *pause*: a role has made no progress for a while, but does not count as hung.
+
+People ask `why` as soon as their job's output stops, which is long before the limit is reached.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from msgspec.structs import replace
+
+from runtime.base.phrases import format_duration
+from runtime.diagnosis.looks import JobLook, WorkerActivity
+from runtime.diagnosis.role_state import RoleState
+from runtime.diagnosis.stalls import StallTracker
+from runtime.diagnosis.verdicts import Verdict
+
+_MIN_PAUSE_S = 5.0
+_STACK_NOTE = "`peer-runtime stack` shows which line each worker is executing"
+
+
+def mention_pause(verdict: Verdict, look: JobLook, roles: Mapping[str, RoleState]) -> Verdict:
+    """Return the verdict "none" with a summary that names a phase or a pause, if there is one."""
+    workers = [worker.activity for worker in look.workers]
+    tracker = StallTracker(timeout_s=_MIN_PAUSE_S)
+    tracker.update(workers, roles, now=0.0)
+    if any(worker.idle_s is not None and worker.idle_s < _MIN_PAUSE_S for worker in workers):
+        # A role that waits for workers which make progress does not pause.
+        tracker.excuse_waiting_roles(tracker.list_resting_roles(), verdict.waits, look.exited)
+
+    in_phases = [worker for worker in workers if worker.phase and worker.phase_s >= _MIN_PAUSE_S]
+    resting_roles = tracker.list_resting_roles()
+    if in_phases:
+        longest = max(in_phases, key=lambda worker: worker.phase_s)
+        duration = format_duration(longest.phase_s)
+        pause = f"{longest.name} has been in the phase '{longest.phase}' for {duration}"
+    elif resting_roles:
+        role = resting_roles[0]
+        pause = _describe_rest(role, [worker for worker in workers if worker.role == role])
+    else:
+        return verdict
+    summary = f"no hang so far; {pause}"
+    return replace(verdict, summary=summary, notes=[_STACK_NOTE, *verdict.notes])
+
+
+def _describe_rest(role: str, workers: Sequence[WorkerActivity]) -> str:
+    idle_times = [worker.idle_s for worker in workers if worker.idle_s is not None]
+    if idle_times:
+        return f"{role} has made no progress for {format_duration(min(idle_times))}"
+    duration = format_duration(min(worker.age_s for worker in workers))
+    return f"{role} has shown no first step, collective or call in {duration}"

@@ -124,6 +124,8 @@ def _describe_culprits(culprits: Sequence[Culprit]) -> str:
         text += f" on {fold_names(hosts, 2)}"
     if len(culprits) == 1 and first.pid:
         text += f", pid {first.pid}"
+    if first.detail.startswith(first.state):
+        return f"{text}: {first.detail}"  # "killed at 255 MiB" needs no "killed" before it.
     return f"{text}: {', '.join(filter(None, (first.state, first.detail)))}"
 
 

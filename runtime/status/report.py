@@ -229,7 +229,9 @@ def _explain_exit(failure: Death) -> str:
     Add what the agent has found out about the cause, or else the usual cause of the signal.
     """
     explanation = describe_cause(failure)
-    if failure.signal and failure.hung_at is None:
+    # An agent that kills a worker, as at its memory limit, gives a cause of its own.
+    has_own_cause = failure.signal == signal.SIGKILL and failure.cause != signal.SIGKILL.name
+    if failure.signal and failure.hung_at is None and not has_own_cause:
         explanation = f"killed by {failure.cause} (signal {failure.signal})"
         if not failure.evidence and failure.signal in _HINT_BY_SIGNAL:
             explanation += f": {_HINT_BY_SIGNAL[failure.signal]}"

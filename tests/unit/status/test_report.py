@@ -103,6 +103,12 @@ def test_a_signal_is_named_with_its_evidence_or_what_it_mostly_means() -> None:
     )
 
 
+def test_a_kill_at_the_memory_limit_is_not_blamed_on_the_kernel() -> None:
+    cause = "killed at 255 MiB, above its memory_limit of 200 MiB"
+    outcome = Outcome(137, "failed", "j", failures=(replace(KILLED, cause=cause),))
+    assert f"cause      {cause}\n" in body(outcome, 100)
+
+
 def test_an_exception_without_a_traceback_is_told_by_its_message() -> None:
     failure = replace(RAISED, error=error_of("nan", "", "ValueError"), last_lines=())
     assert "cause      ValueError: nan" in body(Outcome(1, "failed", "j", failures=(failure,)))

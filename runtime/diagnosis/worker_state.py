@@ -119,8 +119,6 @@ class WorkerState:
     groups: tuple[ProcessGroupState, ...] = ()
     recorder_problem: str = ""
     """Why `groups` is missing or incomplete although the worker uses `torch.distributed`."""
-    gpu_memory_bytes: int | None = None
-    """The memory that torch has reserved on the worker's GPU, if CUDA has been started."""
 
 
 @dataclass(frozen=True)

@@ -25,7 +25,6 @@ def run():
         assert descriptions == ["the default group on the CPU", "the default group"], ours
         assert ours.groups[0].last_entered == theirs.groups[0].last_entered >= 3
         assert theirs.groups[1].open_collectives[0].number == ours.groups[1].last_entered + 1
-        assert ours.gpu_memory_bytes >= weights.nbytes, ours.gpu_memory_bytes
         print("checked")
     dist.all_reduce(weights)
 """

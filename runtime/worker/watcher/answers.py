@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import sys
 from typing import TYPE_CHECKING
 
-from runtime.base import gpu, waits
+from runtime.base import waits
 from runtime.diagnosis.worker_state import SOME_COLLECTIVE, Arrivals, WorkerState
 from runtime.status.pulse import PulseCounters
 from runtime.worker.watcher.flight_recorder import FlightRecorder
@@ -35,13 +34,6 @@ class AnswerBuilder:
         working_threads.update(call.thread for call in served_calls)
         stacks = self._stack_reader.read_stacks(working_threads)
         groups, recorder_problem = self._recorder.describe_groups()
-
-        # The allocator's lock is taken with the GIL held. Its holder may be in `cudaFree`, which
-        # waits for an open collective.
-        gpu_memory_bytes = None
-        if gpu.is_cuda_started() and not self._recorder.has_open_gpu_operation():
-            gpu_memory_bytes = _measure_gpu_memory()
-
         return WorkerState(
             stacks=stacks,
             waits=open_waits,
@@ -49,7 +41,6 @@ class AnswerBuilder:
             queues=tuple(waits.list_queue_levels()),
             groups=groups,
             recorder_problem=recorder_problem,
-            gpu_memory_bytes=gpu_memory_bytes,
         )
 
     def list_arrivals(self) -> list[Arrivals]:
@@ -74,10 +65,3 @@ class AnswerBuilder:
             waiting_for=waiting_for,
             serving_s=max((call.seconds for call in waits.list_served_calls()), default=None),
         )
-
-
-def _measure_gpu_memory() -> int:
-    """Return the bytes that torch has reserved. This asks only its allocator, and not CUDA."""
-    cuda = sys.modules["torch"].cuda
-    # Only the thread that has chosen the worker's GPU knows it. The others have nothing reserved.
-    return sum(cuda.memory_reserved(device) for device in range(cuda.device_count()))

@@ -9,8 +9,8 @@ from typing import Any, Self
 class ExtendedTuple:
     """A mixin whose subclass adds fields to a named tuple, as annotated attributes with defaults.
 
-    The added fields are given by keyword and read by name. `_asdict`, `_replace`, `repr` and
-    pickle include them. Unpacking, indexing and comparing do not, so programs that do those things
+    The added fields are given by keyword and read by name. `_replace`, `repr` and pickle include
+    them. Unpacking, indexing, comparing, `_fields` and `_asdict` do not, so programs that use those
     keep working.
     """
 
@@ -36,9 +36,10 @@ class ExtendedTuple:
                 names += base.__annotations__
         return names
 
-    def _asdict(self) -> dict[str, Any]:
+    def _as_full_dict(self) -> dict[str, Any]:
+        """Return the tuple's items and the added fields, by name."""
         added = {name: getattr(self, name) for name in self._list_added_fields()}
-        return {**super()._asdict(), **added}  # type: ignore[misc]
+        return {**self._asdict(), **added}  # type: ignore[attr-defined]
 
     def _replace(self, **fields: Any) -> Self:
         added = {name: fields.pop(name) for name in self._list_added_fields() if name in fields}
@@ -47,5 +48,5 @@ class ExtendedTuple:
         return copy
 
     def __repr__(self) -> str:
-        fields = ", ".join(f"{name}={value!r}" for name, value in self._asdict().items())
+        fields = ", ".join(f"{name}={value!r}" for name, value in self._as_full_dict().items())
         return f"{type(self).__name__}({fields})"

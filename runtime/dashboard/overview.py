@@ -66,7 +66,8 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
     waits = _list_waits(snapshot)
     conditions = _choose_conditions(snapshot, waits)
     workers = [
-        {**worker._asdict(), "condition": conditions[worker.name]} for worker in snapshot.workers
+        {**worker._as_full_dict(), "condition": conditions[worker.name]}
+        for worker in snapshot.workers
     ]
     return {
         "job": job,

@@ -15,6 +15,7 @@ from sys import maxsize
 from typing import Any, NamedTuple
 
 from runtime.base.columns import clip, count_columns, sanitize, wrap
+from runtime.base.extended_tuple import ExtendedTuple
 from runtime.base.phrases import format_count, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import join_names
@@ -177,6 +178,8 @@ def format_table(
 
 def to_json_data(value: Any) -> Any:
     """Convert a status to the dicts, lists and scalars that JSON can hold."""
+    if isinstance(value, ExtendedTuple):
+        return to_json_data(value._as_full_dict())
     if hasattr(value, "_asdict"):
         return to_json_data(value._asdict())
     if isinstance(value, Mapping):

@@ -14,6 +14,7 @@ def test_unpacking_and_comparing_leave_the_added_fields_out():
     worker = WorkerStatus(*ITEMS, cpu_percent=50.0)
     assert tuple(worker) == ITEMS
     assert worker == WorkerStatus(*ITEMS)
+    assert worker._asdict() == dict(zip(WorkerStatus._fields, ITEMS, strict=True))
     assert (worker.cpu_percent, worker.phase) == (50.0, "")
 
 
@@ -23,7 +24,7 @@ def test_copies_keep_the_added_fields():
         pickle.loads(pickle.dumps(worker)),
         copy.deepcopy(worker),
         worker._replace(step=4),
-        WorkerStatus(**worker._asdict()),
+        WorkerStatus(**worker._as_full_dict()),
     ]
     assert [repr(other) for other in copies] == [repr(worker)] * 4
     assert "cpu_percent=50.0" in repr(worker)

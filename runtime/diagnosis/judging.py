@@ -33,7 +33,7 @@ from runtime.diagnosis.strands import Strand
 from runtime.diagnosis.verdicts import Verdict, VerdictKind, WorkerWait
 from runtime.diagnosis.wait_graph import WaitGraph, list_waits
 
-_NAME_LIMIT = 4
+_MAX_NAME_RANGES = 4
 _DIFFERENT_COLLECTIVES = "deadlock, the ranks are in different collectives"
 _GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
 _NOBODY_IS_LATE_NOTE = (
@@ -268,9 +268,8 @@ class _StalledJob:
         else:
             place = "busy"
         verb = "has" if len(names) == 1 else "have"
-        summary = (
-            f"{fold_names(names, _NAME_LIMIT)} {verb} been {place} for {format_duration(seconds)}"
-        )
+        who = fold_names(names, _MAX_NAME_RANGES)
+        summary = f"{who} {verb} been {place} for {format_duration(seconds)}"
         frame = stack_clues.find_user_frame(strands[0].frames)
         if frame is not None:
             summary += f", now at {stack_clues.format_place(frame)}"

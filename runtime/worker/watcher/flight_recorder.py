@@ -121,12 +121,6 @@ class FlightRecorder:
                     is_any_open = True
         return sum(recorder.completed for recorder in self._recorders.values()), is_any_open
 
-    def has_open_gpu_operation(self) -> bool:
-        """Return whether NCCL is known to have begun an operation and not to have completed it."""
-        with suppress(_RecorderProblem, *_CHANGED_API_ERRORS):
-            return _has_process_group() and _is_any_behind(self._recorders["nccl"].read_counters())
-        return False
-
     def describe_groups(self) -> tuple[tuple[ProcessGroupState, ...], str]:
         """Return where this rank stands in each process group, and what is wrong, if anything."""
         groups, problem = self._read_groups()

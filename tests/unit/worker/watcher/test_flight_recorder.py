@@ -95,7 +95,6 @@ def test_of_nccls_unretired_entries_only_unfinished_collectives_are_open(
     (group,), problem = recorder.describe_groups()
     assert (problem, group.last_entered) == ("", 3)
     assert [(each.number, each.operation) for each in group.open_collectives] == [(3, "broadcast")]
-    assert recorder.has_open_gpu_operation()
 
 
 def test_the_reading_thread_ignores_graph_captures_before_cuda_is_asked(

@@ -96,8 +96,6 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     notes = list(verdict.notes)
     slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)
     notes += [note for note in slow_rank_notes if note != verdict.summary]
-    if verdict.is_guess:
-        notes.append("This is a guess: these workers' stacks differ from those of the others.")
     if status.reason and not snapshot.has_ended:
         notes.append(status.reason)
     notes += [f"{host.host}: {host.problem}" for host in status.hosts if host.problem]

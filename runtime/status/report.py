@@ -16,6 +16,7 @@ from datetime import datetime
 from typing import TYPE_CHECKING
 
 from runtime.base.columns import clip, count_columns, sanitize, wrap
+from runtime.base.phrases import format_count
 from runtime.control.failures import Death
 from runtime.errors import join_names
 
@@ -81,13 +82,6 @@ def get_own_command() -> str:
     if sys.argv[0].endswith("peer-runtime"):
         return "peer-runtime"
     return "python -m runtime"
-
-
-def format_count(count: int, noun: str) -> str:
-    """Return a number with its noun, such as "1 rank" or "3 ranks"."""
-    if count == 1:
-        return f"1 {noun}"
-    return f"{count} {noun}s"
 
 
 def describe_cause(failure: Death) -> str:

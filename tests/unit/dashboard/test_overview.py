@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections import Counter
 
 from runtime.dashboard.overview import JobSnapshot, build_overview
+from runtime.diagnosis.judging import judge
 from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
 from runtime.status.records import JobStatus
 from tests.support.simulated_job import make_large_snapshot, make_worker
+from tests.support.simulated_looks import SimulatedWorker, take_looks
 
 
 def test_512_workers_have_their_conditions_and_two_rows_of_waits() -> None:
@@ -46,11 +48,12 @@ def test_a_job_that_has_ended_in_a_hang_says_so_and_nobody_waits_any_more() -> N
     assert [worker["condition"] for worker in overview["workers"]] == ["culprit", "ended"]
 
 
-def test_a_guess_is_called_one() -> None:
-    verdict = Verdict("hang", [Culprit("a-0", "h1", 1, "asleep")], is_guess=True)
+def test_a_guess_is_called_one_once() -> None:
+    workers = [SimulatedWorker("a", rank).run("main", 20 if rank else 10) for rank in range(3)]
+    verdict = judge(take_looks(workers), ["a"])
     status = JobStatus("running", None, 0, {"a": [make_worker("a", 0)]})
     (note,) = build_overview(JobSnapshot(status, verdict), 0)["headline"]["notes"]
-    assert "This is a guess" in note
+    assert "this is a guess" in note
 
 
 def test_a_worker_that_waits_outside_the_verdict_is_not_shown_as_running() -> None:

@@ -163,7 +163,7 @@ class HangMonitor(aio.Service):
         slow_ranks = self._slow_rank_finder.slow_ranks
         notes = list(verdict.notes)
         # In a job that hangs, the shares of time spent waiting only measure the hang.
-        if verdict.verdict in ("none", "busy"):
+        if verdict.verdict == "none":
             notes += self._slow_rank_finder.notes
         verdict = replace(verdict, slow_ranks=list(slow_ranks), notes=notes)
         if verdict.verdict != "none" or not slow_ranks:

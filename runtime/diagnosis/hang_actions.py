@@ -12,7 +12,7 @@ from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.stall_notices import describe_who_waits
 from runtime.diagnosis.verdicts import Verdict
 
-_NAME_LIMIT = 4
+_MAX_NAME_RANGES = 4
 
 JobStarter = Literal["command line", "program", "another launcher"]
 """What has started a job. Each has its own way to write the options about hangs."""
@@ -66,13 +66,14 @@ def plan_kills(
         targets = (waiting or stalled)[:1]
         remark = ", though it may not be the cause"
 
-    names = fold_names([worker.name for worker in targets], _NAME_LIMIT)
+    names = fold_names([worker.name for worker in targets], _MAX_NAME_RANGES)
     verb = "is" if len(targets) == 1 else "are"
     if roles is None:
         return KillPlan(targets, f"{names} {verb} killed (RUNTIME_ON_HANG=restart){remark}")
     explanation = f"{names} {verb} killed (--on-hang restart){remark}"
     for role in dict.fromkeys(worker.role for worker in targets):
-        if not roles[role].has_restarts_left:
+        # A worker group is no driver. Its program restarts it, and counts those restarts itself.
+        if roles[role].is_driver and not roles[role].has_restarts_left:
             explanation += f"; {role} has no restart left (--max-restarts, or its role's restart)"
             break
     return KillPlan(targets, explanation)

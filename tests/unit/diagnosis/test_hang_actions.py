@@ -53,3 +53,8 @@ def test_the_advice_fits_the_way_in_which_the_job_was_started() -> None:
     assert "--max-restarts" in flags
     assert advise_restarts("program", has_timeout=True).startswith('on_hang="restart"')
     assert "RUNTIME_ON_HANG=restart" in advise_restarts("another launcher", has_timeout=False)
+
+
+def test_a_worker_group_is_not_said_to_lack_restarts() -> None:
+    group = RoleState(is_driver=False, has_restarts_left=False)
+    assert "no restart left" not in plan_kills(HANG, WORKERS, {"w": group}).explanation

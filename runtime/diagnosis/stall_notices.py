@@ -52,6 +52,8 @@ def soften(verdict: Verdict, stalls: Sequence[Stall]) -> Verdict:
     duration = format_duration(stall.seconds)
     if stall.phase:
         summary = f"{stall.role} has been in the phase '{stall.phase}' for {duration}"
+    elif stall.lacks_only_steps:
+        summary = f"{stall.role} has reported no new step for {duration}"
     elif stall.has_begun:
         summary = f"{stall.role} has made no progress for {duration}"
     else:
@@ -100,7 +102,7 @@ class Standstill:
         self._judged_at = now
         self._next_look_at = now
         self._judged_stalls: set[tuple[str, Announcement]] = set()
-        self._incarnations: dict[str, int] = {}
+        self._workers: dict[str, WorkerActivity] = {}
         """The workers of the stalled roles, and the culprits, as of the last verdict."""
         self._roles: set[str] = set()
         self._named_culprits: set[frozenset[str]] = set()
@@ -123,8 +125,8 @@ class Standstill:
         self._judged_at = now
         self._judged_stalls |= _identify(stalls)
         self._roles = {stall.role for stall in stalls}
-        self._incarnations = {
-            worker.name: worker.incarnation
+        self._workers = {
+            worker.name: worker
             for worker in activities
             if worker.role in self._roles or worker.name in culprits
         }
@@ -183,18 +185,30 @@ class Standstill:
         idle_times = [
             worker.idle_s
             for worker in activities
-            if worker.idle_s is not None
-            and self._incarnations.get(worker.name) == worker.incarnation
+            if worker.idle_s is not None and self._has_moved(worker)
         ]
         moved_at = now - min(idle_times, default=now)
         if not idle_times or moved_at < self._noticed_at:
             return None
         return moved_at - self.began_at
 
+    def _has_moved(self, worker: WorkerActivity) -> bool:
+        """Return whether a process of the last verdict has made progress since."""
+        earlier = self._workers.get(worker.name)
+        if earlier is None or earlier.incarnation != worker.incarnation or worker.idle_s is None:
+            return False
+        if earlier.idle_s is None or worker.progress_count != earlier.progress_count:
+            return True
+        # The end of a phase is not counted. The clock is no help here, since the time for which
+        # a host was suspended is left out of its workers' idle times.
+        return worker.idle_s < earlier.idle_s
+
     def is_outdated(self, activities: Iterable[WorkerActivity]) -> bool:
         """Return whether one of the standstill's workers has ended or was restarted."""
         incarnations = {worker.name: worker.incarnation for worker in activities}
-        return not self._incarnations.items() <= incarnations.items()
+        return any(
+            incarnations.get(name) != worker.incarnation for name, worker in self._workers.items()
+        )
 
     def compute_poll_interval(self, now: float) -> float:
         """Return how soon to ask whether the job moves again: after a second at first."""

@@ -68,6 +68,19 @@ def test_a_long_phase_gets_a_plain_line_unless_another_role_hangs() -> None:
     assert select_loudest([phase, *STALLS]) == STALLS
 
 
+def test_a_trainer_that_only_serves_calls_is_said_to_lack_steps() -> None:
+    stall = Stall("trainer", 600, 600, "line", lacks_only_steps=True)
+    verdict = soften(make_verdict("hang"), [stall])
+    assert verdict.summary.startswith("trainer has reported no new step for 10 min")
+
+
+def test_a_hung_job_that_was_suspended_is_not_moving_again() -> None:
+    standstill = Standstill(STALLS, now=1000)
+    standstill.record(make_verdict("hang"), STALLS, make_workers(idle_s=60), now=1000)
+    # The idle time leaves out the hour for which the host did not run.
+    assert standstill.measure_length(make_workers(idle_s=62), now=4602) is None
+
+
 def test_a_job_that_hangs_for_hours_is_looked_at_ever_more_rarely() -> None:
     standstill = Standstill(STALLS, now=0)
     look_count = 0

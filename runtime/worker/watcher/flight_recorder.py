@@ -372,9 +372,7 @@ def _can_read_stacks() -> bool:
 
 def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _Recording:
     operations_by_group: dict[str, dict[int, list[_RecordedOperation]]] = {}
-    for entry in entries:
-        if entry["is_p2p"]:
-            continue
+    for entry in _select_collectives(entries):
         operation = _parse_entry(entry, backend_name)
         group_name, _ = entry["process_group"]
         operations = operations_by_group.setdefault(group_name, {}).setdefault(entry["pg_id"], [])
@@ -385,6 +383,22 @@ def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _Recordi
         operations.append(operation)
     has_lost_entries = bool(entries) and entries[0]["record_id"] > 0
     return _Recording(operations_by_group, has_lost_entries)
+
+
+def _select_collectives(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the entries that belong to no send and no receive."""
+    collectives = []
+    groups_after_collective = set()
+    for entry in entries:
+        # NCCL ends a batch of sends and receives with an entry that is not marked as one of them,
+        # and that has the number of the collective before it. Only its parts tell what it is.
+        is_end_of_batch = entry["profiling_name"] == "nccl:coalesced"
+        if entry["is_p2p"]:
+            groups_after_collective.discard(entry["pg_id"])
+        elif not is_end_of_batch or entry["pg_id"] in groups_after_collective:
+            groups_after_collective.add(entry["pg_id"])
+            collectives.append(entry)
+    return collectives
 
 
 def _parse_entry(entry: dict[str, Any], backend_name: str) -> _RecordedOperation:

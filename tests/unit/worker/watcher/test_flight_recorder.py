@@ -129,6 +129,22 @@ def test_cuda_events_that_may_be_freed_are_asked_only_at_a_standstill(
     assert (problem, group.last_entered) == ("", 3)
 
 
+@pytest.mark.parametrize("is_collective_open", [False, True])
+def test_nccls_batch_of_sends_does_not_replace_the_collective_before_it(
+    recorder: FlightRecorder, monkeypatch: pytest.MonkeyPatch, is_collective_open: bool
+) -> None:
+    entries = [
+        build_entry(3, retired=not is_collective_open),
+        build_entry(3, "nccl:send 0->1", retired=False, is_p2p=True),
+        build_entry(3, "nccl:coalesced", retired=False, input_sizes=[], input_dtypes=[]),
+    ]
+    pretend_nccl(monkeypatch, Dump(1, 2, *entries))
+    (group,), problem = recorder.describe_groups()
+    assert (problem, group.last_entered) == ("", 3)
+    open_operations = [each.operation for each in group.open_collectives]
+    assert open_operations == (["all_reduce"] if is_collective_open else [])
+
+
 def test_cuda_is_asked_by_no_pulse_and_only_once_in_a_standstill(
     recorder: FlightRecorder, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,7 @@ from runtime.plan.worker_spec import WorkerSpec
 
 MAX_METRICS = 64
 _MAX_METRIC_NAME_LENGTH = 48
+_KEPT_NAME_ENDING = 12
 _MAX_STEP = (1 << 64) - 2
 _NO_STEP = _MAX_STEP + 1
 _READ_ATTEMPTS = 3
@@ -249,7 +250,14 @@ def _locate_slot_in_ring(number: int) -> int:
 
 
 def _shorten_name(name: str) -> str:
-    return name[:_MAX_METRIC_NAME_LENGTH].encode(errors="replace").decode()
+    """Return the name under which a metric is stored. A long one loses its middle."""
+    encoded = name.encode(errors="replace")
+    name = encoded.decode()
+    if len(name) <= _MAX_METRIC_NAME_LENGTH:
+        return name
+    # The checksum keeps apart the names that differ only in the part that is cut out.
+    ending = f"~{crc32(encoded):08x}~{name[-_KEPT_NAME_ENDING:]}"
+    return name[: _MAX_METRIC_NAME_LENGTH - len(ending)] + ending
 
 
 def _get_progress_file_path(spec: WorkerSpec) -> str:

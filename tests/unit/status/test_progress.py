@@ -106,5 +106,16 @@ def test_the_most_metrics_with_the_longest_names_all_fit(spec: WorkerSpec) -> No
     names = [chr(0x1F600 + number) * 100 for number in range(70)]
     Worker(spec).report(2**70, **dict.fromkeys(names, math.nan))
     points, found = ProgressReader(spec).read_news()
-    assert list(points) == [value.metric for value in found] == [name[:48] for name in names[:64]]
+    assert list(points) == [value.metric for value in found]
+    assert [name[0] for name in points] == [name[0] for name in names[:64]]
     assert all(points.values())
+
+
+def test_long_names_of_metrics_stay_apart_and_keep_their_ends(spec: WorkerSpec) -> None:
+    reward = "rewards/a_reward_function_whose_name_is_very_long"
+    names = [f"{reward}/mean", f"{reward}/std", f"{reward.replace('whose', 'WHOSE')}/std"]
+    Worker(spec).report(1, **{name: number for number, name in enumerate(names)})
+    metrics = read_progress(spec)["metrics"]
+    assert list(metrics.values()) == [0, 1, 2]
+    assert [name.rpartition("/")[2] for name in metrics] == ["mean", "std", "std"]
+    assert {len(name) for name in metrics} == {48}

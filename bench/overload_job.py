@@ -56,6 +56,9 @@ class HeartbeatProbe:
 
     async def stop(self) -> list[float]:
         if self._task is not None:
+            # A short turn on a busy machine may end before there are two delays to compare.
+            while len(self.delays) < 2 and not self._task.done():
+                await asyncio.wait({self._task}, timeout=BEAT_S)
             self._task.cancel()
             await asyncio.wait({self._task})
         return self.delays

@@ -253,11 +253,6 @@ def find_oldest_wait() -> OpenWait | None:
     return next(_describe_users_waits(), None)
 
 
-def has_open_wait() -> bool:
-    """Return whether the user's code waits for this package."""
-    return find_oldest_wait() is not None
-
-
 def list_served_calls() -> list[ServedCall]:
     """Return the calls that run in this process, or that wait for their turn."""
     return served_call_sources.list_records()

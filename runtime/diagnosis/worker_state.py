@@ -96,14 +96,12 @@ class ProcessGroupState:
     world: str = ""
     """A text that is equal on all ranks of one default group, and differs between such groups."""
     last_entered: int = 0
-    """The number of the last collective that this rank has entered, or 0 if there was none."""
+    """The number of the last collective that this rank has entered, or 0 if there was none.
+
+    It is also 0 if the collectives of other groups have pushed this group's out of the recorder.
+    """
     open_collectives: tuple[Collective, ...] = ()
     """The collectives that this rank has entered and not completed, with the oldest first."""
-    is_last_entered_known: bool = True
-    """False if newer collectives of other groups have pushed this group's out of the recorder.
-
-    `last_entered` is then 0, and the rank has been in no collective of this group for a long time.
-    """
 
 
 @dataclass(frozen=True)

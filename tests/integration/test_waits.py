@@ -84,7 +84,7 @@ def run_rank_0():
         next(runtime.kv.watch("d"))
 
     handle = manager.save({"step": 1}, 1)
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
     with expect("commit", "checkpoint: the checkpoint of step 1 on t-1"):
         handle.committed.result()
     manager.save({"step": 2}, 2)
@@ -135,7 +135,7 @@ if runtime.current_worker().actor_info.rank == 0:
 else:
     run_rank_1()
 runtime.barrier("the end")
-assert not waits.has_open_wait()
+assert waits.find_oldest_wait() is None
 """
 
 PROGRAM = """
@@ -157,7 +157,7 @@ class Model:
 class Judge:
     def process(self, number):
         # The service waits for the dispatcher's orders meanwhile.
-        assert not waits.has_open_wait()
+        assert waits.find_oldest_wait() is None
         until_seen("service")
         until_seen("items")
         until_seen("pipeline")
@@ -167,7 +167,7 @@ class Judge:
 class Score:
     def execute(self, number):
         answer = self.ctx.call_service_async("judge", number, timeout=60)
-        assert not waits.has_open_wait()
+        assert waits.find_oldest_wait() is None
         with expect("service", "call: judge.*.serve() on judge.*-0"):
             return answer.result()
 
@@ -211,7 +211,7 @@ if __name__ == "__main__":
     env.from_collection([1]).map(Score).flat_map(Flood).sink(Sink, queue_size=1)
     with expect("pipeline", "other: the end of a pipeline on Score.*-0, Flood.*-0, Sink.*-0"):
         env.submit()
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
     assert not waits.list_queue_levels()
 """
 

@@ -74,7 +74,6 @@ class _Recording(NamedTuple):
 
     A group that is made after others were destroyed may get an old name, but always a higher id.
     """
-    has_lost_entries: bool
 
     def count_open_operations(self) -> int:
         """Count the collectives that are open, in all groups."""
@@ -157,7 +156,7 @@ class FlightRecorder:
             own_backends = [each for each in backends if each.recorder_name == recorder_name]
             unexplained_count = recording.count_open_operations()
             for backend, operations in _match_backends(own_backends, recording):
-                groups.append((self._fill_state(backend, operations, recording), operations))
+                groups.append((self._fill_state(backend, operations), operations))
                 unexplained_count -= sum(operation.is_open for operation in operations)
             if unexplained_count:
                 problems[recorder_name] = (
@@ -184,11 +183,10 @@ class FlightRecorder:
         return recordings, problems
 
     def _fill_state(
-        self, backend: _GroupBackend, operations: list[_RecordedOperation], recording: _Recording
+        self, backend: _GroupBackend, operations: list[_RecordedOperation]
     ) -> ProcessGroupState:
         if not operations:
-            may_be_lost = backend.begun > 0 and recording.has_lost_entries
-            return replace(backend.state, is_last_entered_known=not may_be_lost)
+            return backend.state
         open_operations = [operation for operation in operations if operation.is_open]
         now = time.time()  # noqa: TID251 - the recorder stamps its entries with the time of day
         open_collectives = tuple(
@@ -381,8 +379,7 @@ def _parse_entries(entries: list[dict[str, Any]], backend_name: str) -> _Recordi
         if operations and operations[-1].number == operation.number:
             operations.pop()
         operations.append(operation)
-    has_lost_entries = bool(entries) and entries[0]["record_id"] > 0
-    return _Recording(operations_by_group, has_lost_entries)
+    return _Recording(operations_by_group)
 
 
 def _select_collectives(entries: list[dict[str, Any]]) -> list[dict[str, Any]]:

@@ -121,8 +121,8 @@ def check_group_that_the_recorder_has_forgotten():
     for _ in range(int(os.environ["TORCH_FR_BUFFER_SIZE"])):
         dist.barrier()
     state = watchers.fetch_state(own_spec)
-    assert find_group(state, "the default group").is_last_entered_known
-    assert rank == 1 or not find_group(state, "group pair").is_last_entered_known
+    assert find_group(state, "the default group").last_entered > 0
+    assert rank == 1 or find_group(state, "group pair").last_entered == 0
 
     (arrivals,) = watchers.fetch_arrivals(own_spec)
     numbers = [number for number, _ in arrivals.entered_at]

@@ -55,10 +55,10 @@ def test_a_wait_in_the_background_shows_only_through_who_waits_for_its_thread():
     lock = OpenWait("lock", "lock 'a'")
     list_awaited_by_thread = partial(waits.list_awaited_in_background, threading.get_ident())
     with waits.in_background(), Wait(lambda: [lock]):
-        assert not waits.has_open_wait()
+        assert waits.find_oldest_wait() is None
 
     with Wait(list_awaited_by_thread, is_task=True):
-        assert not waits.has_open_wait()
+        assert waits.find_oldest_wait() is None
         # The last of these waits for its own thread.
         with waits.in_background(), Wait(lambda: [lock]), Wait(list_awaited_by_thread):
             (seen,) = waits.list_open_waits()
@@ -76,6 +76,6 @@ def test_the_master_completes_a_workers_waits_and_adds_none():
 
 def test_a_wait_that_a_signal_has_kept_from_its_end_does_not_stay():
     wait = Wait(lambda: [OpenWait("lock", "lock 'a'")])
-    assert waits.has_open_wait()
+    assert waits.find_oldest_wait()
     del wait
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None

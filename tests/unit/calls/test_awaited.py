@@ -71,7 +71,7 @@ def list_served() -> list[tuple[str, str, bool]]:
 async def test_a_call_that_nobody_waits_for_is_served_but_is_no_wait(members: Members) -> None:
     future = RoleGroup("w").call("score")
     await until(lambda: list_served() == [("score", "me-0", True)])
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
     members.released.set()
     assert await future == [0, 1, 2]
     await until(lambda: not list_served())
@@ -100,13 +100,13 @@ async def test_a_blocked_thread_waits_for_those_who_have_not_answered(
 
     members.released.set()
     await asyncio.to_thread(thread.join)
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
 
 
 async def test_the_body_of_a_loop_over_as_completed_does_not_wait(members: Members) -> None:
     completed = concurrent.futures.as_completed([actor.call("score") for actor in RoleGroup("w")])
     await asyncio.to_thread(next, completed)
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
 
 
 async def test_equal_waits_of_tasks_are_folded_and_end_with_their_cancellation(
@@ -121,7 +121,7 @@ async def test_equal_waits_of_tasks_are_folded_and_end_with_their_cancellation(
     gathered.cancel()
     await asyncio.wait([gathered])
     gathered.exception()
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
 
 
 async def test_a_stream_waits_for_its_method_and_each_item_is_progress(members: Members) -> None:
@@ -130,7 +130,7 @@ async def test_a_stream_waits_for_its_method_and_each_item_is_progress(members: 
     assert await anext(items) == 1
     assert waits.count_progress()[0] == served_before + 1
     await settle()
-    assert not waits.has_open_wait()  # The request for more items is the runtime's own.
+    assert waits.find_oldest_wait() is None  # The request for more items is the runtime's own.
 
     reading = asyncio.ensure_future(anext(items, None))
     await until(lambda: list_awaited() == [("w.generate()", ("w-1",))])
@@ -194,7 +194,7 @@ async def test_a_handler_that_waits_names_its_method_and_its_thread(members: Mem
 
     await members.job.start("late-0", forward=forward)
     future = RoleGroup("late")[0].call("forward")
-    await until(waits.has_open_wait)
+    await until(waits.find_oldest_wait)
     (wait,) = waits.list_open_waits()
     (served,) = [call for call in waits.list_served_calls() if call.method == "forward"]
     assert (wait.serving, wait.thread) == ("forward", served.thread)

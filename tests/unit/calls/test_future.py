@@ -177,7 +177,7 @@ async def test_a_long_wait_says_once_what_it_waits_for(
     said = [r for r in caplog.records if "still waiting after 0.02 s" in r.getMessage()]
     assert len(said) == 1
     assert "hang() of role w: no answer yet from w-0" in said[0].getMessage()
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
     future.cancel()
 
 
@@ -192,7 +192,7 @@ async def test_a_long_await_says_once_what_it_waits_for(
     (said,) = [r.getMessage() for r in caplog.records if "still waiting" in r.getMessage()]
     assert said.startswith("still waiting after 10 s: the result of hang() of role w: ")
     assert "no answer yet from w-0" in said
-    assert not waits.has_open_wait()
+    assert waits.find_oldest_wait() is None
     caplog.clear()
     assert await RoleGroup("w").call("who") == [0, 1, 2]
     await asyncio.sleep(11)

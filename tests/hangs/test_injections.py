@@ -19,6 +19,7 @@ def assert_all_right(faults, folder, hosts=None):
     assert len(results) == len(faults)
     wrong = [f"{result.describe()}\n{result.screen}" for result in results if result.mistakes]
     assert not wrong, "\n".join(wrong)
+    return results
 
 
 def test_the_victim_and_its_line_are_named_on_one_host(tmp_path):
@@ -27,6 +28,12 @@ def test_the_victim_and_its_line_are_named_on_one_host(tmp_path):
 
 def test_the_victim_and_its_line_are_named_on_three_hosts(tmp_path, hosts):
     assert_all_right([fault for fault in FAULTS if fault.name in _ON_THREE_HOSTS], tmp_path, hosts)
+
+
+def test_without_the_recorder_the_stacks_give_the_verdict_and_it_says_so(tmp_path, monkeypatch):
+    monkeypatch.setenv("TORCH_FR_BUFFER_SIZE", "0")
+    (result,) = assert_all_right([fault for fault in FAULTS if fault.name == "socket"], tmp_path)
+    assert "only stacks show the collectives here" in result.screen
 
 
 def test_a_slow_first_step_an_evaluation_and_an_idle_server_are_no_alarm(tmp_path):

@@ -3,6 +3,7 @@
 By default it takes 30 minutes, with the learned hang limit. The exit code is 1 on a false alarm.
 """
 
+import json
 import os
 import subprocess
 import sys
@@ -16,7 +17,7 @@ _DEFAULT_LIMIT_S = 60
 _JOB_FILE = """
 name = "healthy"
 global_env = {{ OMP_NUM_THREADS = "1" }}
-config = {{ limit_s = {limit_s}, pauses = {pauses} }}
+config = {{ limit_s = {limit_s}, pauses = {pauses}, is_limit_learned = {is_limit_learned} }}
 
 [roles.trainer]
 entry = "tests.hangs.healthy_job:train"
@@ -31,7 +32,11 @@ driver = false
 
 def run_healthy_job(folder, pauses, limit_s=None):
     """Run the job in `folder`, and return its screen. Without `limit_s`, the limit is learned."""
-    job_file = _JOB_FILE.format(limit_s=limit_s or _DEFAULT_LIMIT_S, pauses=pauses)
+    job_file = _JOB_FILE.format(
+        limit_s=limit_s or _DEFAULT_LIMIT_S,
+        pauses=pauses,
+        is_limit_learned=json.dumps(limit_s is None),
+    )
     (folder / "job.toml").write_text(job_file)
     command = [sys.executable, "-m", "runtime.launch", "--job", "job.toml", "--log-dir", "logs"]
     if limit_s is not None:

@@ -35,8 +35,11 @@ def train(config):
     steps_between_pauses = round(2 * limit_s / STEP_S)
     is_first_rank = dist.get_rank() == 0
 
-    # The first step is slow, and slowest on rank 0, as when a model is compiled.
-    time.sleep((2 if is_first_rank else 1) * limit_s)
+    # The first step is slow, as when a model is compiled.
+    time.sleep(2 * limit_s)
+    if is_first_rank and config["is_limit_learned"]:
+        # Only a learned limit lets ranks wait this long for each other before their first step.
+        time.sleep(1.5 * limit_s)
     step = 0
     for pause in range(config["pauses"]):
         for _ in range(steps_between_pauses):

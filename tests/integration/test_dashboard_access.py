@@ -36,6 +36,16 @@ def run_as_other_user(*argv: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+def find_dashboard_process() -> psutil.Process:
+    """Return the child that serves the page. Earlier tests may have left zombies beside it."""
+    (server,) = [
+        process
+        for process in psutil.process_iter(["ppid", "cmdline"])
+        if process.info["ppid"] == os.getpid() and "dashboard" in (process.info["cmdline"] or [])
+    ]
+    return server
+
+
 def check_other_user_reads_nothing(url: str, job_id: str) -> None:
     port = urlsplit(url).port
     token = url.split("/")[-2]
@@ -45,7 +55,7 @@ def check_other_user_reads_nothing(url: str, job_id: str) -> None:
         assert token not in reply
         assert job_id not in reply
 
-    (server,) = [child for child in psutil.Process().children() if "dashboard" in child.cmdline()]
+    server = find_dashboard_process()
     assert token not in run_as_other_user("cat", f"/proc/{server.pid}/cmdline").stdout
     assert run_as_other_user("cat", f"/proc/{server.pid}/environ").returncode != 0
     listeners = [each.laddr for each in server.net_connections() if each.status == "LISTEN"]

@@ -22,6 +22,7 @@ Watching processes:
     process_stats.py  reads the state, CPU time and memory of a process and its threads
     py_spy.py       reads the stacks of another process
     nvidia_smi.py   reads the use of the GPUs
+    tools.py        runs those two programs
     cgroups.py      reads memory limits
 
 Pipes and output:

@@ -8,6 +8,8 @@ from __future__ import annotations
 import subprocess
 from typing import NamedTuple
 
+from runtime.processes.tools import run_tool
+
 _MIB = 2**20
 _GPU_FIELDS = ("index", "uuid", "utilization.gpu", "memory.used", "memory.total", "name")
 _PROCESS_FIELDS = ("pid", "gpu_uuid", "used_gpu_memory")
@@ -64,14 +66,7 @@ def _query(subject: str, fields: tuple[str, ...], timeout_s: float) -> list[list
         "--format=csv,noheader,nounits",
     ]
     try:
-        result = subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=timeout_s,
-            start_new_session=True,
-            check=False,
-        )
+        result = run_tool(command, timeout_s)
     except (OSError, subprocess.TimeoutExpired):
         return []
 

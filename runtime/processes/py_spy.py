@@ -13,6 +13,8 @@ import sys
 
 import msgspec
 
+from runtime.processes.tools import run_tool
+
 
 class SpiedFrame(msgspec.Struct):
     """One frame in the output of `py-spy dump --json`."""
@@ -47,14 +49,7 @@ def dump_threads(program: str, pid: int, timeout_s: float) -> list[SpiedThread]:
     """Return the Python threads of a process. Raise `PySpyError` if they cannot be read."""
     command = [program, "dump", "--nonblocking", "--json", "--pid", str(pid)]
     try:
-        result = subprocess.run(
-            command,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            timeout=timeout_s,
-            start_new_session=True,
-            check=False,
-        )
+        result = run_tool(command, timeout_s)
     except subprocess.TimeoutExpired:
         raise PySpyError("py-spy has not finished in time") from None
     except OSError as error:

@@ -1,0 +1,21 @@
+"""Run a short-lived program of the host, such as nvidia-smi or py-spy, and collect its output."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Sequence
+
+
+def run_tool(command: Sequence[str], timeout_s: float) -> subprocess.CompletedProcess[bytes]:
+    """Run `command` to its end, whatever its exit code. This blocks.
+
+    Raise `OSError` if it cannot be started, and `subprocess.TimeoutExpired` after `timeout_s`.
+    """
+    return subprocess.run(
+        command,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=timeout_s,
+        start_new_session=True,  # Signals to the agent's process group are not meant for it.
+        check=False,
+    )

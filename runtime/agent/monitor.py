@@ -38,7 +38,7 @@ from runtime.diagnosis.pauses import mention_pause
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
 from runtime.diagnosis.stalls import Stall, StallTracker
-from runtime.diagnosis.verdicts import Culprit, Verdict
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
 from runtime.diagnosis.wait_graph import list_waits
 from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
@@ -299,7 +299,7 @@ class HangMonitor(aio.Service):
             return
         self._standing_verdict = verdict
 
-        is_certain = verdict.verdict in ("mismatch", "deadlock")
+        is_certain = verdict.verdict in DEADLOCK_KINDS
         is_over_limit = stalls[0].announcement == "box" and verdict.verdict != "none"
         # The heartbeats decide about a silent host, and its loss uses up no restart.
         may_act = (is_certain or is_over_limit) and not has_silent_host

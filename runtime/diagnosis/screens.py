@@ -16,7 +16,7 @@ from runtime.base.phrases import fold_names, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stack_clues import format_place
-from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict, WorkerWait
 from runtime.diagnosis.wait_graph import describe_level
 from runtime.diagnosis.worker_state import StackFrame
 
@@ -54,7 +54,7 @@ def format_verdict(verdict: Verdict, title: str, next_step: str = "") -> str:
     last_rows = _list_remark_rows(verdict)
     if next_step:
         last_rows.append(_ScreenRow("next", next_step))
-    if verdict.verdict in ("mismatch", "deadlock"):
+    if verdict.verdict in DEADLOCK_KINDS:
         first_rows = []
         wait_rows = _list_wait_rows(verdict.waits)
     else:
@@ -80,7 +80,7 @@ def format_why(verdict: Verdict, job_name: str) -> str:
             f"no progress in {', '.join(verdict.roles)} for {format_duration(verdict.seconds)}"
         )
     last_rows = []
-    if verdict.verdict not in ("mismatch", "deadlock", "slow"):
+    if verdict.verdict not in (*DEADLOCK_KINDS, "slow"):
         last_rows += _list_culprit_rows(verdict)
     if verdict.verdict in ("none", "slow"):
         last_rows += _list_queue_rows(verdict)

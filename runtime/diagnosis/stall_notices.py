@@ -14,12 +14,11 @@ from msgspec.structs import replace
 from runtime.base.phrases import fold_names, format_duration
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.stalls import Announcement, Stall
-from runtime.diagnosis.verdicts import Culprit, Verdict
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
 
 _MIN_LOOK_INTERVAL_S = 2.0
 _MAX_LOOK_INTERVAL_S = 600.0
 _NAME_LIMIT = 4
-_DEADLOCK_KINDS = ("mismatch", "deadlock")
 
 
 class Notice(NamedTuple):
@@ -157,7 +156,7 @@ class Standstill:
                 (culprit.worker, culprit.file, culprit.line) for culprit in verdict.culprits
             }
 
-        is_deadlock = verdict.verdict in _DEADLOCK_KINDS
+        is_deadlock = verdict.verdict in DEADLOCK_KINDS
         if verdict.verdict == "none" or (announcement == "nothing" and not is_deadlock):
             return None
         if not self.has_shown_box and verdict.verdict != "busy":

@@ -15,6 +15,9 @@ from runtime.diagnosis.worker_state import StackFrame
 
 VerdictKind = Literal["none", "busy", "slow", "hang", "mismatch", "deadlock", "failed"]
 
+DEADLOCK_KINDS = ("mismatch", "deadlock")
+"""The verdicts in which workers wait for each other, so that waiting longer cannot help."""
+
 
 class Culprit(Payload, omit_defaults=False):
     """A worker that the others wait for, or that is slow, or that has failed first."""

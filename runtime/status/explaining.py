@@ -9,14 +9,14 @@ from msgspec.structs import replace
 
 from runtime.base.messages import decode
 from runtime.control.failures import HOST_LOST, Death
-from runtime.diagnosis.verdicts import Culprit, Verdict
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
 from runtime.status.event_log import JobEvent
 from runtime.status.records import EndedJob, MissingJob
 from runtime.status.report import Outcome, describe_cause
 
-_STALL_VERDICTS = ("busy", "hang", "mismatch", "deadlock")
+_STALL_VERDICTS = ("busy", "hang", *DEADLOCK_KINDS)
 _SIGNAL_EXIT_CODES = range(129, 160)
 
 

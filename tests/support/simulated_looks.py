@@ -29,7 +29,7 @@ Frames = tuple[StackFrame, ...]
 
 def in_user_code(function: str, line: int) -> Frames:
     """Return one frame of the user's script. Stacks are sums of these, innermost first."""
-    return (StackFrame("/work/train.py", line, function, f"code_of_line({line})", is_user=True),)
+    return (StackFrame("/data/train.py", line, function, f"code_of_line({line})", is_user=True),)
 
 
 def in_library(path: str, function: str) -> Frames:

@@ -1,0 +1,1 @@
+"""Record who has which version of a model's weights, and lead the replicas through updates."""

@@ -1,0 +1,179 @@
+"""Declare what the senders and the receivers of weights ask of the master.
+
+A *publication* is one version that all senders have published. The master numbers publications,
+because users may repeat a version or go back to an earlier one. An *attempt* is one try of a
+replica to fetch a publication. Each of its ranks sends `BeginUpdate`, `ReportPinned` and
+`ConfirmUpdate`, and the master answers each of the three when all ranks have sent it.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from runtime.base.messages import AnswerT, Payload
+from runtime.control.state_machine import ControlRequest
+
+
+class Participant(Payload, frozen=True):
+    """One process that sends or receives tensors."""
+
+    peer: str
+    address: str
+    host: str
+    role: str = ""
+    gpu: str = ""
+    """A text that is equal for the processes of a host that share a GPU. It is empty on the CPU."""
+
+
+class WeightSource(Payload, frozen=True):
+    """A process from which a publication can be fetched: a sender, or a rank of a replica."""
+
+    participant: Participant
+    copy: int
+    """The number under which the source can be asked to pin what it holds."""
+    layout_digest: str
+    """Equal for equal layouts, so that a receiver need not fetch an offer twice."""
+
+
+class SideGroupSpec(Payload, frozen=True):
+    """A process group beside the default one. A member's place in `members` is its rank."""
+
+    id: str
+    """Unique in the job. A group that was closed is never made again under the same id."""
+    members: tuple[Participant, ...]
+
+
+class _WeightsRequest(ControlRequest[AnswerT]):
+    """A request about the weights that users call `name`."""
+
+    state_machine = "weights"
+
+    name: str
+
+
+# -- senders --------------------------------------------------------------------------------------
+
+
+class AnnounceVersion(_WeightsRequest[None], tag="announce"):
+    """Says that this sender now holds `version`, and no earlier one. It is answered at once."""
+
+    version: int
+    source: WeightSource
+    senders: tuple[str, ...]
+    """The names of all workers that publish these weights together."""
+
+
+class WithdrawCopy(_WeightsRequest[None], tag="withdraw"):
+    """Says that this sender has freed its copy."""
+
+
+class EndPublishing(_WeightsRequest[None], tag="end"):
+    """Says that this sender will publish nothing more. A copy that it has can still be fetched."""
+
+
+class ReplicaDelivery(Payload):
+    """What became of a publication at one replica."""
+
+    workers: tuple[str, ...]
+    received_bytes: int = 0
+    failure: str = ""
+    """Why the replica does not have the publication, or "" if it has."""
+
+
+class WaitForDelivery(_WeightsRequest[list[ReplicaDelivery]], tag="wait for delivery"):
+    """Waits until all living workers of `roles` have what this sender has announced last."""
+
+    roles: tuple[str, ...]
+
+
+# -- receivers ------------------------------------------------------------------------------------
+
+
+class GetNewestVersion(_WeightsRequest[int | None], tag="newest"):
+    """Asks for the version of the last publication."""
+
+    read_only = True
+
+
+class UpdateOrder(Payload):
+    """Tells all ranks of a replica what to fetch, and from where."""
+
+    attempt: int
+    publication: int
+    version: int
+    sources: tuple[WeightSource, ...]
+    """All senders, in the order of their ranks. From a twin, only its rank of the same place."""
+    is_from_twin: bool
+    """True if the source is a replica with the same layouts, and no sender."""
+    replica: tuple[Participant, ...]
+    turn: int
+    """Differs between receivers, so that they begin with different holders of the same box."""
+    has_twins: bool
+    """True if other replicas may come to fetch the publication from this one."""
+
+
+class BeginUpdate(_WeightsRequest[UpdateOrder | None], tag="begin"):
+    """Waits for the other ranks of a replica, and for something to fetch if it needs that.
+
+    The answer is None if the replica keeps what it has.
+    """
+
+    receiver: Participant
+    replica: tuple[str, ...]
+    """The names of the replica's workers."""
+    layout_digest: str
+    held: int = 0
+    """The publication that this rank wholly has, or 0 for none."""
+    held_version: int | None = None
+    min_version: int | None = None
+    stall_timeout_s: float = 30.0
+    """How long a rank that has sent `ReportPinned` waits for the others to send it."""
+
+
+AttemptOutcome = Literal["ok", "retry", "refused"]
+"""After "retry" the replica begins anew. After "refused" all its ranks raise an error."""
+
+
+class AttemptReport(Payload):
+    """How one step of an attempt has ended: for one rank, or in an answer for the whole replica."""
+
+    outcome: AttemptOutcome = "ok"
+    reason: str = ""
+    useless_sources: tuple[str, ...] = ()
+    """The peers that no longer hold the publication, so that nobody is sent to them again."""
+
+
+class TransferOrder(Payload):
+    """Tells a rank whether all ranks have their pins, so that the bytes may move."""
+
+    report: AttemptReport
+    group: SideGroupSpec | None = None
+    """The side group of this rank's host, if this rank has sources whose copy it cannot map."""
+
+
+class ReportPinned(_WeightsRequest[TransferOrder], tag="pinned"):
+    """Says that this rank has a plan and its pins, or why not. A failure is answered at once."""
+
+    attempt: int
+    report: AttemptReport
+    group_sources: tuple[str, ...] = ()
+    """The peers whose pieces reach this rank through a side group."""
+    open_group: str = ""
+    """The id of a side group that this rank and all of `group_sources` still have open."""
+
+
+class ConfirmUpdate(_WeightsRequest[AttemptReport], tag="confirm"):
+    """Says that this rank has all its pieces, or why not. A failure is answered at once.
+
+    A rank that gives an attempt up sends this with a failure, whichever step it has reached.
+    """
+
+    attempt: int
+    report: AttemptReport
+    received_bytes: int = 0
+    shared: WeightSource | None = None
+    """Set if twins may fetch the publication from this rank."""
+
+
+class CloseReceiver(_WeightsRequest[None], tag="close receiver"):
+    """Says that this process no longer receives the weights, and is no source of them."""

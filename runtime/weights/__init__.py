@@ -1,0 +1,1 @@
+"""Move a model's weights from sharded trainers to sharded replicas."""

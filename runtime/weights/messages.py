@@ -1,0 +1,83 @@
+"""Declare what a receiver asks of a source of weights. The source answers on its peer loop.
+
+Layouts and lanes can be long. They travel as msgpack bytes, so that each is encoded only once, and
+never decoded on the peer loop.
+"""
+
+from __future__ import annotations
+
+from runtime.base.messages import Payload, Request
+from runtime.control.weights.messages import SideGroupSpec
+
+
+class MappingAddress(Payload, frozen=True):
+    """Where a process of the same host can map a sender's copy."""
+
+    pid: int
+    descriptor: int
+    size_bytes: int
+    token: bytes
+    """The random bytes with which the memory begins. They prove that the right file was opened."""
+
+
+class Offer(Payload):
+    """What a source holds."""
+
+    layout: bytes
+    layout_digest: str
+    mapping: MappingAddress | None = None
+    """None for a replica, whose tensors are its model's own."""
+
+
+class GetOffer(Request[Offer | None], tag="offer"):
+    """Asks for the source's layout. The answer is None if it holds nothing."""
+
+
+class PinReceipt(Payload):
+    """Says that the source keeps its copy as it is until `Unpin`, or until the receiver stalls."""
+
+    mapping: MappingAddress | None = None
+    samples: bytes = b""
+    """A few values of each box, which show whether two senders of one box agree."""
+    open_groups: tuple[str, ...] = ()
+    """The ids of the side groups that the source has with this receiver. It keeps them open."""
+
+
+class Pin(Request[PinReceipt | None], tag="pin"):
+    """Asks the source to keep its copy. The answer comes at once, and is None if that is gone."""
+
+    attempt: int
+    copy: int
+    stall_timeout_s: float
+    lane: bytes = b""
+    """What `SendLanes` is to send to this receiver. It is empty for one that maps the copy."""
+
+
+class RenewPin(Request[bool], tag="renew"):
+    """Says that the receiver makes progress. The answer is False if the pin is broken."""
+
+    attempt: int
+
+
+class SendLanes(Request[None], tag="send"):
+    """Has the source send the lanes of all members of `group` that have pinned it in this attempt.
+
+    Each such member asks. The first request starts the transfer, and all are answered at its end.
+    """
+
+    attempt: int
+    group: SideGroupSpec
+
+
+class GetChecksums(Request[list[int]], tag="checksums"):
+    """Asks for the checksum of each piece of `lane`, in the dtype `dtypes` names for its tensor."""
+
+    attempt: int
+    lane: bytes
+    dtypes: dict[str, str]
+
+
+class Unpin(Request[bool], tag="unpin"):
+    """Ends a pin. The answer is True only if the copy has not changed since `Pin`."""
+
+    attempt: int

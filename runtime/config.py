@@ -74,6 +74,13 @@ class ProcessGroupConfig:
     start_timeout_s: int = 600
 
 
+@dataclass(frozen=True)
+class WeightsConfig:
+    """The section `[weights]`: how long a transfer of weights may go without progress."""
+
+    stall_timeout_s: int = 30
+
+
 # Pickles of version 0.1 use these names.
 Coordinator = CoordinatorConfig
 Checkpoint = CheckpointConfig
@@ -92,10 +99,12 @@ class Config:
     storage: StorageConfig = field(default_factory=StorageConfig)
     dataset: DatasetConfig = field(default_factory=DatasetConfig)
     process_group: ProcessGroupConfig = field(default_factory=ProcessGroupConfig)
+    weights: WeightsConfig = field(default_factory=WeightsConfig)
 
     def __setstate__(self, state: dict[str, object]) -> None:
-        # Pickles of version 0.1 lack this section.
+        # Pickles of version 0.1 lack these sections.
         vars(self)["process_group"] = ProcessGroupConfig()
+        vars(self)["weights"] = WeightsConfig()
         vars(self).update(state)
 
     @classmethod
@@ -157,6 +166,7 @@ _ALLOWED_VALUES_BY_SECTION: dict[str, dict[str, type | tuple[str, ...]]] = {
         "endpoint_url": str,
         "timeout_s": int,
     },
+    "weights": {"stall_timeout_s": int},
 }
 """The allowed values of each setting, by section and key.
 
@@ -181,6 +191,7 @@ def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
         dataset=DatasetConfig(**values["dataset"]),
         storage=StorageConfig(**values["storage"]),
         process_group=ProcessGroupConfig(**values["process_group"]),
+        weights=WeightsConfig(**values["weights"]),
         source=source,
     )
     problems = reader.problems + _find_contradictions(config)

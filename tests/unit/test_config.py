@@ -57,7 +57,8 @@ def test_an_empty_variable_says_nothing() -> None:
             "[cordinator]\nx = 1",
             (
                 "runtime.toml: cordinator: unknown section (did you mean coordinator?); "
-                "allowed are [coordinator], [checkpoint], [dataset], [process_group], [storage]"
+                "allowed are [coordinator], [checkpoint], [dataset], [process_group], [storage], "
+                "[weights]"
             ),
         ),
         ("checkpoint = 1", "runtime.toml: checkpoint: must be a section, [checkpoint]"),

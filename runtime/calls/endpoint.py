@@ -28,6 +28,7 @@ from runtime.calls.gpu_staging import PayloadStager
 from runtime.calls.handler_context import current_handler
 from runtime.calls.locator import PING, Locator
 from runtime.calls.loopback import Loopback
+from runtime.calls.lost_weights import LostWeights
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import find_rpc_methods, get_rpc_options
 from runtime.calls.method_table import MethodTable
@@ -108,6 +109,10 @@ class Endpoint(Service):
         self.unexport = self._methods.remove
         self.list_exports = self._methods.list_names
         self.export(PING, _answer_ping)
+        self.lost_weights = LostWeights(actor_name)
+        """The broadcasts that this process lacks because it was restarted."""
+        self.record_broadcast: Callable[[Sequence[str], str], None] | None = None
+        """Tells the job, from the peer loop, to which actors and method a broadcast goes."""
 
         self._own_runner: ThreadRunner | None = None
         if runner is None:
@@ -180,7 +185,7 @@ class Endpoint(Service):
             decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,
         )
         settings = ExecutionSettings(
-            self._sync_runner, self._prepare_handler_thread, self.has_user_loop
+            self._sync_runner, self._prepare_handler_thread, self.has_user_loop, self.lost_weights
         )
         self._callee = Callee(
             self._methods, self._mailbox, self._caller, settings, self.stage, self._fence

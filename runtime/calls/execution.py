@@ -28,6 +28,7 @@ from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import gpu_staging, user_loop
 from runtime.calls.handler_context import current_handler
 from runtime.calls.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, IncomingCall
+from runtime.calls.lost_weights import LostWeights
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method_table import ExportedMethod, find_argument_error
 from runtime.calls.stream_producer import END_OF_STREAM
@@ -58,11 +59,12 @@ class CallRefused(RuntimeFault):
 
 
 class ExecutionSettings(NamedTuple):
-    """The settings that decide where handlers run. `Endpoint` explains each."""
+    """The settings that decide where and how handlers run. `Endpoint` explains each."""
 
     runner: SyncRunner
     prepare: Callable[[], None] | None
     has_user_loop: bool
+    lost_weights: LostWeights
 
 
 class ExecutionListener(Protocol):
@@ -102,6 +104,7 @@ class HandlerExecutor:
         self._runner = settings.runner
         self._prepare_handler_thread = settings.prepare
         self._has_user_loop = settings.has_user_loop
+        self._lost_weights = settings.lost_weights
         self._stage = stage
         self._listener = listener
         self.sync_limit = ConcurrencyLimit(1)
@@ -243,6 +246,9 @@ class HandlerExecutor:
 
         Raise `CallRefused` if it cannot be sent.
         """
+        # Every result passes here, before the next handler of its thread begins.
+        if self._lost_weights.load_methods:
+            self._lost_weights.note_result(call.method)
         if call.method.raw and type(value) is codec.Encoded:
             return value
         try:

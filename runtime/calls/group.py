@@ -172,6 +172,7 @@ class RoleGroup(Sequence[RoleActor]):
         method: MethodRef = "load_weights",
         *,
         version: int | None = None,
+        warn_after_restart: bool = True,
     ) -> Future[list[Any]]:
         """Give weights to every member, by calling `method(state_dict)` once in each.
 
@@ -181,6 +182,10 @@ class RoleGroup(Sequence[RoleActor]):
 
         Later calls of the same caller (one handler, or the program outside of handlers) are sent
         to a member only when it has answered, so they find the new weights there.
+
+        A member that is restarted has lost the weights. It logs a warning if it answers another
+        call before `method` has run again. Pass `warn_after_restart=False` in every broadcast if
+        the program restores the weights in another way.
         """
         if not isinstance(state_dict, Mapping):
             raise MisuseError(
@@ -194,6 +199,8 @@ class RoleGroup(Sequence[RoleActor]):
         prepared = submit.prepare_call(self._endpoint, names, method, args, kwargs, options)
 
         future, answers, calls = self._create_group_future(prepared.method)
+        if warn_after_restart and self._endpoint.record_broadcast is not None:
+            self._endpoint.mailbox.run(self._endpoint.record_broadcast, names, prepared.method)
         broadcast = Broadcast(self._endpoint, answers, prepared, calls)
         self._endpoint.mailbox.run(broadcast.start, [actor.info for actor in self._actors])
         future.add_done_callback(broadcast.on_done)

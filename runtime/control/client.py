@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 from runtime.base.aio import Backoff, Service
 from runtime.base.messages import Payload, Request, decode_answer, encode
 from runtime.calls.directory import PeerAddress
+from runtime.control.broadcasts import RecordBroadcast
 from runtime.control.directory import ListNames
 from runtime.control.membership.messages import (
     GetExitCause,
@@ -131,6 +132,8 @@ class ControlClient(Service):
         self._resolutions: dict[str, asyncio.Task[PeerAddress | RuntimeFault]] = {}
         self._exit_causes: dict[str, str] = {}
         self._membership_update_task: asyncio.Task[None] | None = None
+        self._recorded_broadcasts: set[tuple[str, str]] = set()
+        """The actors and methods of the broadcasts that the master has been told of."""
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -249,6 +252,28 @@ class ControlClient(Service):
         """Return the names that this process has registered, such as those of its queues."""
         return await self.ask(ListNames(self._peer))
 
+    # -- broadcasts -------------------------------------------------------------------------------
+
+    def record_broadcast(self, actors: Sequence[str], method: str) -> None:
+        """Tell the master once that a broadcast calls `method` of `actors`, without waiting.
+
+        This lets an actor that is restarted later warn that it lacks the weights.
+        """
+        targets = {(actor, method) for actor in actors}
+        if self._closing or targets <= self._recorded_broadcasts:
+            return
+        self._recorded_broadcasts |= targets
+        # A name may be of a subclass of `str`, such as numpy's, which a message refuses.
+        request = RecordBroadcast(list(actors), str.__str__(method))
+        self.spawn(self._send_broadcast_record(request), "record a broadcast")
+
+    async def _send_broadcast_record(self, request: RecordBroadcast) -> None:
+        try:
+            await self.ask(request, quiet=True)
+        except RuntimeFault as error:
+            logger.debug("the master has not heard of a broadcast: %s", error)
+            self._recorded_broadcasts.clear()  # The next broadcast tries again.
+
     # -- the directory of actors ------------------------------------------------------------------
 
     def roles(self) -> Mapping[str, list[ActorInfo]]:
@@ -340,6 +365,8 @@ class ControlClient(Service):
         if update.version <= self._membership_version:
             return
         self._membership_version = update.version
+        # The master forgets the broadcasts to a removed role, whose name a new role may take.
+        self._recorded_broadcasts.clear()
         self._roles = {
             role: self._build_actors_of_role(role, hosts) for role, hosts in update.roles.items()
         }

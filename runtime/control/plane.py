@@ -21,6 +21,7 @@ import msgspec
 
 from runtime.base.messages import Payload, decode, encode
 from runtime.control.barrier import Barrier
+from runtime.control.broadcasts import Broadcasts
 from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
 from runtime.control.events import AgentJoined, JobEnded, MayStillRun, ProcessLost
@@ -70,6 +71,7 @@ def build_state_machines(visitors: str = "") -> dict[str, StateMachine]:
         "commits": Commits(),
         "shard_leases": ShardLeases(),
         "warning_claims": WarningClaims(),
+        "broadcasts": Broadcasts(),
     }
 
 

@@ -17,6 +17,7 @@ from runtime.base.threads import SyncRunner
 from runtime.calls import context
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
+from runtime.control.broadcasts import ListLoadMethods
 from runtime.control.client import ControlClient
 from runtime.control.wait_warnings import RoleWarningFilter
 from runtime.errors import Closed, MisuseError, RuntimeFault
@@ -71,6 +72,7 @@ class Node(Service):
         me = identity.me
         super().__init__(f"node {me.name}", close_timeout=_CLOSE_TIMEOUT_S)
         self._transport = transport
+        self._own_actor = me
         self._own_agent: PeerAddress | None = None
         """The agent that tells where the master has moved, if it can move."""
         heartbeat_timeout_s = _FIXED_MASTER_HEARTBEAT_TIMEOUT_S
@@ -94,6 +96,7 @@ class Node(Service):
             unreachable_timeout=heartbeat_timeout_s,
         )
         self.endpoint.directory = self.control
+        self.endpoint.record_broadcast = self.control.record_broadcast
         self._warning_filter = RoleWarningFilter(self.control, me.role)
 
         self._has_joined = False
@@ -162,9 +165,14 @@ class Node(Service):
 
     async def join(self) -> None:
         """Make this process and its exports known to the job. A second call does nothing."""
-        if not self._has_joined:
-            self._has_joined = True
-            await self.control.join(self._transport.address)
+        if self._has_joined:
+            return
+        self._has_joined = True
+        # No call arrives before this process has joined, so none escapes the warning.
+        if self._own_actor.restart_count:
+            load_methods = await self.control.ask(ListLoadMethods(self._own_actor.name))
+            self.endpoint.lost_weights.expect(load_methods)
+        await self.control.join(self._transport.address)
 
     def join_later(self, seconds: float) -> None:
         """Call `join` after `seconds`. Use this only on the thread of the node's loop."""

@@ -199,7 +199,7 @@ def test_a_death_reaches_the_barrier_in_the_same_entry() -> None:
 def test_unknown_machines_and_operations_are_named() -> None:
     plane = _plane()
     (failed,) = _ask(plane, _A, 1, "queue", {"op": "x"})
-    assert "no state machine 'queue'; there are barrier, commits" in str(failed)
+    assert "no state machine 'queue'; there are barrier, broadcasts" in str(failed)
     (failed,) = _ask(plane, _A, 2, "locks", {"op": "dance"})
     assert "locks has no operation 'dance'; it has acquire, release" in str(failed)
 

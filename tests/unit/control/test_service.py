@@ -233,7 +233,7 @@ async def test_the_agent_asks_as_others_do() -> None:
     async with job(actors(("a", 1))) as made:
         assert await ask_own(made.endpoint, PutKey("k", 1)) == PutAnswer(1)
         with pytest.raises(
-            MisuseError, match="no state machine 'nothing'; there are barrier, commits"
+            MisuseError, match="no state machine 'nothing'; there are barrier, broadcasts"
         ):
             await ask_own(made.endpoint, _ToNobody())
         with pytest.raises(Timeout, match="waiting for key 'z' to appear"):

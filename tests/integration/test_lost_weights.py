@@ -1,0 +1,159 @@
+"""A member that is killed after a broadcast warns when it answers without the weights."""
+
+import re
+
+WARNING = re.compile(r"(\S+) was restarted and has answered (\w+)\(\) without the weights")
+
+ENGINE = """
+import asyncio, os, signal
+from pytest import raises
+import runtime
+from runtime import RoleGroup, current_worker, rpc
+
+class Engine:
+    def __init__(self):
+        self.version = None
+
+    @rpc
+    def load_weights(self, weights, version):
+        if not weights:
+            raise ValueError("no weights")
+        self.version = version
+
+    @rpc
+    def load_adapter(self, weights):
+        pass
+
+    @rpc
+    def generate(self):
+        return self.version
+
+    @rpc
+    async def generate_async(self):
+        return self.version
+
+    @rpc
+    def generate_tokens(self):
+        yield self.version
+
+    @rpc
+    async def wait_for_weights(self):
+        while self.version is None:
+            await asyncio.sleep(0.01)
+        return self.version
+
+    @rpc
+    def die(self):
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+ROLES = """
+WEIGHTS = {"w": [1.0]}
+
+class Trainer(Engine):
+    @rpc
+    def publish(self):
+        engines = RoleGroup("engine")
+        engines[:6].broadcast(WEIGHTS, version=1).result()
+        engines[5:6].broadcast(WEIGHTS, "load_adapter").result()
+        engines[6:7].broadcast(WEIGHTS, version=1, warn_after_restart=False).result()
+
+def restart(members):
+    with raises(runtime.CallGroupError):
+        members.call("die").result()
+    members.wait_ready()
+
+def main():
+    trainers = RoleGroup("trainer")
+    engines = RoleGroup("engine")
+    trainers.call("publish").result()
+    assert engines.call("generate").result() == [1] * 7 + [None]
+    restart(trainers)
+    restart(engines)
+
+    # Each kind of handler warns, once for each restart.
+    for _ in range(3):
+        assert engines[0].call("generate").result() is None
+    restart(engines[:1])
+    assert engines[0].call("generate_async").result() is None
+    assert list(engines[1].stream("generate_tokens")) == [None]
+
+    # A load that has failed does not count, and neither does one of two.
+    with raises(ValueError):
+        engines[2].call("load_weights", {}, 2).result()
+    assert engines[2].call("generate").result() is None
+    engines[5].call("load_weights", WEIGHTS, 2).result()
+    assert engines[5].call("generate").result() == 2
+
+    # These have their weights in time, or have opted out, or have never had a broadcast.
+    waiting = engines[3].call("wait_for_weights")
+    engines[3:5].broadcast(WEIGHTS, version=2).result()
+    assert waiting.result() == 2
+    assert engines[3:5].call("generate").result() == [2, 2]
+    assert engines[6:].call("generate").result() == [None, None]
+"""
+
+JOB = """
+[roles.main]
+entry = "program:main"
+
+[roles.trainer]
+entry = "program:Trainer"
+driver = false
+restart = { policy = "one", max = 1 }
+
+[roles.engine]
+entry = "program:Engine"
+total = 8
+driver = false
+restart = { policy = "one", max = 2 }
+"""
+
+GROUPS = """
+def restart(group):
+    with raises(runtime.WorkerFailureError):
+        group.run_single_worker_single_data("die", 1)
+    assert group.restart_failed_workers() == [1]
+
+def generate(group, method):
+    return group.run_all_workers_single_data(method)
+
+with runtime.VirtualCluster([2], use_gpus=False) as cluster:
+    with runtime.WorkerGroup(cluster, Engine) as group:
+        group.workers.broadcast({"w": [1.0]}, version=1).result()
+        restart(group)
+        assert generate(group, "generate") == [1, None]
+        restart(group)
+        group.workers.broadcast({"w": [2.0]}, version=2).result()
+        assert generate(group, "generate_async") == [2, 2]
+
+    # A later group of the same name inherits nothing, and its own broadcasts count.
+    with runtime.WorkerGroup(cluster, Engine) as group:
+        restart(group)
+        assert generate(group, "generate") == [None, None]
+        group.workers.broadcast({"w": [3.0]}, version=3).result()
+        restart(group)
+        assert generate(group, "generate_async") == [3, None]
+"""
+
+
+def test_a_role_warns_though_the_caller_has_not_broadcast_and_the_sender_is_new(write, launch):
+    write("program.py", ENGINE + ROLES)
+    job = launch("--job", write("job.toml", JOB))
+
+    assert job.wait(120) == 0, job.describe()
+    assert sorted(WARNING.findall(job.err)) == [
+        ("engine-0", "generate"),
+        ("engine-0", "generate_async"),
+        ("engine-1", "generate_tokens"),
+        ("engine-2", "generate"),
+        ("engine-5", "generate"),
+    ]
+    assert job.err.count("load_weights() has not run since the restart") == 4
+    assert job.err.count("load_adapter() has not run since the restart") == 1
+
+
+def test_a_worker_group_warns_unless_it_gets_a_new_broadcast(write, shell):
+    output = shell(f"python {write('program.py', ENGINE + GROUPS)}")
+
+    assert WARNING.findall(output) == [("Engine-1", "generate"), ("Engine-1", "generate_async")]

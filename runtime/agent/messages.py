@@ -297,6 +297,8 @@ class ExitedEvent(AgentEvent, tag="exited"):
 
     name: str
     cause: str = msgspec.field(name="text")
+    was_killed: bool = False
+    """True if a signal has ended the process, and the job had not asked it to stop."""
 
 
 # -- events of the control plane, which the agent passes on ---------------------------------------

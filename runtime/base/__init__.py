@@ -9,5 +9,6 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     the user's program  program, user_code, ranks, imports, alarms, exit_checks
     text for the user   logs, phrases, columns, strict_json
     the machine         gpu, limits, syscalls
-    others              geometry (of a tensor's shards), exports (that are imported on first use)
+    sharded tensors     geometry computes their boxes, local_shards finds their memory
+    others              exports (that are imported on first use)
 """

@@ -42,6 +42,45 @@ class Box(NamedTuple):
             shape.append(end - start)
         return Box(tuple(offset), tuple(shape))
 
+    def contains(self, other: Box) -> bool:
+        """Return whether all elements of `other` lie in this box."""
+        return self.intersect(other) == other
+
+    def narrow(self, dim: int, start: int, end: int) -> Box:
+        """Return the part from `start` to `end` in one dimension, counted in the whole tensor."""
+        offset = (*self.offset[:dim], start, *self.offset[dim + 1 :])
+        shape = (*self.shape[:dim], end - start, *self.shape[dim + 1 :])
+        return Box(offset, shape)
+
+    def subtract(self, other: Box) -> list[Box]:
+        """Return disjoint boxes with the elements of this box that `other` does not have."""
+        common = self.intersect(other)
+        if common is None:
+            return [self]
+        parts = []
+        rest = self
+        for dim, start in enumerate(self.offset):
+            common_start = common.offset[dim]
+            common_end = common_start + common.shape[dim]
+            parts.append(rest.narrow(dim, start, common_start))
+            parts.append(rest.narrow(dim, common_end, start + self.shape[dim]))
+            rest = rest.narrow(dim, common_start, common_end)
+        return [part for part in parts if part.size]
+
+    def cut(self, max_size: int) -> Iterator[Box]:
+        """Yield parts of at most `max_size` elements, which follow each other row by row."""
+        if self.size <= max_size:
+            yield self
+            return
+        dim = next(dim for dim, length in enumerate(self.shape) if length > 1)
+        row_size = self.size // self.shape[dim]
+        rows_per_part = max(1, max_size // row_size)
+        end = self.offset[dim] + self.shape[dim]
+        for start in range(self.offset[dim], end, rows_per_part):
+            rows = self.narrow(dim, start, min(start + rows_per_part, end))
+            # A single row that is still too large is cut in the next dimension.
+            yield from rows.cut(max_size)
+
     def slices(self, within: Box | None = None) -> tuple[slice, ...]:
         """Return the index of this box in the whole tensor, or in one that holds only `within`."""
         origin = within.offset if within else (0,) * len(self.shape)

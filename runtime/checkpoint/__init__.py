@@ -17,7 +17,7 @@ Begin with `manager.py`, which has the public class. `docs/checkpoint-format.md`
                        plans its tensors: sources chooses their chunks, conversion and aliases
                        check them, reading copies them, and devices brings them to GPUs
 
-`tensors.py` finds the plain memory behind a tensor, for both directions.
+`tensors.py` finds what is stored of a tensor, for both directions.
 """
 
 from typing import TYPE_CHECKING

@@ -37,6 +37,7 @@ from torch.distributed.checkpoint.planner import (
 from torch.distributed.checkpoint.storage import StorageReader, StorageWriter, WriteResult
 from torch.futures import Future
 
+from runtime.base.local_shards import LocalShard, is_sharded
 from runtime.checkpoint import lone_shards, manifests
 from runtime.checkpoint.blobs import compute_stored_size, seal
 from runtime.checkpoint.catalog import Catalog
@@ -48,7 +49,7 @@ from runtime.checkpoint.role_folders import Roles, open_role_folder
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.snapshot import Snapshot
 from runtime.checkpoint.staging import dcp_writers, get_stager, list_steps_in_progress
-from runtime.checkpoint.tensors import LocalShard, is_sharded, shard_of
+from runtime.checkpoint.tensors import shard_of
 from runtime.errors import CheckpointError, MisuseError
 from runtime.storage.paths import open_store
 from runtime.storage.store import Store, StoreAddress, put

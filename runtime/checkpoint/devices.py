@@ -12,8 +12,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from runtime.base.local_shards import is_sharded, is_tensor, is_torch_instance
 from runtime.checkpoint.snapshot import LARGE_BYTES
-from runtime.checkpoint.tensors import is_sharded, is_tensor, is_torch_instance, shard_of
+from runtime.checkpoint.tensors import shard_of
 
 
 @dataclass(frozen=True)

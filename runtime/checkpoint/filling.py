@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from runtime.base.local_shards import LocalShard, is_sharded, is_tensor
 from runtime.checkpoint import aliases, optimizers
 from runtime.checkpoint.blobs import BlobRange
 from runtime.checkpoint.conversion import Conversion
@@ -19,7 +20,7 @@ from runtime.checkpoint.optimizers import ParameterTarget
 from runtime.checkpoint.reading import list_shard_ranges
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.sources import ChunkChooser
-from runtime.checkpoint.tensors import LocalShard, is_sharded, is_tensor, shard_of
+from runtime.checkpoint.tensors import shard_of
 
 log = logging.getLogger(__name__)
 

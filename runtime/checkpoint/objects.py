@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from runtime.base.local_shards import is_tensor, is_torch_instance, is_wrapper
 from runtime.checkpoint.index import SCALARS, Path, is_flat_list
 from runtime.checkpoint.snapshot import find_stateful, strip_compile_prefix
-from runtime.checkpoint.tensors import is_tensor, is_torch_instance, is_wrapper
 from runtime.errors import join_names
 
 

@@ -12,9 +12,9 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from typing import Any, NamedTuple
 
+from runtime.base.local_shards import identify_memory, is_sharded, is_torch_instance, is_wrapper
 from runtime.checkpoint.objects import ObjectPlan, Template
 from runtime.checkpoint.snapshot import strip_compile_prefix
-from runtime.checkpoint.tensors import identify_memory, is_sharded, is_torch_instance, is_wrapper
 from runtime.errors import join_names
 
 log = logging.getLogger(__name__)

@@ -16,6 +16,7 @@ from typing import Any
 
 import numpy as np
 
+from runtime.base.local_shards import LocalShard, identify_memory, is_tensor, is_torch_instance
 from runtime.checkpoint import objects, optimizers, positions
 from runtime.checkpoint.devices import LiveValue, ObjectLoadPlan
 from runtime.checkpoint.filling import Finish, TensorFiller
@@ -38,13 +39,7 @@ from runtime.checkpoint.optimizers import ParameterTarget, SavedOptimizer
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.snapshot import find_stateful, name_tensor
 from runtime.checkpoint.sources import ChunkChooser
-from runtime.checkpoint.tensors import (
-    LocalShard,
-    identify_memory,
-    is_tensor,
-    is_torch_instance,
-    list_parts,
-)
+from runtime.checkpoint.tensors import list_parts
 from runtime.errors import CheckpointError, join_names
 from runtime.storage.store import Store
 

@@ -20,16 +20,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from runtime.base import gpu
+from runtime.base.local_shards import LocalShard, identify_memory, is_tensor, is_torch_instance
 from runtime.checkpoint.blobs import compute_stored_size
 from runtime.checkpoint.index import INDEX, Path, format_path
-from runtime.checkpoint.tensors import (
-    LocalShard,
-    identify_memory,
-    is_tensor,
-    is_torch_instance,
-    list_parts,
-    shard_of,
-)
+from runtime.checkpoint.tensors import list_parts, shard_of
 from runtime.errors import MisuseError
 
 LARGE_BYTES = 64 << 10

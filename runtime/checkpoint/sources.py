@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from runtime.base.geometry import Box, find_flaws
+from runtime.base.local_shards import LocalShard
 from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
 from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, format_path
 from runtime.checkpoint.saved import SavedStep, select_chunks
-from runtime.checkpoint.tensors import LocalShard
 
 
 class ChunkChooser:

@@ -1,110 +1,22 @@
-"""Find the plain memory behind a tensor, a DTensor or a tensor subclass."""
+"""Find what a checkpoint stores of a tensor: this rank's shard, or the parts of a subclass."""
 
 from __future__ import annotations
 
-import sys
-import weakref
-from collections.abc import Sequence
-from hashlib import sha256
-from typing import Any, NamedTuple
+from typing import Any
 
-from runtime.base.geometry import Box, Tile, locate_dtensor
+from runtime.base.local_shards import (
+    LocalShard,
+    find_local_shard,
+    is_sharded,
+    is_wrapper,
+    unwrap_subclasses,
+)
 from runtime.checkpoint.index import Path, format_path
-from runtime.errors import MisuseError
-
-_mesh_labels = weakref.WeakKeyDictionary[Any, str]()
-
-
-class LocalShard(NamedTuple):
-    """This rank's part of a tensor or an array whose full shape is `shape`. It may be all of it."""
-
-    local: Any
-    offset: list[int]
-    """The position of its first element in the whole."""
-    shape: list[int]
-    interleaved: Sequence[Tile] = ()
-    """The tiles of the shard, if it is not one box."""
-    mesh: str | None = None
-    """For a DTensor, a label that is equal on the ranks which hold it together."""
-    split: Sequence[int | None] = ()
-    """For each dimension of that mesh, the dimension of the tensor that it shards."""
-
-    @classmethod
-    def whole(cls, local: Any) -> LocalShard:
-        """Return the shard that is all of a plain tensor or an array."""
-        return cls(local, [0] * local.ndim, list(local.shape))
-
-    def list_views(self) -> list[tuple[Box, Any]]:
-        """Return each box that this shard holds, with the view of `local` that has its elements."""
-        if self.interleaved:
-            return [(tile.box, self.local[tile.local.slices()]) for tile in self.interleaved]
-        shape = tuple(self.local.shape)
-        if 0 in shape:
-            return []
-        return [(Box(tuple(self.offset), shape), self.local)]
-
-
-def is_tensor(value: Any) -> bool:
-    """Return whether this is a tensor, without importing torch."""
-    return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
-
-
-def is_torch_instance(value: Any, name: str) -> bool:
-    """Return whether a value is an instance of torch's class `name`, without importing torch."""
-    return any(
-        base.__name__ == name and base.__module__.startswith("torch.")
-        for base in type(value).__mro__
-    )
-
-
-def is_sharded(value: Any) -> bool:
-    """Return whether this is a DTensor."""
-    kind = type(value)
-    return hasattr(kind, "_local_tensor") and hasattr(kind, "device_mesh") and is_tensor(value)
-
-
-def is_wrapper(value: Any) -> bool:
-    """Return whether this is a tensor subclass that keeps its values in other tensors."""
-    return hasattr(type(value), "__tensor_flatten__") and is_tensor(value) and not value.is_nested
 
 
 def shard_of(tensor: Any, path: Path) -> LocalShard:
     """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes."""
-    if not is_sharded(tensor):
-        return LocalShard.whole(_get_dense_tensor(tensor, path))
-
-    if any(placement.is_partial() for placement in tensor.placements):
-        raise MisuseError(
-            f"{format_path(path)} is a DTensor with a pending sum: redistribute() it first"
-        )
-    try:
-        tiles = locate_dtensor(tensor)
-    except ValueError as error:
-        raise MisuseError(f"{format_path(path)}: {error}: redistribute() it first") from None
-
-    local = _get_dense_tensor(tensor._local_tensor, path)
-    if tensor.device_mesh.get_coordinate() is None:
-        # A rank outside of the mesh has nothing, whatever its local tensor looks like.
-        local = local.new_empty(0)
-    elif len(tiles) != 1 and sum(tile.box.size for tile in tiles) != local.numel():
-        raise MisuseError(
-            f"{format_path(path)} has a local shape of {list(local.shape)}, which its placements "
-            f"{tensor.placements} do not give: pass shape= and stride= to DTensor.from_local()"
-        )
-
-    split = [
-        None if placement.is_replicate() else placement.dim % tensor.ndim
-        for placement in tensor.placements
-    ]
-    offset = list(tiles[0].box.offset) if tiles else [0] * tensor.ndim
-    return LocalShard(
-        local,
-        offset=offset,
-        shape=list(tensor.shape),
-        interleaved=tiles if len(tiles) > 1 else (),
-        mesh=_make_mesh_label(tensor.device_mesh),
-        split=split,
-    )
+    return find_local_shard(tensor, format_path(path), "save")
 
 
 def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:
@@ -114,66 +26,8 @@ def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:
     """
     if not is_wrapper(tensor) or is_sharded(tensor):
         return None
-    tensor = _unwrap_subclasses(tensor)
+    tensor = unwrap_subclasses(tensor)
     if not is_wrapper(tensor):
         return None
     names, context = tensor.detach().__tensor_flatten__()
     return {name: getattr(tensor, name) for name in names}, repr(context)
-
-
-def identify_memory(tensor: Any) -> tuple[Any, ...] | None:
-    """Return a key that a parameter, even an empty one, shares with its `state_dict()` entry."""
-    local = _unwrap_subclasses(tensor._local_tensor if is_sharded(tensor) else tensor)
-    torch = sys.modules["torch"]
-    if is_wrapper(local) or torch.nn.parameter.is_lazy(local):
-        return None
-    if local.layout != torch.strided or local.is_nested:
-        return None
-    return local.untyped_storage(), local.storage_offset(), local.shape, local.stride()
-
-
-def _get_dense_tensor(tensor: Any, path: Path) -> Any:
-    """Return the dense tensor behind a tensor, or raise `MisuseError` if it has none."""
-    local = _unwrap_subclasses(tensor)
-    if is_wrapper(local) or hasattr(local, "local_shards"):
-        raise MisuseError(
-            f"{format_path(path)} is a {type(local).__name__}, "
-            "whose parts cannot be placed in a whole "
-            "tensor: save its dequantized form, or its parts as plain tensors"
-        )
-    if local.is_meta:
-        raise MisuseError(
-            f"{format_path(path)} is on the meta device: give it memory first, as with to_empty()"
-        )
-    if local.layout != sys.modules["torch"].strided or local.is_quantized or local.is_nested:
-        raise MisuseError(
-            f"{format_path(path)} is sparse, nested or quantized: save its dense form or its parts"
-        )
-    return local.detach()
-
-
-def _unwrap_subclasses(tensor: Any) -> Any:
-    """Take off subclasses that only wrap one tensor like themselves, as float8 training does."""
-    while is_wrapper(tensor) and not is_sharded(tensor) and not hasattr(tensor, "local_shards"):
-        if type(tensor).__name__ == "AsyncCollectiveTensor":
-            tensor = tensor.wait()
-            continue
-        # A state_dict() detaches, too. That drops caches such as torchao's precomputed scale.
-        names, _ = tensor.detach().__tensor_flatten__()
-        if len(names) != 1:
-            break
-        inner = getattr(tensor, names[0])
-        if (inner.shape, inner.dtype) != (tensor.shape, tensor.dtype):
-            break
-        tensor = inner
-    return tensor
-
-
-def _make_mesh_label(mesh: Any) -> str:
-    """Return a short label that is equal for meshes of the same ranks."""
-    label = _mesh_labels.get(mesh)
-    if label is None:
-        ranks = sorted(mesh.mesh.flatten().tolist())
-        label = sha256(repr(ranks).encode()).hexdigest()[:12]
-        _mesh_labels[mesh] = label
-    return label

@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from hashlib import sha256
+
+import msgspec
+
 from runtime.base.geometry import Box
 from runtime.base.messages import Payload
+
+PLAIN_FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
+"""The dtypes that need no scale, so that rounding converts each of them to any other."""
 
 
 class TensorLayout(Payload, frozen=True):
@@ -44,3 +51,28 @@ class Bucket(Payload, frozen=True, array_like=True):
 
 Lane = list[Bucket | None]
 """What one source sends to one receiver. Bucket k travels in round k, and None skips a round."""
+
+
+def encode_layout(layout: RankLayout) -> bytes:
+    """Convert a layout to the bytes that travel."""
+    return msgspec.msgpack.encode(layout)
+
+
+def decode_layout(data: bytes) -> RankLayout:
+    """Convert the result of `encode_layout` back."""
+    return msgspec.msgpack.decode(data, type=RankLayout)
+
+
+def digest_layout(layout: RankLayout) -> str:
+    """Compute a short text that is equal only for equal layouts."""
+    return sha256(encode_layout(layout)).hexdigest()[:32]
+
+
+def encode_lane(lane: Lane) -> bytes:
+    """Convert a lane to the bytes that travel."""
+    return msgspec.msgpack.encode(lane)
+
+
+def decode_lane(data: bytes) -> Lane:
+    """Convert the result of `encode_lane` back."""
+    return msgspec.msgpack.decode(data, type=Lane)

@@ -33,7 +33,8 @@ from torch.utils._pytree import tree_map_only
 from torchao.float8 import Float8LinearConfig, convert_to_float8_training
 
 from runtime import CheckpointError, CheckpointManager, MisuseError
-from runtime.checkpoint import manifests, tensors
+from runtime.base.local_shards import LocalShard
+from runtime.checkpoint import manifests
 from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.snapshot import Snapshot
@@ -384,7 +385,7 @@ def check_interleaved_shards_of_format_2(folder, rank):
     _, mesh = join_mesh(Layout(1, (6,), False), rank)
     whole = torch.arange(24.0)
     weight = distribute(whole, mesh, [_StridedShard(0, split_factor=2)])
-    as_one_box = tensors.LocalShard(weight.to_local(), [2 * rank], [24])
+    as_one_box = LocalShard(weight.to_local(), [2 * rank], [24])
     states[rank] = as_one_box
     barrier.wait()
     if rank == 0:

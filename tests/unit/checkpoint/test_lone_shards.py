@@ -7,10 +7,10 @@ import torch
 import torch.distributed.checkpoint as dcp
 
 from runtime import CheckpointManager, MisuseError
+from runtime.base.local_shards import LocalShard
 from runtime.checkpoint import lone_shards
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.tensors import LocalShard
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
 

@@ -4,10 +4,10 @@ import pytest
 import torch
 
 from runtime import CheckpointError
+from runtime.base.local_shards import LocalShard
 from runtime.checkpoint import manifests
 from runtime.checkpoint.index import open_node
 from runtime.checkpoint.restoring import StateRestorer
-from runtime.checkpoint.tensors import LocalShard
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
 

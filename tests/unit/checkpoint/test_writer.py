@@ -18,11 +18,11 @@ from hypothesis import strategies as st
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager, MisuseError
 from runtime.agent.save_messages import SaveOrder
+from runtime.base.local_shards import LocalShard
 from runtime.checkpoint import blobs, manifests
 from runtime.checkpoint.index import open_node
 from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.snapshot import Snapshot
-from runtime.checkpoint.tensors import LocalShard
 from runtime.checkpoint.writer import PartWriter
 from runtime.cli import main
 from runtime.control.commits import state_machine

@@ -1,0 +1,223 @@
+"""Compare weights without moving them: by checksums, by fingerprints and by samples.
+
+A *checksum* shows that a piece has arrived as its source holds it. A *fingerprint* shows that a
+rank's tensors have not changed. *Samples* show that senders which offer one box hold the same.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+import torch
+from xxhash import xxh3_64
+
+from runtime.base.geometry import Box
+from runtime.weights.layouts import PLAIN_FLOATS, RankLayout, TensorLayout, TensorPiece
+from runtime.weights.packing import view_bytes
+from runtime.weights.shards import LocalTensors, get_dtype, name_dtype
+
+_STEP_BYTES = 8 * 2**20
+"""How much of a tensor is read at once. It bounds the temporary memory."""
+
+_SAMPLES_PER_BOX = 8
+_SAMPLE_STRIDE = 2_654_435_761
+"""A large prime. Its multiples, modulo the size of a box, spread over all rows and columns."""
+_RELATIVE_TOLERANCE = 0.25
+_ABSOLUTE_TOLERANCE = 1e-3
+"""Rounding moves data-parallel ranks apart by far less, and unrelated weights differ by more."""
+
+_INTEGERS_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+
+
+# -- checksums and fingerprints -------------------------------------------------------------------
+
+
+def checksum_piece(tensors: LocalTensors, piece: TensorPiece, dtype: str) -> int:
+    """Compute a checksum of the values that a piece has after conversion to `dtype`."""
+    digest = xxh3_64()
+    for part in _cut_view(tensors.find_view(piece)):
+        values = part.to("cpu", get_dtype(dtype))
+        if dtype in PLAIN_FLOATS:
+            # The bits of a converted NaN depend on the kernel that has converted it.
+            values = values.masked_fill(values.isnan(), torch.nan)
+        digest.update(_read_bytes(values).numpy().data)
+    return digest.intdigest()
+
+
+def fingerprint_tensors(tensors: LocalTensors) -> int:
+    """Compute a number that depends on every bit of the tensors, and on where each bit is.
+
+    Tensors on a GPU are read there. Only fingerprints of tensors on the same devices compare.
+    """
+    digest = xxh3_64()
+    views_by_device = defaultdict[torch.device, list[torch.Tensor]](list)
+    for _, view in tensors.list_views():
+        views_by_device[view.device].append(view)
+
+    for device, views in views_by_device.items():
+        parts = (_read_bytes(part) for view in views for part in _cut_view(view))
+        if device.type == "cpu":
+            for part in parts:
+                digest.update(part.numpy().data)
+        else:
+            digest.update(_sum_on_device(parts, device).cpu().numpy().data)
+    return digest.intdigest()
+
+
+def _sum_on_device(parts: Iterator[torch.Tensor], device: torch.device) -> torch.Tensor:
+    """Reduce each flat tensor of bytes to the sum of its words, each times a random factor.
+
+    Integers wrap around, so a sum is exact in any order. An odd factor loses no bit of its word.
+    """
+    generator = torch.Generator(device).manual_seed(0)
+    factors = torch.empty(_STEP_BYTES // 4, dtype=torch.int64, device=device)
+    factors.random_(generator=generator).bitwise_or_(1)
+
+    sums = []
+    for part in parts:
+        if part.storage_offset() % 4 or len(part) % 4:
+            # A new tensor is aligned, and the zeros complete its last word.
+            part = torch.cat([part, part.new_zeros(-len(part) % 4)])
+        words = part.view(torch.int32)
+        sums.append((words * factors[: len(words)]).sum())
+    return torch.stack(sums)
+
+
+def _cut_view(view: torch.Tensor) -> Iterator[torch.Tensor]:
+    """Yield parts of at most `_STEP_BYTES`, which follow each other row by row."""
+    if view.nbytes <= _STEP_BYTES:
+        yield view
+        return
+    for part in Box.whole(view.shape).cut(_STEP_BYTES // view.itemsize):
+        yield view[part.slices()]
+
+
+def _read_bytes(view: torch.Tensor) -> torch.Tensor:
+    """Return the values of a tensor as flat bytes on its device. They are copied only if needed."""
+    return view_bytes(view.resolve_conj().resolve_neg().contiguous())
+
+
+# -- samples --------------------------------------------------------------------------------------
+
+
+class SharedBoxes(NamedTuple):
+    """The boxes that two sources both offer. Each list has one entry for each box."""
+
+    first_source: int
+    second_source: int
+    names: list[str]
+    first_rows: list[int]
+    """Which of the first source's sampled boxes it is."""
+    second_rows: list[int]
+
+
+def sample_boxes(tensors: LocalTensors) -> bytes:
+    """Read a few values of each box of each parameter, at places that depend only on its size."""
+    views = [
+        view
+        for tensor in tensors.layout
+        if _is_sampled(tensor)
+        for view in tensors.views[tensor.name][: len(tensor.boxes)]
+    ]
+    rows_by_kind = defaultdict[tuple[torch.device, torch.dtype], list[int]](list)
+    for row, view in enumerate(views):
+        rows_by_kind[view.device, view.dtype].append(row)
+
+    # Everything is queued first and fetched in one copy, so that a GPU is waited for only once.
+    rows = []
+    blocks = []
+    for rows_of_kind in rows_by_kind.values():
+        rows += rows_of_kind
+        blocks.append(_take_samples([views[row] for row in rows_of_kind]).to(tensors.device))
+    samples = np.empty((len(views), _SAMPLES_PER_BOX), np.float32)
+    if blocks:
+        samples[rows] = torch.cat(blocks).cpu().numpy()
+    return samples.tobytes()
+
+
+def find_shared_boxes(offers: Sequence[RankLayout], wanted: RankLayout | None) -> list[SharedBoxes]:
+    """Pair each further holder of a wanted parameter's box with its first holder.
+
+    The result depends only on layouts, so it can be kept with the plan.
+    """
+    wanted_names = {tensor.name for tensor in wanted or () if not tensor.is_buffer}
+    first_holders: dict[tuple[str, Box], tuple[int, int]] = {}
+    pairs: dict[tuple[int, int], SharedBoxes] = {}
+    for source, layout in enumerate(offers):
+        sampled = [
+            (tensor.name, box) for tensor in layout if _is_sampled(tensor) for box in tensor.boxes
+        ]
+        for row, (name, box) in enumerate(sampled):
+            if wanted is not None and name not in wanted_names:
+                continue
+            first_source, first_row = first_holders.setdefault((name, box), (source, row))
+            if first_source == source:
+                continue
+            if (first_source, source) not in pairs:
+                pairs[first_source, source] = SharedBoxes(first_source, source, [], [], [])
+            shared = pairs[first_source, source]
+            shared.names.append(name)
+            shared.first_rows.append(first_row)
+            shared.second_rows.append(row)
+    return list(pairs.values())
+
+
+def find_disagreement(
+    shared_boxes: Sequence[SharedBoxes], samples: Mapping[int, bytes], source_names: Sequence[str]
+) -> str | None:
+    """Describe a box for which two sources hold clearly different values, if there is one.
+
+    `samples` has the result of `sample_boxes` of each source, by its index.
+    """
+    for shared in shared_boxes:
+        first = _decode_samples(samples[shared.first_source])[shared.first_rows]
+        second = _decode_samples(samples[shared.second_source])[shared.second_rows]
+        differing = np.argwhere(~_are_close(first, second))
+        if len(differing):
+            row, column = differing[0]
+            return (
+                f"{source_names[shared.first_source]} and {source_names[shared.second_source]} "
+                f"offer the same part of {shared.names[row]!r}, but with different values, such "
+                f"as {first[row, column]:.4g} and {second[row, column]:.4g}. If they hold "
+                "different parts of it, describe each as TensorShard(local, offset, shape). If "
+                "they are pipeline stages, give their layers different names. If it is a buffer, "
+                "pass the module instead of its state dict. To publish only one rank's values, "
+                "pass ranks="
+            )
+    return None
+
+
+def _is_sampled(tensor: TensorLayout) -> bool:
+    return not tensor.is_buffer and not tensor.dtype.startswith("complex")
+
+
+def _take_samples(views: list[torch.Tensor]) -> torch.Tensor:
+    """Return a row of float32 samples for each view. All views have one device and one dtype."""
+    dtype = views[0].dtype
+    steps = torch.arange(1, _SAMPLES_PER_BOX + 1, device=views[0].device) * _SAMPLE_STRIDE
+    places_by_size = {size: steps % size for size in {view.numel() for view in views}}
+
+    # `take` lacks kernels for some dtypes, such as float8, but it can move their bits.
+    integers = _INTEGERS_BY_SIZE[dtype.itemsize]
+    samples = torch.stack(
+        [view.view(integers).take(places_by_size[view.numel()]) for view in views]
+    )
+    if name_dtype(dtype) in PLAIN_FLOATS or name_dtype(dtype).startswith("float8"):
+        samples = samples.view(dtype)
+    return samples.to(torch.float32)
+
+
+def _decode_samples(data: bytes) -> np.ndarray:
+    return np.frombuffer(data, np.float32).reshape(-1, _SAMPLES_PER_BOX)
+
+
+def _are_close(first: np.ndarray, second: np.ndarray) -> np.ndarray:
+    """Compare samples, with a tolerance that grows with the largest finite value of each box."""
+    both = np.concatenate([first, second], axis=1).astype(np.float64)
+    scales = np.abs(np.where(np.isfinite(both), both, 0)).max(axis=1, keepdims=True)
+    tolerances = _ABSOLUTE_TOLERANCE + _RELATIVE_TOLERANCE * scales
+    close = np.isclose(first.astype(np.float64), second, rtol=0, atol=tolerances, equal_nan=True)
+    return np.asarray(close)

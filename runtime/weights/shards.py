@@ -1,0 +1,240 @@
+"""Find the memory in which this rank holds its boxes of each tensor."""
+
+from __future__ import annotations
+
+import operator
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Any
+
+import torch
+
+from runtime.base.geometry import Box, find_flaws
+from runtime.base.local_shards import find_local_shard, is_sharded
+from runtime.errors import MisuseError
+from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece, digest_layout
+from runtime.weights.modules import list_weights
+
+
+@dataclass(frozen=True, eq=False)
+class TensorShard:
+    """A part of a tensor that you have sharded yourself.
+
+    `local` has the elements that begin at `offset` in a whole tensor of the size `shape`. It may
+    be a view, such as the rows of a fused weight that belong to one name. For several parts of
+    one tensor, give its name a list of shards.
+    """
+
+    local: torch.Tensor
+    offset: Sequence[int]
+    shape: Sequence[int]
+
+
+Weights = torch.nn.Module | Mapping[str, torch.Tensor | TensorShard | Sequence[TensorShard]]
+"""What users pass as the tensors of a sender or a receiver."""
+
+
+class LocalTensors:
+    """A rank's layout, with a plain tensor for each of its boxes.
+
+    `views` has the tensors of each name in the order of its boxes. It may leave tied names out.
+    """
+
+    def __init__(self, layout: RankLayout, views: Mapping[str, Sequence[torch.Tensor]]) -> None:
+        self.layout = layout
+        self.views = {tensor.name: views[tensor.tied_to or tensor.name] for tensor in layout}
+        self._boxes = {tensor.name: tensor.boxes for tensor in layout}
+
+    @cached_property
+    def digest(self) -> str:
+        """Compute a short text that is equal only for equal layouts."""
+        return digest_layout(self.layout)
+
+    @cached_property
+    def device(self) -> torch.device:
+        """Find the device of the first tensor that is not in host memory, or else the CPU."""
+        for views in self.views.values():
+            for view in views:
+                if not view.is_cpu:
+                    return view.device
+        return torch.device("cpu")
+
+    def find_view(self, piece: TensorPiece) -> torch.Tensor:
+        """Return the view of a piece. Raises `KeyError` unless it lies in a box of this rank."""
+        for box, view in zip(self._boxes[piece.name], self.views[piece.name], strict=False):
+            if box == piece.box:
+                return view
+            if box.contains(piece.box):
+                return view[piece.box.slices(within=box)]
+        raise KeyError(f"this rank does not hold {piece.box} of {piece.name!r}")
+
+    def list_views(self) -> list[tuple[TensorPiece, torch.Tensor]]:
+        """List each box with its view, in the order of the layout. Tied memory is listed once."""
+        return [
+            (TensorPiece(tensor.name, box), view)
+            for tensor in self.layout
+            if not tensor.tied_to
+            for box, view in zip(tensor.boxes, self.views[tensor.name], strict=False)
+        ]
+
+
+def name_dtype(dtype: torch.dtype) -> str:
+    """Return the name that a dtype has in a layout, such as "bfloat16"."""
+    return str(dtype).removeprefix("torch.")
+
+
+def get_dtype(name: str) -> torch.dtype:
+    """Return the dtype that a layout calls `name`."""
+    dtype: torch.dtype = getattr(torch, name)
+    return dtype
+
+
+def allocate_tensors(layout: RankLayout, device: torch.device) -> LocalTensors:
+    """Allocate memory for each box of a layout. A tensor without elements gets one empty view."""
+    views = {}
+    with torch.inference_mode(False):
+        for tensor in layout:
+            if tensor.tied_to:
+                continue
+            shapes = [box.shape for box in tensor.boxes]
+            if 0 in tensor.shape:
+                shapes = [tensor.shape]
+            dtype = get_dtype(tensor.dtype)
+            views[tensor.name] = [
+                torch.empty(shape, dtype=dtype, device=device) for shape in shapes
+            ]
+    return LocalTensors(layout, views)
+
+
+def locate_tensors(weights: Weights, *, writable: bool) -> LocalTensors:
+    """Find this rank's boxes of a module or a dict, as they are now. Nothing is copied.
+
+    Raises `MisuseError` for what cannot be read, and with `writable` also for a tensor in which
+    a write would be lost or would change other elements.
+    """
+    buffer_names: set[str] = set()
+    if isinstance(weights, torch.nn.Module):
+        values, buffer_names = list_weights(weights, writable=writable)
+    elif isinstance(weights, Mapping):
+        values = dict(weights)
+    else:
+        raise MisuseError(
+            f"the weights must be a module or a dict of tensors, not a {type(weights).__name__}: "
+            "pass the model, or dict(model.named_parameters())"
+        )
+    if not values:
+        raise MisuseError("the weights have no tensors: pass the model, or a dict of its tensors")
+
+    layout = []
+    views_by_name = {}
+    names_by_memory: dict[object, str] = {}
+    for name, value in values.items():
+        shape, dtype, placed = _locate_value(name, value)
+        boxes = tuple(box for box, _ in placed)
+        views = [_make_plain_view(name, view) for _, view in placed]
+
+        tied_to = ""
+        if views:
+            memory = (shape, dtype, boxes, *map(_identify_view, views))
+            tied_to = names_by_memory.get(memory, "")
+            names_by_memory.setdefault(memory, name)
+        is_buffer = name in buffer_names
+        layout.append(
+            TensorLayout(name, shape, name_dtype(dtype), dtype.itemsize, boxes, tied_to, is_buffer)
+        )
+        views_by_name[name] = views
+    return LocalTensors(layout, views_by_name)
+
+
+_LocatedValue = tuple[tuple[int, ...], torch.dtype, list[tuple[Box, torch.Tensor]]]
+"""The shape and the dtype of a whole tensor, and this rank's boxes of it with their views."""
+
+
+def _locate_value(name: object, value: object) -> _LocatedValue:
+    """Find the boxes of one entry of the weights."""
+    if not isinstance(name, str) or not name:
+        raise MisuseError(f"the names of the weights must be text, but one is {name!r}")
+    if isinstance(value, torch.Tensor):
+        shard = find_local_shard(value, repr(name), "pass")
+        return tuple(shard.shape), shard.local.dtype, shard.list_views()
+
+    shards: Any = value if isinstance(value, list | tuple) else [value]
+    if not shards or not all(isinstance(shard, TensorShard) for shard in shards):
+        raise MisuseError(
+            f"{name!r} is a {type(value).__name__}: each of the weights must be a tensor, "
+            "a TensorShard, or a list of one or more TensorShards"
+        )
+    return _locate_shards(name, shards)
+
+
+def _locate_shards(name: str, shards: Sequence[TensorShard]) -> _LocatedValue:
+    """Find the boxes of the shards that a user has described for one name."""
+    kinds = set()
+    placed = []
+    for shard in shards:
+        shape, box, local = _check_shard(name, shard)
+        kinds.add((shape, local.dtype))
+        if box.size:
+            placed.append((box, local))
+    if len(kinds) > 1:
+        raise MisuseError(f"the TensorShards of {name!r} must have the same shape= and dtype")
+    shape, dtype = kinds.pop()
+
+    if len(placed) > 1:
+        for flaw in find_flaws(Box.whole(shape), [box for box, _ in placed]):
+            if flaw.times > 1:
+                raise MisuseError(
+                    f"several TensorShards of {name!r} have its element {list(flaw.element)}: "
+                    "check their offsets"
+                )
+    return shape, dtype, placed
+
+
+def _check_shard(name: str, shard: TensorShard) -> tuple[tuple[int, ...], Box, torch.Tensor]:
+    """Return the whole shape, the box and the memory of a shard, or raise `MisuseError`."""
+    given: Any = shard.local
+    if not isinstance(given, torch.Tensor) or is_sharded(given):
+        raise MisuseError(
+            f"the TensorShard of {name!r} holds a {type(given).__name__}: it needs a plain "
+            "tensor. A DTensor needs no TensorShard"
+        )
+    local = find_local_shard(given, repr(name), "pass").local
+    try:
+        offset = tuple(map(operator.index, shard.offset))
+        shape = tuple(map(operator.index, shard.shape))
+    except TypeError:
+        raise MisuseError(
+            f"the TensorShard of {name!r} has offset={shard.offset!r} and shape={shard.shape!r}: "
+            "each must have one integer for each dimension, such as (0, 512)"
+        ) from None
+
+    box = Box(offset, tuple(local.shape))
+    has_all_dimensions = len(offset) == len(shape) == local.ndim
+    if not has_all_dimensions or (box.size and not Box.whole(shape).contains(box)):
+        raise MisuseError(
+            f"the TensorShard of {name!r} does not fit: {list(local.shape)} elements at the offset "
+            f"{list(offset)} do not lie in {list(shape)}. Its shape= is that of the whole tensor"
+        )
+    return shape, box, local
+
+
+def _make_plain_view(name: str, view: torch.Tensor) -> torch.Tensor:
+    """Return a tensor with the memory of `view` that any thread may write, in any mode."""
+    storage = view.untyped_storage()
+    if storage.nbytes() == 0:
+        raise MisuseError(
+            f"the memory of {name!r} has been freed, as by offloading or by FSDP: bring it back "
+            "first, and pass the module instead of tensors that were taken from it earlier"
+        )
+    if not view.is_inference():
+        return view
+    # torch lets only code in inference mode write to a tensor that was made in that mode.
+    with torch.inference_mode(False):
+        plain = torch.empty(0, dtype=view.dtype, device=view.device)
+        return plain.set_(storage, view.storage_offset(), view.shape, view.stride())
+
+
+def _identify_view(view: torch.Tensor) -> object:
+    """Return a key that is equal for views of one shape that have the same memory."""
+    return view.device, view.data_ptr(), view.stride()

@@ -13,7 +13,7 @@ PLAIN_FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
 """The dtypes that need no scale, so that rounding converts each of them to any other."""
 
 
-class TensorLayout(Payload, frozen=True):
+class TensorLayout(Payload, frozen=True):  # type: ignore[misc]
     """The boxes that one rank holds of one tensor. A rank with an empty shard has none."""
 
     name: str
@@ -33,14 +33,14 @@ RankLayout = list[TensorLayout]
 """All tensors of one rank. A source offers its layout, and a receiver wants its own."""
 
 
-class TensorPiece(Payload, frozen=True, array_like=True):
+class TensorPiece(Payload, frozen=True, array_like=True):  # type: ignore[misc]
     """A box of a whole tensor that lies within one box of its source and one of its receiver."""
 
     name: str
     box: Box
 
 
-class Bucket(Payload, frozen=True, array_like=True):
+class Bucket(Payload, frozen=True, array_like=True):  # type: ignore[misc]
     """Pieces of one dtype that travel as one message, row by row and without padding."""
 
     dtype: str

@@ -6,7 +6,7 @@ import uuid
 
 import torch
 
-import standin
+from standin import gpu_identity
 from standin.library import library
 
 resize_cpu_storage = torch.UntypedStorage.resize_
@@ -86,7 +86,7 @@ def describe_device(device):
         minor=0,
         total_memory=torch._C._accelerator_getMemoryInfo(device)[1],
         multi_processor_count=132,
-        uuid=uuid.UUID(int=standin.physical(device)),
+        uuid=uuid.uuid5(uuid.NAMESPACE_OID, gpu_identity.name_gpu(device)),
     )
 
 

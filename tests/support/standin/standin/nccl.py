@@ -1,15 +1,16 @@
 """Register gloo under the name of NCCL, and add the ways in which NCCL fails to connect."""
 
 import ctypes
+import dataclasses
 import inspect
 import os
-import socket
 import weakref
 
 import torch
 import torch.distributed.distributed_c10d as c10d
 
-import standin
+from standin import gpu_identity
+from standin.communicator import NonblockingGroup
 from standin.library import library
 
 # These two are also in native/collectives.h.
@@ -20,6 +21,16 @@ create_plain_group = c10d._new_process_group_helper
 connected_devices = weakref.WeakKeyDictionary()  # by process group
 
 
+@dataclasses.dataclass(slots=True)
+class NcclConfig:
+    """The fields of `ncclConfig_t`. None stands for a field that is not set."""
+
+    blocking: int | None = None
+    cga_cluster_size: int | None = None
+    min_ctas: int | None = None
+    max_ctas: int | None = None
+
+
 class ProcessGroupNCCL(c10d.ProcessGroupGloo):
     """torch registers this for "cuda" only, so a CPU tensor meets torch's own refusal."""
 
@@ -27,6 +38,12 @@ class ProcessGroupNCCL(c10d.ProcessGroupGloo):
         def __init__(self, is_high_priority_stream=False):
             self.is_high_priority_stream = is_high_priority_stream
             self._timeout = c10d.default_pg_nccl_timeout
+            self.config = NcclConfig()
+
+    def __new__(cls, store, rank, size, options):
+        if options.config.blocking == 0:
+            return NonblockingGroup(store, rank, size, options)
+        return super().__new__(cls)
 
     def __init__(self, store, rank, size, options):
         super().__init__(store, rank, size, options._timeout)
@@ -42,29 +59,13 @@ def connect(group, device, peer=ALL_RANKS):
         library.standin_hang()
 
     store = c10d.PrefixStore("standin", group.get_group_store())
-    host = os.environ.get("NCCL_HOSTID", socket.gethostname())
-    store.set(str(group.rank()), f"{standin.physical(device)} of {host}")
+    gpu_identity.publish(store, group.rank(), device)
     if peer == ALL_RANKS:
-        refuse_duplicates(store, range(group.size()))
+        gpu_identity.refuse_duplicates(store, range(group.size()))
         connected_devices[group].add(device)
     elif peer != group.rank() and store.check([str(peer)]):
         # Nobody waits for a peer, or a ring of `isend`s would never end. The later one fails.
-        refuse_duplicates(store, sorted([group.rank(), peer]))
-
-
-def refuse_duplicates(store, ranks):
-    owners = {}
-    for rank in ranks:
-        gpu = store.get(str(rank)).decode()
-        if gpu in owners:
-            raise torch.distributed.DistBackendError(
-                "NCCL error: invalid usage (run with NCCL_DEBUG=WARN for details)\n"
-                "ncclInvalidUsage: This usually reflects invalid usage of NCCL library.\n"
-                "Last error:\n"
-                f"Duplicate GPU detected : rank {owners[gpu]} and rank {rank} "
-                f"both on CUDA device {gpu}"
-            )
-        owners[gpu] = rank
+        gpu_identity.refuse_duplicates(store, sorted([group.rank(), peer]))
 
 
 @ctypes.CFUNCTYPE(None, ctypes.c_char_p, ctypes.c_int, ctypes.c_int, ctypes.c_void_p)

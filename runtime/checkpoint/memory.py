@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-import ctypes
 import functools
 import logging
 import mmap
 import os
 import weakref
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
-from importlib import import_module
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from runtime.base import syscalls
-from runtime.base.serial import SerialExecutor
 from runtime.checkpoint.memory_budget import reserve
+from runtime.wire.pinned_memory import pin_memory, unpin_memory
 
 if TYPE_CHECKING:
     from runtime.checkpoint.snapshot import Snapshot
 
 log = logging.getLogger(__name__)
-
-_CUDA_HOST_REGISTER_PORTABLE = 1
-"""`cudaHostRegisterPortable`: the memory counts as pinned for all devices."""
 
 
 class StagingMemory:
@@ -64,27 +58,11 @@ class StagingMemory:
 
     def _pin_memory(self, device: Any) -> None:
         """Pin the memory so that GPUs copy to it directly, or warn if that fails."""
-        # A CUDA call that fails leaves its error with the calling thread, whose next kernel launch
-        # would raise it, and not every torch binds cudaGetLastError. So a thread of its own makes
-        # the call. We wait for it: beside the training it could break the capture of a CUDA graph.
-        registering = SerialExecutor("pin checkpoint memory").submit(
-            self._register_with_cuda, device
-        )
         try:
-            registering.result()
+            pin_memory(self.view, device)
         except RuntimeError as error:
             _warn_of_pageable_memory(str(error))
-
-    def _register_with_cuda(self, device: Any) -> None:
-        """Register the memory with CUDA. Raise `RuntimeError` if CUDA refuses."""
-        with _use_cudart(device) as cudart:
-            code = int(
-                cudart.cudaHostRegister(
-                    _get_address(self.view), len(self.view), _CUDA_HOST_REGISTER_PORTABLE
-                )
-            )
-        if code != 0:
-            raise RuntimeError(f"cudaHostRegister gave CUDA error {code}")
+            return
         self._is_pinned = True
         # Pinning has made the pages, and `map_pages` must not replace this mapping.
         self._has_pages = True
@@ -95,22 +73,8 @@ class StagingMemory:
 
 def _unregister_from_cuda(view: memoryview, device: Any, owner_pid: int) -> None:
     # The child of a fork must not call CUDA, and the registration is its parent's.
-    if os.getpid() != owner_pid:
-        return
-    with _use_cudart(device) as cudart:
-        cudart.cudaHostUnregister(_get_address(view))
-
-
-@contextmanager
-def _use_cudart(device: Any) -> Iterator[Any]:
-    """Yield CUDA's runtime on `device`, since a new thread would make a context on GPU 0."""
-    cuda = import_module("torch.cuda")
-    with cuda.device(device):
-        yield cuda.cudart()
-
-
-def _get_address(view: memoryview) -> int:
-    return ctypes.addressof(ctypes.c_char.from_buffer(view))
+    if os.getpid() == owner_pid:
+        unpin_memory(view, device)
 
 
 @functools.cache  # A state that grows would repeat the warning with every save.

@@ -20,8 +20,13 @@ _WRITER_PROCESS_BYTES = 16 << 20
 """The approximate memory of the process that writes a rank's part."""
 
 
-def reserve(fd: int, size: int, local_ranks: int) -> None:
-    """Make an empty file in memory `size` bytes long. Raises `OSError` if they do not fit."""
+def reserve(
+    fd: int, size: int, local_ranks: int, *, content: str = "the state", remedy: str = "save less"
+) -> None:
+    """Make an empty file in memory `size` bytes long. Raises `OSError` if they do not fit.
+
+    The error says that the file is for a copy of `content`, and recommends `remedy`.
+    """
     limits = cgroups.find_memory_limits()
     # The other ranks may be taking a step just now, and each will need a writer.
     spare = (local_ranks - 1) * min(
@@ -36,8 +41,9 @@ def reserve(fd: int, size: int, local_ranks: int) -> None:
         available, limit = _measure_available_memory(limits)
         if taken + available < size + spare:
             free = max(0, taken + available - spare)
-            raise OSError(_explain_memory_shortage(size, free, limit, local_ranks))
-        _allocate(fd, taken, min(_ALLOCATION_STEP_BYTES, size - taken))
+            shortage = _explain_memory_shortage(size, free, limit, local_ranks)
+            raise OSError(f"a copy of {content} {shortage}. Give the job more memory, or {remedy}")
+        allocate_pages(fd, taken, min(_ALLOCATION_STEP_BYTES, size - taken))
 
 
 def _measure_available_memory(
@@ -65,7 +71,8 @@ def _measure_free_swap() -> int:
     return 0
 
 
-def _allocate(fd: int, start: int, size: int) -> None:
+def allocate_pages(fd: int, start: int, size: int) -> None:
+    """Give a part of a file in memory its pages, so that writing to it cannot cause a SIGBUS."""
     try:
         os.posix_fallocate(fd, start, size)
     except OSError as error:
@@ -77,10 +84,10 @@ def _allocate(fd: int, start: int, size: int) -> None:
 def _explain_memory_shortage(
     size: int, free: int, limit: cgroups.MemoryLimit | None, local_ranks: int
 ) -> str:
-    text = f"a copy of the state needs {format_size(size)} of memory"
+    text = f"needs {format_size(size)} of memory"
     text += f", and {format_size(free)} are free"
     if limit is not None:
         text += f" within the limit of {format_size(limit.size)} (cgroup {limit.folder})"
     if local_ranks > 1:
         text += f"; each of the {local_ranks} ranks on this host keeps a copy of its own"
-    return f"{text}. Give the job more memory, or save less"
+    return text

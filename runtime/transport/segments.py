@@ -13,6 +13,7 @@ import mmap
 import os
 from collections.abc import Callable
 
+from runtime.base import syscalls
 from runtime.transport.memory import HUGE_PAGE_BYTES
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes
@@ -85,6 +86,20 @@ class SharedSegment:
         """
         failed = _madvise(self.address + offset, HUGE_PAGE_BYTES, _MADV_COLLAPSE)
         return not failed or ctypes.get_errno() == errno.EAGAIN  # EAGAIN is about this page alone.
+
+    def forbid_writes(self) -> None:
+        """Make the mapping read-only. A write to it then ends the process with SIGSEGV."""
+        syscalls.call_libc(
+            "mprotect", ctypes.c_size_t(self.address), ctypes.c_size_t(self.size), mmap.PROT_READ
+        )
+
+    def hide_from_children(self) -> None:
+        """Leave the mapping out of forked children, which must then neither use nor `close` it."""
+        _madvise(self.address, self.size, mmap.MADV_DONTFORK)
+
+    def discard_pages(self) -> None:
+        """Give the memory back to the system. All processes that map it then read zeros."""
+        _madvise(self.address, self.size, mmap.MADV_REMOVE)
 
     def begin_use(self) -> memoryview:
         """Return a view of the segment, which stays in use while that or a derived view exists."""

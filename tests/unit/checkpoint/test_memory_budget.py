@@ -52,13 +52,13 @@ def test_a_large_rank_and_a_late_rank_get_more_than_their_share_while_it_fits(li
 def test_a_rank_gives_up_when_another_takes_the_room_meanwhile(limit, monkeypatch):
     ours = limit.make_file()
     theirs = limit.make_file()
-    allocate = memory_budget._allocate
+    allocate = memory_budget.allocate_pages
 
     def allocate_in_both(fd, start, size):
         allocate(fd, start, size)
         allocate(theirs, start, size)
 
-    monkeypatch.setattr(memory_budget, "_allocate", allocate_in_both)
+    monkeypatch.setattr(memory_budget, "allocate_pages", allocate_in_both)
     with pytest.raises(OSError, match="needs 10 MiB"):
         memory_budget.reserve(ours, 10 * MIB, local_ranks=2)
     assert limit.measure_room(0) > 0

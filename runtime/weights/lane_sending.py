@@ -1,0 +1,133 @@
+"""Send a source's lanes to the receivers of one side group, on a thread of the transfer's own."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from itertools import zip_longest
+
+import torch
+
+from runtime.base.futures import SafeFuture
+from runtime.base.threads import start_daemon
+from runtime.weights.layouts import Bucket, decode_lane
+from runtime.weights.packing import BucketBuffers
+from runtime.weights.shards import LocalTensors
+from runtime.weights.side_group import SideGroup
+
+_ROUNDS_UNDER_WAY = 2
+"""One round is packed while the one before it is on the wire."""
+
+
+class LaneSender:
+    """One transfer of a source. `lanes` has the encoded lane of each receiver, by peer.
+
+    `on_progress` is called on the transfer's thread, whenever a round has been sent.
+    """
+
+    def __init__(
+        self, group: SideGroup, lanes: Mapping[str, bytes], on_progress: Callable[[], None]
+    ) -> None:
+        self.receivers = tuple(lanes)
+        self.failure: SafeFuture[str] = SafeFuture()
+        """Gives, when the transfer has ended, why it has failed, or "" if it has not."""
+        self.reading_ended: SafeFuture[None] = SafeFuture()
+        """Is done when nothing more will be packed from the source's tensors."""
+        self._group = group
+        self._encoded_lanes = lanes
+        self._on_progress = on_progress
+        self._served_receivers: set[str] = set()
+        """The receivers whose last bucket has been handed to the group."""
+
+    def start(self, tensors: LocalTensors) -> None:
+        """Begin to send from `tensors`."""
+        try:
+            start_daemon("runtime-weights-send", self._run, tensors)
+        except RuntimeError as error:
+            self._fail(error)
+
+    def stop_if_unserved(self, receiver: str, reason: str) -> None:
+        """Stop the whole transfer if `receiver`, which has left it, is still to get buckets."""
+        if receiver not in self._served_receivers:
+            self._group.close(reason)
+
+    def _run(self, tensors: LocalTensors) -> None:
+        try:
+            with use_own_stream(tensors.device, self._group.device):
+                self._send_rounds(tensors)
+        except Exception as error:  # noqa: BLE001 - the receivers are told, and the source goes on
+            self._fail(error)
+        else:
+            self.failure.settle("")
+
+    def _fail(self, error: Exception) -> None:
+        reason = str(error) or repr(error)
+        self._group.close(reason)
+        self.reading_ended.settle()
+        self.failure.settle(reason)
+
+    def _send_rounds(self, tensors: LocalTensors) -> None:
+        """Pack and post one round after the other, and return when all have been sent."""
+        lanes = [decode_lane(lane) for lane in self._encoded_lanes.values()]
+        buckets_left = [sum(bucket is not None for bucket in lane) for lane in lanes]
+        buffers = BucketBuffers(self._group.device)
+        under_way: deque[SafeFuture[None]] = deque()
+
+        for number, buckets in enumerate(_list_rounds(lanes)):
+            # The buffers of a round are free again when it has been sent.
+            if len(under_way) == _ROUNDS_UNDER_WAY:
+                self._wait_for_round(under_way.popleft())
+            sends = []
+            for place, bucket in buckets.items():
+                check_memory(tensors, bucket)
+                slot = (place, number % _ROUNDS_UNDER_WAY)
+                sends.append((self.receivers[place], buffers.pack(tensors, bucket, slot)))
+                buckets_left[place] -= 1
+            # This comes first, since a receiver may unpin as soon as the round is posted.
+            self._served_receivers = {
+                receiver
+                for receiver, count in zip(self.receivers, buckets_left, strict=True)
+                if count == 0
+            }
+            under_way.append(self._group.exchange(sends, []))
+
+        self.reading_ended.settle()
+        while under_way:
+            self._wait_for_round(under_way.popleft())
+
+    def _wait_for_round(self, sent: SafeFuture[None]) -> None:
+        sent.result()
+        self._on_progress()
+
+
+def _list_rounds(lanes: list[list[Bucket | None]]) -> Iterator[dict[int, Bucket]]:
+    """Yield for each round its buckets, by the place of their lane. Leave empty rounds out."""
+    for entries in zip_longest(*lanes):
+        buckets = {place: bucket for place, bucket in enumerate(entries) if bucket is not None}
+        if buckets:
+            yield buckets
+
+
+def check_memory(tensors: LocalTensors, bucket: Bucket) -> None:
+    """Raise `RuntimeError` if the user's code has freed a tensor of the bucket."""
+    for piece in bucket.pieces:
+        if any(map(is_freed, tensors.views[piece.name])):
+            raise RuntimeError(f"the memory of {piece.name!r} has been freed")
+
+
+def is_freed(view: torch.Tensor) -> bool:
+    """Return whether a tensor has lost its memory, as by offloading. Reading it would crash."""
+    return view.untyped_storage().nbytes() == 0
+
+
+@contextmanager
+def use_own_stream(*devices: torch.device) -> Iterator[None]:
+    """Run the block on the first GPU of `devices`, without waiting for the user's kernels there."""
+    gpus = [device for device in devices if device.type == "cuda"]
+    if not gpus:
+        yield
+        return
+    torch.cuda.set_device(gpus[0])
+    with torch.cuda.stream(torch.cuda.Stream(gpus[0])):
+        yield

@@ -1,0 +1,270 @@
+"""Keep a sender's copy of its shard in a file in memory, and let receivers of its host map it.
+
+The file begins with a random token. Behind it lie the boxes of the layout, one after the other, so
+a receiver that knows the layout knows where each of them is. The file is never truncated: a
+receiver that reads too late gets zeros and a broken pin, but no SIGBUS.
+"""
+
+from __future__ import annotations
+
+import logging
+import mmap
+import os
+import weakref
+from functools import partial
+
+import msgspec
+import torch
+
+from runtime.base import gpu, syscalls
+from runtime.base.geometry import Box
+from runtime.base.phrases import format_size
+from runtime.checkpoint import memory_budget
+from runtime.checkpoint.identity import count_local_ranks
+from runtime.errors import ResourceInsufficientError
+from runtime.transport.segments import SharedSegment, align_size
+from runtime.weights.layouts import PLAIN_FLOATS, RankLayout
+from runtime.weights.messages import MappingAddress
+from runtime.weights.shards import LocalTensors, get_dtype, name_dtype
+from runtime.wire.pinned_memory import pin_memory, unpin_memory
+
+logger = logging.getLogger(__name__)
+
+_FILE_NAME = "runtime-weights"
+_TOKEN_BYTES = 16
+_GPU_COPY_STEP_ELEMENTS = 16 * 2**20
+"""The most that one copy takes from a GPU. It bounds what a cast needs of the GPU's memory."""
+
+
+def cast_layout(layout: RankLayout, dtype: torch.dtype | None) -> RankLayout:
+    """Return the layout after a cast to `dtype`. Integers and quantized floats keep their types."""
+    if dtype is None:
+        return layout
+    return [
+        msgspec.structs.replace(tensor, dtype=name_dtype(dtype), item_bytes=dtype.itemsize)
+        if tensor.dtype in PLAIN_FLOATS
+        else tensor
+        for tensor in layout
+    ]
+
+
+# -- the sender's side ----------------------------------------------------------------------------
+
+
+class PublishedCopy:
+    """The shared memory for one layout. Each publish of that layout fills it anew.
+
+    The constructor raises `ResourceInsufficientError` if the host has too little memory.
+    """
+
+    def __init__(self, layout: RankLayout) -> None:
+        size = _measure_file(layout)
+        token = os.urandom(_TOKEN_BYTES)
+        try:
+            self._segment = _map_file(_create_file(size), size)
+        except OSError as error:
+            raise ResourceInsufficientError(
+                f"cannot take {format_size(size)} of shared memory to publish weights: {error}"
+            ) from None
+        self._memory = self._segment.begin_use()
+        self._memory[:_TOKEN_BYTES] = token
+        self.address = MappingAddress(os.getpid(), self._segment.fd, size, token)
+        self.tensors = _view_tensors(self._memory, layout)
+        self._has_tried_to_pin = False
+        self._unpin: weakref.finalize[[memoryview, torch.device], PublishedCopy] | None = None
+        _copies_of_this_process.add(self)
+
+    def fill(self, model: LocalTensors) -> None:
+        """Copy the model's tensors, which have this copy's boxes, and return when all are here."""
+        sources = [view for _, view in model.list_views()]
+        targets = [view for _, view in self.tensors.list_views()]
+        gpus = {source.device for source in sources if source.is_cuda}
+        if gpus and not self._has_tried_to_pin:
+            self._pin(next(iter(gpus)))
+        _wait_for_offloading(sources)
+        try:
+            for source, target in zip(sources, targets, strict=True):
+                if source.is_cuda:
+                    _queue_copy_from_gpu(source, target)
+                else:
+                    target.copy_(source)
+        finally:
+            # Also after an error: the memory must not be freed while a GPU writes to it.
+            for device in gpus:
+                torch.cuda.current_stream(device).synchronize()
+
+    def free(self) -> None:
+        """Give the memory back to the system, although other processes may still map it."""
+        if self._unpin is not None:
+            self._unpin()
+        self._segment.discard_pages()
+        _close_descriptor(self._segment)
+
+    def _pin(self, device: torch.device) -> None:
+        """Pin the memory so that GPUs copy to it directly, or warn if that fails."""
+        self._has_tried_to_pin = True
+        try:
+            pin_memory(self._memory, device)
+        except RuntimeError as error:
+            logger.warning(
+                "cannot pin the memory for published weights (%s), so they are copied from the "
+                "GPU more slowly. Check the host's free memory and `ulimit -l`",
+                error,
+            )
+            return
+        # The finalizer holds the view, so the memory is unpinned before it is unmapped.
+        self._unpin = weakref.finalize(self, unpin_memory, self._memory, device)
+        self._unpin.atexit = False  # At exit CUDA may be gone already.
+
+    def _disown_after_fork(self) -> None:
+        """Let go of the parent's memory in a forked child, which could outlive the parent."""
+        if self._unpin is not None:
+            self._unpin.detach()
+        _close_descriptor(self._segment)
+
+
+_copies_of_this_process = weakref.WeakSet[PublishedCopy]()
+
+
+def _disown_copies_after_fork() -> None:
+    for copy in _copies_of_this_process:
+        copy._disown_after_fork()
+
+
+os.register_at_fork(after_in_child=_disown_copies_after_fork)
+
+
+def _create_file(size: int) -> int:
+    """Create a file in memory with all its pages, and return its descriptor."""
+    descriptor = syscalls.memfd_create(_FILE_NAME)
+    try:
+        memory_budget.reserve(
+            descriptor,
+            size,
+            count_local_ranks(),
+            content="this rank's weights",
+            remedy="publish with a smaller dtype=",
+        )
+        memory_budget.allocate_pages(descriptor, 0, size)
+    except BaseException:
+        os.close(descriptor)
+        raise
+    return descriptor
+
+
+def _wait_for_offloading(sources: list[torch.Tensor]) -> None:
+    """Wait for the current stream if it may still write to those of `sources` that are on the host.
+
+    `non_blocking=True` only queues a copy into a pinned tensor, and the host reads it at once.
+    """
+    if gpu.is_cuda_started() and any(source.is_cpu and source.is_pinned() for source in sources):
+        torch.cuda.current_stream(gpu.get_selected()).synchronize()
+
+
+def _queue_copy_from_gpu(source: torch.Tensor, target: torch.Tensor) -> None:
+    """Queue a copy on the current stream, in parts, since each is cast on the GPU first."""
+    for part in Box.whole(target.shape).cut(_GPU_COPY_STEP_ELEMENTS):
+        index = part.slices()
+        target[index].copy_(source[index].to(target.dtype), non_blocking=True)
+
+
+# -- the receiver's side --------------------------------------------------------------------------
+
+
+class MappedCopy:
+    """A sender's copy as a receiver of the same host sees it. Its tensors are read-only."""
+
+    def __init__(self, address: MappingAddress, tensors: LocalTensors) -> None:
+        self.address = address
+        self._tensors: LocalTensors | None = tensors
+
+    @property
+    def tensors(self) -> LocalTensors:
+        """Return the sender's tensors."""
+        assert self._tensors is not None, "the mapping was closed"
+        return self._tensors
+
+    def close(self) -> None:
+        """Unmap the copy, as soon as no view of its tensors is left."""
+        self._tensors = None
+
+
+def map_copy(address: MappingAddress, layout: RankLayout) -> MappedCopy | None:
+    """Map a sender's copy. Return None if this process cannot, as in another container."""
+    try:
+        descriptor = _open_senders_file(address)
+        if descriptor is None:
+            return None
+        segment = _map_file(descriptor, address.size_bytes)
+        memory = segment.begin_use()
+        _close_descriptor(segment)
+        segment.forbid_writes()
+    except OSError as error:
+        logger.debug("cannot map the weights of process %d: %s", address.pid, error)
+        return None
+    return MappedCopy(address, _view_tensors(memory, layout))
+
+
+def _open_senders_file(address: MappingAddress) -> int | None:
+    """Return a descriptor of the copy at `address`, or None if something else is there."""
+    # In another container the pid is another process's, and opening its device could have effects.
+    path = f"/proc/{address.pid}/fd/{address.descriptor}"
+    if not os.readlink(path).startswith(f"/memfd:{_FILE_NAME}"):
+        return None
+    with open(path, "r+b", buffering=0) as file:
+        has_size = os.fstat(file.fileno()).st_size == address.size_bytes
+        if has_size and file.read(_TOKEN_BYTES) == address.token:
+            return os.dup(file.fileno())
+    return None
+
+
+# -- the file -------------------------------------------------------------------------------------
+
+
+def _measure_file(layout: RankLayout) -> int:
+    """Return the size of the file for `layout`, in bytes."""
+    size = align_size(_TOKEN_BYTES)
+    for tensor in layout:
+        if not tensor.tied_to:
+            size += sum(align_size(box.size * tensor.item_bytes) for box in tensor.boxes)
+    return size
+
+
+def _view_tensors(memory: memoryview, layout: RankLayout) -> LocalTensors:
+    """Return the tensors of `layout` as views of the file's mapping."""
+    offset = align_size(_TOKEN_BYTES)
+    views: dict[str, list[torch.Tensor]] = {}
+    # A tensor that was made in inference mode could not be written outside of that mode.
+    with torch.inference_mode(False):
+        file_bytes = torch.frombuffer(memory, dtype=torch.uint8)
+        for tensor in layout:
+            if tensor.tied_to:
+                continue
+            views[tensor.name] = []
+            for box in tensor.boxes:
+                size = box.size * tensor.item_bytes
+                elements = file_bytes[offset : offset + size].view(get_dtype(tensor.dtype))
+                views[tensor.name].append(elements.view(box.shape))
+                offset += align_size(size)
+    return LocalTensors(layout, views)
+
+
+def _map_file(descriptor: int, size: int) -> SharedSegment:
+    """Map a file until the last view of it is gone. The segment takes the descriptor over."""
+    segment = SharedSegment(descriptor, size, mmap.MAP_SHARED, partial(_unmap, os.getpid()))
+    segment.hide_from_children()
+    return segment
+
+
+def _unmap(owner_pid: int, segment: SharedSegment) -> None:
+    # A forked child may have mapped something else at that address.
+    if os.getpid() == owner_pid:
+        segment.close()
+
+
+def _close_descriptor(segment: SharedSegment) -> None:
+    """Close a segment's descriptor, and keep its mapping. A second call does nothing."""
+    descriptor = segment.fd
+    segment.fd = -1
+    if descriptor >= 0:
+        os.close(descriptor)

@@ -1,0 +1,310 @@
+"""Define `WeightSender`, with which trainers publish versions of a model's weights."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import threading
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import NoReturn, Self, overload
+
+import torch
+
+from runtime.base import futures, waits
+from runtime.base.checks import check_int, check_seconds
+from runtime.base.futures import SafeFuture
+from runtime.calls import peer_loop
+from runtime.calls.future import Future
+from runtime.control.client import ControlClient
+from runtime.control.weights.messages import ReplicaDelivery, WaitForDelivery
+from runtime.errors import Closed, MisuseError, Timeout
+from runtime.job import ActorInfo, format_actor_name
+from runtime.weights.layouts import PLAIN_FLOATS
+from runtime.weights.publisher import claim_publisher
+from runtime.weights.shards import Weights, locate_tensors, name_dtype
+from runtime.weights.source import check_weights_name
+from runtime.worker.identity import current_worker
+
+_MAX_VERSION = 2**63 - 1
+
+
+@dataclass(frozen=True)
+class DeliveryReport:
+    """What became of a version for which `WeightSender.publish` has waited."""
+
+    version: int
+    received: tuple[str, ...]
+    """The workers that have the version."""
+    failed: Mapping[str, str]
+    """The workers that do not have it, each with the reason."""
+    received_bytes: int
+    """The bytes that all workers together have received, from all senders."""
+    seconds: float
+    """The time from the call of `publish` until the last replica had the version."""
+
+
+class WeightSender:
+    """Publishes versions of a model's weights, which the `WeightReceiver`s of `name` fetch.
+
+    `tensors` is a module, or a dict of tensors, DTensors and `TensorShard`s. It is read anew at
+    each `publish`. Floating-point tensors of 16 bits or more are cast to `dtype`, if given.
+
+    All workers of the caller's role publish each version, each its own shard. If only some do, as
+    under `if rank == 0:`, name them in `ranks`.
+
+    The sender keeps one copy of its shard in the host's shared memory. Receivers fetch from that
+    while the program goes on, and also after it has returned. A receiver that fails never makes a
+    sender fail.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        tensors: Weights,
+        *,
+        dtype: torch.dtype | None = None,
+        ranks: Iterable[int] | None = None,
+    ) -> None:
+        """Raise `MisuseError` if this process has an open sender of that name already."""
+        check_weights_name(name)
+        _check_dtype(dtype)
+        if not isinstance(tensors, torch.nn.Module | Mapping):
+            raise MisuseError(
+                f"WeightSender({name!r}) takes a module or a dict of tensors, such as "
+                f"model.state_dict(), not a {type(tensors).__name__}"
+            )
+        self._name = name
+        self._tensors: Weights | None = tensors
+        """None once the sender is closed."""
+        self._dtype = dtype
+        self._senders = _list_senders(current_worker().actor_info, ranks)
+        self._in_use = threading.Lock()
+        self._publisher = claim_publisher(name)
+
+    @property
+    def name(self) -> str:
+        """Return the name of the weights."""
+        return self._name
+
+    @overload
+    def publish(self, version: int, wait: None = None, timeout: float | None = None) -> None: ...
+    @overload
+    def publish(
+        self, version: int, wait: str | Iterable[str], timeout: float | None = None
+    ) -> DeliveryReport: ...
+    def publish(
+        self, version: int, wait: str | Iterable[str] | None = None, timeout: float | None = None
+    ) -> DeliveryReport | None:
+        """Copy the weights, and offer them as `version`. The model may change in the next line.
+
+        This first waits for the receivers that are still fetching the last version. With `wait`,
+        a role or several, it then waits until their living workers have this one, and returns a
+        report. Versions may repeat or go back: the newest is the one that was published last.
+
+        Raise `Timeout` if these waits take more than `timeout` seconds, and
+        `ResourceInsufficientError` if the host has no memory for the copy.
+        """
+        delivery = self._copy_and_announce(version, wait, timeout)
+        with waits.Wait(delivery.request.list_awaited if delivery.request.roles else tuple):
+            loop = self._publisher.context.loop
+            return peer_loop.run_blocking(delivery.finish(), loop, "publish()", "a thread")
+
+    def publish_async(
+        self, version: int, wait: str | Iterable[str] | None = None, timeout: float | None = None
+    ) -> Future[DeliveryReport | None]:
+        """Publish as `publish` does, but return a future instead of waiting for the roles.
+
+        The copy is made before this returns, so the model may change in the next line. Cancelling
+        the future ends only the wait: the version stays published.
+        """
+        delivery = self._copy_and_announce(version, wait, timeout)
+        context = self._publisher.context
+        work = futures.submit(delivery.finish(), context.loop)
+
+        def abandon(_calls: object) -> None:
+            work.cancel()
+
+        def copy_outcome(_work: object) -> None:
+            if work.cancelled():
+                future.settle(error=Closed("the job has ended for this process"))
+            elif work.exception() is not None:
+                future.settle(error=work.exception())
+            else:
+                future.settle(work.result())
+
+        future: Future[DeliveryReport | None] = Future(
+            context.endpoint.mailbox,
+            (),
+            lambda: f"the delivery of version {version} of the weights {self._name!r}",
+            abandon,
+            delivery.request.list_awaited if delivery.request.roles else tuple,
+        )
+        work.add_done_callback(copy_outcome)
+        return future
+
+    def release(self) -> None:
+        """Free the copy, after waiting for the receivers that are fetching it.
+
+        Receivers that come later wait for the next `publish`.
+        """
+        with self._use_exclusively("release"):
+            is_replaced = self._tensors is None and self._publisher.is_claimed
+            if not is_replaced:
+                self._publisher.release()
+
+    def close(self) -> None:
+        """Say that no further version will come. Closing again does nothing.
+
+        Receivers that wait for a later version raise `Closed`. They can still fetch the last one,
+        until `release` frees it.
+        """
+        with self._use_exclusively("close"):
+            if self._tensors is not None:
+                self._publisher.end_publishing()
+                self._give_up_name()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
+        if error_type is None:
+            self.close()
+        elif self._tensors is not None:
+            # This worker may be restarted and publish again, so its receivers must go on waiting.
+            self._give_up_name()
+
+    def __repr__(self) -> str:
+        return f"WeightSender({self._name!r})"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError(f"{self!r} stays in its process: create it in the worker that publishes")
+
+    def _give_up_name(self) -> None:
+        self._tensors = None
+        self._publisher.is_claimed = False
+
+    @contextmanager
+    def _use_exclusively(self, method: str) -> Iterator[None]:
+        """Refuse `method` in a forked child, on the peer loop, and while another one runs."""
+        loop = self._publisher.context.endpoint.mailbox.loop
+        loop.is_closed()  # In a forked child, any use of the loop raises an error that says so.
+        peer_loop.refuse_blocking(loop, f"{method}()", "`await asyncio.to_thread(...)`")
+        if self._in_use.locked():
+            raise MisuseError(f"{self!r}.{method}(): another call of this sender is under way")
+        with self._in_use:
+            yield
+
+    def _copy_and_announce(
+        self, version: int, wait: str | Iterable[str] | None, timeout: float | None
+    ) -> _Delivery:
+        """Do the part of a publish during which the model must not change."""
+        version = _check_version(version)
+        request = WaitForDelivery(self._name, _check_roles(wait))
+        timeout = check_seconds("timeout", timeout)
+        started_at = time.monotonic()
+        deadline = math.inf if timeout is None else started_at + timeout
+
+        with self._use_exclusively("publish"), torch.no_grad():
+            if self._tensors is None:
+                raise Closed(f"{self!r} is closed")
+            model = locate_tensors(self._tensors, writable=False)
+            announced = self._publisher.publish(
+                model, self._dtype, version, self._senders, lambda: time.monotonic() >= deadline
+            )
+        if announced is None:
+            reason = self._publisher.server.describe_pins()
+            text = f"version {version} was not published within {timeout:g} s: {reason}"
+            raise Timeout(text, time.monotonic() - started_at)
+        control = self._publisher.context.control
+        return _Delivery(control, version, announced, request, started_at, deadline)
+
+
+@dataclass(frozen=True)
+class _Delivery:
+    """What is left of a publish when the weights have been copied."""
+
+    control: ControlClient
+    version: int
+    announced: SafeFuture[None]
+    request: WaitForDelivery
+    started_at: float
+    deadline: float
+
+    async def finish(self) -> DeliveryReport | None:
+        """Wait on the peer loop until the master knows the version, and the roles have it."""
+        # The other senders have announced this version, so giving up the wait must not withhold it.
+        await asyncio.shield(asyncio.wrap_future(self.announced))
+        if not self.request.roles:
+            return None
+        seconds_left = max(0.0, self.deadline - time.monotonic())
+        timeout = None if seconds_left == math.inf else seconds_left
+        return self._build_report(await self.control.ask(self.request, timeout))
+
+    def _build_report(self, replicas: list[ReplicaDelivery]) -> DeliveryReport:
+        received: list[str] = []
+        failed: dict[str, str] = {}
+        for replica in replicas:
+            if replica.failure:
+                failed.update(dict.fromkeys(replica.workers, replica.failure))
+            else:
+                received += replica.workers
+        return DeliveryReport(
+            version=self.version,
+            received=tuple(received),
+            failed=failed,
+            received_bytes=sum(replica.received_bytes for replica in replicas),
+            seconds=time.monotonic() - self.started_at,
+        )
+
+
+def _check_dtype(dtype: object) -> None:
+    is_plain_float = isinstance(dtype, torch.dtype) and name_dtype(dtype) in PLAIN_FLOATS
+    if dtype is not None and not is_plain_float:
+        raise MisuseError(
+            f"dtype={dtype!r}: allowed are torch.bfloat16, torch.float16, torch.float32, "
+            "torch.float64, and None for the types that the tensors have"
+        )
+
+
+def _check_version(version: object) -> int:
+    number = check_int("version", version, 0)
+    if number > _MAX_VERSION:
+        raise MisuseError(f"version={version!r}: allowed are whole numbers below 2**63")
+    return number
+
+
+def _check_roles(wait: object) -> tuple[str, ...]:
+    """Return the roles that the argument `wait` names."""
+    if wait is None:
+        return ()
+    is_collection = isinstance(wait, Iterable) and not isinstance(wait, str)
+    roles = list(wait) if is_collection else [wait]  # type: ignore[call-overload]
+    if not roles or not all(isinstance(role, str) and role for role in roles):
+        raise MisuseError(
+            f"wait={wait!r}: give the role that is to receive the version, such as "
+            "wait='rollout', or a list of roles"
+        )
+    return tuple(dict.fromkeys(roles))
+
+
+def _list_senders(worker: ActorInfo, ranks: Iterable[int] | None) -> tuple[str, ...]:
+    """Return the workers that publish together, in the order of their ranks."""
+    if ranks is None:
+        ranks = range(worker.world_size)
+    if isinstance(ranks, str) or not isinstance(ranks, Iterable):
+        raise MisuseError(f"ranks={ranks!r}: give a list of ranks, such as [0]")
+    numbers = sorted({check_int("a rank in ranks", rank, 0) for rank in ranks})
+    if worker.rank not in numbers:
+        raise MisuseError(
+            f"ranks={numbers} lacks the rank of {worker.name}: create the sender only on the ranks "
+            "that publish"
+        )
+    if numbers[-1] >= worker.world_size:
+        raise MisuseError(
+            f"ranks={numbers}: the role {worker.role!r} has only the ranks 0 to "
+            f"{worker.world_size - 1}"
+        )
+    return tuple(format_actor_name(worker.role, rank) for rank in numbers)

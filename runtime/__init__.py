@@ -124,6 +124,9 @@ if TYPE_CHECKING:
     from runtime.storage.backends import LocalBackend as LocalBackend
     from runtime.storage.backends import S3Backend as S3Backend
     from runtime.storage.backends import StorageBackend as StorageBackend
+    from runtime.weights.sender import DeliveryReport as DeliveryReport
+    from runtime.weights.sender import WeightSender as WeightSender
+    from runtime.weights.shards import TensorShard as TensorShard
     from runtime.worker.embedded import init as init
     from runtime.worker.embedded import shutdown as shutdown
     from runtime.worker.identity import Worker as Worker
@@ -237,6 +240,8 @@ _EXPORTS = LazyExports(
         "runtime.queues.queue": ["DataQueue", "Leased"],
         "runtime.status.records": ["JobStatus", "WorkerStatus"],
         "runtime.storage.backends": ["LocalBackend", "S3Backend", "StorageBackend"],
+        "runtime.weights.sender": ["DeliveryReport", "WeightSender"],
+        "runtime.weights.shards": ["TensorShard"],
         "runtime.worker.embedded": ["init", "shutdown"],
         "runtime.worker.identity": ["Worker", "current_worker"],
         "runtime.worker.node": ["Node"],

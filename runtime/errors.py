@@ -248,7 +248,7 @@ class LeaseLost(RuntimeFault):
 
 
 class ResourceInsufficientError(RuntimeFault):
-    """More GPUs were asked for than are free. The message says who holds the others."""
+    """More GPUs or more memory were needed than are free. The message says what is lacking."""
 
 
 class RendezvousError(RuntimeFault):

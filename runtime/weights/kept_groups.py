@@ -14,7 +14,7 @@ MAX_IDLE_GROUPS = 8
 """An NCCL communicator can cost half a gigabyte of the GPU's memory, so only a few are kept."""
 
 
-class _KeptGroup(NamedTuple):
+class _SendingGroup(NamedTuple):
     """A side group, and the peers that this source sends to in it."""
 
     group: SideGroup
@@ -25,7 +25,7 @@ class KeptGroups:
     """The side groups of one source, by id. Use it on one thread."""
 
     def __init__(self) -> None:
-        self._groups: dict[str, _KeptGroup] = {}
+        self._groups: dict[str, _SendingGroup] = {}
         """The group that was used last comes last."""
 
     def find_or_open(
@@ -41,7 +41,7 @@ class KeptGroups:
             # A receiver keeps only one group, so it has given up its earlier ones.
             for receiver in receivers:
                 self.close_groups_of(receiver, "a new side group has replaced it")
-            kept = _KeptGroup(SideGroup(spec, device, stall_timeout_s), frozenset(receivers))
+            kept = _SendingGroup(SideGroup(spec, device, stall_timeout_s), frozenset(receivers))
         self._groups[spec.id] = kept
         return kept.group
 

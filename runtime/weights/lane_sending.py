@@ -129,5 +129,6 @@ def use_own_stream(*devices: torch.device) -> Iterator[None]:
         yield
         return
     torch.cuda.set_device(gpus[0])
-    with torch.cuda.stream(torch.cuda.Stream(gpus[0])):
+    stream = torch.cuda.Stream(gpus[0])  # type: ignore[no-untyped-call]
+    with torch.cuda.stream(stream):
         yield

@@ -199,7 +199,7 @@ class WeightSender:
 
     def _copy_and_announce(
         self, version: int, wait: str | Iterable[str] | None, timeout: float | None
-    ) -> _Delivery:
+    ) -> _PendingPublish:
         """Do the part of a publish during which the model must not change."""
         version = _check_version(version)
         request = WaitForDelivery(self._name, _check_roles(wait))
@@ -219,11 +219,11 @@ class WeightSender:
             text = f"version {version} was not published within {timeout:g} s: {reason}"
             raise Timeout(text, time.monotonic() - started_at)
         control = self._publisher.context.control
-        return _Delivery(control, version, announced, request, started_at, deadline)
+        return _PendingPublish(control, version, announced, request, started_at, deadline)
 
 
 @dataclass(frozen=True)
-class _Delivery:
+class _PendingPublish:
     """What is left of a publish when the weights have been copied."""
 
     control: ControlClient
@@ -294,7 +294,7 @@ def _list_senders(worker: ActorInfo, ranks: Iterable[int] | None) -> tuple[str, 
     """Return the workers that publish together, in the order of their ranks."""
     if ranks is None:
         ranks = range(worker.world_size)
-    if isinstance(ranks, str) or not isinstance(ranks, Iterable):
+    if not isinstance(ranks, Iterable):
         raise MisuseError(f"ranks={ranks!r}: give a list of ranks, such as [0]")
     numbers = sorted({check_int("a rank in ranks", rank, 0) for rank in ranks})
     if worker.rank not in numbers:

@@ -109,7 +109,7 @@ def ask_source(
         raise Closed(_CLOSED_MESSAGE) from None
 
 
-class _Holding(NamedTuple):
+class _ServedWeights(NamedTuple):
     """What a source serves."""
 
     tensors: LocalTensors
@@ -138,7 +138,7 @@ class SourceServer:
         self._last_offer: Offer | None = None
         """It saves encoding an unchanged layout again."""
 
-        self._holding: _Holding | None = None
+        self._served: _ServedWeights | None = None
         self._pins = PinTable()
         self._pin_ended = asyncio.Event()
         self._withdrawals = 0
@@ -170,12 +170,12 @@ class SourceServer:
         layout = offer.layout if offer and is_unchanged else encode_layout(tensors.layout)
         self._last_offer = Offer(layout, tensors.digest, mapping)
 
-        holding = _Holding(tensors, copy, self._last_offer, device or tensors.device)
+        served = _ServedWeights(tensors, copy, self._last_offer, device or tensors.device)
         if self._is_twin:
-            holding = holding._replace(fingerprint=checksums.fingerprint_tensors(tensors))
+            served = served._replace(fingerprint=checksums.fingerprint_tensors(tensors))
         else:
-            holding = holding._replace(samples=checksums.sample_boxes(tensors))
-        self._run_on_loop(self._begin_serving, holding)
+            served = served._replace(samples=checksums.sample_boxes(tensors))
+        self._run_on_loop(self._begin_serving, served)
 
     def withdraw(self, should_stop: Callable[[], bool] | None = None) -> bool:
         """Refuse new pins, wait for the old ones to end or stall, and then serve nothing.
@@ -231,10 +231,10 @@ class SourceServer:
 
     # -- beginning and ending to serve ------------------------------------------------------------
 
-    def _begin_serving(self, holding: _Holding) -> None:
+    def _begin_serving(self, served: _ServedWeights) -> None:
         if not self._is_closed:
             self._stop_serving("its source has other weights now")
-            self._holding = holding
+            self._served = served
 
     async def _wait_for_pins_and_stop_serving(self) -> None:
         self._withdrawals += 1
@@ -248,7 +248,7 @@ class SourceServer:
             # A transfer that was stopped may be in the middle of packing a bucket.
             for transfer in list(self._reading_transfers):
                 await _wait_without_cancelling(transfer.reading_ended)
-            self._holding = None
+            self._served = None
         finally:
             self._withdrawals -= 1
 
@@ -261,7 +261,7 @@ class SourceServer:
 
     def _stop_serving(self, reason: str) -> None:
         """Break all pins at once, and let go of the tensors."""
-        self._holding = None
+        self._served = None
         for receiver in self._pins.list_receivers():
             self._drop_receiver(receiver, reason)
 
@@ -297,7 +297,7 @@ class SourceServer:
         answer: object = None
         match request:
             case GetOffer():
-                answer = self._holding.offer if self._holding else None
+                answer = self._served.offer if self._served else None
             case Pin():
                 answer = self._pin(receiver, request)
             case RenewPin():
@@ -311,15 +311,15 @@ class SourceServer:
         return codec.join_payloads(encode(answer))
 
     def _pin(self, receiver: str, request: Pin) -> PinReceipt | None:
-        holding = self._holding
-        if holding is None or holding.copy != request.copy or self._withdrawals:
+        served = self._served
+        if served is None or served.copy != request.copy or self._withdrawals:
             return None
         # The request may have been on its way while the receiver died.
         if self._endpoint.caller.is_dead(receiver):
             return None
         self._end_pin(receiver, f"{get_actor_name(receiver)} has begun anew")
         self._pins.add(receiver, request, time.monotonic())
-        return PinReceipt(holding.offer.mapping, holding.samples, self._groups.list_open(receiver))
+        return PinReceipt(served.offer.mapping, served.samples, self._groups.list_open(receiver))
 
     def _renew_pin(self, receiver: str, attempt: int) -> bool:
         is_intact = self._pins.renew(receiver, attempt, time.monotonic())
@@ -332,11 +332,11 @@ class SourceServer:
         for receiver in receivers:
             self._renew_pin(receiver, attempt)
 
-    def _get_pinned_holding(self, receiver: str, attempt: int) -> _Holding:
+    def _get_pinned_weights(self, receiver: str, attempt: int) -> _ServedWeights:
         """Return what a receiver has pinned, or refuse its request if the pin is gone."""
-        if self._holding is None or not self._pins.has(receiver, attempt):
+        if self._served is None or not self._pins.has(receiver, attempt):
             raise self._build_refusal("it no longer holds the version that was being fetched")
-        return self._holding
+        return self._served
 
     def _build_refusal(self, reason: str) -> CallRefused:
         peer = self._endpoint.peer
@@ -345,14 +345,14 @@ class SourceServer:
 
     async def _send_lanes(self, receiver: str, request: SendLanes) -> None:
         """Start the transfer to the receiver's side group unless it runs, and wait for its end."""
-        holding = self._get_pinned_holding(receiver, request.attempt)
+        served = self._get_pinned_weights(receiver, request.attempt)
         if receiver not in self._transfers:
-            self._start_transfer(holding, receiver, request)
+            self._start_transfer(served, receiver, request)
         failure = await _wait_without_cancelling(self._transfers[receiver].failure)
         if failure:
             raise self._build_refusal(failure)
 
-    def _start_transfer(self, holding: _Holding, receiver: str, request: SendLanes) -> None:
+    def _start_transfer(self, served: _ServedWeights, receiver: str, request: SendLanes) -> None:
         """Begin to send the lanes of all members of the group that have pinned in this attempt."""
         members = {member.peer for member in request.group.members}
         all_lanes = self._pins.collect_lanes(request.attempt)
@@ -361,7 +361,7 @@ class SourceServer:
             raise self._build_refusal(f"{get_actor_name(receiver)} has asked for no pieces")
 
         stall_timeout_s = self._pins.get_request(receiver).stall_timeout_s
-        group = self._groups.find_or_open(request.group, lanes, holding.device, stall_timeout_s)
+        group = self._groups.find_or_open(request.group, lanes, served.device, stall_timeout_s)
         renew = partial(self._run_on_loop, self._renew_pins, tuple(lanes), request.attempt)
         transfer = LaneSender(group, lanes, renew)
         self._transfers.update(dict.fromkeys(lanes, transfer))
@@ -369,10 +369,10 @@ class SourceServer:
         transfer.reading_ended.add_done_callback(
             lambda _: self._run_on_loop(self._reading_transfers.discard, transfer)
         )
-        transfer.start(holding.tensors)
+        transfer.start(served.tensors)
 
     async def _compute_checksums(self, receiver: str, request: GetChecksums) -> list[int]:
-        tensors = self._get_pinned_holding(receiver, request.attempt).tensors
+        tensors = self._get_pinned_weights(receiver, request.attempt).tensors
         renew = partial(self._run_on_loop, self._renew_pin, receiver, request.attempt)
         return await _read_on_thread(tensors, partial(_checksum_lane, tensors, request, renew))
 
@@ -388,18 +388,18 @@ class SourceServer:
 
     async def _stop_serving_if_changed(self) -> None:
         """Break all pins if the user's code has changed or freed a twin's tensors."""
-        holding = self._holding
-        assert holding is not None
-        has_changed = await _read_on_thread(holding.tensors, partial(_has_changed, holding))
-        if has_changed and self._holding is holding:
+        served = self._served
+        assert served is not None
+        has_changed = await _read_on_thread(served.tensors, partial(_has_changed, served))
+        if has_changed and self._served is served:
             self._stop_serving("the tensors of its source have changed")
 
 
-def _has_changed(holding: _Holding) -> bool:
+def _has_changed(served: _ServedWeights) -> bool:
     """Return whether a twin's tensors are no longer what they were."""
-    if any(is_freed(view) for _, view in holding.tensors.list_views()):
+    if any(is_freed(view) for _, view in served.tensors.list_views()):
         return True
-    return checksums.fingerprint_tensors(holding.tensors) != holding.fingerprint
+    return checksums.fingerprint_tensors(served.tensors) != served.fingerprint
 
 
 def _checksum_lane(

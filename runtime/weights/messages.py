@@ -10,7 +10,7 @@ from runtime.base.messages import Payload, Request
 from runtime.control.weights.messages import SideGroupSpec
 
 
-class MappingAddress(Payload, frozen=True):
+class MappingAddress(Payload, frozen=True):  # type: ignore[misc]
     """Where a process of the same host can map a sender's copy."""
 
     pid: int

@@ -7,7 +7,16 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 WaitKind = Literal[
-    "collective", "call", "queue get", "queue put", "barrier", "lock", "key", "checkpoint", "other"
+    "collective",
+    "call",
+    "queue get",
+    "queue put",
+    "barrier",
+    "lock",
+    "key",
+    "checkpoint",
+    "weights",
+    "other",
 ]
 
 

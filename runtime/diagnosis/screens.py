@@ -198,6 +198,7 @@ def _introduce_awaited(wait: WorkerWait) -> str:
         "queue put": "emptied by",
         "barrier": "not reached by",
         "lock": "held by",
+        "weights": "held up by",
     }
     return words_by_kind.get(wait.kind, "from")
 

@@ -1,1 +1,12 @@
-"""Record who has which version of a model's weights, and lead the replicas through updates."""
+"""Record who has which version of a model's weights, and lead the replicas through updates.
+
+`messages.py` has the requests, and `state_machine.py` routes them. The state is in `records.py`,
+with the job's workers in `roster.py`.
+
+- `senders.py` checks an announcement, and `publications.py` matches it with those of the others.
+- `replicas.py` gathers the ranks that begin an update, and `orders.py` decides what they do.
+- `sources.py` chooses between the senders and a twin.
+- `attempts.py` leads the ranks through the transfer, in the groups that `side_groups.py` names.
+- `deliveries.py` holds the senders that wait for the replicas.
+- `explanations.py` puts every wait into words.
+"""

@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Literal
 
 from runtime.base.messages import AnswerT, Payload
+from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import ControlRequest
 
 
@@ -51,6 +52,24 @@ class _WeightsRequest(ControlRequest[AnswerT]):
     name: str
 
 
+def describe_update_wait(name: str, on: tuple[str, ...] = ()) -> OpenWait:
+    """Describe a receiver's wait in any step of an update, as one `on` these workers."""
+    return OpenWait("weights", f"weights {name!r}", on)
+
+
+def describe_delivery_wait(name: str, on: tuple[str, ...] = ()) -> OpenWait:
+    """Describe a sender's wait for the replicas, as one `on` these workers."""
+    return OpenWait("weights", f"the delivery of weights {name!r}", on)
+
+
+class _UpdateStep(_WeightsRequest[AnswerT]):
+    """A request that is answered when all ranks of a replica have sent it."""
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the weights, as one `on` the workers that hold it up."""
+        return describe_update_wait(self.name, on)
+
+
 # -- senders --------------------------------------------------------------------------------------
 
 
@@ -85,6 +104,10 @@ class WaitForDelivery(_WeightsRequest[list[ReplicaDelivery]], tag="wait for deli
 
     roles: tuple[str, ...]
 
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the delivery, as one `on` the workers that hold it up."""
+        return describe_delivery_wait(self.name, on)
+
 
 # -- receivers ------------------------------------------------------------------------------------
 
@@ -112,7 +135,7 @@ class UpdateOrder(Payload):
     """True if other replicas may come to fetch the publication from this one."""
 
 
-class BeginUpdate(_WeightsRequest[UpdateOrder | None], tag="begin"):
+class BeginUpdate(_UpdateStep[UpdateOrder | None], tag="begin"):
     """Waits for the other ranks of a replica, and for something to fetch if it needs that.
 
     The answer is None if the replica keeps what it has.
@@ -126,8 +149,15 @@ class BeginUpdate(_WeightsRequest[UpdateOrder | None], tag="begin"):
     """The publication that this rank wholly has, or 0 for none."""
     held_version: int | None = None
     min_version: int | None = None
+    failed_publication: int = 0
+    """A publication that this update has failed to fetch. A replica that can keep what it has is
+    not sent to the senders for it again.
+    """
     stall_timeout_s: float = 30.0
-    """How long a rank that has sent `ReportPinned` waits for the others to send it."""
+    """How long all ranks may be silent in an attempt before others stop waiting for the replica.
+
+    A rank that has sent `ReportPinned` waits no longer than this for the other ranks, either.
+    """
 
 
 AttemptOutcome = Literal["ok", "retry", "refused"]
@@ -151,7 +181,7 @@ class TransferOrder(Payload):
     """The side group of this rank's host, if this rank has sources whose copy it cannot map."""
 
 
-class ReportPinned(_WeightsRequest[TransferOrder], tag="pinned"):
+class ReportPinned(_UpdateStep[TransferOrder], tag="pinned"):
     """Says that this rank has a plan and its pins, or why not. A failure is answered at once."""
 
     attempt: int
@@ -162,10 +192,17 @@ class ReportPinned(_WeightsRequest[TransferOrder], tag="pinned"):
     """The id of a side group that this rank and all of `group_sources` still have open."""
 
 
-class ConfirmUpdate(_WeightsRequest[AttemptReport], tag="confirm"):
+class ReportProgress(_WeightsRequest[None], tag="progress"):
+    """Says that this rank gets on with a long attempt, so that it does not count as stalled."""
+
+    attempt: int
+
+
+class ConfirmUpdate(_UpdateStep[AttemptReport], tag="confirm"):
     """Says that this rank has all its pieces, or why not. A failure is answered at once.
 
-    A rank that gives an attempt up sends this with a failure, whichever step it has reached.
+    A rank that gives an attempt up sends this with a failure, whichever step it has reached. If
+    it has missed its order, `attempt` is 0, which stands for whatever attempt the replica is in.
     """
 
     attempt: int
@@ -177,3 +214,17 @@ class ConfirmUpdate(_WeightsRequest[AttemptReport], tag="confirm"):
 
 class CloseReceiver(_WeightsRequest[None], tag="close receiver"):
     """Says that this process no longer receives the weights, and is no source of them."""
+
+
+WeightsRequest = (
+    AnnounceVersion
+    | WithdrawCopy
+    | EndPublishing
+    | WaitForDelivery
+    | GetNewestVersion
+    | BeginUpdate
+    | ReportPinned
+    | ReportProgress
+    | ConfirmUpdate
+    | CloseReceiver
+)

@@ -1,0 +1,176 @@
+"""Say what a request about weights waits for, and name the workers that can end the wait."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from runtime.base.phrases import fold_names
+from runtime.control.state_machine import WaitReason
+from runtime.control.weights import attempts
+from runtime.control.weights.deliveries import DeliveryProgress
+from runtime.control.weights.messages import describe_delivery_wait, describe_update_wait
+from runtime.control.weights.records import DeliveryWait, Need, ReplicaRecord, Weights
+from runtime.control.weights.roster import Roster
+from runtime.control.weights.sources import Supply
+from runtime.errors import join_names
+
+_MAX_RANGES = 8
+"""How many ranges of ranks a list of workers shows."""
+_MAX_VERSIONS = 4
+"""How many different versions of the senders are shown."""
+
+
+class _Obstacle(NamedTuple):
+    """What stands in the way of a request, and the workers that can remove it."""
+
+    text: str
+    workers: Iterable[str] = ()
+
+
+def explain_update(
+    weights: Weights, roster: Roster, replica: ReplicaRecord, all_weights: Mapping[str, Weights]
+) -> WaitReason:
+    """Explain the wait of a rank in any step of an update."""
+    attempt = weights.attempts.get(replica.name)
+    need = weights.needs.get(replica.name)
+    if attempt is not None:
+        missing = attempts.list_awaited_ranks(replica, attempt)
+        step = "receive" if attempt.is_transferring else "reach the sources of"
+        text = f"waiting for {_fold(missing)} of this replica to {step} version {attempt.version}"
+        obstacle = _Obstacle(text, missing)
+    elif need is None:
+        missing = [worker for worker in replica.workers if worker not in replica.arrivals]
+        text = (
+            f"all ranks of the replica {_fold(replica.workers)} must call update(); "
+            f"waiting for {_describe_workers(roster, missing)}"
+        )
+        obstacle = _Obstacle(text, missing)
+    elif not weights.publications.workers:
+        obstacle = _explain_unknown_name(all_weights)
+    else:
+        obstacle = _explain_need(weights, roster, replica, need)
+    awaited = describe_update_wait(weights.name, tuple(obstacle.workers))
+    return WaitReason(f"weights {weights.name!r}: {obstacle.text}", awaited)
+
+
+def explain_delivery(weights: Weights, roster: Roster, delivery: DeliveryWait) -> WaitReason:
+    """Explain the wait of a sender for the replicas."""
+    newest = weights.publications.newest
+    if newest is None or newest.number < delivery.set_number:
+        obstacle = _explain_open_set(weights, roster, delivery.set_number, delivery.version)
+    else:
+        awaited_workers = DeliveryProgress(weights, roster, delivery).list_awaited()
+        obstacle = _explain_receivers(weights, roster, awaited_workers)
+    why = f"weights {weights.name!r}: version {delivery.version} is not delivered: {obstacle.text}"
+    return WaitReason(why, describe_delivery_wait(weights.name, tuple(obstacle.workers)))
+
+
+def _explain_unknown_name(all_weights: Mapping[str, Weights]) -> _Obstacle:
+    text = "nobody has published weights of this name yet"
+    names = [repr(name) for name, other in all_weights.items() if other.publications.workers]
+    if names:
+        text += f"; the job has {join_names(sorted(names))}"
+    return _Obstacle(text)
+
+
+def _explain_need(
+    weights: Weights, roster: Roster, replica: ReplicaRecord, need: Need
+) -> _Obstacle:
+    """Explain why a replica whose ranks have all arrived gets no order."""
+    publications = weights.publications
+    newest = publications.newest
+    if newest is None:
+        situation = "no version is complete yet"
+    elif not need.accepts(newest.version):
+        situation = f"version {need.min_version} is needed, and the newest is {newest.version}"
+    else:
+        supply = Supply(weights, newest)
+        if supply.is_busy_for(replica) or supply.list_fetching_twins(replica):
+            busy = _list_fetching_workers(weights)
+            text = f"the sources of version {newest.version} are busy with {_fold(busy)}"
+            return _Obstacle(text, busy)
+        situation = f"not all senders hold version {newest.version} any more"
+
+    if publications.open_sets:
+        latest = publications.open_sets[-1]
+        obstacle = _explain_open_set(weights, roster, latest.number, latest.version)
+    else:
+        senders = _describe_workers(roster, publications.workers)
+        obstacle = _Obstacle(f"waiting for {senders} to publish", publications.workers)
+    return _Obstacle(f"{situation}; {obstacle.text}", obstacle.workers)
+
+
+def _list_fetching_workers(weights: Weights) -> list[str]:
+    workers: list[str] = []
+    for name, attempt in weights.attempts.items():
+        if not attempt.is_stalled:
+            workers += weights.replicas[name].workers
+    return workers
+
+
+def _explain_open_set(weights: Weights, roster: Roster, number: int, version: int) -> _Obstacle:
+    """Name the senders that have not joined a set, and what they have published instead."""
+    publications = weights.publications
+    missing = []
+    workers_by_version: dict[int, list[str]] = {}
+    for worker in publications.workers:
+        sender = publications.senders.get(worker)
+        if sender is None or sender.set_number != number:
+            missing.append(worker)
+        if sender is not None:
+            workers_by_version.setdefault(sender.version, []).append(worker)
+
+    text = f"waiting for {_describe_workers(roster, missing)} to publish version {version}"
+    if len(workers_by_version) > 1:
+        versions = [f"{_fold(names)} at {each}" for each, names in workers_by_version.items()]
+        text += f" (the senders are at different versions: {join_names(versions, _MAX_VERSIONS)})"
+
+    have_only_some_published = 0 < len(publications.senders) < len(publications.workers)
+    if have_only_some_published and publications.newest is None:
+        ranks = sorted(int(worker.rpartition("-")[2]) for worker in publications.senders)
+        text += (
+            f"; if only {_fold(publications.senders)} should publish, write "
+            f"WeightSender(..., ranks=[{join_names([str(rank) for rank in ranks])}])"
+        )
+    return _Obstacle(text, missing)
+
+
+def _explain_receivers(weights: Weights, roster: Roster, workers: list[str]) -> _Obstacle:
+    """Say which of the workers that lack a publication are fetching it, and which are not."""
+    idle = []
+    updating = []
+    for worker in workers:
+        replica = weights.find_replica(worker)
+        if replica is None:
+            idle.append(worker)
+        elif replica.name in weights.attempts or replica.name in weights.needs:
+            updating.append(worker)
+        elif worker not in replica.arrivals:
+            idle.append(worker)
+        else:
+            # The rank that this one waits for may belong to a role that the sender has not named.
+            idle += [fellow for fellow in replica.workers if fellow not in replica.arrivals]
+    idle = list(dict.fromkeys(idle))
+
+    parts = []
+    if idle:
+        parts.append(f"for {_describe_workers(roster, idle)} to call update()")
+    if updating:
+        parts.append(f"for {_fold(updating)} to finish update()")
+    return _Obstacle(f"waiting {', and '.join(parts)}", idle + updating)
+
+
+def _describe_workers(roster: Roster, workers: Iterable[str]) -> str:
+    """Name workers, with the state of those that have no process."""
+    workers_by_note: dict[str, list[str]] = {}
+    for worker in workers:
+        state = roster.workers[worker].state if worker in roster.workers else "removed"
+        # A script counts as starting until it joins, though it may have run for long.
+        note = "" if state in ("starting", "running") else f" ({state})"
+        workers_by_note.setdefault(note, []).append(worker)
+    return ", ".join(_fold(names) + note for note, names in workers_by_note.items())
+
+
+def _fold(workers: Iterable[str]) -> str:
+    return fold_names(workers, _MAX_RANGES)

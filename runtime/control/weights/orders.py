@@ -1,0 +1,86 @@
+"""Decide what a replica does whose ranks have all begun an update: fetch, keep, wait or fail."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import cached_property
+
+from runtime.control.state_machine import Effect, Reply
+from runtime.control.weights import attempts, replicas, senders
+from runtime.control.weights.records import Need, ReplicaRecord, Weights
+from runtime.control.weights.roster import Roster
+from runtime.control.weights.sources import Supply
+from runtime.errors import RuntimeFault
+
+
+def give_orders(weights: Weights, roster: Roster, names: Iterable[str], now: float) -> list[Effect]:
+    """Answer those of the named replicas that wait for an order, and need not wait any longer."""
+    giver = _OrderGiver(weights, roster, now)
+    effects: list[Effect] = []
+    for name in list(names):
+        if name in weights.needs:
+            effects += giver.serve(weights.replicas[name], weights.needs[name])
+    return effects
+
+
+class _OrderGiver:
+    """One pass over waiting replicas. What they have in common is worked out once, if at all."""
+
+    def __init__(self, weights: Weights, roster: Roster, now: float) -> None:
+        self._weights = weights
+        self._roster = roster
+        self._now = now
+
+    def serve(self, replica: ReplicaRecord, need: Need) -> list[Effect]:
+        """Answer the ranks of a replica, or return no effects if they have to wait."""
+        newest = self._weights.publications.newest
+        if newest is not None and need.accepts(newest.version):
+            have_senders_failed = need.failed_publication == newest.number and replica.failure_count
+            if need.may_keep and (replica.publication == newest.number or have_senders_failed):
+                return self._let_keep(replica)
+            choice = self._supply.choose(replica, need)
+            if choice is not None:
+                has_twins = self._may_have_twins(replica)
+                effects = attempts.start_attempt(
+                    self._weights, replica, newest, choice, self._now, has_twins=has_twins
+                )
+                self._supply.add_attempt(replica, self._weights.attempts[replica.name])
+                return effects
+            if self._supply.is_busy_for(replica):
+                return []
+            if not need.may_keep and self._supply.list_fetching_twins(replica):
+                return []
+
+        if need.may_keep:
+            return self._let_keep(replica)
+        if self._final_error is not None:
+            return replicas.fail_arrivals(self._weights, replica, self._final_error)
+        return []
+
+    @cached_property
+    def _supply(self) -> Supply:
+        newest = self._weights.publications.newest
+        assert newest is not None
+        return Supply(self._weights, newest)
+
+    @cached_property
+    def _final_error(self) -> RuntimeFault | None:
+        return senders.build_error_if_over(self._weights, self._roster)
+
+    def _let_keep(self, replica: ReplicaRecord) -> list[Effect]:
+        effects: list[Effect] = [Reply(arrival.call, None) for arrival in replica.arrivals.values()]
+        replica.arrivals = {}
+        del self._weights.needs[replica.name]
+        return effects
+
+    def _may_have_twins(self, replica: ReplicaRecord) -> bool:
+        """Return whether a replica has a twin, or its role has workers that may turn out as one."""
+        for other in self._weights.replicas.values():
+            if other is not replica and other.layouts == replica.layouts:
+                return True
+        role = self._roster.workers[replica.name].role
+        for worker in self._roster.roles[role]:
+            neighbor = self._weights.find_replica(worker)
+            if neighbor is None or not neighbor.layouts:
+                return True
+        return False

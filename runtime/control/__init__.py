@@ -16,6 +16,7 @@ The state machines:
 - `warning_claims.py`: which rank of a role warns about a long wait.
 - `broadcasts.py`: to which actors weights were broadcast, for a warning after a restart.
 - `commits/`: checkpoints that several ranks write. `shard_leases/`: which rank reads which shard.
+- `weights/`: which version of a model each replica has, and from where it fetches the next.
 
 The way of a request, from any process to its state machine:
 

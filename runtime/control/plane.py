@@ -52,6 +52,7 @@ from runtime.control.state_machine import (
     decode_request,
 )
 from runtime.control.warning_claims import WarningClaims
+from runtime.control.weights.state_machine import WeightUpdates
 from runtime.errors import MisuseError, join_names
 
 _MAX_FENCED_PROCESSES = 4096
@@ -71,6 +72,7 @@ def build_state_machines(visitors: str = "") -> dict[str, StateMachine]:
         "commits": Commits(),
         "shard_leases": ShardLeases(),
         "warning_claims": WarningClaims(),
+        "weights": WeightUpdates(),
         "broadcasts": Broadcasts(),
     }
 

@@ -15,7 +15,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import ControlRequest
 
 
-class Participant(Payload, frozen=True):
+class Participant(Payload, frozen=True):  # type: ignore[misc]
     """One process that sends or receives tensors."""
 
     peer: str
@@ -26,7 +26,7 @@ class Participant(Payload, frozen=True):
     """A text that is equal for the processes of a host that share a GPU. It is empty on the CPU."""
 
 
-class WeightSource(Payload, frozen=True):
+class WeightSource(Payload, frozen=True):  # type: ignore[misc]
     """A process from which a publication can be fetched: a sender, or a rank of a replica."""
 
     participant: Participant
@@ -36,7 +36,7 @@ class WeightSource(Payload, frozen=True):
     """Equal for equal layouts, so that a receiver need not fetch an offer twice."""
 
 
-class SideGroupSpec(Payload, frozen=True):
+class SideGroupSpec(Payload, frozen=True):  # type: ignore[misc]
     """A process group beside the default one. A member's place in `members` is its rank."""
 
     id: str

@@ -9,6 +9,7 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     the user's program  program, user_code, ranks, imports, alarms, exit_checks
     text for the user   logs, phrases, columns, strict_json
     the machine         gpu, limits, syscalls
-    sharded tensors     geometry computes their boxes, local_shards finds their memory
+    sharded tensors     geometry computes their boxes, local_shards finds their memory, and
+                        memory_layouts finds the memory that they share
     others              exports (that are imported on first use)
 """

@@ -11,6 +11,13 @@ from typing import Any, NamedTuple
 from runtime.base.geometry import Box, Tile, locate_dtensor
 from runtime.errors import MisuseError
 
+WRAPPED_MODULE_ATTRIBUTES = {
+    "DistributedDataParallel": "module",
+    "DataParallel": "module",
+    "OptimizedModule": "_orig_mod",
+}
+"""The attribute in which each of torch's wrappers keeps its module, by the wrapper's name."""
+
 _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
 
 
@@ -27,6 +34,8 @@ class LocalShard(NamedTuple):
     """For a DTensor, a label that is equal on the ranks which hold it together."""
     split: Sequence[int | None] = ()
     """For each dimension of that mesh, the dimension of the tensor that it shards."""
+    fits_placements: bool = True
+    """False for a DTensor whose local tensor is not of the size that its placements give it."""
 
     @classmethod
     def whole(cls, local: Any) -> LocalShard:
@@ -104,6 +113,7 @@ def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:
         interleaved=tiles if len(tiles) > 1 else (),
         mesh=_make_mesh_label(tensor.device_mesh),
         split=split,
+        fits_placements=len(tiles) != 1 or tiles[0].box.shape == local.shape,
     )
 
 
@@ -116,6 +126,12 @@ def identify_memory(tensor: Any) -> tuple[Any, ...] | None:
     if local.layout != torch.strided or local.is_nested:
         return None
     return local.untyped_storage(), local.storage_offset(), local.shape, local.stride()
+
+
+def find_storage(value: Any) -> Any:
+    """Return the storage of a tensor or of a DTensor's shard, or None if the value has none."""
+    memory = identify_memory(value) if is_tensor(value) else None
+    return memory[0] if memory else None
 
 
 def _get_dense_tensor(tensor: Any, label: str, verb: str) -> Any:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from runtime.base.local_shards import LocalShard, is_sharded, is_tensor
+from runtime.base.memory_layouts import MemoryLayout, group_overlapping
 from runtime.checkpoint import aliases, optimizers
 from runtime.checkpoint.blobs import BlobRange
 from runtime.checkpoint.conversion import Conversion
@@ -51,9 +52,7 @@ class TensorFiller:
         self._step = step
         self._chunk_chooser = chooser
         self._new_fills: list[_Fill] = []
-        self._in_place_fills: dict[
-            tuple[aliases.MemoryLayout, Any, tuple[TensorChunk, ...]], _Fill
-        ] = {}
+        self._in_place_fills: dict[tuple[MemoryLayout, Any, tuple[TensorChunk, ...]], _Fill] = {}
         """The fills of the program's own memory. Tied weights have one key."""
         self._has_shards = False
         self._gathered_path: Path = ()
@@ -98,7 +97,7 @@ class TensorFiller:
         fill = self._make_fill(shard, leaf, path)
         if not fill.chunks:
             return
-        view = aliases.MemoryLayout.from_tensor(shard.local)
+        view = MemoryLayout.from_tensor(shard.local)
         if view.is_expanded():
             raise MisfitError(f"the elements of {format_path(path)} share their memory: clone() it")
         self._in_place_fills.setdefault((view, shard.local.dtype, tuple(fill.chunks)), fill)
@@ -237,7 +236,7 @@ class TensorFiller:
         """Refuse targets that share memory, if their saved values differ there."""
         views = [view for view, _, _ in self._in_place_fills]
         fills = list(self._in_place_fills.values())
-        for group in aliases.group_overlapping(views):
+        for group in group_overlapping(views):
             trials = [_redirect_fill_to_host_memory(fills[position]) for position in group]
             self._read_into_shards(trials)
             contents = [_view_as_bytes(trial.shard.local) for trial in trials]

@@ -20,7 +20,13 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from runtime.base import gpu
-from runtime.base.local_shards import LocalShard, identify_memory, is_tensor, is_torch_instance
+from runtime.base.local_shards import (
+    WRAPPED_MODULE_ATTRIBUTES,
+    LocalShard,
+    identify_memory,
+    is_tensor,
+    is_torch_instance,
+)
 from runtime.checkpoint.blobs import compute_stored_size
 from runtime.checkpoint.index import INDEX, Path, format_path
 from runtime.checkpoint.tensors import list_parts, shard_of
@@ -34,13 +40,6 @@ _MAX_KEYS_WITH_OWN_BLOBS = 16
 
 A state with more keys is one group, or the manifest would grow with ranks × tensors.
 """
-
-_WRAPPED_MODULE_ATTRIBUTES = {
-    "DistributedDataParallel": "module",
-    "DataParallel": "module",
-    "OptimizedModule": "_orig_mod",
-}
-"""The attribute in which each of torch's wrappers keeps its module, by the wrapper's name."""
 
 
 class _Copy(NamedTuple):
@@ -65,8 +64,8 @@ def find_stateful(value: Any) -> Any:
     is_stateful = hasattr(kind, "state_dict") and hasattr(kind, "load_state_dict")
     if not is_stateful or isinstance(value, type):
         return None
-    while kind.__name__ in _WRAPPED_MODULE_ATTRIBUTES and kind.__module__.startswith("torch."):
-        value = getattr(value, _WRAPPED_MODULE_ATTRIBUTES[kind.__name__])
+    while kind.__name__ in WRAPPED_MODULE_ATTRIBUTES and kind.__module__.startswith("torch."):
+        value = getattr(value, WRAPPED_MODULE_ATTRIBUTES[kind.__name__])
         kind = type(value)
     return value
 

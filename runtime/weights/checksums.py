@@ -203,7 +203,7 @@ def _take_samples(views: list[torch.Tensor]) -> torch.Tensor:
     # `take` lacks kernels for some dtypes, such as float8, but it can move their bits.
     integers = _INTEGERS_BY_SIZE[dtype.itemsize]
     samples = torch.stack(
-        [view.view(integers).take(places_by_size[view.numel()]) for view in views]
+        [view.resolve_neg().view(integers).take(places_by_size[view.numel()]) for view in views]
     )
     if name_dtype(dtype) in PLAIN_FLOATS or name_dtype(dtype).startswith("float8"):
         samples = samples.view(dtype)

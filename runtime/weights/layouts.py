@@ -49,6 +49,9 @@ class Bucket(Payload, frozen=True, array_like=True):  # type: ignore[misc]
     pieces: tuple[TensorPiece, ...]
 
 
+EMPTY_BUCKET = Bucket("uint8", 0, ())
+"""Travels as a single byte, and shows a source with later buckets that its receiver advances."""
+
 Lane = list[Bucket | None]
 """What one source sends to one receiver. Bucket k travels in round k, and None skips a round."""
 

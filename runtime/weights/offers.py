@@ -46,6 +46,8 @@ class OfferIndex:
 
     def list_whole_tensors(self) -> list[RankLayout]:
         """List all offered tensors as whole ones, in groups of the names that are tied."""
+        if not self._by_name:
+            raise MisuseError("the senders have published no tensors: pass them the model")
         groups: dict[str, RankLayout] = {}
         for name, offered in self._by_name.items():
             self._check_sources_agree(offered)
@@ -66,8 +68,8 @@ class OfferIndex:
         """
         groups = defaultdict[str, RankLayout](list)
         for tensor in wanted:
-            # An empty shard needs nothing. The ranks that hold the elements check the offers.
-            if tensor.boxes:
+            # An empty shard needs no offer. The ranks that hold its elements ask for one.
+            if tensor.boxes or tensor.name in self._by_name:
                 groups[tensor.tied_to or tensor.name].append(tensor)
 
         fetched = []
@@ -166,7 +168,7 @@ def _suggest_name(name: str, candidates: list[str]) -> str:
         if name.endswith(f".{candidate}"):
             prefix = name.removesuffix(candidate)
             return f"The senders have {candidate!r}, without the prefix {prefix!r}"
-    similar = difflib.get_close_matches(name, candidates, n=1)
+    similar = difflib.get_close_matches(name, candidates, n=1, cutoff=0.5)
     if similar:
         return f"The most similar name of the senders is {similar[0]!r}"
     return ""

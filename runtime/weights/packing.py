@@ -49,8 +49,7 @@ class BucketBuffers:
         """Copy a received bucket to its places in `tensors`, and convert it to their dtypes."""
         if self._find_bytes_in_place(tensors, bucket) is not None:
             return
-        buffer = self._buffers[slot][: bucket.size_bytes]
-        for view, packed in _pair_views(tensors, bucket, buffer):
+        for view, packed in _pair_views(tensors, bucket, self._buffers[slot]):
             view.copy_(packed)
 
     def _find_bytes_in_place(self, tensors: LocalTensors, bucket: Bucket) -> torch.Tensor | None:
@@ -68,13 +67,15 @@ class BucketBuffers:
         self, tensors: LocalTensors, bucket: Bucket, slot: Hashable
     ) -> torch.Tensor:
         """Return as many bytes of the slot's buffer as the bucket has. The buffer grows to fit."""
+        # Not every backend carries a message without bytes.
+        needed_bytes = max(1, bucket.size_bytes)
         buffer = self._buffers.get(slot)
-        if buffer is None or len(buffer) < bucket.size_bytes:
+        if buffer is None or len(buffer) < needed_bytes:
             # With powers of two, a buffer grows only a few times.
-            size_bytes = 1 << (bucket.size_bytes - 1).bit_length()
+            size_bytes = 1 << (needed_bytes - 1).bit_length()
             buffer = self._allocate(size_bytes, is_for_gpu=tensors.device.type == "cuda")
             self._buffers[slot] = buffer
-        return buffer[: bucket.size_bytes]
+        return buffer[:needed_bytes]
 
     def _allocate(self, size_bytes: int, *, is_for_gpu: bool) -> torch.Tensor:
         # The buffer outlives this call, and a later one may be outside of inference mode.
@@ -109,6 +110,6 @@ def _pair_views(
 ) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
     """Yield each piece of a bucket twice: as a view of `tensors`, and as a view of `buffer`."""
     sizes = [piece.box.size for piece in bucket.pieces]
-    parts = buffer.view(get_dtype(bucket.dtype)).split_with_sizes(sizes)
+    parts = buffer[: bucket.size_bytes].view(get_dtype(bucket.dtype)).split_with_sizes(sizes)
     for piece, part in zip(bucket.pieces, parts, strict=True):
         yield tensors.find_view(piece), part.view(piece.box.shape)

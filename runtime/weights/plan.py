@@ -13,7 +13,14 @@ from typing import NamedTuple
 
 from runtime.base.geometry import Box, find_flaws
 from runtime.errors import MisuseError
-from runtime.weights.layouts import Bucket, Lane, RankLayout, TensorLayout, TensorPiece
+from runtime.weights.layouts import (
+    EMPTY_BUCKET,
+    Bucket,
+    Lane,
+    RankLayout,
+    TensorLayout,
+    TensorPiece,
+)
 from runtime.weights.offers import OfferIndex
 
 BUCKET_BYTES = 8 * 2**20
@@ -90,12 +97,17 @@ def make_plan(
     for layout, assignment in zip(layouts, assignments, strict=True):
         first_round = round_count
         for source, pieces in assignment.items():
-            lanes[source] += _fill_buckets(pieces, bucket_bytes, may_cut=source not in mapped)
-        round_count = max(map(len, lanes.values()), default=0)
-        for lane in lanes.values():
-            lane += [None] * (round_count - len(lane))
+            is_mapped = source in mapped
+            lane = lanes[source]
+            # A source that skipped these rounds would send early, and take the wait for a stall.
+            lane += [None if is_mapped else EMPTY_BUCKET] * (first_round - len(lane))
+            lane += _fill_buckets(pieces, bucket_bytes, may_cut=not is_mapped)
+            round_count = max(round_count, len(lane))
         if wanted is None:
             batches.append(LoadBatch(layout, range(first_round, round_count)))
+
+    for lane in lanes.values():
+        lane += [None] * (round_count - len(lane))
     return TransferPlan(lanes, round_count, chooser.assigned_bytes.total(), batches)
 
 

@@ -11,10 +11,11 @@ from typing import Any
 import torch
 
 from runtime.base.geometry import Box, find_flaws
-from runtime.base.local_shards import find_local_shard, is_sharded
+from runtime.base.local_shards import LocalShard, find_local_shard, is_sharded, is_wrapper
 from runtime.errors import MisuseError
 from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece, digest_layout
 from runtime.weights.modules import list_weights
+from runtime.weights.overlaps import check_no_overlap
 
 
 @dataclass(frozen=True, eq=False)
@@ -69,6 +70,10 @@ class LocalTensors:
                 return view[piece.box.slices(within=box)]
         raise KeyError(f"this rank does not hold {piece.box} of {piece.name!r}")
 
+    def has_memory(self) -> bool:
+        """Return False if user code has freed a view's storage, so that reading it would crash."""
+        return all(view.untyped_storage().nbytes() for _, view in self.list_views())
+
     def list_views(self) -> list[tuple[TensorPiece, torch.Tensor]]:
         """List each box with its view, in the order of the layout. Tied memory is listed once."""
         return [
@@ -113,24 +118,12 @@ def locate_tensors(weights: Weights, *, writable: bool) -> LocalTensors:
     Raises `MisuseError` for what cannot be read, and with `writable` also for a tensor in which
     a write would be lost or would change other elements.
     """
-    buffer_names: set[str] = set()
-    if isinstance(weights, torch.nn.Module):
-        values, buffer_names = list_weights(weights, writable=writable)
-    elif isinstance(weights, Mapping):
-        values = dict(weights)
-    else:
-        raise MisuseError(
-            f"the weights must be a module or a dict of tensors, not a {type(weights).__name__}: "
-            "pass the model, or dict(model.named_parameters())"
-        )
-    if not values:
-        raise MisuseError("the weights have no tensors: pass the model, or a dict of its tensors")
-
+    values, buffer_names = list_weights(weights, writable=writable)
     layout = []
     views_by_name = {}
     names_by_memory: dict[object, str] = {}
     for name, value in values.items():
-        shape, dtype, placed = _locate_value(name, value)
+        shape, dtype, placed = _locate_value(name, value, writable)
         boxes = tuple(box for box, _ in placed)
         views = [_make_plain_view(name, view) for _, view in placed]
 
@@ -144,19 +137,21 @@ def locate_tensors(weights: Weights, *, writable: bool) -> LocalTensors:
             TensorLayout(name, shape, name_dtype(dtype), dtype.itemsize, boxes, tied_to, is_buffer)
         )
         views_by_name[name] = views
-    return LocalTensors(layout, views_by_name)
+
+    tensors = LocalTensors(layout, views_by_name)
+    if writable:
+        check_no_overlap([(piece.name, view) for piece, view in tensors.list_views()])
+    return tensors
 
 
 _LocatedValue = tuple[tuple[int, ...], torch.dtype, list[tuple[Box, torch.Tensor]]]
 """The shape and the dtype of a whole tensor, and this rank's boxes of it with their views."""
 
 
-def _locate_value(name: object, value: object) -> _LocatedValue:
+def _locate_value(name: str, value: object, writable: bool) -> _LocatedValue:
     """Find the boxes of one entry of the weights."""
-    if not isinstance(name, str) or not name:
-        raise MisuseError(f"the names of the weights must be text, but one is {name!r}")
     if isinstance(value, torch.Tensor):
-        shard = find_local_shard(value, repr(name), "pass")
+        shard = _find_shard(name, value, writable)
         return tuple(shard.shape), shard.local.dtype, shard.list_views()
 
     shards: Any = value if isinstance(value, list | tuple) else [value]
@@ -165,15 +160,15 @@ def _locate_value(name: object, value: object) -> _LocatedValue:
             f"{name!r} is a {type(value).__name__}: each of the weights must be a tensor, "
             "a TensorShard, or a list of one or more TensorShards"
         )
-    return _locate_shards(name, shards)
+    return _locate_shards(name, shards, writable)
 
 
-def _locate_shards(name: str, shards: Sequence[TensorShard]) -> _LocatedValue:
+def _locate_shards(name: str, shards: Sequence[TensorShard], writable: bool) -> _LocatedValue:
     """Find the boxes of the shards that a user has described for one name."""
     kinds = set()
     placed = []
     for shard in shards:
-        shape, box, local = _check_shard(name, shard)
+        shape, box, local = _check_shard(name, shard, writable)
         kinds.add((shape, local.dtype))
         if box.size:
             placed.append((box, local))
@@ -191,7 +186,9 @@ def _locate_shards(name: str, shards: Sequence[TensorShard]) -> _LocatedValue:
     return shape, dtype, placed
 
 
-def _check_shard(name: str, shard: TensorShard) -> tuple[tuple[int, ...], Box, torch.Tensor]:
+def _check_shard(
+    name: str, shard: TensorShard, writable: bool
+) -> tuple[tuple[int, ...], Box, torch.Tensor]:
     """Return the whole shape, the box and the memory of a shard, or raise `MisuseError`."""
     given: Any = shard.local
     if not isinstance(given, torch.Tensor) or is_sharded(given):
@@ -199,7 +196,7 @@ def _check_shard(name: str, shard: TensorShard) -> tuple[tuple[int, ...], Box, t
             f"the TensorShard of {name!r} holds a {type(given).__name__}: it needs a plain "
             "tensor. A DTensor needs no TensorShard"
         )
-    local = find_local_shard(given, repr(name), "pass").local
+    local = _find_shard(name, given, writable).local
     try:
         offset = tuple(map(operator.index, shard.offset))
         shape = tuple(map(operator.index, shard.shape))
@@ -219,6 +216,33 @@ def _check_shard(name: str, shard: TensorShard) -> tuple[tuple[int, ...], Box, t
     return shape, box, local
 
 
+def _find_shard(name: str, tensor: torch.Tensor, writable: bool) -> LocalShard:
+    """Return what this rank holds of a tensor, or raise `MisuseError` if that is not its values."""
+    if torch.nn.parameter.is_lazy(tensor):
+        raise MisuseError(f"{name!r} is not initialized yet: run the lazy module once first")
+    if hasattr(tensor, "ds_shape") and tensor.numel() == 0:
+        raise MisuseError(
+            f"{name!r} is partitioned by DeepSpeed's ZeRO-3, whose shards are not boxes of the "
+            "tensor: publish a gathered state dict, and receive with WeightReceiver(load=...)"
+        )
+    inner: Any = getattr(tensor, "_local_tensor", tensor)
+    # A subclass may keep a scale or a cache beside its values, which a write would leave stale.
+    if writable and (is_wrapper(inner) or inner.is_quantized):
+        raise MisuseError(
+            f"{name!r} is quantized or wraps other tensors (it is a {type(inner).__name__} of "
+            f"{name_dtype(inner.dtype)}), so it cannot be written in place: receive with "
+            "WeightReceiver(load=...), and convert the weights in that function"
+        )
+
+    shard = find_local_shard(tensor, repr(name), "pass")
+    if not shard.fits_placements:
+        raise MisuseError(
+            f"{name!r} is a DTensor with a local shape of {list(shard.local.shape)}, which its "
+            "placements do not give: describe it as TensorShard(local, offset, shape)"
+        )
+    return shard
+
+
 def _make_plain_view(name: str, view: torch.Tensor) -> torch.Tensor:
     """Return a tensor with the memory of `view` that any thread may write, in any mode."""
     storage = view.untyped_storage()
@@ -227,12 +251,22 @@ def _make_plain_view(name: str, view: torch.Tensor) -> torch.Tensor:
             f"the memory of {name!r} has been freed, as by offloading or by FSDP: bring it back "
             "first, and pass the module instead of tensors that were taken from it earlier"
         )
-    if not view.is_inference():
+    if not _is_from_inference_mode(view):
         return view
     # torch lets only code in inference mode write to a tensor that was made in that mode.
     with torch.inference_mode(False):
         plain = torch.empty(0, dtype=view.dtype, device=view.device)
         return plain.set_(storage, view.storage_offset(), view.shape, view.stride())
+
+
+def _is_from_inference_mode(tensor: torch.Tensor) -> bool:
+    """Return whether a tensor was made in inference mode, also if `module.to()` has changed it."""
+    # After such a change `is_inference()` is False, but the tensor still has no version counter.
+    try:
+        _ = tensor._version
+    except RuntimeError:
+        return True
+    return tensor.is_inference()
 
 
 def _identify_view(view: torch.Tensor) -> object:

@@ -34,6 +34,10 @@ class RandomTensor(NamedTuple):
     sender_boxes: list[list[Box]]
     receiver_boxes: list[list[Box]]
 
+    def is_held_only_by_others(self, sender_rank):
+        """Return whether the tensor has elements, and this sender none of them."""
+        return any(self.sender_boxes) and not self.sender_boxes[sender_rank]
+
 
 class RandomCase:
     """A model and its two layouts. `max_length` bounds each dimension of its tensors."""
@@ -77,6 +81,8 @@ class RandomCase:
         rng = random.Random(f"{self.seed} sender {rank}")
         tensors = {}
         for name, tensor in self.tensors.items():
+            if self.sender_scheme == "pipeline" and tensor.is_held_only_by_others(rank):
+                continue
             whole = self.make_whole(name, version)
             tensors[name] = make_shards(rng, whole, tensor.sender_boxes[rank])
         return tensors

@@ -68,3 +68,17 @@ def test_flaws_are_the_elements_not_covered_once(region, boxes):
     flaws = list(find_flaws(region, boxes))
     assert all(counts[flaw.element] == flaw.times for flaw in flaws)
     assert {flaw.times for flaw in flaws} == set(counts[region.slices()].flat) - {1}
+
+
+def test_cutting_and_subtracting_keep_each_element_once():
+    box = Box((1, 2, 3), (3, 4, 5))
+    for max_size in (1, 4, 7, 25, 60):
+        parts = list(box.cut(max_size))
+        assert max(part.size for part in parts) <= max_size
+        assert parts == sorted(parts)
+        assert all(map(box.contains, parts))
+        assert list(find_flaws(box, parts)) == []
+
+    hole = Box((2, 0, 4), (1, 4, 2))
+    assert list(find_flaws(box, [hole, *box.subtract(hole)])) == []
+    assert box.subtract(box) == []

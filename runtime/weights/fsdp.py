@@ -1,0 +1,89 @@
+"""Make the shards of an FSDP2 model the only form of its parameters, and refuse FSDP1.
+
+After a forward, FSDP2 may keep the gathered parameters, and the next forward then uses them without
+looking at the shards. By default the root module does so. torch has no public way to see that, or
+to find the module of a shard, so this file reads private attributes.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+import torch
+
+from runtime.base.local_shards import find_storage
+from runtime.errors import MisuseError
+
+_FSDP1_ADVICE = (
+    "whose flat shards are not boxes of the tensors: use FSDP2 (fully_shard), or publish the full "
+    "state_dict() and receive with WeightReceiver(load=...)"
+)
+
+
+def reshard_modules(modules: Iterable[torch.nn.Module]) -> None:
+    """Free the gathered parameters of those modules that FSDP2 shards. Refuse those of FSDP1."""
+    # If the program has not imported FSDP, it has no such modules.
+    fsdp1 = sys.modules.get("torch.distributed.fsdp")
+    for module in modules:
+        if fsdp1 is not None and isinstance(module, fsdp1.FullyShardedDataParallel):
+            raise MisuseError(f"the model is wrapped by FullyShardedDataParallel, {_FSDP1_ADVICE}")
+        for group in _list_parameter_groups(module):
+            _reshard_group(group)
+
+
+def refuse_flattened(values: Mapping[str, Any]) -> None:
+    """Raise `MisuseError` for a parameter that is a part of a flat parameter of FSDP1."""
+    for name, value in values.items():
+        if getattr(value, "_fsdp_flattened", False):
+            raise MisuseError(f"{name!r} belongs to FullyShardedDataParallel, {_FSDP1_ADVICE}")
+
+
+def reshard_owners(values: Mapping[str, Any]) -> None:
+    """Free the gathered form of each FSDP2 parameter whose shard is among `values`.
+
+    Raises `MisuseError` if a value is such a gathered form, since a write to that would be lost.
+    """
+    registry = sys.modules.get("torch.distributed._composable_state")
+    modules = list(registry._module_state_mapping) if registry else []
+    groups = [group for module in modules for group in _list_parameter_groups(module)]
+    if not groups:
+        return
+
+    names_by_storage = {}
+    for name, value in values.items():
+        for part in value if isinstance(value, list | tuple) else [value]:
+            # A `TensorShard` has its tensor in `local`.
+            names_by_storage[find_storage(getattr(part, "local", part))] = name
+    names_by_storage.pop(None, None)
+
+    for group in groups:
+        for parameter in group.fsdp_params:
+            gathered = find_storage(getattr(parameter, "_unsharded_param", None))
+            if gathered in names_by_storage:
+                name = names_by_storage[gathered]
+                raise MisuseError(
+                    f"{name!r} is the gathered form of an FSDP2 parameter, which the next "
+                    "all-gather overwrites: pass the module, or its state_dict()"
+                )
+        shards = [parameter.sharded_param for parameter in group.fsdp_params]
+        if any(find_storage(shard) in names_by_storage for shard in shards):
+            _reshard_group(group)
+
+
+def _list_parameter_groups(module: Any) -> list[Any]:
+    """Return the groups of parameters that FSDP2 gathers for this module itself."""
+    if not hasattr(type(module), "_get_fsdp_state"):
+        return []
+    state = module._get_fsdp_state()
+    if hasattr(state, "_fsdp_param_groups"):
+        return list(state._fsdp_param_groups)
+    # Older versions of torch have at most one group.
+    return [state._fsdp_param_group] if state._fsdp_param_group else []
+
+
+def _reshard_group(group: Any) -> None:
+    # An all-gather that was started ahead of time has the old values, too. This ends it.
+    group.wait_for_unshard()
+    group.reshard()

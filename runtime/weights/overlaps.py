@@ -1,0 +1,74 @@
+"""Refuse tensors in which writing one element would change another."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+from collections.abc import Sequence
+from types import SimpleNamespace
+
+import numpy as np
+import torch
+
+from runtime.base.memory_layouts import MemoryLayout, group_overlapping
+from runtime.errors import MisuseError
+
+
+def check_no_overlap(named_views: Sequence[tuple[str, torch.Tensor]]) -> None:
+    """Raise `MisuseError` if two elements, of one view or of two, have the same memory."""
+    layouts = []
+    for name, view in named_views:
+        layout = MemoryLayout.from_tensor(view)
+        if not view.is_contiguous() and _may_overlap_itself(layout):
+            raise MisuseError(
+                f"elements of {name!r} share their memory, as after expand(), so they cannot take "
+                "different values: give it memory of its own with contiguous(), or leave it out"
+            )
+        layouts.append(layout)
+
+    # Views whose ranges of addresses overlap may still be disjoint, as the columns of a matrix are.
+    for group in group_overlapping(layouts):
+        # With addresses that count from the group's start, all layers of a model are one case.
+        members = [layouts[position] for position in group]
+        start = min(member.address for member in members)
+        shifted = [member._replace(address=member.address - start) for member in members]
+        pair = _find_overlapping_pair(tuple(shifted))
+        if pair is not None:
+            first, second = (named_views[group[place]][0] for place in pair)
+            raise MisuseError(
+                f"{first!r} and {second!r} share memory without being the same tensor, so one "
+                "would overwrite the other: give the receiver a dict with only one of them"
+            )
+
+
+def _may_overlap_itself(layout: MemoryLayout) -> bool:
+    """Return False if each dimension steps over everything that the finer dimensions span."""
+    span_bytes = layout.itemsize
+    for stride, length in sorted(zip(layout.strides, layout.shape, strict=True)):
+        if length > 1 and stride < span_bytes:
+            return True
+        span_bytes += (length - 1) * stride
+    return False
+
+
+@functools.lru_cache(maxsize=64)
+def _find_overlapping_pair(layouts: tuple[MemoryLayout, ...]) -> tuple[int, int] | None:
+    """Return the positions of two layouts that have a byte in common, if there are such."""
+    arrays = [_describe_as_array(layout) for layout in layouts]
+    for first, second in itertools.combinations(range(len(arrays)), 2):
+        if np.shares_memory(arrays[first], arrays[second]):
+            return first, second
+    return None
+
+
+def _describe_as_array(layout: MemoryLayout) -> np.ndarray:
+    """Make an array for NumPy to compute with its addresses. It has no memory: never read it."""
+    interface = {
+        "version": 3,
+        # NumPy takes the address 0 for "no data".
+        "data": (layout.address + 1, True),
+        "typestr": f"|V{layout.itemsize}",
+        "shape": layout.shape,
+        "strides": layout.strides,
+    }
+    return np.asarray(SimpleNamespace(__array_interface__=interface))

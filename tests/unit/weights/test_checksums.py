@@ -1,0 +1,81 @@
+"""Checksums and fingerprints see every change, and samples only weights that are unrelated."""
+
+import pytest
+import torch
+from torch import nn
+
+from runtime.base.geometry import Box
+from runtime.weights import checksums
+from runtime.weights.layouts import TensorPiece
+from runtime.weights.shards import TensorShard, locate_tensors
+
+
+def locate(**weights):
+    return locate_tensors(weights, writable=False)
+
+
+def make_weight(seed):
+    return 0.02 * torch.randn(30, 20, generator=torch.Generator().manual_seed(seed))
+
+
+def compare(senders, wanted=None):
+    shared = checksums.find_shared_boxes([sender.layout for sender in senders], wanted)
+    samples = dict(enumerate(map(checksums.sample_boxes, senders)))
+    return checksums.find_disagreement(shared, samples, ["t-0", "t-1", "t-2"])
+
+
+def test_a_checksum_depends_on_the_converted_values_alone(monkeypatch):
+    monkeypatch.setattr(checksums, "_STEP_BYTES", 256)
+    weight = make_weight(0)
+    weight[::3] = torch.nan
+    received = torch.empty(20, 30, dtype=torch.bfloat16).t().copy_(weight)
+    piece = TensorPiece("w", Box((1, 0), (29, 20)))
+    sent = checksums.checksum_piece(locate(w=weight), piece, "bfloat16")
+    assert checksums.checksum_piece(locate(w=received), piece, "bfloat16") == sent
+    received.view(torch.int16)[29, 19] ^= 1
+    assert checksums.checksum_piece(locate(w=received), piece, "bfloat16") != sent
+
+
+def test_a_fingerprint_sees_a_bit_in_any_element(monkeypatch):
+    monkeypatch.setattr(checksums, "_STEP_BYTES", 8)
+    weights = [torch.zeros(3, 5, dtype=torch.int32).t(), torch.tensor(0)]
+    tensors = locate(matrix=weights[0], scalar=weights[1], empty=torch.zeros(0))
+    unchanged = checksums.fingerprint_tensors(tensors)
+    seen = {unchanged}
+    for element in [*(element for row in weights[0] for element in row), weights[1]]:
+        element.fill_(1)
+        seen.add(checksums.fingerprint_tensors(tensors))
+        element.fill_(0)
+    assert len(seen) == 17
+    assert checksums.fingerprint_tensors(tensors) == unchanged
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.int8])
+def test_plain_tensors_of_one_name_must_hold_the_same(dtype):
+    weights = [(make_weight(seed) * 1000).to(dtype) for seed in (0, 0, 1)]
+    senders = [locate(norm=torch.ones(3), w=weight) for weight in weights]
+    assert compare(senders[:2]) is None
+    assert compare(senders).startswith("t-0 and t-2 offer the same part of 'w'")
+    assert compare(senders, wanted=locate(norm=torch.ones(3)).layout) is None
+
+
+def test_drift_and_values_that_are_not_finite_raise_no_alarm():
+    weight = make_weight(0)
+    odd = torch.tensor([torch.nan, torch.inf, -torch.inf, 3e38])
+    first = locate(w=weight, bias=torch.full((4,), 1e-5), odd=odd)
+    drifted = (weight * 1.02).bfloat16().float().t().contiguous().t()
+    second = locate(odd=odd.clone(), bias=torch.full((4,), -1e-5), w=drifted)
+    assert compare([first, second]) is None
+    assert compare([first, locate(odd=torch.zeros(4))]) is not None
+
+
+def test_buffers_and_different_boxes_are_not_compared():
+    norms = [nn.BatchNorm1d(4), nn.BatchNorm1d(4)]
+    norms[1].running_mean += 5
+    assert compare([locate_tensors(norm, writable=False) for norm in norms]) is None
+
+    state_dicts = [locate(**norm.state_dict()) for norm in norms]
+    assert compare(state_dicts, wanted=locate_tensors(norms[0], writable=True).layout) is None
+
+    shards = [TensorShard(make_weight(rank), (30 * rank, 0), (60, 20)) for rank in range(2)]
+    assert compare([locate(w=shard) for shard in shards]) is None

@@ -124,6 +124,7 @@ if TYPE_CHECKING:
     from runtime.storage.backends import LocalBackend as LocalBackend
     from runtime.storage.backends import S3Backend as S3Backend
     from runtime.storage.backends import StorageBackend as StorageBackend
+    from runtime.weights.receiver import WeightReceiver as WeightReceiver
     from runtime.weights.sender import DeliveryReport as DeliveryReport
     from runtime.weights.sender import WeightSender as WeightSender
     from runtime.weights.shards import TensorShard as TensorShard
@@ -240,6 +241,7 @@ _EXPORTS = LazyExports(
         "runtime.queues.queue": ["DataQueue", "Leased"],
         "runtime.status.records": ["JobStatus", "WorkerStatus"],
         "runtime.storage.backends": ["LocalBackend", "S3Backend", "StorageBackend"],
+        "runtime.weights.receiver": ["WeightReceiver"],
         "runtime.weights.sender": ["DeliveryReport", "WeightSender"],
         "runtime.weights.shards": ["TensorShard"],
         "runtime.worker.embedded": ["init", "shutdown"],

@@ -1,0 +1,352 @@
+"""Carry out one attempt of an update on one rank: plan, pin, receive, unpin and confirm.
+
+Three rules keep a replica from reporting a version that it does not wholly have:
+
+- A rank gives up its old version before it reports its pins, and nobody writes before all have.
+- A rank confirms only if each source that it has read says afterwards that its pin has held.
+- A rank takes the new version only when the master says that all ranks have confirmed.
+"""
+
+from __future__ import annotations
+
+import time
+
+import torch
+
+from runtime.base import waits
+from runtime.calls.directory import get_actor_name
+from runtime.control.weights.messages import (
+    AttemptReport,
+    ConfirmUpdate,
+    ReportPinned,
+    ReportProgress,
+    SideGroupSpec,
+    UpdateOrder,
+    WeightSource,
+)
+from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault, Timeout
+from runtime.weights.checksums import find_disagreement
+from runtime.weights.destinations import LoaderDestination, ModelDestination, TransferDestination
+from runtime.weights.held_pins import HeldPins
+from runtime.weights.kept_plans import KeptPlan
+from runtime.weights.layouts import Lane
+from runtime.weights.messages import GetChecksums, GetOffer, PinReceipt, SendLanes
+from runtime.weights.receiver_state import HeldVersion, ReceiverState, WatchedPeers
+from runtime.weights.receiving import GroupLanes, IncomingTransfer, MappedLane, WrittenPiece
+from runtime.weights.shards import LocalTensors
+from runtime.weights.update_waits import (
+    AttemptFailed,
+    AttemptWaiter,
+    UpdateWaiter,
+    tell_master,
+)
+
+_REPORTS_PER_STALL_TIMEOUT = 6
+_MASTER_ANSWER_S = 5.0
+"""How long the master may take to answer when its own limit for a step has passed."""
+
+
+class UpdateAttempt:
+    """This rank's part in fetching what `order` names. Call `run` once."""
+
+    def __init__(self, state: ReceiverState, order: UpdateOrder, update: UpdateWaiter) -> None:
+        self._state = state
+        self._connections = state.connections
+        self._name = state.options.name
+        self._order = order
+        self._update = update
+        self._waiter = AttemptWaiter(self._name, update)
+        self._pins = HeldPins(self._name, order, self._waiter, update.stall_timeout_s)
+        self._peers = [source.participant.peer for source in order.sources]
+        self._replica_peers = tuple(member.peer for member in order.replica)
+        self._group_id = ""
+        """The side group that must be closed if the attempt fails, since it may be in mid-round."""
+        self._has_begun_writing = False
+        self._reported_at = time.monotonic()
+        """When the sources and the master have last heard that this rank makes progress."""
+
+    def run(self) -> AttemptReport:
+        """Return how the attempt has ended for the replica: "ok" or "retry". Raise for a refusal.
+
+        However this ends, nothing is written afterwards, and no pin is left.
+        """
+        try:
+            confirmation = self._fetch_or_explain()
+            report = self._update.ask_master(confirmation, self._choose_limit_for_other_ranks())
+        except BaseException as error:
+            self._give_up(error)
+            raise
+
+        if report.outcome == "refused":
+            error_class = RuntimeFault if self._has_begun_writing else MisuseError
+            raise error_class(report.reason)
+        if report.outcome == "ok":
+            order = self._order
+            self._state.received_bytes = confirmation.received_bytes
+            self._state.held = HeldVersion(order.publication, order.version, self._replica_peers)
+        return report
+
+    def _fetch_or_explain(self) -> ConfirmUpdate:
+        """Fetch this rank's pieces, and return the request that says whether it has them all."""
+        with self._connections.lock, torch.no_grad():
+            try:
+                return self._fetch()
+            except AttemptFailed as failure:
+                return ConfirmUpdate(self._name, self._order.attempt, failure.report)
+            finally:
+                self._let_go()
+
+    def _fetch(self) -> ConfirmUpdate:
+        """Take all steps up to the confirmation. Raise `AttemptFailed` if one does not succeed."""
+        self._watch(self._peers)
+        tensors = self._locate_tensors()
+        # This comes before the pins, so that two twins never wait for each other.
+        self._state.stop_sharing(self._waiter)
+        plan, receipts = self._plan_and_pin(tensors)
+        group_spec = self._wait_for_other_ranks(plan, receipts)
+
+        self._has_begun_writing = True
+        written_pieces = self._receive(plan, self._choose_destination(tensors, plan), group_spec)
+        mismatch = self._compare_checksums(plan, written_pieces)
+        self._state.watch(None)  # A source may leave the job as soon as it has answered.
+        self._pins.end()
+        if mismatch is not None:  # The pins have held, so no later attempt would fare better.
+            raise AttemptFailed(mismatch, "refused")
+
+        shared = None
+        if tensors is not None and self._state.options.share and self._order.has_twins:
+            shared = self._state.share(tensors, self._order)
+        size_bytes = plan.transfer.size_bytes
+        return ConfirmUpdate(self._name, self._order.attempt, AttemptReport(), size_bytes, shared)
+
+    # -- before a byte moves ----------------------------------------------------------------------
+
+    def _locate_tensors(self) -> LocalTensors | None:
+        """Find the model's memory anew, since its parameters may have been replaced or moved."""
+        announced = self._state.identity
+        try:
+            tensors = self._state.locate_tensors()
+        except MisuseError as error:
+            raise self._build_refusal(str(error)) from None
+        if self._state.identity != announced:
+            # The master has chosen the sources for the old layout and device.
+            raise AttemptFailed(f"the tensors of {self._own_name} have changed")
+        return tensors
+
+    def _plan_and_pin(self, tensors: LocalTensors | None) -> tuple[KeptPlan, dict[str, PinReceipt]]:
+        """Return the plan, and the receipts of the sources that it needs, which stay pinned."""
+        self._fetch_offers()
+        mapped = self._find_mapped_sources()
+        try:
+            plans = self._state.plans
+            plan = plans.provide_plan(self._order.sources, tensors, mapped, self._order.turn)
+        except MisuseError as error:
+            raise self._build_refusal(str(error)) from None
+
+        # Sources that the plan does not need are pinned too, for their samples.
+        lanes = plan.encoded_lanes
+        receipts = self._pins.take({self._peers[i]: lanes[i] for i in lanes.keys() - mapped})
+        needed_peers = [self._peers[index] for index in lanes]
+        self._watch(needed_peers)
+        self._pins.keep_only(needed_peers)
+
+        samples = {index: receipts[peer].samples for index, peer in enumerate(self._peers)}
+        names = [get_actor_name(peer) for peer in self._peers]
+        disagreement = find_disagreement(plan.shared_boxes, samples, names)
+        if disagreement is not None:
+            raise self._build_refusal(disagreement)
+
+        # A sender that has released its copy has a new one by now.
+        for source in filter(self._may_be_mapped, self._order.sources):
+            peer = source.participant.peer
+            self._connections.map(peer, receipts[peer].mapping, plans.get_offer(source))
+        if self._find_mapped_sources() != mapped:
+            raise AttemptFailed(f"the copies that {self._own_name} can map have changed")
+        return plan, {peer: receipts[peer] for peer in needed_peers}
+
+    def _fetch_offers(self) -> None:
+        """Ask for the layouts that are not known yet, and try to map the copies that are new."""
+        plans = self._state.plans
+        asked: dict[str, WeightSource] = {}
+        asked_digests = set()
+        for source in self._order.sources:
+            peer = source.participant.peer
+            lacks_layout = not plans.has_offer(source) and source.layout_digest not in asked_digests
+            is_new = self._may_be_mapped(source) and not self._connections.has_tried_mapping(peer)
+            if lacks_layout or is_new:
+                asked[peer] = source
+                asked_digests.add(source.layout_digest)
+
+        requests = {peer: self._pins.ask(peer, GetOffer()) for peer in asked}
+        for peer, offer in self._waiter.wait_for_answers(requests).items():
+            source = asked[peer]
+            if offer is None or offer.layout_digest != source.layout_digest:
+                reason = f"the version is no longer held by {get_actor_name(peer)}"
+                raise AttemptFailed(reason, useless_sources=[peer])
+            plans.add_offer(offer)
+            if self._may_be_mapped(source):
+                self._connections.map(peer, offer.mapping, plans.get_offer(source))
+
+    def _may_be_mapped(self, source: WeightSource) -> bool:
+        is_on_this_host = source.participant.host == self._state.identity.participant.host
+        return is_on_this_host and not self._order.is_from_twin
+
+    def _find_mapped_sources(self) -> set[int]:
+        """Return the places in the order of the sources whose copies are mapped."""
+        return {
+            index
+            for index, peer in enumerate(self._peers)
+            if self._may_be_mapped(self._order.sources[index])
+            and self._connections.get_mapped_tensors(peer) is not None
+        }
+
+    def _wait_for_other_ranks(
+        self, plan: KeptPlan, receipts: dict[str, PinReceipt]
+    ) -> SideGroupSpec | None:
+        """Give up the old version, and wait until all ranks have their pins. Return the group."""
+        group_indices = sorted(plan.transfer.lanes.keys() - self._find_mapped_sources())
+        group_peers = tuple(self._peers[index] for index in group_indices)
+        if group_peers:
+            self._group_id = self._connections.find_open_group(
+                map(receipts.__getitem__, group_peers)
+            )
+        request = ReportPinned(
+            self._name, self._order.attempt, AttemptReport(), group_peers, self._group_id
+        )
+
+        # The other ranks may write as soon as the master has this, even if its answer is lost.
+        held_before = self._state.held
+        self._state.held = None
+        answer = self._update.ask_master(request, self._choose_limit_for_other_ranks())
+        if answer.report.outcome != "ok":
+            self._state.held = held_before
+            self._group_id = ""
+            raise AttemptFailed(answer.report.reason, answer.report.outcome)
+        return answer.group
+
+    def _choose_limit_for_other_ranks(self) -> float:
+        """Return how long to wait at the master. A short timeout does not cut a slower rank off."""
+        return max(self._update.seconds_left, self._update.stall_timeout_s + _MASTER_ANSWER_S)
+
+    # -- moving the bytes -------------------------------------------------------------------------
+
+    def _choose_destination(
+        self, tensors: LocalTensors | None, plan: KeptPlan
+    ) -> TransferDestination:
+        if tensors is not None:
+            return ModelDestination(tensors)
+        load = self._state.options.load
+        assert load is not None
+        return LoaderDestination(load, plan.transfer.batches, self._state.identity.device)
+
+    def _receive(
+        self, plan: KeptPlan, destination: TransferDestination, group_spec: SideGroupSpec | None
+    ) -> dict[str, list[WrittenPiece]]:
+        """Write all pieces. With `verify`, return what each source has delivered."""
+        mapped = self._find_mapped_sources()
+        mapped_lanes = {}
+        lane_by_group_peer = {}
+        for index, lane in plan.transfer.lanes.items():
+            peer = self._peers[index]
+            tensors = self._connections.get_mapped_tensors(peer)
+            if index in mapped and tensors is not None:
+                mapped_lanes[peer] = MappedLane(lane, tensors)
+            else:
+                lane_by_group_peer[peer] = lane
+
+        group_lanes = None
+        if lane_by_group_peer:
+            assert group_spec is not None
+            group_lanes = self._request_lanes(lane_by_group_peer, group_spec, destination)
+
+        verify = self._state.options.verify
+        transfer = IncomingTransfer(destination, self._note_progress, verify=verify)
+        try:
+            transfer.run(plan.transfer.round_count, mapped_lanes, group_lanes)
+            self._group_id = ""  # No round is open, so the group can serve the next update.
+        finally:
+            destination.wait_for_gpus()
+        return transfer.written_pieces
+
+    def _request_lanes(
+        self, lane_by_peer: dict[str, Lane], spec: SideGroupSpec, destination: TransferDestination
+    ) -> GroupLanes:
+        """Join the side group, and have its sources begin to send."""
+        self._group_id = spec.id
+        device = self._state.identity.device
+        group = self._connections.join_group(spec, device, self._update.stall_timeout_s)
+        for peer in lane_by_peer:
+            sending = self._pins.ask(peer, SendLanes(self._order.attempt, spec))
+            self._waiter.fail_on_error(sending, peer)
+        buffers = self._connections.provide_buffers(group.device)
+        return GroupLanes(lane_by_peer, group, buffers, destination, self._waiter)
+
+    def _note_progress(self) -> None:
+        """Keep the hang monitor, the sources and the master from taking this rank for stalled."""
+        waits.progress.items_moved += 1
+        self._waiter.check()
+        now = time.monotonic()
+        if now - self._reported_at > self._update.stall_timeout_s / _REPORTS_PER_STALL_TIMEOUT:
+            self._reported_at = now
+            self._pins.renew()
+            tell_master(self._state.context, ReportProgress(self._name, self._order.attempt))
+
+    def _compare_checksums(
+        self, plan: KeptPlan, written_pieces: dict[str, list[WrittenPiece]]
+    ) -> str | None:
+        """Describe the first piece that differs from its source's, or return None."""
+        requests = {}
+        for peer, pieces in written_pieces.items():
+            lane = plan.encoded_lanes[self._peers.index(peer)]
+            dtypes = {written.piece.name: written.dtype for written in pieces}
+            requests[peer] = self._pins.ask(peer, GetChecksums(self._order.attempt, lane, dtypes))
+
+        for peer, request in requests.items():
+            checksums = self._waiter.wait_for_work(request, [peer], is_slow=True)
+            self._note_progress()
+            for written, checksum in zip(written_pieces[peer], checksums, strict=True):
+                if written.checksum != checksum:
+                    return self._describe_mismatch(written, peer)
+        return None
+
+    def _describe_mismatch(self, written: WrittenPiece, peer: str) -> str:
+        box = written.piece.box
+        return (
+            f"the weights {self._name!r} have not arrived intact at {self._own_name}: the "
+            f"{list(box.shape)} elements at {list(box.offset)} of {written.piece.name!r} differ "
+            f"from those of {get_actor_name(peer)}. Does other code write to the model meanwhile?"
+        )
+
+    # -- failures ---------------------------------------------------------------------------------
+
+    @property
+    def _own_name(self) -> str:
+        return get_actor_name(self._state.identity.participant.peer)
+
+    def _watch(self, source_peers: list[str]) -> None:
+        peers = frozenset((*source_peers, *self._replica_peers))
+        self._state.watch(WatchedPeers(peers, self._waiter))
+
+    def _build_refusal(self, reason: str) -> AttemptFailed:
+        message = f"{self._own_name} cannot receive the weights {self._name!r}: {reason}"
+        return AttemptFailed(message, "refused")
+
+    def _let_go(self) -> None:
+        """Stop the rounds that are still open, and end the pins that are still held."""
+        try:
+            self._connections.close_group(self._group_id, f"{self._own_name} has given up")
+        finally:
+            self._pins.keep_only(())
+            self._state.watch(None)
+
+    def _give_up(self, error: BaseException) -> None:
+        """Tell the other ranks, without waiting, that this one raises `error`."""
+        cause = f"{type(error).__name__}: {error}".removesuffix(": ")
+        reason = (
+            f"the update of the weights {self._name!r} has failed in {self._own_name} ({cause})"
+        )
+        # The others try again with a rank that was only interrupted, since that may come back.
+        is_fault = isinstance(error, Exception)
+        is_passing = isinstance(error, Timeout | Closed | PeerLostError)
+        report = AttemptReport("refused" if is_fault and not is_passing else "retry", reason)
+        tell_master(self._state.context, ConfirmUpdate(self._name, self._order.attempt, report))

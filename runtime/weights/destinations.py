@@ -1,0 +1,87 @@
+"""Say where the pieces of a transfer are written: into a model, or into batches for `load=`."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+import torch
+
+from runtime.weights.plan import LoadBatch
+from runtime.weights.shards import LocalTensors, allocate_tensors
+
+WeightLoader = Callable[[list[tuple[str, torch.Tensor]]], object]
+"""An engine's own function that takes whole tensors with their names."""
+
+
+class TransferDestination(Protocol):
+    """The tensors into which one transfer writes."""
+
+    def provide_tensors(self, round_number: int) -> LocalTensors:
+        """Return the tensors in which the pieces of a round lie."""
+
+    def complete_rounds(self, count: int) -> None:
+        """Take note that all pieces of the first `count` rounds have been written."""
+
+    def wait_for_gpus(self) -> None:
+        """Wait until the writes that this thread has queued on a GPU have happened."""
+
+
+class ModelDestination:
+    """Has all pieces written in place."""
+
+    def __init__(self, tensors: LocalTensors) -> None:
+        self._tensors = tensors
+
+    def provide_tensors(self, round_number: int) -> LocalTensors:
+        """Return the model's tensors."""
+        return self._tensors
+
+    def complete_rounds(self, count: int) -> None:
+        """Do nothing, since the pieces are where they belong."""
+
+    def wait_for_gpus(self) -> None:
+        """Wait for the current stream of each GPU that has a part of the model."""
+        if self._tensors.device.type != "cuda":
+            return
+        for device in {view.device for _, view in self._tensors.list_views() if view.is_cuda}:
+            torch.cuda.current_stream(device).synchronize()
+
+
+class LoaderDestination:
+    """Has the pieces written into new tensors on `device`, and gives each full batch to `load`."""
+
+    def __init__(
+        self, load: WeightLoader, batches: Sequence[LoadBatch], device: torch.device
+    ) -> None:
+        self._load = load
+        self._device = device
+        self._open_batches = deque(batches)
+        self._tensors_by_rounds: dict[range, LocalTensors] = {}
+
+    def provide_tensors(self, round_number: int) -> LocalTensors:
+        """Return the tensors of the round's batch, which are allocated at their first use."""
+        batch = next(batch for batch in self._open_batches if round_number in batch.rounds)
+        if batch.rounds not in self._tensors_by_rounds:
+            self._tensors_by_rounds[batch.rounds] = allocate_tensors(batch.layout, self._device)
+        return self._tensors_by_rounds[batch.rounds]
+
+    def complete_rounds(self, count: int) -> None:
+        """Give `load` the batches that are whole now."""
+        while self._open_batches and self._open_batches[0].rounds.stop <= count:
+            self._load_batch(self._open_batches.popleft())
+
+    def wait_for_gpus(self) -> None:
+        """Wait for all streams of the GPU, since `load` may have used any."""
+        if self._device.type == "cuda":
+            torch.cuda.synchronize(self._device)
+
+    def _load_batch(self, batch: LoadBatch) -> None:
+        tensors = self._tensors_by_rounds.pop(batch.rounds, None)
+        if tensors is None:  # No tensor of the batch has an element.
+            tensors = allocate_tensors(batch.layout, self._device)
+        if self._device.type == "cuda":
+            # `load` may read the tensors on a stream of its own.
+            torch.cuda.current_stream(self._device).synchronize()
+        self._load([(name, views[0]) for name, views in tensors.views.items()])

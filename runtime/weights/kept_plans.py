@@ -1,0 +1,98 @@
+"""Keep a receiver's offers and plans, so that an update of unchanged layouts computes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from runtime.calls.directory import get_actor_name
+from runtime.control.weights.messages import WeightSource
+from runtime.weights.checksums import SharedBoxes, find_shared_boxes
+from runtime.weights.layouts import RankLayout, decode_layout, encode_lane
+from runtime.weights.messages import Offer
+from runtime.weights.plan import TransferPlan, make_plan
+from runtime.weights.shards import LocalTensors
+
+_MAX_PLANS = 2
+"""A replica may change between the senders and a twin."""
+
+
+@dataclass(frozen=True)
+class KeptPlan:
+    """A plan, with all that is derived from it. Sources are known by their place in the order."""
+
+    transfer: TransferPlan
+    encoded_lanes: dict[int, bytes]
+    shared_boxes: list[SharedBoxes]
+    """The boxes that several sources hold, and in which they must agree."""
+
+
+class _PlanKey(NamedTuple):
+    """All that a plan depends on."""
+
+    offer_digests: tuple[str, ...]
+    wanted_digest: str
+    mapped: frozenset[int]
+    turn: int
+
+
+class KeptPlans:
+    """The layouts that sources have offered, by their digest, and the last plans made of them."""
+
+    def __init__(self) -> None:
+        self._layout_by_digest: dict[str, RankLayout] = {}
+        self._plan_by_key: dict[_PlanKey, KeptPlan] = {}
+
+    def has_offer(self, source: WeightSource) -> bool:
+        """Return whether the layout of `source` is known."""
+        return source.layout_digest in self._layout_by_digest
+
+    def get_offer(self, source: WeightSource) -> RankLayout:
+        """Return the layout of `source`, which must be known."""
+        return self._layout_by_digest[source.layout_digest]
+
+    def add_offer(self, offer: Offer) -> None:
+        """Keep the layout of an offer."""
+        if offer.layout_digest not in self._layout_by_digest:
+            self._layout_by_digest[offer.layout_digest] = decode_layout(offer.layout)
+
+    def provide_plan(
+        self,
+        sources: Sequence[WeightSource],
+        wanted: LocalTensors | None,
+        mapped: Collection[int],
+        turn: int,
+    ) -> KeptPlan:
+        """Return the plan for these arguments of `make_plan`, and make it if it is not kept."""
+        offer_digests = tuple(source.layout_digest for source in sources)
+        wanted_digest = "" if wanted is None else wanted.digest
+        key = _PlanKey(offer_digests, wanted_digest, frozenset(mapped), turn)
+        plan = self._plan_by_key.pop(key, None)
+        if plan is None:
+            plan = self._make_plan(sources, wanted, key)
+        self._plan_by_key[key] = plan  # The last one is the one that was used last.
+        self._forget_unused()
+        return plan
+
+    def clear(self) -> None:
+        """Forget all offers and plans."""
+        self._plan_by_key.clear()
+        self._layout_by_digest.clear()
+
+    def _make_plan(
+        self, sources: Sequence[WeightSource], wanted: LocalTensors | None, key: _PlanKey
+    ) -> KeptPlan:
+        offers = [self.get_offer(source) for source in sources]
+        names = [get_actor_name(source.participant.peer) for source in sources]
+        layout = None if wanted is None else wanted.layout
+        transfer = make_plan(offers, layout, source_names=names, mapped=key.mapped, turn=key.turn)
+        encoded_lanes = {index: encode_lane(lane) for index, lane in transfer.lanes.items()}
+        return KeptPlan(transfer, encoded_lanes, find_shared_boxes(offers, layout))
+
+    def _forget_unused(self) -> None:
+        while len(self._plan_by_key) > _MAX_PLANS:
+            del self._plan_by_key[next(iter(self._plan_by_key))]
+        used_digests = {digest for key in self._plan_by_key for digest in key.offer_digests}
+        for digest in self._layout_by_digest.keys() - used_digests:
+            del self._layout_by_digest[digest]

@@ -1,0 +1,240 @@
+"""Define `WeightReceiver`, with which a rank of a replica fetches what senders have published."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+import weakref
+from collections.abc import Iterable
+from functools import partial
+from typing import NoReturn, Self
+
+from runtime.base.checks import check_int, check_seconds
+from runtime.base.geometry import Box
+from runtime.calls import context
+from runtime.calls.peer_loop import refuse_blocking
+from runtime.config import read_config
+from runtime.control.public import ask_sync
+from runtime.control.weights.messages import CloseReceiver, GetNewestVersion
+from runtime.errors import Closed, MisuseError
+from runtime.weights.destinations import WeightLoader
+from runtime.weights.receiver_state import ReceiverOptions, ReceiverState
+from runtime.weights.replica import check_replica, choose_default_replica
+from runtime.weights.shards import LocalTensors, Weights
+from runtime.weights.source import check_weights_name
+from runtime.weights.update import ReplicaUpdate
+from runtime.weights.update_thread import run_to_its_end
+from runtime.weights.update_waits import UpdateWaiter, tell_master
+
+_open_receivers = weakref.WeakValueDictionary[str, "WeightReceiver"]()
+
+
+class WeightReceiver:
+    """Fetches the weights that `WeightSender(name, ...)` publishes, into any sharding.
+
+    `tensors` is a module, a state dict, or a dict of `TensorShard`s. They are written in place, and
+    each rank receives only its own slices. Instead, `load` may be an engine's own loader, such as
+    vLLM's `load_weights`. It is called with one list of `(name, whole tensor)` after the other,
+    and may keep the tensors. They lie on the current GPU if CUDA is in use, else on the CPU.
+
+    `replica` lists the workers that hold one model together, as ranks of this role or by name. The
+    default is the whole role if that is elastic, as under torchrun. Else it is the ranks of the
+    DTensors' meshes, the whole worker group for `TensorShard`s, or this worker alone.
+
+    `verify` compares a checksum of each piece with its source's. With `share`, replicas of the
+    same layout may fetch a version from this one. A process has one receiver for each name.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        tensors: Weights | None = None,
+        *,
+        load: WeightLoader | None = None,
+        replica: Iterable[int | str] | None = None,
+        verify: bool = False,
+        share: bool = True,
+    ) -> None:
+        check_weights_name(name)
+        _check_destination(tensors, load)
+        self.name = name
+        self._context = context.get_current()
+        self._stall_timeout_s = read_config().weights.stall_timeout_s
+        options = ReceiverOptions(name, tensors, load, verify, share)
+        self._state = ReceiverState(self._context, options)
+
+        located = self._state.locate_tensors()
+        worker = context.get_identity().info
+        if replica is None:
+            self._replica = choose_default_replica(worker, tensors, _is_sharded(located))
+        else:
+            self._replica = check_replica(worker, replica)
+
+        self._is_closed = False
+        self._update_lock = threading.Lock()
+        self._running_update: UpdateWaiter | None = None
+        self._updating_thread: int | None = None
+        self._claim_name()
+
+        # The runtime keeps its callbacks for good, and they must not keep the model alive.
+        state_reference = weakref.ref(self._state)
+        self._context.endpoint.add_death_callback(partial(_note_death, state_reference))
+        self._context.before_leaving.append(partial(_note_return, state_reference))
+        weakref.finalize(self, self._state.close).atexit = False
+
+    @property
+    def version(self) -> int | None:
+        """Return the version that all ranks of the replica wholly have, or None.
+
+        It is None before the first update, while the weights are half written, and after another
+        rank of the replica has died.
+        """
+        held = self._state.find_whole_version()
+        return None if held is None else held.version
+
+    @property
+    def newest(self) -> int | None:
+        """Ask for the version that was published last, or None. This waits for no sender."""
+        self._check_open()
+        return ask_sync(GetNewestVersion(self.name))
+
+    @property
+    def received_bytes(self) -> int:
+        """Return how many bytes this rank has received in the last update that has returned."""
+        return self._state.received_bytes
+
+    def update(self, min_version: int | None = None, timeout: float | None = None) -> int:
+        """Fetch the newest version if the replica lacks it, and return the version that it has.
+
+        All ranks of the replica call this, and get the same version. It waits for the senders only
+        if the replica has no version, or none from `min_version` on. If a source fails, it tries
+        again. Nothing may use the model meanwhile, and nothing writes to it after this has ended.
+
+        `timeout` limits the wait for a version and for the other ranks, and raises `Timeout`. It
+        does not cut off a transfer that makes progress. Raises `MisuseError` on all ranks, before
+        a byte moves, if the tensors do not fit those of the senders. Raises `Closed` if the senders
+        have ended without such a version, and `PeerLostError` if they are gone for good. After any
+        error, `version` tells whether the old weights are still whole.
+        """
+        refuse_blocking(self._context.loop, "update()", "`await update_async()`")
+        min_version, waiter = self._prepare_update(min_version, timeout)
+        return self._update_alone(min_version, waiter)
+
+    async def update_async(
+        self, min_version: int | None = None, timeout: float | None = None
+    ) -> int:
+        """Do what `update` does on another thread, which also runs `load`.
+
+        If the task is cancelled, this ends only when nothing writes to the model any more.
+        """
+        min_version, waiter = self._prepare_update(min_version, timeout)
+        return await run_to_its_end(
+            partial(self._update_alone, min_version, waiter),
+            interrupt=partial(waiter.interrupt, Closed("the update was cancelled")),
+        )
+
+    def close(self) -> None:
+        """Stop receiving, and free all connections. An update that is running raises `Closed`."""
+        if self._updating_thread == threading.get_ident():
+            raise MisuseError("close() cannot be called inside update(): raise an error there")
+        self._is_closed = True
+        running_update = self._running_update
+        if running_update is not None:
+            running_update.interrupt(self._build_closed_error())
+        with self._update_lock:
+            self._state.close()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def __repr__(self) -> str:
+        return f"<WeightReceiver {self.name!r}, version {self.version}>"
+
+    def __reduce__(self) -> NoReturn:
+        raise TypeError("a WeightReceiver stays in its process: create one where the model is")
+
+    def _claim_name(self) -> None:
+        """Refuse a second receiver of this name, since the master knows one for each process."""
+        other = _open_receivers.get(self.name)
+        if other is not None and not other._is_closed and other._context is self._context:
+            raise MisuseError(
+                f"this process receives the weights {self.name!r} already: keep that "
+                "WeightReceiver, or close() it first"
+            )
+        _open_receivers[self.name] = self
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise self._build_closed_error()
+
+    def _build_closed_error(self) -> Closed:
+        return Closed(f"the receiver of the weights {self.name!r} has been closed")
+
+    # -- updating ---------------------------------------------------------------------------------
+
+    def _prepare_update(
+        self, min_version: int | None, timeout: float | None
+    ) -> tuple[int | None, UpdateWaiter]:
+        """Check the arguments of an update, and start its clock."""
+        if min_version is not None:
+            # `step - 2` is negative at first, and asks for no more than any version.
+            min_version = check_int("min_version", min_version, -(2**63))
+        timeout = check_seconds("timeout", timeout)
+        return min_version, UpdateWaiter(self._context, timeout, self._stall_timeout_s)
+
+    def _update_alone(self, min_version: int | None, waiter: UpdateWaiter) -> int:
+        """Run an update on this thread, unless another one is running."""
+        self._check_open()
+        if self._update_lock.locked():
+            raise MisuseError(
+                f"the weights {self.name!r} are being updated already: let one thread or task "
+                "call update(), and have the others wait for it"
+            )
+        with self._update_lock:
+            try:
+                self._updating_thread = threading.get_ident()
+                self._running_update = waiter
+                self._check_open()
+                return ReplicaUpdate(self._state, self._replica, min_version, waiter).run()
+            finally:
+                self._running_update = None
+                self._updating_thread = None
+
+
+def _check_destination(tensors: Weights | None, load: WeightLoader | None) -> None:
+    if (tensors is None) == (load is None):
+        raise MisuseError(
+            "a WeightReceiver needs either the model, as in WeightReceiver(name, model), or a "
+            "function that takes the tensors, as in WeightReceiver(name, load=model.load_weights)"
+        )
+    if load is not None and (not callable(load) or inspect.iscoroutinefunction(load)):
+        raise MisuseError(
+            f"load={load!r}: give a plain function that takes a list of (name, tensor), not an "
+            "`async def`"
+        )
+
+
+def _is_sharded(tensors: LocalTensors | None) -> bool:
+    """Return whether this rank holds only a part of some tensor."""
+    if tensors is None:
+        return False
+    return any(
+        sum(box.size for box in tensor.boxes) < Box.whole(tensor.shape).size
+        for tensor in tensors.layout
+    )
+
+
+def _note_death(state_reference: weakref.ref[ReceiverState], peer: str, cause: str) -> None:
+    state = state_reference()
+    if state is not None:
+        state.note_death(peer, cause)
+
+
+async def _note_return(state_reference: weakref.ref[ReceiverState]) -> None:
+    """Let no sender wait for this process, which may linger after its program has returned."""
+    state = state_reference()
+    if state is not None and not state.is_closed:
+        tell_master(state.context, CloseReceiver(state.options.name))

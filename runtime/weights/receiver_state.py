@@ -1,0 +1,158 @@
+"""Hold what a receiver keeps from one update to the next, and keep that true when peers die."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import torch
+
+from runtime.base import gpu
+from runtime.base.threads import start_daemon
+from runtime.calls.context import Context
+from runtime.calls.directory import CAUSE_LEFT, get_actor_name
+from runtime.control.weights.messages import CloseReceiver, Participant, UpdateOrder, WeightSource
+from runtime.weights.connections import SourceConnections
+from runtime.weights.destinations import WeightLoader
+from runtime.weights.kept_plans import KeptPlans
+from runtime.weights.shards import LocalTensors, Weights, locate_tensors
+from runtime.weights.side_group import describe_participant
+from runtime.weights.source import SourceServer
+from runtime.weights.update_waits import AttemptWaiter, tell_master
+
+_CLEAN_EXIT_CAUSES = (CAUSE_LEFT, "exit 0")
+
+
+class ReceiverOptions(NamedTuple):
+    """The checked arguments of a `WeightReceiver`. It has either `weights` or `load`."""
+
+    name: str
+    weights: Weights | None
+    load: WeightLoader | None
+    verify: bool
+    share: bool
+
+
+class ReceiverIdentity(NamedTuple):
+    """What the master is told about a receiver, as of the last look at its tensors."""
+
+    participant: Participant
+    device: torch.device
+    layout_digest: str
+    """It is empty for a receiver with `load=`, which has no layout of its own."""
+
+
+class HeldVersion(NamedTuple):
+    """A publication that the processes `peers` of a replica have wholly received."""
+
+    publication: int
+    version: int
+    peers: tuple[str, ...]
+
+
+class WatchedPeers(NamedTuple):
+    """The processes without which a running attempt cannot succeed, and the attempt's waiter."""
+
+    peers: frozenset[str]
+    waiter: AttemptWaiter
+
+
+class ReceiverState:
+    """The version, the plans and the connections of one receiver."""
+
+    def __init__(self, context: Context, options: ReceiverOptions) -> None:
+        self.context = context
+        self.options = options
+        self.plans = KeptPlans()
+        self.connections = SourceConnections()
+        self.held: HeldVersion | None = None
+        """What this rank has. It is None from before the first write until all have confirmed."""
+        self.received_bytes = 0
+        self.is_closed = False
+        self.identity: ReceiverIdentity
+        """It is set by `locate_tensors`."""
+        self._cause_by_ended_peer: dict[str, str] = {}
+        self._watched: WatchedPeers | None = None
+        self._twin_server: SourceServer | None = None
+
+    def find_whole_version(self) -> HeldVersion | None:
+        """Return what this rank has, unless a rank with which it has received that has died."""
+        held = self.held
+        if held is None:
+            return None
+        for peer in held.peers:
+            # A rank whose program has returned has not taken its part from anybody.
+            if self._cause_by_ended_peer.get(peer, CAUSE_LEFT) not in _CLEAN_EXIT_CAUSES:
+                return None
+        return held
+
+    def locate_tensors(self) -> LocalTensors | None:
+        """Find the model's memory as it is now, and update `identity`. Return None for `load=`."""
+        tensors = None
+        if self.options.weights is None:
+            gpu_index = gpu.get_current()
+            device = torch.device("cpu") if gpu_index is None else torch.device("cuda", gpu_index)
+            digest = ""
+        else:
+            tensors = locate_tensors(self.options.weights, writable=True)
+            device = tensors.device
+            digest = tensors.digest
+        self.identity = ReceiverIdentity(describe_participant(device), device, digest)
+        return tensors
+
+    def close(self) -> None:
+        """Stop receiving and being a source, and free all that is kept. No update may run."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        if self._twin_server is not None:
+            self._twin_server.close()
+        tell_master(self.context, CloseReceiver(self.options.name))
+        self.plans.clear()
+        # The garbage collector may call this on any thread, also on one that holds the lock.
+        start_daemon("runtime-weights-cleanup", self._close_connections)
+
+    def _close_connections(self) -> None:
+        with self.connections.lock:
+            self.connections.close()
+
+    # -- being a source for twins -----------------------------------------------------------------
+
+    def share(self, tensors: LocalTensors, order: UpdateOrder) -> WeightSource:
+        """Let twins fetch the publication that `tensors` have just received."""
+        if self._twin_server is None:
+            self._twin_server = SourceServer(self.options.name, is_twin=True)
+        self._twin_server.hold(tensors, order.attempt)
+        return WeightSource(self.identity.participant, order.attempt, tensors.digest)
+
+    def stop_sharing(self, waiter: AttemptWaiter) -> None:
+        """Wait until no twin reads the model any more, and let none begin."""
+        if self._twin_server is not None and not self._twin_server.withdraw(waiter.should_stop):
+            waiter.check()
+
+    # -- deaths -----------------------------------------------------------------------------------
+
+    def watch(self, watched: WatchedPeers | None) -> None:
+        """Fail an attempt as soon as one of its peers has ended. With None, watch nobody."""
+        self._watched = watched
+        if watched is not None:
+            for peer in watched.peers.intersection(self._cause_by_ended_peer.copy()):
+                self._fail_watched_attempt(peer)
+
+    def note_death(self, peer: str, cause: str) -> None:
+        """Take note that a process of the job has ended. This runs on the peer loop."""
+        self._cause_by_ended_peer[peer] = cause
+        self._fail_watched_attempt(peer)
+        if self.connections.lock.locked() or self.connections.is_connected_to(peer):
+            # A mapping keeps the dead sender's memory alive. But an attempt may still be reading
+            # it, and unmapping gigabytes takes too long for the peer loop.
+            start_daemon("runtime-weights-cleanup", self._drop_connections_to_ended_peers)
+
+    def _fail_watched_attempt(self, peer: str) -> None:
+        watched = self._watched
+        if watched is not None and peer in watched.peers:
+            cause = self._cause_by_ended_peer[peer]
+            watched.waiter.fail(f"{get_actor_name(peer)} is gone ({cause})")
+
+    def _drop_connections_to_ended_peers(self) -> None:
+        with self.connections.lock:
+            self.connections.drop_peers(self._cause_by_ended_peer)

@@ -110,15 +110,10 @@ def _list_rounds(lanes: list[list[Bucket | None]]) -> Iterator[dict[int, Bucket]
 
 
 def check_memory(tensors: LocalTensors, bucket: Bucket) -> None:
-    """Raise `RuntimeError` if the user's code has freed a tensor of the bucket."""
+    """Raise `RuntimeError` if a tensor of the bucket was freed, since reading it would crash."""
     for piece in bucket.pieces:
-        if any(map(is_freed, tensors.views[piece.name])):
+        if any(view.untyped_storage().nbytes() == 0 for view in tensors.views[piece.name]):
             raise RuntimeError(f"the memory of {piece.name!r} has been freed")
-
-
-def is_freed(view: torch.Tensor) -> bool:
-    """Return whether a tensor has lost its memory, as by offloading. Reading it would crash."""
-    return view.untyped_storage().nbytes() == 0
 
 
 @contextmanager

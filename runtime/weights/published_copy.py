@@ -165,7 +165,9 @@ def _queue_copy_from_gpu(source: torch.Tensor, target: torch.Tensor) -> None:
     """Queue a copy on the current stream, in parts, since each is cast on the GPU first."""
     for part in Box.whole(target.shape).cut(_GPU_COPY_STEP_ELEMENTS):
         index = part.slices()
-        target[index].copy_(source[index].to(target.dtype), non_blocking=True)
+        # torch would apply a lazy conjugation or negation on the host, before the copy is there.
+        values = source[index].resolve_conj().resolve_neg().to(target.dtype)
+        target[index].copy_(values, non_blocking=True)
 
 
 # -- the receiver's side --------------------------------------------------------------------------

@@ -28,6 +28,7 @@ from runtime.weights.published_copy import PublishedCopy, cast_layout
 from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import describe_participant
 from runtime.weights.source import SourceServer
+from runtime.worker.identity import current_worker
 
 _publishers: dict[str, Publisher] = {}
 
@@ -99,7 +100,8 @@ class Publisher:
 
     def end_publishing(self) -> None:
         """Tell the job that no further version will come from this process."""
-        self._tell_master_and_wait(EndPublishing(self._name))
+        if not _is_being_stopped():
+            self._tell_master_and_wait(EndPublishing(self._name))
 
     def _fill_copy(self, model: LocalTensors, dtype: torch.dtype | None) -> PublishedCopy:
         """Copy `model` into the last version's memory, or into new memory for another layout."""
@@ -139,6 +141,12 @@ class Publisher:
         cancels this, ends the wait.
         """
         with suppress(RuntimeFault):
-            await self._tell_master_in_turn(EndPublishing(self._name))
+            if not _is_being_stopped():
+                await self._tell_master_in_turn(EndPublishing(self._name))
             if self._copy is not None:
                 await asyncio.Event().wait()
+
+
+def _is_being_stopped() -> bool:
+    """Return whether this worker was asked to stop. It may then start again, and publish more."""
+    return current_worker().stop_deadline is not None

@@ -34,7 +34,7 @@ from runtime.control.weights.messages import Participant
 from runtime.errors import Closed, MisuseError, PeerLostError
 from runtime.weights import checksums
 from runtime.weights.kept_groups import KeptGroups
-from runtime.weights.lane_sending import LaneSender, check_memory, is_freed, use_own_stream
+from runtime.weights.lane_sending import LaneSender, check_memory, use_own_stream
 from runtime.weights.layouts import decode_lane, encode_layout
 from runtime.weights.messages import (
     GetChecksums,
@@ -397,7 +397,7 @@ class SourceServer:
 
 def _has_changed(served: _ServedWeights) -> bool:
     """Return whether a twin's tensors are no longer what they were."""
-    if any(is_freed(view) for _, view in served.tensors.list_views()):
+    if not served.tensors.has_memory():
         return True
     return checksums.fingerprint_tensors(served.tensors) != served.fingerprint
 

@@ -1,0 +1,102 @@
+"""A worker group on GPUs publishes weights: pinned memory, a bounded cast, and NCCL."""
+
+from tests.support.gpus import standin_env
+
+PROGRAM = """
+from unittest import mock
+
+import runtime, standin, torch
+from pytest import raises
+from runtime import VirtualCluster, WorkerGroup
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import fully_shard
+
+WIDTH = 512
+SHARD_BYTES = 2 * 2 * (WIDTH * WIDTH + WIDTH) // 2
+
+
+def make_model(seed):
+    torch.manual_seed(seed)
+    return torch.nn.Sequential(torch.nn.Linear(WIDTH, WIDTH), torch.nn.Linear(WIDTH, WIDTH))
+
+
+class Trainer:
+    def prepare(self):
+        self.model = fully_shard(make_model(0), mesh=init_device_mesh("cuda", (2,)))
+        self.sender = runtime.WeightSender("policy", self.model, dtype=torch.bfloat16)
+
+    def publish(self, version):
+        with torch.no_grad():
+            for own, whole in zip(self.model.parameters(), make_model(version).parameters()):
+                own.to_local().copy_(whole.chunk(2)[torch.distributed.get_rank()])
+        standin.reset()
+        step = mock.patch("runtime.weights.published_copy._GPU_COPY_STEP_ELEMENTS", 8 * WIDTH)
+        with step:
+            self.sender.publish(version)
+        counters = standin.counters()
+        assert (counters["to_pinned"], counters["to_pageable"]) == (SHARD_BYTES, 0), counters
+        assert counters["peak"] - counters["live"] <= 2 * 2 * 8 * WIDTH, counters
+        standin.reset()
+
+    def count_bytes_sent_by_gpu(self):
+        counters = standin.counters()
+        return counters["from_pinned"], counters["from_pageable"]
+
+    def release(self):
+        # CUDA refuses to pin memory twice. The view keeps the mapping after the release.
+        view = self.sender._publisher._copy.tensors.views["0.bias"][0]
+        cudart = torch.cuda.cudart()
+        assert cudart.cudaHostRegister(view.data_ptr(), view.nbytes, 0) != 0
+        self.sender.release()
+        assert cudart.cudaHostRegister(view.data_ptr(), view.nbytes, 0) == 0
+        cudart.cudaHostUnregister(view.data_ptr())
+
+
+class Engine:
+    def prepare(self):
+        self.model = make_model(99).to("cuda", torch.bfloat16)
+        self.receiver = runtime.WeightReceiver("policy", self.model, verify=True)
+
+    def fetch(self, version):
+        assert self.receiver.update(min_version=version) == version
+        expected = make_model(version).to("cuda", torch.bfloat16).state_dict()
+        torch.testing.assert_close(self.model.state_dict(), expected, rtol=0, atol=0)
+
+    def fetch_as_in_a_container(self, version):
+        with mock.patch("runtime.weights.connections.map_copy", return_value=None):
+            self.fetch(version)
+
+    def find_senders_gone(self):
+        with raises((runtime.Closed, runtime.PeerLostError), match="no further version"):
+            self.receiver.update(min_version=10)
+
+
+def each(group, method, *args):
+    return group.run_all_workers_single_data(method, *args)
+
+
+with VirtualCluster([1]) as small, WorkerGroup(small, Engine) as engine:
+    with VirtualCluster([2], communication_backend="nccl") as large:
+        with WorkerGroup(large, Trainer) as trainers:
+            each(trainers, "prepare")
+            each(engine, "prepare")
+            for version in (1, 2):
+                each(trainers, "publish", version)
+                each(engine, "fetch", version)
+                assert each(trainers, "count_bytes_sent_by_gpu") == [(0, 0)] * 2
+
+            each(trainers, "release")
+            for version in (3, 4):
+                each(trainers, "publish", version)
+                each(engine, "fetch_as_in_a_container", version)
+                assert each(trainers, "count_bytes_sent_by_gpu") == [(SHARD_BYTES, 0)] * 2
+    each(engine, "find_senders_gone")
+print("all checks have passed")
+"""
+
+
+def test_a_worker_group_publishes_through_pinned_memory(write, shell):
+    variables = " ".join(f"{name}='{value}'" for name, value in standin_env(3).items())
+    output = shell(f"{variables} python {write('program.py', PROGRAM)}")
+    assert "all checks have passed" in output
+    assert "Traceback" not in output

@@ -128,6 +128,7 @@ if TYPE_CHECKING:
     from runtime.weights.sender import DeliveryReport as DeliveryReport
     from runtime.weights.sender import WeightSender as WeightSender
     from runtime.weights.shards import TensorShard as TensorShard
+    from runtime.weights.tensor_group import TensorGroup as TensorGroup
     from runtime.worker.embedded import init as init
     from runtime.worker.embedded import shutdown as shutdown
     from runtime.worker.identity import Worker as Worker
@@ -244,6 +245,7 @@ _EXPORTS = LazyExports(
         "runtime.weights.receiver": ["WeightReceiver"],
         "runtime.weights.sender": ["DeliveryReport", "WeightSender"],
         "runtime.weights.shards": ["TensorShard"],
+        "runtime.weights.tensor_group": ["TensorGroup"],
         "runtime.worker.embedded": ["init", "shutdown"],
         "runtime.worker.identity": ["Worker", "current_worker"],
         "runtime.worker.node": ["Node"],

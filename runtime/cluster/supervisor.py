@@ -26,6 +26,7 @@ from runtime.base.messages import decode, encode
 from runtime.base.threads import start_daemon
 from runtime.calls import context, unfinished
 from runtime.calls.group import RoleGroup
+from runtime.calls.method import RESERVED_PREFIX
 from runtime.cluster import messages
 from runtime.cluster.builder import WorkerBuilder
 from runtime.cluster.bundles import Bundles
@@ -261,9 +262,12 @@ class GroupSupervisor:
     def owns_queues(self) -> bool:
         """Return whether one of the workers owns a queue."""
         try:
-            return any(ask_sync(ListNames(member.peer)) for member in self._fetch_members())
+            members = self._fetch_members()
+            names = [name for member in members for name in ask_sync(ListNames(member.peer))]
         except RuntimeFault:
             return False
+        # A worker that has sent in a tensor group owns a name too.
+        return any(not name.startswith(RESERVED_PREFIX) for name in names)
 
     def _fetch_worker_activities(self) -> list[InspectAnswer | None]:
         return self._query_all_ranks(messages.INSPECT_METHOD, InspectAnswer)

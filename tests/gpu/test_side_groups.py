@@ -3,7 +3,7 @@
 import os
 
 from tests.support.gpus import ROOT, standin_env
-from tests.support.group_jobs import run_side_group_checks
+from tests.support.group_jobs import run_side_group_checks, run_tensor_group_checks
 
 
 def test_side_groups_move_rounds_and_survive_their_members(write, launch):
@@ -14,3 +14,7 @@ def gpu_env(count):
     variables = standin_env(count)
     variables["PYTHONPATH"] += os.pathsep + str(ROOT)
     return variables | {"TEST_DEVICE": "cuda"}
+
+
+def test_tensor_groups_move_tensors_between_roles(write, launch):
+    run_tensor_group_checks(write, launch, env=gpu_env(3))

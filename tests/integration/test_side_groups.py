@@ -1,7 +1,11 @@
 """Test side groups and `TensorGroup` on gloo, in real processes. The programs hold the checks."""
 
-from tests.support.group_jobs import run_side_group_checks
+from tests.support.group_jobs import run_side_group_checks, run_tensor_group_checks
 
 
 def test_side_groups_move_rounds_and_survive_their_members(write, launch):
     run_side_group_checks(write, launch, env={})
+
+
+def test_tensor_groups_move_tensors_between_roles(write, launch):
+    run_tensor_group_checks(write, launch, env={})

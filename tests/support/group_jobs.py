@@ -14,6 +14,15 @@ def run_side_group_checks(write, launch, env):
     assert_checks_pass(job, program)
 
 
+def run_tensor_group_checks(write, launch, env):
+    """Run `tensor_groups.py`, and assert that all its checks have passed."""
+    program = PROGRAMS / "tensor_groups.py"
+    roles = f'[roles.teacher]\nentry = "{program}"\n'
+    roles += f'[roles.student]\nentry = "{program}"\ntotal = 2\n'
+    write("job.toml", roles)
+    assert_checks_pass(launch("--job", "job.toml", env=env), program)
+
+
 def assert_checks_pass(job, program):
     """Assert that the job ends well, and has reported each `check_` function of `program`."""
     assert job.wait(170) == 0, job.describe()

@@ -2,7 +2,7 @@
 
 The load of a member is the number of this process's calls that it has not answered. A call moves to
 another member only if it is idempotent or had not been sent. It tries each member at most once, and
-all tries share one deadline.
+all tries share one deadline. Members that keep failing are avoided (`failing.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +15,13 @@ from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.calls.gather import is_callee_lost
 from runtime.calls.outgoing import OutgoingCall
+
+
+def choose_member(endpoint: Endpoint, members: Sequence[str], method: str) -> str:
+    """Return the first of the least busy `members`, but avoid those that keep failing `method`."""
+    caller = endpoint.caller
+    usable = caller.failing_members.select_usable(members, method, endpoint.mailbox.loop.time())
+    return min(usable, key=caller.get_load)
 
 
 class BalancedCall:
@@ -37,15 +44,16 @@ class BalancedCall:
         self._prepared_call = prepared
         self._future = future
         self._calls = calls
+        self._failing_members = endpoint.caller.failing_members
         self._clock = endpoint.mailbox.loop.time
         self._started_at = self._clock()
 
     def start(self) -> None:
         """Call the least busy of the members that have not been tried yet."""
-        target = min(self._untried_targets, key=self._endpoint.caller.get_load)
+        method, payload, options = self._prepared_call
+        target = choose_member(self._endpoint, self._untried_targets, method)
         self._untried_targets.remove(target)
 
-        method, payload, options = self._prepared_call
         if options.timeout is not None:
             seconds_left = options.timeout - (self._clock() - self._started_at)
             options = options._replace(timeout=max(0.0, seconds_left))
@@ -56,9 +64,16 @@ class BalancedCall:
 
         self._calls.clear()
         submit.start_call(self._endpoint, target, prepared, self._on_answer, self._calls)
+        for call in self._calls:  # There is none if it could not be sent.
+            self._failing_members.record_start(call, self._clock())
 
     def _on_answer(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
         """Settle the future, or try another member if this one was lost."""
+        if error is None:
+            self._failing_members.record_result(call)
+        else:
+            self._failing_members.record_failure(call, self._clock())
+
         was_lost = error is not None and is_callee_lost(error)
         may_repeat = self._prepared_call.options.idempotent or call.link is None
         if was_lost and may_repeat and self._untried_targets and not self._future.done():

@@ -26,6 +26,7 @@ from typing import Any
 from runtime.calls import gpu_staging
 from runtime.calls.decoding import AnswerDecoder, AnswerRecord, Outcome, decode_answer
 from runtime.calls.directory import CAUSE_LEFT, CAUSE_UNKNOWN, PeerAddress
+from runtime.calls.failing import FailingMembers
 from runtime.calls.handler_context import current_handler
 from runtime.calls.locator import EXIT_CAUSE_TIMEOUT_S, PING, Locator
 from runtime.calls.mailbox import Mailbox
@@ -108,6 +109,7 @@ class Caller:
         self._calls_awaiting_liveness: set[OutgoingCall] = set()
         """The calls whose link has ended, while it is unknown whether their callee lives."""
         self._open_call_count_by_target: defaultdict[str, int] = defaultdict(int)
+        self.failing_members = FailingMembers()
         self._call_ids = count(1)
         self._is_closed = False
         self.calls_made = 0

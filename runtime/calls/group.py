@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, overload
 
 from runtime.calls import batch, context, submit
 from runtime.calls.actor import RoleActor, raise_missing_attribute
-from runtime.calls.balance import BalancedCall
+from runtime.calls.balance import BalancedCall, choose_member
 from runtime.calls.broadcast import Broadcast
 from runtime.calls.future import Future
 from runtime.calls.gather import GroupAnswers, build_group_error
@@ -254,14 +254,15 @@ class RoleGroup(Sequence[RoleActor]):
         """Call `method` of the member that has the fewest calls of this process to answer.
 
         Members with equally many take turns. An `idempotent` call (see `options`) moves to another
-        member when its own is lost.
+        member when its own is lost. A member that has failed this method three times in a row is
+        avoided for a second, and for twice as long after each further failure, up to 30 s.
         """
         self._refuse_if_empty("call_any", method)
         endpoint = self._endpoint
         first = next(self._round_robin) % len(self)
         names = [actor.name for actor in (*self._actors[first:], *self._actors[:first])]
         # The peer loop makes the final choice. This guess only says whose send window to wait for.
-        likely_name = min(names, key=endpoint.caller.get_load)
+        likely_name = choose_member(endpoint, names, get_rpc_name(method))
         prepared = submit.prepare_call(endpoint, [likely_name], method, args, kwargs, self._options)
 
         calls: list[OutgoingCall] = []

@@ -6,6 +6,7 @@ import asyncio
 
 import pytest
 
+from runtime.calls import failing
 from runtime.calls.group import RoleGroup
 from runtime.errors import MisuseError, PeerLostError, RemoteError, Timeout
 from tests.unit.calls.support import World, settle, until
@@ -125,3 +126,35 @@ async def test_a_cancelled_call_stays_where_it_was(job: World) -> None:
 async def test_an_empty_group_has_nobody_to_call(job: World) -> None:
     with pytest.raises(MisuseError, match=r"call_any\('who'\): the group is empty"):
         RoleGroup("w")[3:].call_any("who")
+
+
+async def test_a_member_that_keeps_failing_is_avoided_and_tried_again(
+    job: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(failing, "_FIRST_PAUSE_S", 1000.0)
+    monkeypatch.setattr(failing, "_MAX_PAUSE_S", 1000.0)
+    broken_ranks = {0}
+
+    def make_handler(rank: int) -> object:
+        async def generate() -> int:
+            if rank in broken_ranks:
+                raise RuntimeError("the engine is dead")
+            return rank
+
+        return generate
+
+    for rank in range(3):
+        worker(job, rank).export("generate", make_handler(rank))
+    group = RoleGroup("w")
+    failure_count = 0
+    for _ in range(30):
+        try:
+            await group.call_any("generate")
+        except RuntimeError:
+            failure_count += 1
+    assert failure_count == 3
+
+    broken_ranks.clear()
+    for streak in group._endpoint.caller.failing_members._streaks.values():
+        streak.paused_until = 0.0
+    assert {await group.call_any("generate") for _ in range(3)} == {0, 1, 2}

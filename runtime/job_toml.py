@@ -155,6 +155,9 @@ _ROLE_KEYS: dict[str, _ValueReader] = {
     "sub_stage": _read_sub_stage_labels,
     "node_group_failover": _read_node_group_failover,
     "memory_limit": parse_memory_limit,
+    "ready": _read_text,
+    "ready_timeout": _read_float,
+    "wait_for": _read_names,
 }
 _RESTART_KEYS: dict[str, _ValueReader] = {"policy": _make_choice_reader(Policy), "max": _read_int}
 _RESOURCE_KEYS: dict[str, _ValueReader] = {
@@ -178,6 +181,10 @@ _OUR_KEYS_BY_FOREIGN_KEY = {
     "num_workers": ("total",),
     "count": ("total",),
     "max_restarts": ("restart",),
+    "command": ("entry",),
+    "depends_on": ("wait_for",),
+    "health": ("ready",),
+    "port": ("ready",),
 }
 """The `job.toml` keys to suggest for an unknown key that other tools use.
 
@@ -304,10 +311,15 @@ def _read_role(name: str, table: Any, problems: list[str]) -> tuple[RoleSpec, bo
     entry = values.pop("entry", Entry("object", UNKNOWN_ENTRY))
     kind: Kind = values.pop("kind", "simple")
 
+    # A server is meant to run until the job ends, so it is restarted however it has ended.
+    is_server = "ready" in values
+    if is_server:
+        values.setdefault("driver", False)
+
     restart = _read_valid_values(
         values.pop("restart", {}), f"{prefix}restart.", _RESTART_KEYS, problems
     )
-    restart["only_killed"] = not restart
+    restart["only_killed"] = not restart and not is_server
     restart.setdefault("policy", "gang" if kind == "elastic" else "one")
 
     amounts = _read_valid_values(

@@ -35,6 +35,7 @@ from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import JobLook, WorkerActivity
 from runtime.diagnosis.pauses import mention_pause
+from runtime.diagnosis.server_waits import mention_starting_servers
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
 from runtime.diagnosis.stalls import Stall, StallTracker
@@ -142,8 +143,11 @@ class HangMonitor(aio.Service):
     async def judge_now(self) -> Verdict:
         """Look at the job, and return a verdict. Raise `RuntimeFault` if the master is silent."""
         self._job = await self._ask_master(GetRoleStates())
+        if self._job.server_waits:
+            self._tracker.pause(self._clock())
         diagnosis = await self._diagnose()
-        return self._add_slow_ranks(diagnosis.verdict)
+        verdict = self._add_slow_ranks(diagnosis.verdict)
+        return mention_starting_servers(verdict, self._job.server_waits)
 
     async def fetch_verdict(self, *, fresh: bool) -> Verdict:
         """Return the `latest` verdict of the master's agent or, with `fresh`, a new one."""
@@ -210,7 +214,8 @@ class HangMonitor(aio.Service):
         if not self._job.is_running:
             return _MIN_CHECK_INTERVAL_S
         self._schedule_last_look()
-        if self._outlets.is_screen_suspended():
+        # Nobody can see who waits for a starting server over HTTP, so no role is judged meanwhile.
+        if self._outlets.is_screen_suspended() or self._job.server_waits:
             self._tracker.pause(self._clock())
             return _MIN_CHECK_INTERVAL_S
 

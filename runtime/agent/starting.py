@@ -12,11 +12,12 @@ import pickle
 import secrets
 import signal
 import sys
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import NamedTuple
 
+from runtime.agent.servers import ServerPorts
 from runtime.agent.session import ControlAccess
 from runtime.base import aio
 from runtime.control.membership.messages import (
@@ -27,11 +28,12 @@ from runtime.control.membership.messages import (
     JobLayout,
 )
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
+from runtime.job.servers import expand_variables
 from runtime.plan.assignment import Assignment
 from runtime.plan.devices import compute_masks
 from runtime.plan.plan import Facts
 from runtime.plan.planning import list_actors
-from runtime.plan.worker_env import WorkerStart, make_worker_env, plan_worker_envs
+from runtime.plan.worker_env import WorkerStart, make_server_env, make_worker_env, plan_worker_envs
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import child, spawn, zygote
 from runtime.processes.disks import run_on_disk
@@ -66,12 +68,14 @@ class WorkerFactory:
         starter: Starter,
         outputs: Outputs,
         service: aio.Service,
+        server_ports: ServerPorts,
     ) -> None:
         self._assignment = assignment
         self._control = control
         self._starter = starter
         self._outputs = outputs
         self._service = service
+        self._server_ports = server_ports
         self.arena = create_arena(assignment, _ARENA_SLOT_COUNT)
         """The shared memory through which workers of this host pass large buffers."""
 
@@ -112,6 +116,22 @@ class WorkerFactory:
             ip, master_port = desired.master
             master_address = ip or _LOOPBACK
 
+        # All that can be refused comes before the first pipe is opened.
+        starts = {}
+        expanded_roles = {}
+        for worker in workers:
+            start = WorkerStart(
+                worker.incarnation,
+                master_addr=master_address,
+                master_port=master_port,
+                server_urls=desired.server_urls,
+            )
+            if role.is_server:
+                port = self._server_ports.assign(worker.name)
+                start = start._replace(listen_on=(assignment.address or _LOOPBACK, port))
+            starts[worker.name] = start
+            expanded_roles[worker.name] = expand_variables(role, make_server_env(start))
+
         prepared = []
         for worker in workers:
             spec = make_basic_spec(assignment, self._control, worker, actors, layout)
@@ -124,10 +144,14 @@ class WorkerFactory:
                 error_file = f"{capture.folder}/error.json"
             else:
                 error_file = f"{assignment.job_dir}/{worker.name}.json"
-            start = WorkerStart(spec.incarnation, error_file, master_address, master_port)
+            start = starts[worker.name]._replace(error_file=error_file)
+            expanded_role = expanded_roles[worker.name]
+            planned_env = envs[worker.name] | _select_changed(expanded_role.env, role.env)
+            env = make_worker_env(planned_env, assignment.env, start)
             spec = replace(
                 spec,
-                env=make_worker_env(envs[worker.name], assignment.env, start),
+                entry=expanded_role.entry,
+                env=_add_python_folder_to_path(env, role),
                 workdir=role.workdir or assignment.workdir,
                 error_file=error_file,
                 preload=(*zygote.WORKER_MODULES, *(role.preload or ())),
@@ -269,6 +293,27 @@ def _plan_worker_environments(
     }
     ranks = [actor for actor in actors if actor.role != job.driver_role]
     return plan_worker_envs(job, ranks, masks, Facts(assignment.job_id, env=assignment.env))
+
+
+def _select_changed(env: Mapping[str, str], original: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables of `env` that differ from those of `original`."""
+    return {name: value for name, value in env.items() if value != original[name]}
+
+
+def _add_python_folder_to_path(env: dict[str, str], role: RoleSpec) -> dict[str, str]:
+    """Let a command be found beside the role's Python, where pip has installed it.
+
+    Over ssh, no virtual environment is activated.
+    """
+    folder = os.path.dirname(role.python or sys.executable)
+    if role.entry.form != "program" or not folder:
+        return env
+    path = env.get("PATH", os.defpath).split(os.pathsep)
+    if role.python is not None or (role.is_server and folder not in path):
+        path.insert(0, folder)
+    elif folder not in path:
+        path.append(folder)  # `--no-python python …` must go on meaning the one on the PATH.
+    return env | {"PATH": os.pathsep.join(path)}
 
 
 def _make_child_spec(spec: WorkerSpec) -> child.ChildSpec:

@@ -41,6 +41,8 @@ class SupervisedProcess:
     """What the agent has seen that supports `kill_reason`."""
     dismissed: bool = False
     """True once the process has been asked to stop, or has been killed."""
+    health_watch: asyncio.Task[None] | None = None
+    """The task that probes the process, if it is a server."""
     stopped_at: float | None = None
     """The monotonic time at which the master's stop reached it, unless it was exiting by then."""
 
@@ -55,7 +57,7 @@ class SupervisedProcess:
         `code` is the job's exit code. If that names a scheduler's warning signal, the process gets
         this signal instead of SIGTERM.
         """
-        self.dismissed = True
+        self._dismiss()
         if self.exit_watcher.exit is not None:
             return
         self._record_stop_time()
@@ -67,16 +69,17 @@ class SupervisedProcess:
 
     def kill(self) -> None:
         """Kill the process and everything that it has started."""
-        self.dismissed = True
+        self._dismiss()
         if self.exit_watcher.exit is None and not self.kill_reason:
             self._record_stop_time()
         self.family.kill()
         self.signalled = ()
 
     def clean_up(self) -> None:
-        """Cancel the kill timer of a process that has exited, and remove the file that told it of
-        its stop.
+        """Cancel the kill timer and the probes of a process that has exited, and remove the file
+        that told it of its stop.
         """
+        self._stop_health_watch()
         if self.kill_timer is not None:
             self.kill_timer.cancel()
         with suppress(OSError):
@@ -90,6 +93,11 @@ class SupervisedProcess:
         if may_be_oom_kill and count_oom_kills() > self.oom_kills_at_start:
             evidence = "out of memory: the cgroup's oom_kill count rose"
         info = self.spec.info
+        has_exited_well = not status.code and not status.signal
+        is_server = self.spec.job.roles[info.role].is_server
+        ended_early = is_server and has_exited_well and not self.dismissed
+        if ended_early:
+            evidence = "a server must run until it is stopped"
         return Death(
             info.name,
             info.role,
@@ -103,12 +111,21 @@ class SupervisedProcess:
             at=job_clock,
             evidence=evidence,
             host_time=host_time,
+            ended_early=ended_early,
         )
 
     def has_ended_after_stop(self, death: Death) -> bool:
         """Return whether the process raised or died only after the stop had reached it."""
         assert death.host_time is not None
         return self.stopped_at is not None and self.stopped_at <= death.host_time
+
+    def _dismiss(self) -> None:
+        self.dismissed = True
+        self._stop_health_watch()
+
+    def _stop_health_watch(self) -> None:
+        if self.health_watch is not None:
+            self.health_watch.cancel()
 
     def _record_stop_time(self) -> None:
         """Record when the stop reached the process, so that a later failure is put down to the

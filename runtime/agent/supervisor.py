@@ -24,6 +24,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -38,6 +39,7 @@ from runtime.agent.history import HostHistory
 from runtime.agent.inspected import InspectedWorker
 from runtime.agent.leftovers import Leftovers
 from runtime.agent.messages import AgentEvent, ExitedEvent, MessageEvent, StartedEvent
+from runtime.agent.servers import ProbeTiming, ServerOutlets, ServerPorts, ServerWatch
 from runtime.agent.session import ControlAccess
 from runtime.agent.starting import PreparedWorker, WorkerFactory
 from runtime.agent.supervised import SupervisedProcess
@@ -57,6 +59,7 @@ from runtime.control.membership.messages import (
 from runtime.errors import RuntimeFault
 from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
+from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
 from runtime.processes.disks import run_on_disk
 from runtime.processes.family import Family
@@ -110,11 +113,17 @@ class Supervisor(aio.Service):
         self._outputs = outputs
         self._history = history
         self._send_event = send_event
+        self._port_chooser = PortChooser(assignment.port_range)
+        self._server_ports = ServerPorts(self._port_chooser)
         self._worker_factory = WorkerFactory(
-            assignment, control, starter=starter, outputs=outputs, service=self
+            assignment,
+            control,
+            starter=starter,
+            outputs=outputs,
+            service=self,
+            server_ports=self._server_ports,
         )
         self.arena = self._worker_factory.arena
-        self._port_chooser = PortChooser(assignment.port_range)
         self._leftovers = Leftovers(self, self._warn_user)
 
         self._last_actions: dict[str, str] = {}
@@ -166,7 +175,9 @@ class Supervisor(aio.Service):
         changed = [
             worker for worker in role.workers if worker.desired != self._last_actions[worker.peer]
         ]
-        to_start = [worker for worker in changed if worker.desired == "run"]
+        to_start = [
+            worker for worker in changed if worker.desired == "run" and not worker.awaits_servers
+        ]
         to_end = [worker for worker in changed if worker.desired != "run"]
         if to_start:
             assert desired.layout is not None
@@ -264,6 +275,7 @@ class Supervisor(aio.Service):
         prepared: list[PreparedWorker] = []
         pids: list[int] = []
         oom_kills = count_oom_kills()
+        self._server_ports.forget_removed_roles(layout.roles)
         try:
             await self._leftovers.make_room([worker.name for worker in workers], layout.roles)
             assignment = await self._worker_factory.fetch_assignment(role.added)
@@ -288,6 +300,20 @@ class Supervisor(aio.Service):
             self._history.note_start(spec, pid)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
+            # The ranks of an elastic role form one server, at which only rank 0 listens.
+            if role_spec.is_server and (role_spec.kind == "simple" or spec.info.rank == 0):
+                process.health_watch = self._watch_server(spec)
+
+    def _watch_server(self, spec: WorkerSpec) -> asyncio.Task[None]:
+        """Begin to probe a server that has just been started."""
+        name = spec.info.name
+        outlets = ServerOutlets(
+            ask=self._ask_control_plane,
+            warn=self._warn_user,
+            kill=partial(self.kill_with_cause, name, spec.incarnation),
+            on_ready=partial(self._server_ports.mark_ready, name),
+        )
+        return self.spawn(ServerWatch(spec, outlets, ProbeTiming()).run(), f"health of {name}")
 
     # -- stopping ---------------------------------------------------------------------------------
 
@@ -460,7 +486,8 @@ class Supervisor(aio.Service):
         else:
             self._leftovers.keep(process.spec.info, process.family)
 
-        self._send_event(ExitedEvent(death.name, death.cause))
+        was_killed = death.killed and not was_stopped
+        self._send_event(ExitedEvent(death.name, death.cause, was_killed))
         logger.info("%s has ended: %s", death.name, death.cause)
         if not death.exit_code:
             self._captures.pop((death.name, death.incarnation), None)

@@ -23,7 +23,7 @@ from runtime.plan import shipping, unused
 from runtime.plan.plan import Host
 
 Runnable = str | os.PathLike[str] | Callable[..., Any]
-"""A function or class, "pkg.mod:obj", "pkg.mod.obj", "train.py --x 1" or "-m pkg.mod --x 1"."""
+"""A function or class, "pkg.mod:obj", "train.py --x 1", "-m pkg.mod --x 1" or a command."""
 
 
 class JobBuilder:
@@ -240,6 +240,23 @@ class JobBuilder:
     def not_driver(self) -> Self:
         """Let the job end without this role, which is stopped when all drivers have returned."""
         return self._set_role_options(driver=False)
+
+    def ready(self, check: str, timeout: float | None = None) -> Self:
+        """Make this role a server, which is ready when a GET of the path `check` succeeds.
+
+        With "tcp" it is ready when it accepts connections. Each worker is to listen on
+        `$RUNTIME_IP` and `$RUNTIME_PORT`, and has failed if it is not ready after `timeout`
+        seconds.
+        """
+        if timeout is not None:
+            self._set_role_options(ready_timeout=timeout)
+        return self._set_role_options(ready=check)
+
+    def wait_for(self, *servers: str) -> Self:
+        """Start this role when these server roles are ready, instead of all. With none, start it
+        at once.
+        """
+        return self._set_role_options(wait_for=list(servers))
 
     def disable_auto_visible_device(self) -> Self:
         """Let the workers see all GPUs of their host."""

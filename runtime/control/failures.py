@@ -98,6 +98,8 @@ class Death:
     """For a worker that has hung, its file and line, or "" if those are not known."""
     victim_of: str = ""
     """The hung worker for which this one has waited until it gave up."""
+    ended_early: bool = False
+    """Whether a server has exited with code 0 though nobody had asked it to stop."""
 
     @classmethod
     def from_dict(cls, message: Mapping[str, Any]) -> Death:
@@ -106,7 +108,12 @@ class Death:
 
     @property
     def exit_code(self) -> int:
-        """Return the exit code as a shell gives it, with 128 added to the number of a signal."""
+        """Return the exit code as a shell gives it, with 128 added to the number of a signal.
+
+        A server that has ended early has failed, so it counts as 1.
+        """
+        if self.ended_early:
+            return 1
         return 128 + self.signal if self.signal else self.code
 
     @property
@@ -118,6 +125,13 @@ class Death:
     def has_lost_a_save(self) -> bool:
         """Return whether the worker has ended with a `CheckpointError`."""
         return self._error_class_name == "CheckpointError"
+
+    @property
+    def is_restarted_by_default(self) -> bool:
+        """Return whether the worker was killed, or has said that it is broken. Neither is the
+        program's own error, so a restart may well help.
+        """
+        return self.killed or self._error_class_name == "BrokenWorkerError"
 
     @property
     def killed(self) -> bool:

@@ -3,8 +3,8 @@
 A `JobSpec` is a frozen value. It comes from a `JobBuilder`, from a `job.toml` (`job_toml.py`), or
 from the launcher's command line. `plan/` places it on hosts.
 
-Begin with `JobSpec` and `RoleSpec` below. `entry_text.py` reads what a role runs, and
-`validation.py` checks a job once, where it is made.
+Begin with `JobSpec` and `RoleSpec` below. `entry_text.py` reads what a role runs, `servers.py` has
+what is special about servers, and `validation.py` checks a job once, where it is made.
 """
 
 from __future__ import annotations
@@ -133,6 +133,18 @@ class RoleSpec:
     """A label without effect, and the seconds that the role waits for a lost host's replacement."""
     memory_limit: int | None = None
     """The bytes of the host's memory above which a worker is killed."""
+    ready: str | None = None
+    """The path of a server's health check, or "tcp". None means that the role is no server."""
+    ready_timeout: float | None = None
+    """The seconds after which a server that is not ready has failed. None means no limit."""
+    wait_for: tuple[str, ...] | None = None
+    """The server roles that must be ready before a worker starts. None means all of them or, for a
+    server, those whose URLs stand in its arguments or its `env`."""
+
+    @property
+    def is_server(self) -> bool:
+        """Return whether the role's workers listen on a port until they are stopped."""
+        return self.ready is not None
 
     @property
     def sets_up_process_group(self) -> bool:
@@ -156,6 +168,9 @@ class RoleSpec:
 def convert_role_to_table(role: RoleSpec) -> dict[str, Any]:
     """Return the keys that a `job.toml` needs for `role`, without those at their default."""
     table: dict[str, Any] = {"entry": str(role.entry), "kind": role.kind, "total": role.total}
+    if role.entry.form == "program":
+        # Without this word, a program's name could be read as that of a script or a function.
+        table["entry"] = f"exec {role.entry}"
     defaults = RoleSpec(role.name, role.kind, role.entry)
     for key in (role_field.name for role_field in fields(role)):
         value = getattr(role, key)
@@ -251,10 +266,6 @@ def _config_to_table(config: Any) -> Mapping[Any, Any]:
 
 def _check_entry_can_be_written(role: RoleSpec) -> None:
     """Raise `ConfigError` if a `job.toml` cannot name the role's entry."""
-    if role.entry.form == "program":
-        raise ConfigError(
-            f"role {role.name}: a job.toml has no notation for programs (--no-python)"
-        )
     if role.entry.code:
         raise ConfigError(
             f"role {role.name}: a job.toml can only name what is in a module, not {role.entry}"

@@ -14,13 +14,18 @@ _OBJECT_PATH_PATTERN = f"{_DOTTED_NAME_PATTERN}:{_DOTTED_NAME_PATTERN}"
 _QUOTED_OR_ESCAPED_PATTERN = r"""\\.|'[^']*'|"(\\.|[^"\\])*\""""
 _SHELL_OPERATOR_PATTERN = r"(?<!\S)(&&?|\|\|?|;|<|[12&]?>>?|2>&1)(?!\S)"
 
-ENTRY_FORMS = '"pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'
+_COMMAND_NAME_PATTERN = r"\w[\w.+-]*"
+_ASSIGNMENT_PATTERN = r"\w+=.*"
+
+PYTHON_FILE_SUFFIXES = (".py", ".pyz", ".pex")
+ENTRY_FORMS = '"pkg.mod:obj", "train.py --x 1", "-m pkg.mod --x 1" or "command --x 1"'
 
 
 def parse_entry(text: str) -> Entry:
-    """Read an entry: "pkg.mod:obj", "pkg.mod.obj", "train.py --x 1" or "-m pkg.mod --x 1".
+    """Read an entry: "pkg.mod:obj", "pkg.mod.obj", "train.py --x 1", "-m pkg.mod" or a command.
 
-    Arguments are split as a shell splits them. Raise a `ConfigError` that says what is allowed.
+    "exec" before a command keeps it from being read as one of the other forms. Arguments are split
+    as a shell splits them. Raise a `ConfigError` that says what is allowed.
     """
     words = _split_entry(text)
     first = words[0]
@@ -31,9 +36,22 @@ def parse_entry(text: str) -> Entry:
             raise ConfigError(f"entry {text!r}: -m needs the dotted name of a module")
         return Entry("module", arguments[0], arguments[1:])
 
+    if first == "exec":
+        if not arguments or not arguments[0]:
+            raise ConfigError(f"entry {text!r}: exec needs a command")
+        return Entry("program", arguments[0], arguments[1:])
+
+    if re.fullmatch(_ASSIGNMENT_PATTERN, first) and arguments:
+        raise ConfigError(f"entry {text!r}: no shell runs an entry; set variables in `env`")
+
     is_path = "/" in first and ":" not in first
-    if is_path or first.endswith((".py", ".pyz", ".pex")):
+    if is_path or first.endswith((*PYTHON_FILE_SUFFIXES, ".sh")):
+        # Only the file itself shows whether it is Python. `plan/entries.py` looks at it.
         return Entry("script", first, arguments)
+
+    names_an_object = "." in first and re.fullmatch(_DOTTED_NAME_PATTERN, first)
+    if re.fullmatch(_COMMAND_NAME_PATTERN, first) and not names_an_object:
+        return Entry("program", first, arguments)
 
     return _parse_object_entry(text, first, arguments)
 

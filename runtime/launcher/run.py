@@ -28,7 +28,7 @@ from runtime.launcher.prepare import build_dial_settings, prepare_plan
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
 from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
-from runtime.plan.entries import check_entries
+from runtime.plan.entries import check_plan
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Facts, Host, Plan
@@ -46,7 +46,7 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
-    return replace(plan, job=check_entries(plan.job, facts.cwd))
+    return check_plan(plan, facts.cwd)
 
 
 class Launcher:

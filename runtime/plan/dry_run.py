@@ -9,7 +9,8 @@ from dataclasses import asdict
 from typing import Any
 
 from runtime.base.phrases import format_count
-from runtime.job import WITNESS, Restart, RoleSpec
+from runtime.job import WITNESS, JobSpec, Restart, RoleSpec
+from runtime.job.servers import list_awaited_servers
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Host, Launch, Plan
 
@@ -66,7 +67,7 @@ def format_as_text(plan: Plan) -> str:
     for role in plan.job.roles.values():
         launches = [launch for launch in plan.launches if launch.info.role == role.name]
         if launches:
-            lines += ["", *_format_role(role, launches, has_spares)]
+            lines += ["", *_format_role(plan.job, role, launches, has_spares)]
     text = "\n".join(lines) + "\n"
     return text.encode(errors="backslashreplace").decode()  # Arguments need not be Unicode.
 
@@ -82,13 +83,20 @@ def _format_host(host: Host) -> str:
     return f"host {host.name}: {use}, {location}"
 
 
-def _format_role(role: RoleSpec, launches: list[Launch], has_spares: bool) -> list[str]:
+def _format_role(
+    job: JobSpec, role: RoleSpec, launches: list[Launch], has_spares: bool
+) -> list[str]:
     """Return the lines of one role. The variables that all its workers share are shown once."""
     size = format_count(len(launches), "worker")
     restart = _format_restart_policy(role.restart, has_spares)
     title = f"role {role.name}: {role.kind}, {size}, restart {restart}"
-    if not role.driver:
+    if role.is_server:
+        title += f", server, ready by {role.ready}"
+    elif not role.driver:
         title += ", no driver"
+    awaited_servers = list_awaited_servers(job, role)
+    if awaited_servers:
+        title += f", waits for {', '.join(awaited_servers)}"
     lines = [title, f"  {shlex.join(launches[0].argv)}"]
 
     shared_env = _find_shared_env(launches)

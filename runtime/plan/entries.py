@@ -15,8 +15,12 @@ from dataclasses import replace
 from importlib.machinery import ModuleSpec, PathFinder
 from typing import Literal, NamedTuple
 
-from runtime.job import JobSpec, RoleSpec
+from msgspec import structs
+
+from runtime.job import Entry, JobSpec, RoleSpec
+from runtime.job.entry_text import PYTHON_FILE_SUFFIXES
 from runtime.job.validation import raise_problems
+from runtime.plan.plan import Plan
 
 _MAX_SCANNED_FILES = 64
 """How many of a project's files are read for one entry."""
@@ -67,23 +71,82 @@ class _SourceFinding(NamedTuple):
     """Whether the line surely runs. An indented one may not."""
 
 
+def check_plan(plan: Plan, cwd: str) -> Plan:
+    """Return the plan with what `check_entries` has found out about its roles."""
+    job = check_entries(plan.job, cwd)
+    programs = {name for name, role in job.roles.items() if role.entry.form == "program"}
+    launches = []
+    for launch in plan.launches:
+        argv = launch.argv
+        if launch.info.role in programs:
+            entry = job.roles[launch.info.role].entry
+            argv = (entry.target, *entry.args)
+        launches.append(replace(launch, argv=argv))
+    roles = [structs.replace(role, is_program=role.name in programs) for role in plan.begin.roles]
+    setup = structs.replace(plan.begin, roles=roles)
+    return replace(plan, job=job, launches=tuple(launches), begin=setup)
+
+
 def check_entries(job: JobSpec, cwd: str) -> JobSpec:
-    """Return the job with each role's `preload` filled in.
+    """Return the job with each role's `preload` filled in, and with those scripts turned into
+    programs that are executables of another kind.
 
     Raise one `ConfigError` that names every entry that is not found.
     """
     problems = []
     roles = dict(job.roles)
-    for name, role in job.roles.items():
+    for name, given_role in job.roles.items():
+        folder = os.path.join(cwd, given_role.workdir or "")
         try:
-            actions = _inspect_entry(role, os.path.join(cwd, role.workdir or ""))
+            role = replace(given_role, entry=_recognize_program(given_role, folder))
+            actions = _inspect_entry(role, folder)
         except LookupError as error:
             problems.append(f"role {name}: {error}")
             continue
         if role.preload is None:
-            roles[name] = replace(role, preload=_choose_preload(role, actions))
+            role = replace(role, preload=_choose_preload(role, actions))
+        roles[name] = role
     raise_problems(problems)
     return replace(job, roles=roles)
+
+
+def _recognize_program(role: RoleSpec, folder: str) -> Entry:
+    """Return the role's entry, as a program if its path leads to an executable that is no script
+    for our Python. Raise `LookupError` for a shell script that cannot be executed.
+    """
+    entry = role.entry
+    path = os.path.join(folder, entry.target)
+    if entry.form != "script" or path.endswith(PYTHON_FILE_SUFFIXES) or not os.path.isfile(path):
+        return entry
+
+    source = _read_source(path)
+    first_line, _, _ = source.partition("\n")
+    is_executable = os.access(path, os.X_OK) and source.startswith(("#!", "\x7fELF"))
+    if not is_executable:
+        if path.endswith(".sh"):
+            raise LookupError(
+                f'{entry.target} cannot be executed: say "bash {entry.target}", '
+                "or give it a #! line and `chmod +x`"
+            )
+        return entry
+
+    # A server such as /opt/vllm/bin/vllm needs the interpreter that its first line names.
+    may_be_python = source.startswith("#!") and not path.endswith(".sh") and not role.is_server
+    if may_be_python and ("python" in first_line or _is_python_source(source)):
+        return entry
+    # A name without a slash would be looked for on the PATH.
+    target = entry.target if "/" in entry.target else f"./{entry.target}"
+    return Entry("program", target, entry.args)
+
+
+def _is_python_source(source: str) -> bool:
+    import ast  # Few launches need it.
+
+    try:
+        ast.parse(source)
+    except (SyntaxError, ValueError):
+        return False
+    return True
 
 
 def _choose_preload(role: RoleSpec, actions: set[_PreloadRelevantAction]) -> tuple[str, ...]:
@@ -106,6 +169,8 @@ def _inspect_entry(role: RoleSpec, folder: str) -> set[_PreloadRelevantAction]:
     entry = role.entry
     if not os.path.isdir(folder):
         raise LookupError(f"workdir {role.workdir}: no such directory")
+    if _lacks_script_suffix(role, folder):
+        raise LookupError(f'{entry.target}: no such command; say "{entry.target}.py"')
     if entry.form == "program" or role.python is not None:
         return set()  # The path on which it is looked for is not known here.
     if entry.code:
@@ -115,6 +180,16 @@ def _inspect_entry(role: RoleSpec, folder: str) -> set[_PreloadRelevantAction]:
         return _collect_actions_before_torch_import([script], os.path.dirname(script))
     module, _, _ = entry.target.partition(":")
     return _collect_actions_before_torch_import(_find_entry_module(module, folder), folder)
+
+
+def _lacks_script_suffix(role: RoleSpec, folder: str) -> bool:
+    """Return whether a role's command does not exist, while a script of that name does."""
+    name = role.entry.target
+    if role.entry.form != "program" or "/" in name or role.python or "PATH" in role.env:
+        return False
+    if shutil.which(name) or shutil.which(name, path=os.path.dirname(sys.executable)):
+        return False
+    return os.path.isfile(os.path.join(folder, f"{name}.py"))
 
 
 def _inspect_pickled_code(code: bytes) -> set[_PreloadRelevantAction]:

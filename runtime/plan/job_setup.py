@@ -12,6 +12,7 @@ from msgspec import field
 
 from runtime.base.messages import Payload
 from runtime.job import JobSpec, Kind, RoleSpec
+from runtime.job.servers import list_awaited_servers, list_named_servers
 from runtime.plan.devices import get_device_request
 
 
@@ -87,6 +88,13 @@ class RoleDescription(Payload):
     """The role's own `JobSettings.join_timeout_s`, if it is not 0."""
     reservation: str = ""
     """The key of the reservation on whose bundles the role runs. Such a role never moves."""
+    is_server: bool = False
+    is_program: bool = False
+    """Whether the role runs a command, which takes no calls."""
+    wait_for: list[str] = field(default_factory=list)
+    """The server roles that must be ready before a worker of this role starts."""
+    named_servers: list[str] = field(default_factory=list)
+    """The server roles whose URLs stand in this role's arguments or `env`."""
 
 
 class JobSetup(Payload):
@@ -108,11 +116,12 @@ def make_role_descriptions(job: JobSpec) -> list[RoleDescription]:
         for name in collocated:
             collocation_keys[name] = "+".join(sorted(collocated))
     return [
-        _describe_role(role, collocation_keys.get(role.name, "")) for role in job.roles.values()
+        _describe_role(job, role, collocation_keys.get(role.name, ""))
+        for role in job.roles.values()
     ]
 
 
-def _describe_role(role: RoleSpec, collocation: str) -> RoleDescription:
+def _describe_role(job: JobSpec, role: RoleSpec, collocation: str) -> RoleDescription:
     """Copy from a role's spec what the control plane needs."""
     join_timeout_s = 0.0
     if role.node_group_failover:
@@ -137,4 +146,8 @@ def _describe_role(role: RoleSpec, collocation: str) -> RoleDescription:
         only_killed=bool(role.restart.only_killed),
         driver=bool(role.driver),
         join_timeout_s=float(join_timeout_s),
+        is_server=role.is_server,
+        is_program=role.entry.form == "program",
+        wait_for=list_awaited_servers(job, role),
+        named_servers=list_named_servers(job, role),
     )

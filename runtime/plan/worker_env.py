@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from runtime.job import ActorInfo, JobSpec, RoleSpec
+from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, make_url_env
 from runtime.job.validation import IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.plan import Facts
@@ -51,6 +52,10 @@ class WorkerStart(NamedTuple):
     error_file: str = ""
     master_addr: str | None = None
     master_port: int | None = None
+    listen_on: tuple[str, int] | None = None
+    """For a server, the IP address and the port on which it is to listen."""
+    server_urls: Mapping[str, Sequence[str]] | None = None
+    """For a client, the URLs of each server role that it has waited for."""
 
 
 def plan_worker_envs(
@@ -142,9 +147,21 @@ def make_worker_env(
     if start.error_file:
         env["TORCHELASTIC_ERROR_FILE"] = start.error_file
 
+    env.update(make_server_env(start))
+
     # A master address or port in the plan is the user's choice, so it stays.
     if start.master_addr is not None:
         env.setdefault("MASTER_ADDR", str(start.master_addr))
     if start.master_port is not None:
         env.setdefault("MASTER_PORT", str(start.master_port))
+    return env
+
+
+def make_server_env(start: WorkerStart) -> dict[str, str]:
+    """Return the variables that tell a server where to listen, and a client where to connect."""
+    env = make_url_env(start.server_urls or {})
+    if start.listen_on is not None:
+        ip, port = start.listen_on
+        env[IP_VARIABLE] = ip
+        env[PORT_VARIABLE] = str(port)
     return env

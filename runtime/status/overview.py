@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 from runtime.base.messages import decode
 from runtime.base.phrases import fold_names
+from runtime.base.wait_records import OpenWait
 from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.server_waits import describe_starting_servers
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.job import WITNESS
@@ -39,7 +41,7 @@ def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> Job
         hosts=tuple(
             _build_host_status(answer, node) for node in _index_nodes_by_host_name(job).values()
         ),
-        reason=job.reason,
+        reason=job.reason or describe_starting_servers(job.server_waits),
         log_dir=record.log_dir,
         verdict=answer.verdict.verdict if answer.verdict else "none",
         verdict_line=_describe_verdict(answer.verdict),
@@ -71,6 +73,9 @@ def group_workers_by_role(
         if activity is not None:
             worker = _add_activity(worker, activity, waits.get(worker.name))
             worker = _add_gpu_usage(worker, gpu_usages.get(worker.name))
+        server_wait = answer.job.server_waits.get(worker.name)
+        if server_wait is not None:
+            worker = _add_server_wait(worker, server_wait)
         workers_by_role.setdefault(worker.role, []).append(worker)
     return workers_by_role
 
@@ -154,6 +159,13 @@ def _add_activity(
         return worker
     return worker._replace(
         waits_for=long_wait.what, waits_on=tuple(long_wait.on), wait_s=long_wait.seconds
+    )
+
+
+def _add_server_wait(worker: WorkerStatus, wait: OpenWait) -> WorkerStatus:
+    """Return the status of a server that is not ready, or of a client that is held back for one."""
+    return worker._replace(
+        state="starting", waits_for=wait.what, waits_on=wait.on, wait_s=wait.seconds
     )
 
 

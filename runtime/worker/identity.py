@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import logging
+import os
 import pickle
 import threading
 import time
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from runtime.base.checks import check_int
 from runtime.calls import context
@@ -40,6 +41,7 @@ class Worker:
 
     def __init__(self, spec: WorkerSpec) -> None:
         self._spec = spec
+        self._pid = os.getpid()
         self._stop_request = StopRequest(spec.shutdown_timeout_s, locate_stop_note(spec.address))
         self._job_info: JobInfo | None = None
         self._progress: ReportedProgress | None = None
@@ -117,6 +119,20 @@ class Worker:
         thread or task. Raises `MisuseError` for an empty name, or a timeout that is not above 0.
         """
         return PhaseBlock(self._phases, name, timeout)
+
+    def exit_as_broken(self, reason: str) -> NoReturn:
+        """End this worker at once, since it cannot work any more, and have it restarted.
+
+        Call it from any thread or handler, as when an inference engine has died. It counts as a
+        kill: nothing is cleaned up, the worker's child processes are ended, and its open calls
+        raise `PeerLostError`. `reason` is shown as the cause.
+        """
+        from runtime.worker import broken  # Few programs need it.
+
+        if os.getpid() != self._pid:
+            raise MisuseError("exit_as_broken() is for the worker itself, not its child processes")
+        step = self._progress.step if self._progress else None
+        broken.exit_as_broken(str(reason), self._spec.error_file, step)
 
     def _publish_progress(self, step: int | None, metrics: dict[str, Any]) -> None:
         """Write a report to the file that the agent reads. The first report opens the file."""

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import http_server
 from tests.support.checking import CHECK, PATIENT, Report
 from tests.support.driving import PRELUDE
 from tests.support.hosts import Hosts
@@ -68,6 +69,20 @@ def test_in_an_allocation_its_nodes_are_the_hosts(
 ) -> None:
     done = hosts.exec("host1", *on_host1("salloc", "-Q", "-N3", script=write("hello.py", HELLO)))
     assert ranks(done.stdout) == ON_THREE
+
+
+def test_a_server_and_its_client_are_one_command(
+    hosts: Hosts,
+    on_host1: Callable[..., list[object]],
+    write: Callable[[str, str], Path],
+    tmp_path: Path,
+) -> None:
+    write("client.py", http_server.CLIENT)
+    job_file = write("job.toml", http_server.JOB.replace("ready =", "total = 2\nready ="))
+    words = on_host1("salloc", "-Q", "-N2", options="--job", script=job_file)
+    done = hosts.exec("host1", *words, cwd=tmp_path, timeout=120)
+    assert "says llm-0 0" in done.stdout
+    assert f"is ready at http://{hosts.address('host2')}:" in done.stderr
 
 
 def test_a_launcher_in_each_task_of_a_step_launches_once(

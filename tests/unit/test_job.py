@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec, format_actor_name
-from runtime.job.entry_text import parse_entry
+from runtime.job.entry_text import ENTRY_FORMS, parse_entry
 from runtime.job.validation import validate
 from runtime.job_toml import job_from_toml
 
@@ -57,6 +57,9 @@ def toml_problems(text: str) -> list[str]:
         ("./bin/tool 1", Entry("script", "./bin/tool", ("1",))),
         ("'my dir/train.py'", Entry("script", "my dir/train.py")),
         ("-m pkg.mod --x 1", Entry("module", "pkg.mod", ("--x", "1"))),
+        ("vllm serve m", Entry("program", "vllm", ("serve", "m"))),
+        ("python3.11 -V", Entry("program", "python3.11", ("-V",))),
+        ("redis-server", Entry("program", "redis-server")),
     ],
 )
 def test_an_entry_is_told_by_its_form(text: str, entry: Entry) -> None:
@@ -68,11 +71,12 @@ def test_an_entry_is_told_by_its_form(text: str, entry: Entry) -> None:
     ("text", "message"),
     [
         ("", "is empty"),
-        ("run", "is not understood"),
+        ("exec", "exec needs a command"),
         ("pkg.mod:", "is not understood"),
-        ("pkg mod", "is not understood"),
+        ("A=1 serve", "set variables in `env`"),
         ("a-b:c", "is not understood"),
         ("pkg.1mod:run", "is not understood"),
+        ("serve | tee log", "'|' needs a shell"),
         ("-m", "-m needs the dotted name of a module"),
         ("-m a-b", "-m needs the dotted name of a module"),
         ("train.py 'x", "no closing quotation"),
@@ -355,7 +359,7 @@ ROLE_KEYS = (
     "python, workdir, "
     "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, "
     "group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover, "
-    "memory_limit"
+    "memory_limit, ready, ready_timeout, wait_for"
 )
 
 
@@ -406,14 +410,11 @@ ROLE_KEYS = (
         ),
         (
             "[config]\nx=1\n[roles.b]",
-            'roles.b.entry is missing: say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"',
+            f"roles.b.entry is missing: say {ENTRY_FORMS}",
         ),
         (
-            '[roles.b]\nentry = "run"',
-            (
-                "roles.b.entry = \"run\": entry 'run' is not understood: "
-                'say "pkg.mod:obj", "train.py --x 1" or "-m pkg.mod --x 1"'
-            ),
+            '[roles.b]\nentry = "run:"',
+            f"roles.b.entry = \"run:\": entry 'run:' is not understood: say {ENTRY_FORMS}",
         ),
         ("[roles.b]\nentry = 3", "roles.b.entry = 3: must be text in quotes"),
     ],
@@ -470,8 +471,11 @@ def test_a_job_file_without_roles_is_refused() -> None:
 def test_what_toml_cannot_say_is_refused_when_written() -> None:
     with pytest.raises(ConfigError, match="no notation for None"):
         job(role(), config={"x": None}).to_toml()
-    with pytest.raises(ConfigError, match="no notation for programs"):
-        job(role(entry=Entry("program", "a.out"))).to_toml()
+
+
+def test_a_program_is_written_so_that_it_is_read_as_one() -> None:
+    written = job(role(entry=Entry("program", "a.out", ("x y",))))
+    assert job_from_toml(written.to_toml()) == written
 
 
 _TEXT = st.text(st.characters(exclude_categories=["Cs"]))

@@ -12,6 +12,7 @@ Begin with `state_machine.py`, which takes the requests. A dead worker's restart
     after each change     reconcile
     hosts and roles come  admission, placement, reservations
     workers and hosts go  restart, host_loss, bad_hosts (who is to blame), evictions (what follows)
+    servers and clients   servers, early_ends
     a job stands still    hangs (explains the deaths that follow)
     the job ends          job_end, stop_order, last_saves
 

@@ -46,7 +46,8 @@ def _declare_actor_lost(job: JobState, actor: Actor, cause: str) -> None:
     """Count the process of an actor on a lost host as dead, though it may still run."""
     if actor.desired or actor.live:
         job.declare_lost(actor)
-        code = 0 if actor.returned else HOST_LOST
+        has_finished = actor.returned and not job.roles[actor.role].is_server
+        code = 0 if has_finished else HOST_LOST
         restart.handle_exit(job, actor, ReportExit(actor.peer, cause=cause, code=code, lost=True))
     actor.displaced = actor.start_pending
     # If its role was waiting for a host already, that wait begins anew.

@@ -72,6 +72,8 @@ class DesiredWorker(Payload):
     incarnation: int
     local_rank: int
     desired: Desired = field(name="want")
+    awaits_servers: bool = False
+    """Whether the start is to be delayed, since one of the worker's servers is not ready."""
 
 
 class DesiredRole(Payload):
@@ -94,6 +96,8 @@ class DesiredRole(Payload):
     """How long the workers have before SIGKILL."""
     limit_s: float
     """How many seconds the whole stop may take, including the time that the drivers have used."""
+    server_urls: dict[str, list[str]] = field(default_factory=dict)
+    """The URLs of each server role that this role waits for."""
 
 
 class DesiredState(Payload):
@@ -168,6 +172,8 @@ class MembershipStatus(Payload):
     """The job's workers, without the programs that are attached to it."""
     nodes: list[JobNode]
     reservations: list[Reservation]
+    server_waits: dict[str, OpenWait] = field(default_factory=dict)
+    """By name, the wait of each server that is not ready and of each client that is held back."""
 
 
 class RoleStates(Payload):
@@ -178,6 +184,8 @@ class RoleStates(Payload):
     roles: dict[str, RoleState]
     timeout_in_s: float | None
     """How long it is until `--timeout` ends the job."""
+    server_waits: dict[str, OpenWait] = field(default_factory=dict)
+    """The `MembershipStatus.server_waits`."""
 
 
 class _MembershipRequest(ControlRequest[AnswerT]):
@@ -250,6 +258,15 @@ class OfferPort(_MembershipRequest[None], tag="port"):
     port: int
 
 
+class ReportServerState(_MembershipRequest[None], tag="server"):
+    """Report that the server process `peer` is ready at `url`, or else why it is not."""
+
+    peer: str
+    url: str
+    is_ready: bool = False
+    problem: str = ""
+
+
 class ReportExit(_MembershipRequest[None], tag="exited"):
     """Report that the process `peer` has ended. Most fields are those of a `Death`."""
 
@@ -268,6 +285,7 @@ class ReportExit(_MembershipRequest[None], tag="exited"):
     """Whether the process has ended because its agent has asked it to."""
     sent: float = 0.0
     """When the report was sent, by the same clock as `host_time`."""
+    ended_early: bool = False
 
     @classmethod
     def from_death(cls, peer: str, death: Death, *, stopped: bool, sent: float) -> Self:
@@ -285,6 +303,7 @@ class ReportExit(_MembershipRequest[None], tag="exited"):
             host_time=death.host_time,
             stopped=stopped,
             sent=sent,
+            ended_early=death.ended_early,
         )
 
 
@@ -468,6 +487,19 @@ class ResolveActor(_MembershipQuery[ActorAddress], tag="resolve"):
     name: str
 
 
+class GetServerUrls(_MembershipQuery[list[str]], tag="urls"):
+    """Wait until the servers of a role are ready, or only the one at `rank`, and ask for their
+    URLs.
+    """
+
+    role: str
+    rank: int | None = None
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for the servers."""
+        return OpenWait("other", f"{self.role} to be ready", on)
+
+
 class GetExitCause(_MembershipQuery[str | None], tag="fate"):
     """Wait until a process has ended, and ask why. The answer is None for an unknown process."""
 
@@ -521,6 +553,7 @@ MembershipQuery = (
     GetDesiredState
     | GetUpdate
     | ResolveActor
+    | GetServerUrls
     | GetExitCause
     | ListActors
     | GetMembershipStatus
@@ -539,6 +572,7 @@ MembershipChange = (
     | ReportHostLeaving
     | ReportHostGone
     | OfferPort
+    | ReportServerState
     | ReportExit
     | ReportHang
     | FailHungJob

@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TypeVar, assert_never
 
 from runtime.control.failures import find_root_cause, sort_causes_first
-from runtime.control.membership import hangs, last_saves
+from runtime.control.membership import hangs, last_saves, servers
 from runtime.control.membership import messages as requests
 from runtime.control.membership.messages import (
     ActorAddress,
@@ -22,6 +22,7 @@ from runtime.control.membership.messages import (
     MembershipQuery,
     MembershipStatus,
     MembershipUpdate,
+    RoleStates,
 )
 from runtime.control.membership.records import Actor, Role
 from runtime.control.membership.state import (
@@ -48,14 +49,16 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
             return _resolve_actor(job, query.name)
         case requests.GetDesiredState():
             return _describe_desired_state(job, query.node, query.since)
+        case requests.GetServerUrls():
+            return servers.get_server_urls(job, query)
         case requests.GetExitCause():
             return _find_exit_cause(job, query.peer)
         case requests.ListActors():
-            return [_summarize_actor(actor, ActorSummary) for actor in job.iter_actors()]
+            return [_summarize_actor(job, actor, ActorSummary) for actor in job.iter_actors()]
         case requests.GetMembershipStatus():
             return _build_membership_status(job)
         case requests.GetRoleStates():
-            return hangs.describe_roles(job)
+            return _describe_role_states(job)
         case requests.GetProgram():
             return job.programs.get(query.added)
         case requests.WaitForRemoval():
@@ -94,7 +97,14 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
 def _describe_desired_role(job: JobState, role: Role, actors: list[Actor]) -> DesiredRole:
     """Describe the part of a role that is on one node. `actors` are those that are there."""
     workers = [
-        DesiredWorker(actor.name, actor.peer, actor.incarnation, actor.local_rank, actor.desired)
+        DesiredWorker(
+            actor.name,
+            actor.peer,
+            actor.incarnation,
+            actor.local_rank,
+            actor.desired,
+            actor.awaits_servers,
+        )
         for actor in actors
         if actor.desired
     ]
@@ -111,6 +121,7 @@ def _describe_desired_role(job: JobState, role: Role, actors: list[Actor]) -> De
         why=role.stop_reason,
         grace_s=role.stop_grace_s,
         limit_s=role.stop_limit_s,
+        server_urls=role.server_urls,
     )
 
 
@@ -158,6 +169,11 @@ def _resolve_actor(job: JobState, name: str) -> ActorAddress | Later:
     if actor.gone:
         reason = f"{actor.name} on {actor.host} is gone{cause_suffix}"
         raise PeerLostError(reason, actor.peer, actor.role, actor.rank, actor.host, actor.cause)
+    if job.roles[actor.role].is_program:
+        raise MisuseError(
+            f"{actor.name} runs a command, which takes no calls; "
+            "runtime.server_url waits for a server and returns its URL"
+        )
     if actor.state != "running":
         why = f"waiting for {actor.name} to run; it is {actor.state}{cause_suffix}"
         return Later(make_actor_topic(actor.name), why)
@@ -197,15 +213,28 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
         restarts=job.restarts,
         reason=job.reason or _describe_awaited_hosts(job),
         since_s=job.now - job.stage_since,
-        members=[_summarize_actor(actor, ActorStatus) for actor in workers],
+        members=[_summarize_actor(job, actor, ActorStatus) for actor in workers],
         nodes=job.nodes,
         reservations=list(job.reservations.values()),
+        server_waits=servers.describe_server_waits(job),
     )
 
 
-def _summarize_actor(actor: Actor, summary_class: type[SummaryT]) -> SummaryT:
+def _describe_role_states(job: JobState) -> RoleStates:
+    states = hangs.describe_roles(job)
+    states.server_waits = servers.describe_server_waits(job)
+    return states
+
+
+def _summarize_actor(job: JobState, actor: Actor, summary_class: type[SummaryT]) -> SummaryT:
     """Copy those attributes of an actor that `summary_class` has as fields."""
-    return summary_class(*[getattr(actor, name) for name in summary_class.__struct_fields__])
+    summary = summary_class(*[getattr(actor, name) for name in summary_class.__struct_fields__])
+    role = job.roles[actor.role]
+    if role.is_server and actor.live:
+        # For a server it is the health check that counts, and not whether it takes calls.
+        server = role.actors[0] if role.kind == "elastic" else actor
+        summary.state = "running" if server.is_ready else "starting"
+    return summary
 
 
 def _describe_awaited_hosts(job: JobState) -> str:

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from runtime.control.membership import admission, evictions, job_end, restart, stop_order
+from runtime.control.membership import (
+    admission,
+    early_ends,
+    evictions,
+    job_end,
+    restart,
+    servers,
+    stop_order,
+)
 from runtime.control.membership.state import JobState
 
 
@@ -25,6 +33,9 @@ def reconcile(job: JobState) -> None:
     job_end.end_job_if_workers_are_gone(job)
 
     admission.retry_waiting_requests(job)
+    if job.stage == "running":
+        servers.release_clients(job)
+    early_ends.announce_early_ends(job)
 
 
 def _remove_orphaned_groups(job: JobState) -> None:

@@ -122,6 +122,16 @@ class Actor(Payload):
     """Why the actor's last process has ended, in words."""
     code: int | None = None
     """The exit code of the actor's last process."""
+    started_at: float = 0.0
+    """When the actor began to wait for its servers or, after that, when it was started."""
+    awaits_servers: bool = False
+    """Whether the actor's agent is to delay its start, since one of its servers is not ready."""
+    url: str = ""
+    """Where the newest process of a server listens."""
+    is_ready: bool = False
+    """Whether the newest process of a server has passed its health check."""
+    probe_problem: str = ""
+    """Why the last health check of a starting server has failed."""
 
     @property
     def state(self) -> ActorState:
@@ -178,6 +188,8 @@ class Role(RoleDescription):
     counted_failures: list[CountedFailure] = field(default_factory=list)
     failing_nodes: list[int] = field(default_factory=list)
     """The nodes that the role has left because it kept failing there. They are its last choice."""
+    server_urls: dict[str, list[str]] = field(default_factory=dict)
+    """For each role in `wait_for`, its URLs as of the last time that all servers were ready."""
     stop_reason: str = ""
     """Why the role's actors were last asked to stop."""
     stop_grace_s: float = 0.0

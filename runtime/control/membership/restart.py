@@ -19,7 +19,7 @@ import signal
 from dataclasses import replace
 
 from runtime.control.failures import HOST_LOST, HUNG, STOPPED, Death, find_first_failure
-from runtime.control.membership import bad_hosts, hangs, job_end, last_saves, placement
+from runtime.control.membership import bad_hosts, early_ends, hangs, job_end, last_saves, placement
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.membership.messages import ReportExit
 from runtime.control.membership.records import (
@@ -53,7 +53,11 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
     actor.desired = ""
     actor.code = death.exit_code
     job.fence(actor, death.cause, _classify_exit(death))
-    if not death.exit_code or role.is_external:
+    if role.is_external:
+        return
+    if not death.exit_code:
+        if was_to_run and job.stage == "running" and not role.driver:
+            early_ends.record_early_end(job, actor)
         return
 
     if job.code == 0 and death.has_lost_a_save:
@@ -108,6 +112,7 @@ def _build_death_record(job: JobState, actor: Actor, report: ReportExit) -> Deat
         step=report.step,
         evidence=report.evidence,
         lost=report.lost,
+        ended_early=report.ended_early,
         host_time=report.host_time,
         job_time=job.now - age_s,
     )
@@ -284,7 +289,7 @@ def _find_reason_not_to_restart(
             return f"{name} has used up its restarts (max = {role.max})"
         return ""
 
-    if role.only_killed and not any(death.killed for death in failures):
+    if role.only_killed and not any(death.is_restarted_by_default for death in failures):
         return (
             f"{name} is not restarted, since it was not killed; "
             "restart = { max = 3 } in its role restarts after errors, too"
@@ -313,7 +318,7 @@ def may_restart(role: Role, actors: list[Actor], failures: list[Death]) -> bool:
     """Return whether the role's policy allows a restart of these actors after these failures."""
     if actors[0].restarts >= role.max or any(death.is_final for death in failures):
         return False
-    return not role.only_killed or any(death.killed for death in failures)
+    return not role.only_killed or any(death.is_restarted_by_default for death in failures)
 
 
 def _charge_restart_budget(role: Role, leader: Actor, failure: Death) -> None:

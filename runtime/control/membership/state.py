@@ -119,6 +119,9 @@ class JobState:
     last_saves: dict[str, LastSave] = field(default_factory=dict)
     """The last checkpoint of each role."""
     failures: list[Death] = field(default_factory=list)
+    early_ends: list[str] = field(default_factory=list)
+    """The workers that `early_ends.py` is going to name at `early_ends_deadline`."""
+    early_ends_deadline: float | None = None
     hang: Hang = field(default_factory=Hang)
     has_hung: bool = False
     """Whether the job ends because it hangs, as `--on-hang fail` asks."""
@@ -275,12 +278,16 @@ class JobState:
         actor.metadata = {}
         actor.cause = ""
         actor.code = None
+        actor.is_ready = False
+        actor.probe_problem = ""
         self.mark_actor_changed(actor)
 
     def start_actor(self, actor: Actor, incarnation: int) -> None:
         """Have an actor's agent start a new incarnation of it."""
         self.set_incarnation(actor, incarnation)
         actor.desired = "run"
+        actor.started_at = self.now
+        actor.awaits_servers = bool(self.roles[actor.role].wait_for)
         arrival_time = self.now if incarnation else None
         self.roles[actor.role].arrival_times.setdefault(actor.node, arrival_time)
         self.wake_agent(actor.node)

@@ -19,6 +19,7 @@ from runtime.control.membership import (
     queries,
     reservations,
     restart,
+    servers,
 )
 from runtime.control.membership import messages as requests
 from runtime.control.membership.events import JobBegun
@@ -113,6 +114,7 @@ class Membership(StateMachine):
         """Return the earliest deadline of the job, of its roles and of its stop."""
         job = self._job
         deadlines = [job.deadline, *(role.deadline for role in job.roles.values())]
+        deadlines.append(job.early_ends_deadline)
         if job.draining is not None:
             deadlines.append(job.draining.deadline)
         return min((deadline for deadline in deadlines if deadline is not None), default=None)
@@ -174,6 +176,8 @@ class Membership(StateMachine):
                 return requests.AttachedIdentity(actor.name, actor.peer, actor.incarnation, layout)
             case requests.OfferPort():
                 self._set_rendezvous_port(request)
+            case requests.ReportServerState():
+                servers.record_server_state(job, request)
             case requests.ReportNewMaster():
                 self._announce_master(call.client)
             case requests.ReportHostLeaving():
@@ -218,6 +222,8 @@ class Membership(StateMachine):
         match request:
             case requests.JoinJob() | requests.OfferPort() | requests.ReportHang():
                 return False
+            case requests.ReportServerState():
+                return request.is_ready
             case requests.ReportServing():
                 actor = job.find_actor_by_peer(call.client)
                 return actor is not None and actor.rank == 0

@@ -291,8 +291,7 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ),
         (
             "--entry foo",
-            '--entry: entry \'foo\' is not understood: say "pkg.mod:obj", "train.py --x 1" or '
-            '"-m pkg.mod --x 1"',
+            "--entry foo: must be PKG.MOD:OBJ; scripts and modules go without --entry",
         ),
         ("--job j.toml --entry a:b", "--entry and --job: one of them, not both"),
         ("--job j.toml -n 2", "-n: cannot be used with --job; set it for each role in the file"),

@@ -82,3 +82,35 @@ def test_variables_are_seen_however_their_module_is_imported(tmp_path, monkeypat
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "lib"))
     job = parse_job_table({"roles": {"r": {"entry": "t.py"}}}, [])
     assert check_entries(job, str(tmp_path)).roles["r"].preload == ()
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "ready", "form"),
+    [
+        ("./tool", "\x7fELF\0", None, "program"),
+        ("./tool", "#!/bin/bash\nexec serve --fast\n", None, "program"),
+        ("tool.sh", "#!/bin/sh\nls\n", None, "program"),
+        ("./tool", "#!/opt/bin/python\nimport os\n", None, "script"),
+        ("./tool", "#!/usr/bin/env -S uv run\nimport os\n", None, "script"),
+        ("./tool", "#!/opt/bin/python\nimport os\n", "tcp", "program"),
+        ("./tool.py", "#!/opt/bin/python\nimport os\n", "tcp", "script"),
+    ],
+)
+def test_an_executable_that_is_no_script_for_our_python_is_a_program(
+    tmp_path, name, text, ready, form
+):
+    (tmp_path / name).write_text(text)
+    (tmp_path / name).chmod(0o755)
+    given = JobSpec("j", {"a": RoleSpec("a", "simple", parse_entry(f"{name} 1"), ready=ready)})
+    entry = check_entries(given, str(tmp_path)).roles["a"].entry
+    assert entry == Entry(form, f"./{name.removeprefix('./')}", ("1",))
+
+
+@pytest.mark.parametrize(
+    ("entry", "advice"), [("serve.sh", 'say "bash serve.sh"'), ("my_train", 'say "my_train.py"')]
+)
+def test_a_file_that_is_taken_for_a_command_gets_advice(tmp_path, entry, advice):
+    (tmp_path / "serve.sh").write_text("ls")
+    (tmp_path / "my_train.py").write_text("")
+    with pytest.raises(ConfigError, match=advice):
+        check_entries(job(a=entry), str(tmp_path))

@@ -1,0 +1,45 @@
+"""Tell user code where the job's servers listen now: `server_url` and `server_urls`."""
+
+from __future__ import annotations
+
+from runtime.base.checks import check_int
+from runtime.control.membership.messages import GetServerUrls
+from runtime.control.public import ask_async, ask_sync
+from runtime.errors import MisuseError
+
+
+def server_url(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
+    """Wait until one worker of a server role is ready, and return its URL.
+
+    The URL has no path, as in "http://10.0.0.2:20417". A server that is being restarted is waited
+    for. Raise `Timeout` after `timeout` seconds (None: no limit), `PeerLostError` if the server is
+    gone for good, and `MisuseError` for a role without `ready`.
+    """
+    query = _build_query(role, check_int("rank", rank, 0))
+    (url,) = ask_sync(query, timeout, async_name="server_url_async")
+    return url
+
+
+async def server_url_async(role: str, rank: int = 0, *, timeout: float | None = None) -> str:
+    """Return a URL as `server_url` does, in async code."""
+    (url,) = await ask_async(_build_query(role, check_int("rank", rank, 0)), timeout)
+    return url
+
+
+def server_urls(role: str, *, timeout: float | None = None) -> list[str]:
+    """Wait until all workers of a server role are ready, and return their URLs in rank order.
+
+    It raises what `server_url` raises.
+    """
+    return ask_sync(_build_query(role), timeout, async_name="server_urls_async")
+
+
+async def server_urls_async(role: str, *, timeout: float | None = None) -> list[str]:
+    """Return the URLs as `server_urls` does, in async code."""
+    return await ask_async(_build_query(role), timeout)
+
+
+def _build_query(role: str, rank: int | None = None) -> GetServerUrls:
+    if not isinstance(role, str):
+        raise MisuseError(f"role={role!r:.60}: give the name of a role that has `ready`")
+    return GetServerUrls(role, rank)

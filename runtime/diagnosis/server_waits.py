@@ -1,0 +1,37 @@
+"""Add to a verdict that servers are starting, and which workers are held back for them."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from runtime.base.phrases import fold_names
+from runtime.base.wait_records import OpenWait
+from runtime.diagnosis.verdicts import Verdict, WorkerWait
+
+_MAX_NAME_RANGES = 4
+
+
+def mention_starting_servers(verdict: Verdict, server_waits: Mapping[str, OpenWait]) -> Verdict:
+    """Return the verdict with these waits, which are by the name of the worker that waits."""
+    if not server_waits:
+        return verdict
+    waits = [
+        WorkerWait(name, wait.kind, wait.what, list(wait.on), wait.seconds)
+        for name, wait in server_waits.items()
+    ]
+    summary = verdict.summary
+    if verdict.verdict == "none":
+        summary = f"no hang so far; {describe_starting_servers(server_waits)}"
+    return replace(verdict, summary=summary, waits=[*waits, *verdict.waits])
+
+
+def describe_starting_servers(server_waits: Mapping[str, OpenWait]) -> str:
+    """Return a text such as "waiting for server-0 to be ready", or "" if nobody waits."""
+    # A client waits for other workers, and a server only for its own health check.
+    servers = {name for name, wait in server_waits.items() if not wait.on}
+    servers.update(*(wait.on for wait in server_waits.values()))
+    if not servers:
+        return ""
+    return f"waiting for {fold_names(servers, _MAX_NAME_RANGES)} to be ready"

@@ -1,0 +1,173 @@
+"""Name the variables of servers, put them into command lines, and find who waits for whom.
+
+A *server* is a role with `ready`. Each of its workers is told where to listen. A *client* is a role
+that starts only when certain servers are ready, and is told their URLs.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+
+from runtime.errors import ConfigError, suggest_name
+from runtime.job import JobSpec, RoleSpec
+
+IP_VARIABLE = "RUNTIME_IP"
+PORT_VARIABLE = "RUNTIME_PORT"
+READY_BY_TCP = "tcp"
+"""The `ready` of a server that counts as ready as soon as it accepts connections."""
+
+_VARIABLE_PATTERN = r"RUNTIME_(?:IP|PORT|URLS?_\w+)\b"
+_REFERENCE_PATTERN = rf"\$({_VARIABLE_PATTERN})|\$\{{({_VARIABLE_PATTERN})\}}"
+"""This matches `$NAME` and `${NAME}`. Any other dollar sign belongs to the program."""
+
+
+# -- variables ----------------------------------------------------------------------------------
+
+
+def name_url_variables(server: str) -> tuple[str, str]:
+    """Return the names of the variables with a server role's first URL, and with all its URLs."""
+    suffix = re.sub(r"\W", "_", server).upper()
+    return f"RUNTIME_URL_{suffix}", f"RUNTIME_URLS_{suffix}"
+
+
+def make_url_env(urls_by_server: Mapping[str, Sequence[str]]) -> dict[str, str]:
+    """Return the variables that tell a client the URLs of these server roles."""
+    env = {}
+    for server, urls in urls_by_server.items():
+        first_url_variable, all_urls_variable = name_url_variables(server)
+        env[first_url_variable] = urls[0]
+        env[all_urls_variable] = ",".join(urls)
+    return env
+
+
+def expand_variables(role: RoleSpec, values: Mapping[str, str]) -> RoleSpec:
+    """Return the role with the `values` of the servers' variables in its arguments and its `env`.
+
+    Raise `ConfigError` if a value is missing, which happens when a server is gone for good.
+    """
+
+    def look_up(reference: re.Match[str]) -> str:
+        name = reference[1] or reference[2]
+        if name not in values:
+            raise ConfigError(f"${name} has no value, since its server has left the job")
+        return values[name]
+
+    if not _list_named_variables(role):
+        return role
+    args = tuple(re.sub(_REFERENCE_PATTERN, look_up, argument) for argument in role.entry.args)
+    env = {name: re.sub(_REFERENCE_PATTERN, look_up, text) for name, text in role.env.items()}
+    return replace(role, entry=replace(role.entry, args=args), env=env)
+
+
+def _list_named_variables(role: RoleSpec) -> list[str]:
+    """Return the servers' variables that stand in a role's arguments or in its `env`."""
+    names = []
+    for text in (*role.entry.args, *role.env.values()):
+        if "$" in text:
+            names += [bare or braced for bare, braced in re.findall(_REFERENCE_PATTERN, text)]
+    return list(dict.fromkeys(names))
+
+
+# -- who waits for whom -------------------------------------------------------------------------
+
+
+def list_servers(job: JobSpec) -> list[str]:
+    """Return the names of the job's server roles."""
+    return [role.name for role in job.roles.values() if role.is_server]
+
+
+def list_named_servers(job: JobSpec, role: RoleSpec) -> list[str]:
+    """Return the server roles whose URLs stand in the arguments or the `env` of `role`."""
+    variables = set(_list_named_variables(role))
+    return [name for name in list_servers(job) if variables.intersection(name_url_variables(name))]
+
+
+def list_awaited_servers(job: JobSpec, role: RoleSpec) -> list[str]:
+    """Return the server roles that must be ready before a worker of `role` starts."""
+    if role.wait_for is not None:
+        return list(role.wait_for)
+    if role.is_server:
+        return list_named_servers(job, role)
+    return list_servers(job)
+
+
+# -- mistakes -----------------------------------------------------------------------------------
+
+
+def find_server_problems(job: JobSpec) -> list[str]:
+    """List the mistakes in what a job says about its servers and their clients."""
+    problems = []
+    for role in job.roles.values():
+        where = f"roles.{role.name}"
+        problems += [f"{where}.{problem}" for problem in _find_key_problems(job, role)]
+        problems += [f"{where}: {problem}" for problem in _find_variable_problems(job, role)]
+    for name, text in job.global_env.items():
+        if "$" in text and re.search(_REFERENCE_PATTERN, text):
+            problems.append(f"global_env.{name}: a server's variable belongs in a role's `env`")
+
+    servers_by_variable: dict[str, str] = {}
+    for name in list_servers(job):
+        variable, _ = name_url_variables(name)
+        other = servers_by_variable.setdefault(variable, name)
+        if other != name:
+            problems.append(f"roles {other} and {name} would share {variable}: rename one")
+    return problems
+
+
+def _find_key_problems(job: JobSpec, role: RoleSpec) -> list[str]:
+    """List the mistakes in a role's `ready`, `ready_timeout` and `wait_for`."""
+    problems = []
+    if role.ready is not None:
+        # The path goes into an HTTP request as it is, so it must be ASCII without spaces.
+        if role.ready != READY_BY_TCP and not re.fullmatch(r"/[!-~]*", role.ready):
+            problems.append(f'ready = {role.ready!r}: must be a path such as "/health", or "tcp"')
+        if role.driver:
+            problems.append("driver = true: a server never returns, so the job could not end")
+
+    if role.ready_timeout is not None:
+        if not role.is_server:
+            problems.append('ready_timeout: is for servers; add ready = "/health" or "tcp"')
+        elif not role.ready_timeout > 0:
+            problems.append(f"ready_timeout = {role.ready_timeout:g}: must be seconds above 0")
+
+    servers = list_servers(job)
+    for name in role.wait_for or ():
+        if name not in servers:
+            problems.append(
+                f"wait_for: no role with `ready` is called {name!r}{suggest_name(name, servers)}"
+            )
+    if _waits_for_itself(job, role):
+        problems.append("wait_for: the role would wait for itself, directly or through others")
+    return problems
+
+
+def _waits_for_itself(job: JobSpec, role: RoleSpec) -> bool:
+    reached: set[str] = set()
+    pending = list_awaited_servers(job, role)
+    while pending:
+        name = pending.pop()
+        if name in job.roles and name not in reached:
+            reached.add(name)
+            pending += list_awaited_servers(job, job.roles[name])
+    return role.name in reached
+
+
+def _find_variable_problems(job: JobSpec, role: RoleSpec) -> list[str]:
+    """List the variables in a role's arguments and `env` that would have no value."""
+    servers_by_variable = {
+        variable: name for name in list_servers(job) for variable in name_url_variables(name)
+    }
+    problems = []
+    for variable in _list_named_variables(role):
+        server = servers_by_variable.get(variable)
+        if variable in (IP_VARIABLE, PORT_VARIABLE):
+            if not role.is_server:
+                problems.append(f'only a server gets ${variable}; add ready = "/health" or "tcp"')
+        elif server is None:
+            suggestion = suggest_name(variable, servers_by_variable)
+            problems.append(f"${variable} names no role with `ready`{suggestion}")
+        elif server not in list_awaited_servers(job, role):
+            problems.append(f"${variable} needs {server!r} in the role's wait_for")
+    return problems

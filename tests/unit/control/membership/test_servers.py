@@ -1,0 +1,94 @@
+"""Servers and their clients: who starts when, and with which URLs."""
+
+import pytest
+
+from runtime.errors import MisuseError, PeerLostError
+from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
+
+EARLY = WELL | {"ended_early": True}
+
+
+def server(count=1, policy="one", **more):
+    return role("llm", count, policy, driver=False, is_server=True, **more)
+
+
+def report_ready(rig, name, url):
+    return rig.tell(op="server", peer=rig.peers[name], url=url, is_ready=True)
+
+
+def get_urls(rig):
+    """Return the URLs with which the client is to start, or None while it is held back."""
+    client = rig.ask("wanted", node=0, since=-1)["roles"]["client"]
+    if client["workers"][0].get("awaits_servers"):
+        return None
+    return client["server_urls"]["llm"]
+
+
+def test_each_start_of_a_client_waits_for_all_its_servers():
+    rig = Rig(server(2), role("client", 1, wait_for=["llm"]))
+    report_ready(rig, "llm-1", "b")
+    assert get_urls(rig) is None
+    assert rig.ask("urls", role="llm", rank=1) == ["b"]
+    assert rig.ask("urls", role="llm") == "waiting for llm-0 to be ready; it is starting"
+    report_ready(rig, "llm-0", "a")
+    assert get_urls(rig) == ["a", "b"]
+    assert "server_waits" not in rig.ask("status")
+
+    old_peer = rig.peers["llm-0"]
+    assert ops(rig.exits("llm-0", **EARLY)) == ["start"]
+    assert ops(rig.exits("client-0", **KILLED)) == ["start"]
+    rig.tell(op="server", peer=old_peer, url="a", is_ready=True)
+    assert get_urls(rig) is None
+    assert list(rig.ask("role states")["server_waits"]) == ["llm-0", "client-0"]
+    assert report_ready(rig, "llm-0", "a") == []
+    assert get_urls(rig) == ["a", "b"]
+
+
+def test_an_elastic_role_is_one_server():
+    rig = Rig(server(2, "gang", kind="elastic"), role("client", 1, wait_for=["llm"]))
+    report_ready(rig, "llm-0", "a")
+    assert get_urls(rig) == ["a"]
+    with pytest.raises(MisuseError, match="listens only at llm-0"):
+        rig.ask("urls", role="llm", rank=1)
+    with pytest.raises(MisuseError, match="the job's servers are: llm"):
+        rig.ask("urls", role="client")
+
+
+@pytest.mark.parametrize("policy", ["one", "gang"])
+def test_a_client_with_an_old_url_in_its_arguments_restarts_for_free(policy):
+    rig = Rig(server(), role("client", 1, policy, 0, wait_for=["llm"], named_servers=["llm"]))
+    report_ready(rig, "llm-0", "old")
+    rig.exits("llm-0", **KILLED)
+    assert ops(report_ready(rig, "llm-0", "new")) == ["stop"]
+    assert ops(rig.exits("client-0", **STOPPED)) == ["start"]
+    assert get_urls(rig) == ["new"]
+
+
+def test_another_client_runs_on_with_a_warning():
+    rig = Rig(server(), role("client", 1, wait_for=["llm"]))
+    report_ready(rig, "llm-0", "old")
+    rig.exits("llm-0", **KILLED)
+    assert report_ready(rig, "llm-0", "new") == []
+    assert "the variables of client-0 keep the old one" in rig.said[-1]
+    assert rig.ask("urls", role="llm") == ["new"]
+
+
+def test_a_server_that_ends_with_0_too_often_fails_the_job():
+    rig = Rig(server(most=0), role("client", 1, wait_for=["llm"]))
+    assert ops(rig.exits("llm-0", **EARLY)) == ["stop"]
+    end = end_of(rig.exits("client-0", **STOPPED))
+    assert (end["code"], end["first"]["name"]) == (1, "llm-0")
+
+
+def test_nobody_waits_for_an_added_server_that_is_gone():
+    rig = Rig(role("trainer", 1))
+    rig.adds(server(most=0), role("client", 1, wait_for=["llm"]))
+    rig.exits("llm-0", **EARLY)
+    assert "server_waits" not in rig.ask("status")
+    with pytest.raises(PeerLostError, match="llm-0 on h0 is gone"):
+        rig.ask("urls", role="llm")
+
+
+def test_a_broken_worker_is_restarted_as_a_killed_one_is():
+    rig = Rig(role("rollout", 1, "one", only_killed=True))
+    assert ops(rig.raises("rollout-0", kind="runtime.BrokenWorkerError")) == ["start"]

@@ -1,0 +1,52 @@
+"""What a job file says about servers: defaults, variables, who waits, and mistakes."""
+
+import pytest
+
+from runtime.errors import ConfigError
+from runtime.job.servers import expand_variables, list_awaited_servers
+from runtime.job_toml import job_from_toml
+
+LLM = '[roles.llm]\nentry = "vllm serve --port $RUNTIME_PORT"\nready = "/health"\n'
+ROUTER = '[roles.router]\nentry = "route $RUNTIME_URLS_LLM"\nready = "tcp"\nready_timeout = 5\n'
+CLIENT = '[roles.client]\nentry = "t.py"\n'
+
+
+def test_servers_are_no_drivers_and_the_other_roles_wait_for_them():
+    job = job_from_toml(f'{LLM}{ROUTER}{CLIENT}[roles.eager]\nentry = "t.py"\nwait_for = []')
+    awaited = {name: list_awaited_servers(job, role) for name, role in job.roles.items()}
+    assert awaited == {"llm": [], "router": ["llm"], "client": ["llm", "router"], "eager": []}
+    assert not job.roles["llm"].driver
+    assert not job.roles["llm"].restart.only_killed
+    assert job_from_toml(job.to_toml()) == job
+
+
+def test_only_our_variables_are_replaced():
+    entry = "serve :${RUNTIME_PORT}0 $RUNTIME_PORT_RANGE $HOME $$ $RUNTIME_PORT/v1"
+    job = job_from_toml(f'[roles.a]\nentry = "{entry}"\nready = "/"\nenv.P = "$RUNTIME_PORT"')
+    role = expand_variables(job.roles["a"], {"RUNTIME_PORT": "8", "HOME": "/"})
+    assert role.entry.args == (":80", "$RUNTIME_PORT_RANGE", "$HOME", "$$", "8/v1")
+    assert role.env == {"P": "8"}
+    with pytest.raises(ConfigError, match="has no value"):
+        expand_variables(job.roles["a"], {})
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (CLIENT + 'ready = "health"', 'must be a path such as "/health", or "tcp"'),
+        (CLIENT + 'ready = "/a b"', "must be a path"),
+        (CLIENT + "ready_timeout = 3", "is for servers"),
+        (CLIENT + 'env.P = "$RUNTIME_PORT"', r"only a server gets \$RUNTIME_PORT"),
+        (LLM + "ready_timeout = 0", "must be seconds above 0"),
+        (LLM + "driver = true", "a server never returns"),
+        (LLM + 'wait_for = "router"\n' + ROUTER, "would wait for itself"),
+        (LLM + CLIENT + 'wait_for = ["lm"]', "did you mean llm"),
+        (LLM + CLIENT + 'env.U = "$RUNTIME_URL_llm"', "names no role with `ready`"),
+        (LLM + ROUTER + "wait_for = []", "needs 'llm' in the role's wait_for"),
+        (LLM + LLM.replace("roles.llm", "roles.LLM"), "would share RUNTIME_URL_LLM"),
+        ('global_env.U = "$RUNTIME_URL_LLM"\n' + LLM, "belongs in a role's `env`"),
+    ],
+)
+def test_a_mistake_is_named(text, message):
+    with pytest.raises(ConfigError, match=message):
+        job_from_toml(text)

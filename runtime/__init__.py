@@ -67,6 +67,10 @@ if TYPE_CHECKING:
     from runtime.control.public import master_async as master_async
     from runtime.control.public import members as members
     from runtime.control.public import members_async as members_async
+    from runtime.control.server_urls import server_url as server_url
+    from runtime.control.server_urls import server_url_async as server_url_async
+    from runtime.control.server_urls import server_urls as server_urls
+    from runtime.control.server_urls import server_urls_async as server_urls_async
     from runtime.coordinator.orchestrator import TrainingOrchestrator as TrainingOrchestrator
     from runtime.coordinator.service import CoordinatorService as CoordinatorService
     from runtime.dataflow import Dispatcher as Dispatcher
@@ -187,6 +191,12 @@ _EXPORTS = LazyExports(
             "master_async",
             "members",
             "members_async",
+        ],
+        "runtime.control.server_urls": [
+            "server_url",
+            "server_url_async",
+            "server_urls",
+            "server_urls_async",
         ],
         "runtime.coordinator.orchestrator": ["TrainingOrchestrator"],
         "runtime.coordinator.service": ["CoordinatorService"],

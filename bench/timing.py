@@ -26,6 +26,8 @@ CALLS = "calls/s, 1,000 outstanding"
 COPIES = "copies of the payload"
 BEAT_P99 = "heartbeats delayed, p99, ms"
 IDLE_P99 = "when idle, p99, ms"
+TRANSFER = "transfer, GB/s"
+WHOLE_STEP = "with the trainers' copy or gathering, GB/s"
 
 Starter = Callable[[], "asyncio.Future[Any]"]
 """A function that starts one call and returns the future of its answer."""

@@ -1,7 +1,8 @@
 """A launch on several agents of this machine that pretend to be hosts: `-m tests.support.several`.
 
-PRETENDED_HOSTS is "name:slots,…"; each has an address of its own in 127.0.0.0/8 and a folder of its
-own. All but ssh is as between hosts: TCP, keys, one agent each.
+PRETENDED_HOSTS is "name:slots,…", and "name:slots:role" keeps a host for a role. Each has an
+address of its own in 127.0.0.0/8 and a folder of its own. All but ssh is as between hosts: TCP,
+keys, one agent each.
 """
 
 from __future__ import annotations
@@ -20,9 +21,13 @@ async def _choose(links, *_) -> addresses.ChosenAddresses:
     return addresses.ChosenAddresses(own, dict.fromkeys(own, "lo"), ("127.0.0.1", *own.values()))
 
 
+def _parse_host(word: str) -> Host:
+    name, slots, *role = word.split(":")
+    return Host(name, int(slots), role=role[0] if role else None)
+
+
 if __name__ == "__main__":
-    words = [word.partition(":") for word in os.environ["PRETENDED_HOSTS"].split(",")]
-    hosts = tuple(Host(name, int(slots)) for name, _, slots in words)
+    hosts = tuple(map(_parse_host, os.environ["PRETENDED_HOSTS"].split(",")))
     host_selection.list_named_hosts = lambda *_: hosts
     prepare.list_named_hosts = lambda *_: hosts
     dial.handshake.find_mismatches = lambda *_: []  # they are all one machine

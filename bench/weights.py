@@ -1,0 +1,139 @@
+"""Measure how fast 256 MiB of weights get from trainers to a replica.
+
+`gloo` compares one sender and one receiver on two test hosts with bare gloo. `reshard` moves the
+weights from two FSDP2 ranks to two tensor-parallel ranks of another test host, and compares that
+with `full_tensor()` and `broadcast`. Both need root. `same` does both kinds of transfer within one
+host, beside `broadcast`. `ray` runs only if it is named, and needs a Python that has Ray:
+`python -m bench.offline python -m bench.weights ray`. Both of its sides use loopback.
+"""
+
+from __future__ import annotations
+
+import functools
+import sys
+from pathlib import Path
+
+from bench import common, offline
+from bench.common import Figures, Goal, Side
+from bench.timing import TRANSFER, WHOLE_STEP
+from tests.support.hosts import Hosts, make_testbed
+
+OURS = "WeightSender"
+GLOO = "bare gloo"
+BROADCAST = "broadcast"
+RAY = "Ray's collectives"
+_LIMIT_S = 300
+
+_JOB_FILE = """
+config = {{ way = "{way}" }}
+
+[roles.trainer]
+entry = "bench.weights_job:Trainer"
+kind = "elastic"
+total = {trainers}
+
+[roles.replica]
+entry = "bench.weights_job:Replica"
+kind = "elastic"
+total = {receivers}
+driver = false
+"""
+
+
+def run_on_test_hosts(hosts: Hosts, folder: Path, way: str, ranks: int) -> dict[str, float]:
+    """Run one turn with `ranks` trainers on one test host, and as many receivers on another."""
+    (folder / "job.toml").write_text(_JOB_FILE.format(way=way, trainers=ranks, receivers=ranks))
+    host_lines = [f"host1 slots={ranks} role=trainer", f"host2 slots={ranks} role=replica"]
+    (folder / "hosts.txt").write_text("\n".join(host_lines))
+    options = ["--job", "job.toml", "-H", "hosts.txt", "--log-dir", "logs", "-x", "BENCH_SCALE"]
+    hosts.python("host1", "-m", "runtime.launch", *options, cwd=folder, timeout=_LIMIT_S)
+    return common.read_figures(folder)
+
+
+def run_within_host(way: str, ranks: int) -> dict[str, float]:
+    """Run one turn with `ranks` trainers and as many receivers on this machine."""
+    job_file = _JOB_FILE.format(way=way, trainers=ranks, receivers=ranks)
+    return common.run_job(job_file, limit_s=_LIMIT_S)
+
+
+def run_over_loopback(receivers: int) -> dict[str, float]:
+    """Run one turn with two agents that pose as hosts, so that the bytes go by gloo."""
+    job_file = _JOB_FILE.format(way="sender", trainers=1, receivers=receivers)
+    return common.run_job(job_file, limit_s=_LIMIT_S, hosts=f"a:1:trainer,b:{receivers}:replica")
+
+
+def run_ray(receivers: int) -> dict[str, float]:
+    """Run one turn of Ray's side."""
+    return common.run_programs("bench.weights_ray", [], str(receivers))
+
+
+def compare_between_hosts(
+    title: str, peer: str, ranks: int, goals: list[Goal], turns: int
+) -> list[Figures]:
+    """Compare our way with `peer` on two test hosts."""
+    ways = {OURS: "sender", peer: "gloo" if peer == GLOO else "broadcast"}
+    with common.make_workdir() as folder, make_testbed(folder, count=2) as hosts:
+        run = functools.partial(run_on_test_hosts, hosts, folder, ranks=ranks)
+        sides = [Side(name, functools.partial(run, way)) for name, way in ways.items()]
+        return [common.take_turns(title, sides, turns, goals)]
+
+
+def compare_with_gloo(turns: int) -> list[Figures]:
+    """Compare a transfer between equal layouts with bare gloo."""
+    goals = [Goal(TRANSFER, OURS, GLOO, 0.8, at_least=True), Goal(WHOLE_STEP, OURS, GLOO)]
+    return compare_between_hosts("one to one, two hosts", GLOO, 1, goals, turns)
+
+
+def compare_resharding(turns: int) -> list[Figures]:
+    """Compare FSDP2 to tensor parallelism with gathering and broadcasting."""
+    goals = [Goal(WHOLE_STEP, OURS, BROADCAST, 2.5, at_least=True)]
+    return compare_between_hosts("FSDP2 to TP, two hosts", BROADCAST, 2, goals, turns)
+
+
+def compare_within_host(turns: int) -> list[Figures]:
+    """Compare the transfers within one host with broadcasting and loading."""
+    goals = [Goal(WHOLE_STEP, OURS, BROADCAST, 1.0, at_least=True)]
+    figures = []
+    for title, ranks in (("one to one, one host", 1), ("FSDP2 to TP, one host", 2)):
+        sides = [
+            Side(OURS, functools.partial(run_within_host, "sender", ranks)),
+            Side(BROADCAST, functools.partial(run_within_host, "broadcast", ranks)),
+        ]
+        figures.append(common.take_turns(title, sides, turns, goals))
+    return figures
+
+
+def compare_with_ray(turns: int) -> list[Figures]:
+    """Compare transfers from one trainer with Ray's broadcast."""
+    offline.require_isolation()
+    goals = [Goal(TRANSFER, OURS, RAY, 1.0, at_least=True), Goal(WHOLE_STEP, OURS, RAY)]
+    figures = []
+    for title, receivers in (("one to one, loopback", 1), ("one to TP, loopback", 2)):
+        sides = [
+            Side(OURS, functools.partial(run_over_loopback, receivers)),
+            Side(RAY, functools.partial(run_ray, receivers)),
+        ]
+        figures.append(common.take_turns(title, sides, turns, goals))
+    return figures
+
+
+PARTS = {
+    "gloo": compare_with_gloo,
+    "reshard": compare_resharding,
+    "same": compare_within_host,
+    "ray": compare_with_ray,
+}
+
+
+def main() -> int:
+    """Run the chosen parts, and return the exit code."""
+    options = common.parse_options(__doc__ or "", turns=5, quick=2, parts=list(PARTS))
+    figures = []
+    for part in options.parts:
+        if part != "ray" or "ray" in sys.argv:
+            figures += PARTS[part](options.turns)
+    return common.report(figures, as_json=options.json)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

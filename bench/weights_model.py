@@ -1,0 +1,66 @@
+"""Make the model whose weights `bench.weights` moves, and time one way of moving them."""
+
+from __future__ import annotations
+
+import statistics
+import time
+from collections.abc import Callable, Sequence
+
+import torch
+from torch import nn
+
+from bench import timing
+
+WIDTH = 2048
+DTYPE = torch.bfloat16
+LAYER_BYTES = WIDTH * WIDTH * DTYPE.itemsize
+_WARM_UPS = 2
+
+
+def count_layers() -> int:
+    """Return the number of layers, which is 32 (256 MiB) at full scale."""
+    return timing.scale_count(32, least=2)
+
+
+def make_model(rows: int = WIDTH, columns: int = WIDTH) -> nn.Sequential:
+    """Return a model of linear layers whose weights are zero."""
+    layers = [
+        nn.Linear(columns, rows, bias=False, dtype=DTYPE, device="meta")
+        for _ in range(count_layers())
+    ]
+    model = nn.Sequential(*layers).to_empty(device="cpu").requires_grad_(False)
+    fill_model(model, 0)
+    return model
+
+
+def fill_model(model: nn.Module, value: int) -> None:
+    """Set all weights to `value`."""
+    for parameter in model.parameters():
+        parameter.fill_(value)
+
+
+def read_corners(model: nn.Module) -> set[float]:
+    """Return the first and the last value of this rank's part of each weight."""
+    corners = set()
+    for parameter in model.parameters():
+        local = getattr(parameter, "_local_tensor", parameter)
+        corners |= {local[0, 0].item(), local[-1, -1].item()}
+    return corners
+
+
+def measure_rate(
+    prepare: Callable[[int], object], move: Callable[[int], Sequence[set[float]]]
+) -> float:
+    """Return the median GB of model a second for `move(version)`, which follows `prepare`.
+
+    `move` returns what `read_corners` has found in each receiver.
+    """
+    durations = []
+    for version in range(1, _WARM_UPS + timing.scale_count(9) + 1):
+        prepare(version)
+        began = time.perf_counter()
+        corners = move(version)
+        durations.append(time.perf_counter() - began)
+        if any(found != {version} for found in corners):
+            raise RuntimeError(f"version {version} has arrived as {corners}")
+    return count_layers() * LAYER_BYTES / statistics.median(durations[_WARM_UPS:]) / 1e9

@@ -161,7 +161,9 @@ class FaultyJob:
             # The first of these may have been under way already.
             stamps = {record["stamp"] for record in published[1:]}
             held = self._journals.select("holds", since=began)
-            current = {one["worker"] for one in held if one["stamps"] and one["stamps"][0] in stamps}
+            current = {
+                one["worker"] for one in held if one["stamps"] and one["stamps"][0] in stamps
+            }
             return sorted(set(RECEIVERS) - current)
 
         self._wait_until(lambda: not list_behind(), lambda: f"new weights in {list_behind()}")
@@ -212,7 +214,9 @@ class FaultyJob:
         if self._chance.random() < 0.75:
             deadline = time.monotonic() + 5
             self._wait_until(
-                lambda: self._is_in_transfer(victim, time.monotonic()) or time.monotonic() > deadline,
+                lambda: (
+                    self._is_in_transfer(victim, time.monotonic()) or time.monotonic() > deadline
+                ),
                 lambda: "a transfer",
             )
 
@@ -255,11 +259,9 @@ class FaultyJob:
         deadline = time.monotonic() + _PATIENCE_S
         self._journals.refresh()
         while not condition():
-            is_running = self._launcher.poll() is None
-            is_in_time = time.monotonic() < deadline
-            assert is_running and is_in_time, (
-                f"no sign of {describe()}:\n{self._screen_file.read_text()[-4000:]}"
-            )
+            if self._launcher.poll() is not None or time.monotonic() > deadline:
+                screen = self._screen_file.read_text()
+                raise AssertionError(f"no sign of {describe()}:\n{screen[-4000:]}")
             time.sleep(0.01)
             self._journals.refresh()
 

@@ -86,10 +86,10 @@ def serve(config):
     journal = Journal()
     part = Part(1, info.rank, info.world_size) if is_parallel else Part(1, 0, 1)
     receiver = runtime.WeightReceiver("policy", part.shards)
-    threading.Thread(target=record_waits, args=(journal,), daemon=True).start()
+    threading.Thread(target=record_sources, args=(journal,), daemon=True).start()
     last_state = None
     while True:
-        # Some updates are cut short, at any point of a transfer.
+        # Some updates give up, also while the other rank goes on.
         timeout = random.choice([None] * 15 + [random.uniform(0, 0.05)])
         with suppress(runtime.Timeout):
             receiver.update(timeout=timeout)
@@ -101,12 +101,12 @@ def serve(config):
         time.sleep(random.uniform(0.02, 0.1))
 
 
-def record_waits(journal):
-    """Record what the update waits for, whenever that changes."""
-    last_awaited = None
+def record_sources(journal):
+    """Record from which workers the update awaits bytes, whenever that changes."""
+    last_workers = []
     while True:
-        awaited = [[wait.what, list(wait.on)] for wait in waits.list_open_waits()]
-        if awaited != last_awaited:
-            journal.add("waits", awaited=awaited)
-            last_awaited = awaited
+        workers = sorted(worker for wait in waits.list_open_waits() for worker in wait.on)
+        if workers != last_workers:
+            journal.add("sources", workers=workers)
+            last_workers = workers
         time.sleep(0.02)

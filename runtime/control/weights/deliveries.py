@@ -130,10 +130,9 @@ class DeliveryProgress:
         attempt = self._weights.attempts.get(replica.name)
         if attempt is not None and attempt.publication >= self._delivery.set_number:
             return ""
-        need = self._weights.needs.get(replica.name)
-        if need is not None and not need.accepts(self._delivery.version):
-            # It will never fetch this version, and the senders that wait publish no other.
-            return f"it waits for version {need.min_version} or higher"
+        if replica.declined_publication == self._delivery.set_number:
+            # It will not fetch this version, and the senders that wait publish no other.
+            return f"version {self._delivery.version} is lower than its min_version"
         return self._senders_failure
 
     def _find_absence(self, worker: str) -> str:
@@ -156,6 +155,8 @@ class DeliveryProgress:
             return f"not all senders hold version {version} any more"
         if number <= publications.settled_number:
             return f"a sender was lost before all had published version {version}"
+        if publications.forgotten is not None and number <= publications.forgotten.last_number:
+            return f"other senders have gone far beyond version {version}"
 
         quitter = publications.find_ended_sender(number)
         quitter = quitter or senders.find_gone_sender(self._weights, self._roster)

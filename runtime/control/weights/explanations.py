@@ -112,15 +112,20 @@ def _list_fetching_workers(weights: Weights) -> list[str]:
 def _explain_open_set(weights: Weights, roster: Roster, number: int, version: int) -> _Obstacle:
     """Name the senders that have not joined a set, and what they have published instead."""
     publications = weights.publications
-    missing = []
+    behind = []
+    ahead = []
     workers_by_version: dict[int, list[str]] = {}
     for worker in publications.workers:
         sender = publications.senders.get(worker)
-        if sender is None or sender.set_number != number:
-            missing.append(worker)
+        if sender is None or sender.set_number < number:
+            behind.append(worker)
+        elif sender.set_number > number:
+            ahead.append(worker)
         if sender is not None:
             workers_by_version.setdefault(sender.version, []).append(worker)
 
+    # If nobody is behind, some of those that are ahead have left the version out.
+    missing = behind or ahead
     text = f"waiting for {_describe_workers(roster, missing)} to publish version {version}"
     if len(workers_by_version) > 1:
         versions = [f"{_fold(names)} at {each}" for each, names in workers_by_version.items()]

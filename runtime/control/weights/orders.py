@@ -34,7 +34,9 @@ class _OrderGiver:
     def serve(self, replica: ReplicaRecord, need: Need) -> list[Effect]:
         """Answer the ranks of a replica, or return no effects if they have to wait."""
         newest = self._weights.publications.newest
-        if newest is not None and need.accepts(newest.version):
+        if newest is not None and not need.accepts(newest.version):
+            replica.declined_publication = newest.number
+        elif newest is not None:
             have_senders_failed = need.failed_publication == newest.number and replica.failure_count
             if need.may_keep and (replica.publication == newest.number or have_senders_failed):
                 return self._let_keep(replica)

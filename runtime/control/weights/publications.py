@@ -74,10 +74,11 @@ class Publications(Payload):
 
     def replace_senders(self, role: str, workers: tuple[str, ...]) -> None:
         """Let other workers publish from now on. The newest publication stays the newest."""
+        if self.workers:
+            self.ended = {}
         self.role = role
         self.workers = workers
         self.senders = {}
-        self.ended = {}
         self._settle_sets_up_to(self.last_number)
         self.mark_copies_gone()
 
@@ -85,7 +86,9 @@ class Publications(Payload):
         """Record that a sender holds a new copy. Return True if that has changed `newest`."""
         had_copies = self.are_copies_whole
         self.mark_copies_gone()
-        self.ended.pop(worker, None)
+        if worker in self.ended:
+            # The worker has made a new sender, and so will the others.
+            self.ended = {}
 
         previous_number = self.settled_number
         if worker in self.senders:

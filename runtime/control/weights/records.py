@@ -95,6 +95,8 @@ class ReplicaRecord(Payload):
     publication: int = 0
     """The last publication that all ranks have had, or 0 if one of them has come without it."""
     received_bytes: int = 0
+    declined_publication: int = 0
+    """The publication whose version was too low for the replica's last update, or 0."""
     shared: tuple[WeightSource, ...] = ()
     """The ranks as sources of `publication`. It is empty if twins must not be sent to them."""
     groups: dict[str, str] = field(default_factory=dict)

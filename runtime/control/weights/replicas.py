@@ -58,7 +58,8 @@ def handle_arrival(
     weights.dropouts.pop(worker, None)
     replica.receivers[worker] = None
     replica.stall_timeout_s = request.stall_timeout_s
-    if request.held != replica.publication:
+    held = 0 if request.held_version is None else request.held
+    if held != replica.publication:
         replica.publication = 0
         replica.shared = ()
 
@@ -67,7 +68,7 @@ def handle_arrival(
         call=call,
         receiver=request.receiver,
         layout_digest=request.layout_digest,
-        held=request.held,
+        held=held,
         held_version=request.held_version,
         min_version=request.min_version,
         failed_publication=request.failed_publication,
@@ -84,6 +85,7 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
     arrivals = [replica.arrivals[worker] for worker in replica.workers]
     weights.stall_times.pop(replica.name, None)
     replica.trouble = ""
+    replica.declined_publication = 0
 
     layouts = digest_texts(arrival.layout_digest for arrival in arrivals)
     if layouts != replica.layouts:

@@ -89,6 +89,9 @@ def _have_senders_ended(weights: Weights, roster: Roster) -> bool:
     if not publications.ended:
         return False
     if publications.workers:
+        has_lost_ranks = any(worker not in roster.workers for worker in publications.workers)
+        if has_lost_ranks and publications.role in roster.roles:
+            return False  # The role has started again with fewer ranks.
         have_all_ended = all(worker in publications.ended for worker in publications.workers)
         next_number = publications.settled_number + 1
         return have_all_ended or publications.find_ended_sender(next_number) is not None

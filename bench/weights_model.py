@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import statistics
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +16,8 @@ WIDTH = 2048
 DTYPE = torch.bfloat16
 LAYER_BYTES = WIDTH * WIDTH * DTYPE.itemsize
 _WARM_UPS = 2
+_versions = itertools.count(1)
+"""Versions only rise, so that `min_version` waits for the new one."""
 
 
 def count_layers() -> int:
@@ -56,7 +59,7 @@ def measure_rate(
     `move` returns what `read_corners` has found in each receiver.
     """
     durations = []
-    for version in range(1, _WARM_UPS + timing.scale_count(9) + 1):
+    for version in itertools.islice(_versions, _WARM_UPS + timing.scale_count(9)):
         prepare(version)
         began = time.perf_counter()
         corners = move(version)

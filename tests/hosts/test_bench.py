@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from bench import launch_hosts
+import pytest
+
+from bench import launch_hosts, timing, weights
 from tests.support.hosts import Hosts
 
 
@@ -12,3 +14,10 @@ def test_a_launch_on_hosts_and_what_it_is_compared_with_work(hosts: Hosts, tmp_p
     for argv in (launch_hosts.make_launch_argv, launch_hosts.make_ssh_argv):
         found = launch_hosts.measure(hosts, argv(tmp_path), tmp_path)
         assert 0 < found["first line, s"] <= found["first line of all, s"] <= found["exit, s"]
+
+
+@pytest.mark.timeout(600)
+def test_weights_arrive_in_each_way_that_is_measured(hosts, tmp_path, monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    for way, ranks in [("gloo", 1), ("sender", 2), ("broadcast", 2)]:
+        assert weights.run_on_test_hosts(hosts, tmp_path, way, ranks)[timing.WHOLE_STEP] > 0

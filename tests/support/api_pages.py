@@ -49,6 +49,8 @@ CORE = {
     "RoleGroup": "call the workers of a role, or send them weights",
     "Future": "get the result of a call",
     "DataQueue": "pass items from one role to another",
+    "WeightSender": "publish a sharded model's weights for other roles",
+    "WeightReceiver": "fetch those weights into any other sharding",
     "barrier": "wait for the other workers",
     "kv": "share small values",
     "lock": "let one worker at a time do something",
@@ -91,7 +93,7 @@ TOPICS = [
         "In a worker",
         "runtime",
         "[Getting started](../getting-started.md)",
-        "current_worker Worker ActorInfo JobInfo init shutdown Node",
+        "current_worker Worker ActorInfo JobInfo server_url server_urls init shutdown Node",
     ),
     Topic(
         "calls",
@@ -100,6 +102,13 @@ TOPICS = [
         "[Calls, streams and queues](../calls.md)",
         "rpc RoleGroup RoleActor Future FutureSequence Whole remote export_rpc_method "
         "export_rpc_instance create_rpc_proxy DataQueue Leased",
+    ),
+    Topic(
+        "weights",
+        "Weights",
+        "runtime",
+        "[Weights from trainers to engines](../weights.md)",
+        "WeightSender WeightReceiver TensorShard DeliveryReport TensorGroup",
     ),
     Topic(
         "coordination",

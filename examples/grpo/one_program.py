@@ -3,6 +3,7 @@
 Start it with `python -m examples.grpo.one_program [STEPS]`.
 """
 
+import itertools
 import random
 import sys
 
@@ -14,26 +15,32 @@ from examples.grpo.model import Adder, sample
 from examples.grpo.problems import QUESTION, decode, encode, list_questions, score_answer, solve
 from examples.grpo.settings import Settings
 from examples.grpo.train import step_optimizer
-from runtime import BatchedDataDict, VirtualCluster, WorkerGroup, current_worker
+from runtime import (
+    BatchedDataDict,
+    VirtualCluster,
+    WeightReceiver,
+    WeightSender,
+    WorkerGroup,
+    current_worker,
+)
 from runtime.cluster import ddp
 
 SETTINGS = Settings()
 
 
 class Generator:
-    """A worker that samples answers with the weights that it received last."""
+    """A worker that samples answers with the weights that the policy has published."""
 
     def __init__(self) -> None:
         device = choose_own_device()
         self.model = Adder(SETTINGS).to(device)
         print_device(self.model)
         self.generator = torch.Generator(device).manual_seed(current_worker().actor_info.rank)
+        self.weights = WeightReceiver("policy", self.model)
 
-    def load_weights(self, weights: dict[str, torch.Tensor]) -> None:
-        self.model.load_state_dict(weights)
-
-    def generate(self, batch: BatchedDataDict) -> BatchedDataDict:
-        """Sample a group of answers for each question in `batch`."""
+    def generate(self, batch: BatchedDataDict, version: int) -> BatchedDataDict:
+        """Fetch the weights of `version`, and sample a group of answers for each question."""
+        self.weights.update(min_version=version)
         prompts = encode(batch["question"], QUESTION)
         tokens, log_probs = sample(self.model, prompts, SETTINGS.group, self.generator)
         return BatchedDataDict(text=decode(tokens), log_probs=log_probs)
@@ -46,6 +53,7 @@ class Policy:
         torch.manual_seed(SETTINGS.seed)
         self.model = ddp(Adder(SETTINGS).to(choose_own_device()))
         print_device(self.model)
+        self.weights = WeightSender("policy", self.model.module)
         self.reset_optimizer()
 
     def reset_optimizer(self) -> None:
@@ -68,15 +76,16 @@ class Policy:
         loss = compute_policy_loss(self.model, samples, SETTINGS)
         step_optimizer(self.model, self.optimizer, loss, rate)
 
-    def publish(self, generators) -> None:
-        """Send the weights straight to the generators, without passing through the driver."""
-        generators.broadcast(self.model.module.state_dict()).result()
+    def publish(self, version: int) -> None:
+        """Offer the weights to the generators, which fetch them without the driver's help."""
+        self.weights.publish(version)
 
 
 def main(steps: int) -> None:
     """Warm the model up with correct answers, then train it by GRPO for `steps` steps."""
     problems = list_questions(held_out=False)
     rng = random.Random(SETTINGS.seed)
+    versions = itertools.count()
     # Each policy worker shares a GPU with a generator. NCCL allows no two policy workers on one.
     workers = 1 if torch.cuda.device_count() == 1 else 2
 
@@ -87,9 +96,10 @@ def main(steps: int) -> None:
 
     def roll_out() -> BatchedDataDict:
         """Sample answers with the newest weights, and score them."""
-        policy.run_rank_0("publish", generators)
+        version = next(versions)
+        policy.run_all_workers_single_data("publish", version)
         prompts = draw_prompts(SETTINGS.groups)
-        answers = generators.run_all_workers_multiple_data("generate", prompts)
+        answers = generators.run_all_workers_multiple_data("generate", prompts, version=version)
         batch = BatchedDataDict.from_batches(answers)
         batch["reward"] = torch.tensor([score_answer(text) for text in batch["text"]])
         return batch

@@ -1,8 +1,8 @@
 """The trainers run a supervised warm-up, then GRPO on the samples of the rollouts.
 
-All trainers take whole groups from the queue and step together (DDP). Rank 0 also publishes the
-weights after each step, evaluates them and reports. The gang can be killed at any moment, and
-then resumes from the last checkpoint.
+All trainers publish the weights, take whole groups from the queue and step together (DDP). Rank 0
+also evaluates and reports. The gang can be killed at any moment, and then resumes from the last
+checkpoint.
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from examples.grpo.learning import Sample, compute_policy_loss, compute_supervis
 from examples.grpo.model import Adder, sample
 from examples.grpo.problems import QUESTION, decode, encode, list_questions, solve
 from examples.grpo.reward import QUEUE
-from examples.grpo.rollout import Weights
+from examples.grpo.rollout import WEIGHTS
 from examples.grpo.settings import Settings
-from runtime import DataQueue, RoleGroup, current_worker, rpc
+from runtime import DataQueue, RoleGroup, WeightSender, current_worker
 
 MAX_WARM_UP_STEPS = 2000  # steps
 EVAL_QUESTIONS = 810  # questions in one evaluation
@@ -38,12 +38,6 @@ class Trainer:
         worker = current_worker()
         self.settings = Settings(**worker.job_info.user_config)
         self.restarts = worker.actor_info.restart_count
-        self.published: tuple[int, Weights] | None = None
-
-    @rpc
-    def published_weights(self) -> tuple[int, Weights] | None:
-        """Return the version and the weights that were published last, for a starting rollout."""
-        return self.published
 
     def run(self) -> None:
         """Warm up or resume, then train until the last step."""
@@ -54,7 +48,6 @@ class Trainer:
         print_device(self.model)
         self.ddp_model = DistributedDataParallel(self.model)
         self.reward = RoleGroup("reward")[0].options(idempotent=True, retry=3)
-        self.rollouts = RoleGroup("rollout").options(return_exceptions=True)
         self.queue = DataQueue[Sample](QUEUE)
         optimizer = torch.optim.AdamW(self.model.parameters(), betas=(0.9, 0.99), weight_decay=0.0)
         checkpoints = Checkpoints(settings.out, self.model, optimizer, settings.seed)
@@ -72,9 +65,10 @@ class Trainer:
         if first_step is None:
             checkpoints.save(0)
 
+        weights = WeightSender(WEIGHTS, self.model)
         for step in range(first_step or 0, settings.steps):
-            if reporter:
-                self.publish(self.compute_version(step))
+            # This makes a copy, which the rollouts fetch while the training goes on.
+            weights.publish(self.compute_version(step))
             mean = self.train_step(optimizer, step)
             current_worker().report(step=step + 1, reward=mean)
             if reporter:
@@ -92,13 +86,6 @@ class Trainer:
         """
         versions_per_attempt = self.settings.steps + self.settings.staleness + 1
         return self.restarts * versions_per_attempt + step
-
-    def publish(self, version: int) -> None:
-        """Broadcast the weights to the rollouts, without waiting for them to arrive."""
-        # The copy is kept for a rollout that is dead now and asks when it has restarted.
-        weights = copy_weights(self.model)
-        self.published = (version, weights)
-        self.rollouts.broadcast(weights, version=version)
 
     # -- learning -----------------------------------------------------------------------------
 

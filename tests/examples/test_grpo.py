@@ -60,9 +60,8 @@ class NotedRollout(Rollout):
         note("pid", str(os.getpid()))
         super().__init__()
 
-    def sample_groups(self, problems):
-        version = self.newest[0]
-        super().sample_groups(problems)
+    def sample_groups(self, problems, version):
+        super().sample_groups(problems, version)
         note("sampled", str(version))
 """
 
@@ -145,8 +144,8 @@ def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_o
 ) -> None:
     job = start(launch, tmp_path)
     at_step(job, 10)
-    # Both: the trainers are soon without samples then, and give out no weights by themselves any
-    # more.
+    # Both: the trainers are soon without samples then, and publish no further version. So the new
+    # rollouts have to fetch the current one.
     kill(job, "rollout.0", "rollout.1")
     for rank in (0, 1):
         assert noted(job, f"sampled.rollout.{rank}.1") >= 10

@@ -24,14 +24,10 @@ _VALUE_PERIOD = 1021
 
 def measure_all_reduce() -> dict[str, Any]:
     """Time all-reduces of growing size on this rank's device, and return the largest."""
-    device = torch.device("cpu")
-    if torch.cuda.is_available():
-        # The runtime has chosen the device, and that choice is under test, too.
-        device = torch.device("cuda", torch.cuda.current_device())
-
+    device = get_own_device()
     for size in _TENSOR_BYTES_BY_DEVICE[device.type]:
-        tensor = _allocate_tensor(size, device)
-        _check_all_reduce(tensor)  # also the warm-up: NCCL connects and allocates at the first use
+        tensor = allocate_tensor(size, device)
+        check_all_reduce(tensor)  # also the warm-up: NCCL connects and allocates at the first use
         seconds = _time_all_reduce(tensor)
         measured_bytes = tensor.nbytes
         del tensor
@@ -39,16 +35,31 @@ def measure_all_reduce() -> dict[str, Any]:
             break
 
     # Jobs all-reduce flags and metrics on the CPU. In a group of GPUs, gloo carries those.
-    _check_all_reduce(_allocate_tensor(_MIB, torch.device("cpu")))
+    check_all_reduce(allocate_tensor(_MIB, torch.device("cpu")))
     return {"device": str(device), "bytes": measured_bytes, "seconds": seconds}
 
 
-def _allocate_tensor(size: int, device: torch.device) -> torch.Tensor:
+def get_own_device() -> torch.device:
+    """Return the device that the runtime has chosen. That choice is under test, too."""
+    if torch.cuda.is_available():
+        return torch.device("cuda", torch.cuda.current_device())
+    return torch.device("cpu")
+
+
+def find_maximum(value: float, device: torch.device) -> float:
+    """Return the largest `value` of all ranks, by an all-reduce on `device`."""
+    maximum = torch.tensor([value], dtype=torch.float32).to(device)
+    dist.all_reduce(maximum, dist.ReduceOp.MAX)
+    return float(maximum.item())
+
+
+def allocate_tensor(size: int, device: torch.device) -> torch.Tensor:
+    """Allocate a tensor of at most `size` bytes for `check_all_reduce`."""
     rows = size // (_VALUE_PERIOD * torch.float32.itemsize)
     return torch.empty(rows, _VALUE_PERIOD, dtype=torch.float32, device=device)
 
 
-def _check_all_reduce(tensor: torch.Tensor) -> None:
+def check_all_reduce(tensor: torch.Tensor) -> None:
     """Sum small whole numbers, which is exact in any order, and check every element."""
     ranks = dist.get_world_size()
     pattern = torch.arange(_VALUE_PERIOD, dtype=torch.float32).to(tensor.device)
@@ -79,9 +90,7 @@ def _time_all_reduce(tensor: torch.Tensor) -> float:
     seconds = (time.perf_counter() - began) / _TIMED_ROUNDS
 
     # All ranks need the same number, or they would disagree on whether to go on.
-    slowest = torch.tensor([seconds], dtype=torch.float32).to(tensor.device)
-    dist.all_reduce(slowest, dist.ReduceOp.MAX)
-    return float(slowest.item())
+    return find_maximum(seconds, tensor.device)
 
 
 def _synchronize(device: torch.device) -> None:

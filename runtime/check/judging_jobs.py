@@ -1,4 +1,4 @@
-"""Judge the calls, tensors, checkpoints and all-reduces of a check's jobs, without I/O."""
+"""Judge the calls, tensors, checkpoints, all-reduces and weights of a check's jobs, without I/O."""
 
 from __future__ import annotations
 
@@ -62,6 +62,26 @@ _ADVICE_BY_CHECK = {
         "with -x NCCL_IB_DISABLE=1, look at InfiniBand or RoCE. -x NCCL_DEBUG=INFO --log-dir DIR "
         "shows what NCCL tries."
     ),
+    Check.WEIGHTS: (
+        "Within a host, weights pass through shared memory, which is pinned for a GPU. If the "
+        f"checkpoint has passed and the host has free memory, {_REPORT_BUG_ADVICE}"
+    ),
+    Check.WEIGHTS_BETWEEN: (
+        "Weights pass between hosts in process groups of their own, by send and receive on further "
+        "TCP ports. Name the network with --iface, and open all TCP ports between the hosts. With "
+        "GPUs, try -x NCCL_IB_DISABLE=1, and -x NCCL_DEBUG=INFO --log-dir DIR. RoleGroup.broadcast "
+        "needs no such group."
+    ),
+}
+_WEIGHTS_DURING_ALL_REDUCE_ADVICE = (
+    "The transfer alone has passed. Let trainers wait for it with publish(version, wait=ROLE), so "
+    "that none of their collectives runs meanwhile, and report this with the output of --json."
+)
+_HANG_BY_STEP = {
+    CheckStep.GROUP: "the process group did not form",
+    CheckStep.ALL_REDUCE: "the process group formed, but the all-reduce hangs",
+    CheckStep.WEIGHTS: "the transfer hangs",
+    CheckStep.WEIGHTS_DURING_ALL_REDUCE: "the transfer hangs while all-reduces run",
 }
 _GLOO_ADVICE = (
     "Gloo connects by TCP, on any port. Name the network with --iface or -x "
@@ -100,11 +120,13 @@ def judge_jobs(survey: Survey) -> Iterator[Finding]:
                 within, status=Status.WARNING, text=text, advice=_SLOW_ALL_REDUCE_ADVICE
             )
         yield within
+        yield _judge_weights(Check.WEIGHTS, host.all_reduce, host.name)
 
         if len(survey.hosts) > 1:
             yield _judge_call_between_hosts(survey.calls_between, host.name)
             between = survey.all_reduce_between
             yield _judge_all_reduce(Check.ALL_REDUCE_BETWEEN, between, host.name, on_gpus)
+            yield _judge_weights(Check.WEIGHTS_BETWEEN, between, host.name)
 
 
 def compute_bus_bandwidth(size: int, seconds: float, ranks: int) -> float:
@@ -202,7 +224,7 @@ def _judge_all_reduce(
         return finding(Status.SKIPPED, "left out after a failure, or for want of GPUs")
 
     values = job.find_values(CheckStep.ALL_REDUCE, host)
-    if values is None or job.failure:
+    if values is None or not job.has_finished(CheckStep.ALL_REDUCE):
         advice = _choose_all_reduce_advice(check, job, on_gpus)
         return _judge_unfinished_step(check, job, host, advice)
 
@@ -213,6 +235,28 @@ def _judge_all_reduce(
     text = f"{backend}, {ranks} ranks, {values['bytes'] / 2**20:.0f} MiB"
     bandwidth = compute_bus_bandwidth(values["bytes"], values["seconds"], ranks)
     return finding(Status.OK, text, value=bandwidth, unit="GB/s bus bandwidth")
+
+
+def _judge_weights(check: Check, job: CheckJobRecord | None, host: str) -> Finding:
+    """Judge one host's part in the transfers of weights, which follow the job's all-reduce."""
+    if job is None or host not in job.ranks or not job.has_finished(CheckStep.ALL_REDUCE):
+        return Finding(check, host, Status.SKIPPED, "it needs the all-reduce")
+
+    values = job.find_values(CheckStep.WEIGHTS, host)
+    if values is None or not job.has_finished(CheckStep.WEIGHTS):
+        return _judge_unfinished_step(check, job, host)
+    if not job.has_finished(CheckStep.WEIGHTS_DURING_ALL_REDUCE):
+        return _judge_unfinished_step(check, job, host, _WEIGHTS_DURING_ALL_REDUCE_ADVICE)
+    if job.failure:
+        advice = f"The transfers have passed. Unless something killed the job, {_REPORT_BUG_ADVICE}"
+        return _judge_unfinished_step(check, job, host, advice)
+
+    text = f"{values['bytes'] / 2**20:.0f} MiB, bit for bit"
+    if check is Check.WEIGHTS_BETWEEN:
+        backend = "gloo" if values["device"] == "cpu" else "NCCL"
+        text = f"{backend}, {text}"
+    speed = values["bytes"] / values["seconds"] / 1e9
+    return Finding(check, host, Status.OK, text, value=speed, unit="GB/s a receiver")
 
 
 def _choose_all_reduce_advice(check: Check, job: CheckJobRecord, on_gpus: bool) -> str:
@@ -245,12 +289,11 @@ def _judge_unfinished_step(
 
 
 def _describe_hang(job: CheckJobRecord) -> str:
-    ranks = sum(job.ranks.values())
-    if sum(result.step == CheckStep.GROUP for result in job.results) < ranks:
-        return "the process group did not form"
-    if sum(result.step == CheckStep.ALL_REDUCE for result in job.results) < ranks:
-        return "the process group formed, but the all-reduce hangs"
-    return "the all-reduce passed, but the workers do not exit"
+    """Say in which step a job with a process group has stopped."""
+    for step in job.steps:
+        if not job.has_finished(step):
+            return _HANG_BY_STEP[step]
+    return "all steps passed, but the workers do not exit"
 
 
 def _find_slow_hosts(hosts: Sequence[HostRecord]) -> set[str]:

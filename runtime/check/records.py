@@ -21,6 +21,8 @@ class CheckStep(StrEnum):
     CHECKPOINT = "checkpoint"
     GROUP = "group"
     ALL_REDUCE = "all_reduce"
+    WEIGHTS = "weights"
+    WEIGHTS_DURING_ALL_REDUCE = "weights_during_all_reduce"
 
 
 @dataclass(frozen=True)
@@ -119,6 +121,10 @@ class CheckJobRecord:
                 return result.values
         return None
 
+    def has_finished(self, step: CheckStep) -> bool:
+        """Return whether all workers of all hosts have reported a step."""
+        return sum(result.step == step for result in self.results) >= sum(self.ranks.values())
+
     @property
     def passed(self) -> bool:
         """Return whether the job has ended without any error."""
@@ -199,8 +205,10 @@ class Check(StrEnum):
     TENSOR_CALL = "tensor in a call"
     CHECKPOINT = "checkpoint"
     ALL_REDUCE = "all-reduce in a host"
+    WEIGHTS = "weights in a host"
     CALL_BETWEEN = "call between hosts"
     ALL_REDUCE_BETWEEN = "all-reduce between hosts"
+    WEIGHTS_BETWEEN = "weights between hosts"
     SHM = "/dev/shm"
     MEMORY = "memory"
     LOCKED_MEMORY = "locked memory"

@@ -65,7 +65,9 @@ class Surveyor:
         if not usable:
             return
 
-        self._log_progress("testing GPUs, calls, checkpoints and an all-reduce on each host")
+        self._log_progress(
+            "testing GPUs, calls, checkpoints, an all-reduce and weights on each host"
+        )
         raise_fd_limit(_CONCURRENT_JOBS_PER_HOST * len(usable))
         async with asyncio.TaskGroup() as group:
             group.create_task(self._test_calls_between_hosts(usable))
@@ -74,7 +76,7 @@ class Surveyor:
 
         fit = self._select_hosts_for_all_reduce()
         if len(fit) > 1:
-            self._log_progress(f"testing an all-reduce between {len(fit)} hosts")
+            self._log_progress(f"testing an all-reduce and weights between {len(fit)} hosts")
             await self._test_all_reduce_between_hosts(fit)
 
     async def _ask_for_versions(self) -> None:
@@ -92,7 +94,7 @@ class Surveyor:
                 self._gpu_count_by_host[host.name] = hello.gpu_count
 
     async def _test_single_host(self, host: HostRecord) -> None:
-        """Inspect one host, and then run an all-reduce within it."""
+        """Inspect one host, and then run an all-reduce and a transfer of weights within it."""
         ranks = max(_MIN_RANKS_PER_HOST, _limit_to_slots(host, self._gpu_count_by_host[host.name]))
         inspection = self._make_job(jobs.INSPECT, {host.name: ranks})
         host.inspection = inspection.record

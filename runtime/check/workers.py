@@ -35,7 +35,12 @@ INSPECTION_STEPS = (
     CheckStep.CHECKPOINT,
 )
 CALL_STEPS = (CheckStep.CALL,)
-ALL_REDUCE_STEPS = (CheckStep.GROUP, CheckStep.ALL_REDUCE)
+ALL_REDUCE_STEPS = (
+    CheckStep.GROUP,
+    CheckStep.ALL_REDUCE,
+    CheckStep.WEIGHTS,
+    CheckStep.WEIGHTS_DURING_ALL_REDUCE,
+)
 
 
 def inspect_host() -> None:
@@ -61,14 +66,23 @@ def call_next_host() -> None:
 
 
 def all_reduce() -> None:
-    """Measure the process group that the runtime has made for this role.
+    """Measure the process group that the runtime has made for this role, and a weight transfer.
 
     An error ends the job, since the other ranks would wait. The launcher names the first one.
     """
     from runtime.check import collectives
 
     _report_step(CheckStep.GROUP, {})
-    _report_step(CheckStep.ALL_REDUCE, collectives.measure_all_reduce())
+    measured = collectives.measure_all_reduce()
+    _report_step(CheckStep.ALL_REDUCE, measured)
+
+    from runtime.check import weight_transfer
+
+    # The all-reduce has found a size that even a slow network carries quickly.
+    size = measured["bytes"]
+    _report_step(CheckStep.WEIGHTS, weight_transfer.measure_transfer(size))
+    weight_transfer.transfer_during_all_reduces(size)
+    _report_step(CheckStep.WEIGHTS_DURING_ALL_REDUCE, {})
 
 
 @rpc

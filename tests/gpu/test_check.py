@@ -21,6 +21,7 @@ def test_every_gpu_is_tested_and_the_report_has_no_secrets(tmp_path):
     assert report.line("tensor in a call") == "ok: bit for bit from each of 8 GPUs"
     assert report.line("checkpoint") == "ok: two saves restored bit for bit on each of 8 GPUs"
     assert report.line("all-reduce in a host").startswith("ok: NCCL, 8 ranks")
+    assert report.line("weights in a host").endswith("MiB, bit for bit")
     assert '"NCCL_ALGO": "Ring"' in done.stdout
     assert "hush" not in done.stdout
 
@@ -34,6 +35,7 @@ def test_a_wrong_sum_and_a_late_copy_fail_their_own_checks_only(tmp_path):
     assert "gave a wrong sum" in failures.pop(("all-reduce in a host", "localhost"))
     assert "after a call from async code" in failures.pop(("tensor in a call", "localhost"))
     assert failures == {}
+    assert report.line("weights in a host") == "skipped: it needs the all-reduce"
     assert report.line("checkpoint") == "ok: two saves restored bit for bit on each of 2 GPUs"
 
 
@@ -53,11 +55,12 @@ def test_one_gpu_is_tested_and_a_store_that_hangs_is_not_blamed_on_nccl(tmp_path
     assert report.line("checkpoint") == "ok: two saves restored bit for bit on cuda:0"
 
 
-def test_gpus_that_torch_cannot_use_are_a_failure(tmp_path):
-    env = faulty_env(2, {socket.gethostname(): {"cpu_build": True}})
+def test_gpus_that_torch_cannot_use_and_wrong_weights_are_failures(tmp_path):
+    env = faulty_env(2, {socket.gethostname(): {"cpu_build": True, "wrong_weights": True}})
     report = Report(check_here(tmp_path, "--json", *PATIENT, env=env))
 
     assert report.code == 1
-    assert list(report.failures()) == [("GPUs", "localhost")]
+    assert list(report.failures()) == [("GPUs", "localhost"), ("weights in a host", "localhost")]
+    assert "arrived on cpu with wrong values" in report.line("weights in a host")
     assert "has 2, but torch can use none: Torch not compiled with CUDA" in report.line("GPUs")
     assert report.line("all-reduce in a host").startswith("ok: gloo")

@@ -86,6 +86,9 @@ def test_the_good_hosts_meet_without_those_that_hang_crash_or_are_cut_off(hosts,
     assert_all_reduce_works(report, "host1", "NCCL, 2 ranks")
     assert report.line("checkpoint", "host3").startswith("ok")
     assert report.line("all-reduce between hosts", "host1").startswith("ok: NCCL, 3 ranks")
+    for host in ("host1", "host2"):
+        assert report.line("weights in a host", host).startswith("ok")
+        assert report.line("weights between hosts", host).startswith("ok: NCCL")
     assert_nothing_is_left(hosts, tmp_path)
 
 

@@ -24,6 +24,9 @@ def test_a_machine_without_gpus_passes_over_gloo_and_keeps_nothing(tmp_path):
     assert re.search(r"GPUs +ok +localhost +none.*the CPU and gloo", done.stdout)
     assert re.search(r"checkpoint +ok +localhost +two saves restored", done.stdout)
     assert re.search(r"in a host +ok .* GB/s bus bandwidth \(gloo, 2 ranks", done.stdout)
+    assert re.search(
+        r"weights in a host +ok .* GB/s a receiver \(\d+ MiB, bit for bit", done.stdout
+    )
     assert done.stdout.splitlines()[-1].startswith("passed")
     assert not (tmp_path / ".runtime").exists()
 

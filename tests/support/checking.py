@@ -26,7 +26,8 @@ def faulty_env(gpus, hosts):
     `hosts` maps a host name to any of: "env", variables of that host alone; "all_reduce", which is
     "hang", "crash" or "wrong"; "between_hosts", to break that all-reduce and not the host's own;
     "cpu_build", for a torch that cannot use the host's GPUs; "store_hangs", for ranks that never
-    meet; "late_copy", for a queued copy that reads a GPU tensor after it has been overwritten.
+    meet; "late_copy", for a queued copy that reads a GPU tensor after it has been overwritten;
+    "wrong_weights", for a sender that publishes one wrong value.
 
     With no GPUs, the stand-in is not loaded.
     """

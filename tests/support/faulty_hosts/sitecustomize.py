@@ -53,12 +53,33 @@ def delay_gpu_copies():
     GpuCopy.wait = wait
 
 
+def corrupt_weights():
+    """Let each sender change the last of its values just before it publishes them."""
+    from runtime import WeightSender
+
+    create = WeightSender.__init__
+    publish = WeightSender.publish
+
+    def create_and_keep(sender, name, tensors, **options):
+        create(sender, name, tensors, **options)
+        sender.victim = tensors["weight"]
+
+    def corrupt_and_publish(sender, version):
+        sender.victim[-1] += 1
+        return publish(sender, version)
+
+    WeightSender.__init__ = create_and_keep
+    WeightSender.publish = corrupt_and_publish
+
+
 class BeforeTheSteps:
     def find_spec(self, name, path, target=None):
         if name == "runtime.check.collectives" and "all_reduce" in HERE:
             break_all_reduce(HERE["all_reduce"])
         if name == "runtime.check.tensors" and HERE.get("late_copy"):
             delay_gpu_copies()
+        if name == "runtime.check.weight_transfer" and HERE.get("wrong_weights"):
+            corrupt_weights()
 
 
 os.environ.update(HERE.get("env", {}))

@@ -57,7 +57,7 @@ def finished_job(ranks, values_by_step):
 
 def all_reduce_job(ranks, seconds=0.001):
     measured = {"device": "cuda:0", "bytes": 10**8, "seconds": seconds}
-    return finished_job(ranks, {CheckStep.GROUP: {}, CheckStep.ALL_REDUCE: measured})
+    return finished_job(ranks, dict.fromkeys(workers.ALL_REDUCE_STEPS, measured))
 
 
 def host(name, limits=None, seconds=0.001, slots=None, **software):
@@ -208,7 +208,8 @@ def test_a_hang_between_hosts_says_how_far_it_got(step, words, advice):
     changes = {"failure": "no result", "timed_out": True, "nccl_warning": "NCCL WARN socket"}
     cut_short(survey.all_reduce_between, step, **changes)
 
-    first, second = remarks(survey)
+    first, second, *skipped = remarks(survey)
+    assert [finding.status for finding in skipped] == [Status.SKIPPED] * 2
     assert first.check is second.check is Check.ALL_REDUCE_BETWEEN
     assert words in first.text
     assert "NCCL WARN socket" in first.text
@@ -234,18 +235,42 @@ def test_the_advice_is_for_the_step_that_the_process_group_names(stage, step, ad
         group_timed_out=True,
     )
 
-    finding, _ = remarks(survey)
+    finding, *_ = remarks(survey)
     assert finding.text == failure
     assert advice in finding.advice
     assert "--step-timeout" in finding.advice
     assert ("NCCL" in finding.advice) == ("NCCL" in step)
 
 
+@pytest.mark.parametrize(
+    ("step", "words", "advice"),
+    [
+        (CheckStep.WEIGHTS, "the transfer hangs", "open all TCP ports"),
+        (CheckStep.WEIGHTS_DURING_ALL_REDUCE, "hangs while all-reduces run", "wait=ROLE"),
+    ],
+)
+def test_a_transfer_that_hangs_is_not_blamed_on_the_all_reduce(step, words, advice):
+    survey = cluster(host("a"), host("b"))
+    cut_short(survey.all_reduce_between, step, failure="no result", timed_out=True)
+
+    first, second = remarks(survey)
+    assert first.check is second.check is Check.WEIGHTS_BETWEEN
+    assert first.text.endswith(words)
+    assert advice in first.advice
+
+
+def test_a_transfer_is_shown_with_its_speed():
+    findings = judge(cluster(host("a"), host("b")))
+
+    finding = next(finding for finding in findings if finding.check is Check.WEIGHTS_BETWEEN)
+    assert (finding.text, finding.value) == ("NCCL, 95 MiB, bit for bit", pytest.approx(100))
+
+
 def test_a_step_that_was_interrupted_has_not_failed():
     record = host("a")
     cut_short(record.all_reduce, CheckStep.GROUP, ended=False)
 
-    assert [finding.status for finding in remarks(Survey([record]))] == [Status.SKIPPED]
+    assert [finding.status for finding in remarks(Survey([record]))] == [Status.SKIPPED] * 2
 
 
 @pytest.mark.parametrize(("ranks", "expected"), [(1, 0), (2, 100), (8, 175)])

@@ -76,9 +76,11 @@ class ProcessGroupConfig:
 
 @dataclass(frozen=True)
 class WeightsConfig:
-    """The section `[weights]`: how long a transfer of weights may go without progress."""
+    """The section `[weights]`: how tensors travel between workers, and how long they may stall."""
 
     stall_timeout_s: int = 30
+    backend: str = "auto"
+    """With "auto", NCCL is used between different GPUs. With "gloo", it is never used."""
 
 
 # Pickles of version 0.1 use these names.
@@ -166,7 +168,7 @@ _ALLOWED_VALUES_BY_SECTION: dict[str, dict[str, type | tuple[str, ...]]] = {
         "endpoint_url": str,
         "timeout_s": int,
     },
-    "weights": {"stall_timeout_s": int},
+    "weights": {"stall_timeout_s": int, "backend": ("auto", "gloo")},
 }
 """The allowed values of each setting, by section and key.
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import atexit
 import copy
+import functools
 import logging
 import os
 import threading
@@ -32,6 +33,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.calls.context import get_current, get_identity
 from runtime.calls.directory import CAUSE_UNKNOWN, get_actor_name
 from runtime.calls.endpoint import Endpoint
+from runtime.config import read_config
 from runtime.control.weights.messages import Participant, SideGroupSpec
 from runtime.errors import MisuseError, PeerLostError
 from runtime.weights.gloo_backend import GlooBackend
@@ -56,7 +58,7 @@ def describe_participant(device: torch.device) -> Participant:
     """Describe this process as a member of side groups whose tensors are on `device`."""
     endpoint = get_current().endpoint
     gpu = ""
-    if device.type == "cuda" and is_nccl_usable():
+    if device.type == "cuda" and _is_nccl_allowed() and is_nccl_usable():
         # A device's number depends on the process's mask. Its UUID does not.
         gpu = str(torch.cuda.get_device_properties(device).uuid)
     return Participant(
@@ -66,6 +68,12 @@ def describe_participant(device: torch.device) -> Participant:
         role=endpoint.role,
         gpu=gpu,
     )
+
+
+@functools.cache
+def _is_nccl_allowed() -> bool:
+    """Return whether the settings allow NCCL. One member that forbids it makes a group use gloo."""
+    return read_config().weights.backend != "gloo"
 
 
 def uses_nccl(members: Sequence[Participant]) -> bool:

@@ -7,6 +7,7 @@ import ctypes
 import os
 import threading
 import time
+from unittest import mock
 
 import msgspec
 import pytest
@@ -16,7 +17,7 @@ import torch
 import runtime
 from runtime.base.futures import wait_for_all
 from runtime.control.weights.messages import SideGroupSpec
-from runtime.weights.side_group import SideGroup, describe_participant
+from runtime.weights.side_group import SideGroup, _is_nccl_allowed, describe_participant
 
 RANK = runtime.current_worker().actor_info.rank
 OWN_GPU = torch.device("cuda", RANK)
@@ -39,6 +40,17 @@ def swap(group, other):
 
 def check_ranks_on_one_gpu_use_gloo():
     group, other = join("shared", SHARED_GPU)
+    assert group.device == torch.device("cpu")
+    future, received = swap(group, other)
+    future.result()
+    assert received.item() == 1 - RANK
+
+
+def check_the_setting_of_one_member_forces_gloo():
+    _is_nccl_allowed.cache_clear()
+    with mock.patch.dict(os.environ, RUNTIME_WEIGHTS_BACKEND="gloo" if RANK == 0 else "auto"):
+        group, other = join("forced", OWN_GPU)
+    _is_nccl_allowed.cache_clear()
     assert group.device == torch.device("cpu")
     future, received = swap(group, other)
     future.result()

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import inspect
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import torch
 
+from runtime.errors import MisuseError
 from runtime.weights.plan import LoadBatch
 from runtime.weights.shards import LocalTensors, allocate_tensors
 
@@ -84,4 +86,21 @@ class LoaderDestination:
         if self._device.type == "cuda":
             # `load` may read the tensors on a stream of its own.
             torch.cuda.current_stream(self._device).synchronize()
-        self._load([(name, views[0]) for name, views in tensors.views.items()])
+        result = self._load([(name, views[0]) for name, views in tensors.views.items()])
+        _check_load_has_run(result)
+
+
+def _check_load_has_run(result: object) -> None:
+    """Refuse a `load` that has only returned its work, since the model would keep old weights."""
+    if inspect.iscoroutine(result):
+        result.close()  # Else Python also warns that it was never awaited.
+        raise MisuseError(
+            f"load= has returned the coroutine {result.__qualname__}(), so nothing was loaded. "
+            "Wait for it inside load: with update_async(), write "
+            "asyncio.run_coroutine_threadsafe(coroutine, loop).result()"
+        )
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        raise MisuseError(
+            f"load= has returned the generator {result.__qualname__}(), which nobody runs: give a "
+            "function that has loaded the tensors when it returns"
+        )

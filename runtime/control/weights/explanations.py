@@ -45,6 +45,10 @@ def explain_update(
             f"all ranks of the replica {_fold(replica.workers)} must call update(); "
             f"waiting for {_describe_workers(roster, missing)}"
         )
+        # When all ranks time out on a missing version, the later ones find the first one gone.
+        missing_version = _explain_missing_version(weights, roster, replica, all_weights)
+        if missing_version is not None:
+            text += f". Besides, {missing_version.text}"
         obstacle = _Obstacle(text, missing)
     elif not weights.publications.workers:
         obstacle = _explain_unknown_name(all_weights)
@@ -72,6 +76,24 @@ def _explain_unknown_name(all_weights: Mapping[str, Weights]) -> _Obstacle:
     if names:
         text += f"; the job has {join_names(sorted(names))}"
     return _Obstacle(text)
+
+
+def _explain_missing_version(
+    weights: Weights, roster: Roster, replica: ReplicaRecord, all_weights: Mapping[str, Weights]
+) -> _Obstacle | None:
+    """Explain why the ranks that have arrived would get no version even if the others came."""
+    arrivals = replica.arrivals.values()
+    min_versions = [arrival.min_version for arrival in arrivals if arrival.min_version is not None]
+    need = Need(hosts=(), min_version=max(min_versions, default=None), failed_publication=0)
+
+    versions = [arrival.held_version for arrival in arrivals if arrival.held_version is not None]
+    if weights.publications.newest is not None:
+        versions.append(weights.publications.newest.version)
+    if any(need.accepts(version) for version in versions):
+        return None
+    if not weights.publications.workers:
+        return _explain_unknown_name(all_weights)
+    return _explain_need(weights, roster, replica, need)
 
 
 def _explain_need(

@@ -27,6 +27,25 @@ def test_only_rank_0_publishes() -> None:
     assert "ranks=[0]" in rig.explain(rig.wait_for_delivery()).why
 
 
+def test_a_rank_that_waits_alone_also_learns_that_its_version_is_missing() -> None:
+    rig = Rig(trainer=1, rollout=4)
+    alone = rig.begin("rollout-0", ("rollout-0", "rollout-1"))
+    assert rig.explain(alone).why.endswith(
+        "waiting for rollout-1. Besides, nobody has published weights of this name yet"
+    )
+
+    rig.publish(0)
+    assert rig.explain(alone).why.endswith("must call update(); waiting for rollout-1")
+
+    early = rig.begin("rollout-2", ("rollout-2", "rollout-3"), min_version=1)
+    reason = rig.explain(early)
+    assert reason.why.endswith(
+        "waiting for rollout-3. Besides, version 1 is needed, and the newest is 0; waiting for "
+        "trainer-0 to publish"
+    )
+    assert reason.awaited.on == ("rollout-3",)
+
+
 def test_the_senders_publish_different_versions() -> None:
     rig = Rig(trainer=3, rollout=1)
     for worker, version in zip(rig.roles["trainer"], [4, 4, 5], strict=True):

@@ -230,6 +230,9 @@ _TESTED_WITH_ANOTHER = {
     "runtime/plan/placement.py": "plan/test_plan.py",
     "runtime/launcher/prepare.py": "plan/test_plan.py",
     "runtime/status/records.py": "status/test_screens.py",
+    "runtime/weights/layouts.py": "weights/test_plan.py",
+    "runtime/weights/messages.py": "weights/test_pins.py",
+    "runtime/weights/offers.py": "weights/test_plan.py",
 }
 
 

@@ -256,7 +256,13 @@ def _make_plain_view(name: str, view: torch.Tensor) -> torch.Tensor:
     # torch lets only code in inference mode write to a tensor that was made in that mode.
     with torch.inference_mode(False):
         plain = torch.empty(0, dtype=view.dtype, device=view.device)
-        return plain.set_(storage, view.storage_offset(), view.shape, view.stride())
+        plain.set_(storage, view.storage_offset(), view.shape, view.stride())
+        # torch conjugates and negates lazily, so the memory alone does not give the values.
+        if view.is_conj():
+            plain = plain.conj()
+        if view.is_neg():
+            plain = torch._neg_view(plain)
+        return plain
 
 
 def _is_from_inference_mode(tensor: torch.Tensor) -> bool:
@@ -270,5 +276,5 @@ def _is_from_inference_mode(tensor: torch.Tensor) -> bool:
 
 
 def _identify_view(view: torch.Tensor) -> object:
-    """Return a key that is equal for views of one shape that have the same memory."""
-    return view.device, view.data_ptr(), view.stride()
+    """Return a key that is equal for views of one shape that read the same memory alike."""
+    return view.device, view.data_ptr(), view.stride(), view.is_conj(), view.is_neg()

@@ -39,6 +39,17 @@ def test_a_module_gives_its_state_dict_with_ties_and_buffers():
     assert buffers == {"1.running_mean", "1.running_var", "1.num_batches_tracked"}
 
 
+@pytest.mark.parametrize("is_inference", [False, True])
+def test_lazily_conjugated_and_negated_views_keep_their_own_values(is_inference):
+    with torch.inference_mode(is_inference):
+        values = torch.tensor([1 + 2j, 3 + 4j])
+        weights = {"z": values, "conj": values.conj(), "imag": values.imag}
+        weights["negated"] = values.conj().imag
+    views = locate_tensors(weights, writable=False).views
+    assert views["conj"][0].resolve_conj().tolist() == [1 - 2j, 3 - 4j]
+    assert views["negated"][0].resolve_neg().tolist() == [-2, -4]
+
+
 def test_only_real_wrappers_leave_the_names():
     model = nn.ModuleDict({"module": nn.DataParallel(nn.Linear(1, 1, bias=False))})
     model["_orig_mod"] = nn.Linear(1, 1, bias=False)

@@ -37,12 +37,14 @@ _GPU_COPY_STEP_ELEMENTS = 16 * 2**20
 
 
 def cast_layout(layout: RankLayout, dtype: torch.dtype | None) -> RankLayout:
-    """Return the layout after a cast to `dtype`. Integers and quantized floats keep their types."""
+    """Return the layout after a cast to `dtype`, which spares buffers and all but plain floats."""
     if dtype is None:
         return layout
+    # Mixed precision does not cast buffers either, and some need all bits, as a router's bias does.
+    buffer_memories = {tensor.tied_to or tensor.name for tensor in layout if tensor.is_buffer}
     return [
         msgspec.structs.replace(tensor, dtype=name_dtype(dtype), item_bytes=dtype.itemsize)
-        if tensor.dtype in PLAIN_FLOATS
+        if tensor.dtype in PLAIN_FLOATS and (tensor.tied_to or tensor.name) not in buffer_memories
         else tensor
         for tensor in layout
     ]

@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from runtime.base.phrases import format_count
 from runtime.calls.directory import get_actor_name
 from runtime.control.weights.messages import WeightSource
 from runtime.weights.checksums import SharedBoxes, find_shared_boxes
 from runtime.weights.layouts import RankLayout, decode_layout, encode_lane
 from runtime.weights.messages import Offer
+from runtime.weights.offers import find_dropped_parameters
 from runtime.weights.plan import TransferPlan, make_plan
 from runtime.weights.shards import LocalTensors
+
+logger = logging.getLogger(__name__)
 
 _MAX_PLANS = 2
 """A replica may change between the senders and a twin."""
@@ -43,6 +48,7 @@ class KeptPlans:
     def __init__(self) -> None:
         self._layout_by_digest: dict[str, RankLayout] = {}
         self._plan_by_key: dict[_PlanKey, KeptPlan] = {}
+        self._has_warned = False
 
     def has_offer(self, source: WeightSource) -> bool:
         """Return whether the layout of `source` is known."""
@@ -87,8 +93,23 @@ class KeptPlans:
         names = [get_actor_name(source.participant.peer) for source in sources]
         layout = None if wanted is None else wanted.layout
         transfer = make_plan(offers, layout, source_names=names, mapped=key.mapped, turn=key.turn)
+        if layout is not None:
+            self._warn_of_dropped_parameters(offers, layout)
         encoded_lanes = {index: encode_lane(lane) for index, lane in transfer.lanes.items()}
         return KeptPlan(transfer, encoded_lanes, find_shared_boxes(offers, layout))
+
+    def _warn_of_dropped_parameters(self, offers: list[RankLayout], wanted: RankLayout) -> None:
+        """Warn once if parts of the receiver's layers stay behind. That may be meant, so go on."""
+        dropped = [] if self._has_warned else find_dropped_parameters(offers, wanted)
+        if dropped:
+            self._has_warned = True
+            logger.warning(
+                "the receiver's layers lack %s that the senders have in them, such as %r. What "
+                "training changes there does not arrive: merge adapters before publishing, or "
+                "give the receiver the same layers",
+                format_count(len(dropped), "parameter"),
+                dropped[0],
+            )
 
     def _forget_unused(self) -> None:
         while len(self._plan_by_key) > _MAX_PLANS:

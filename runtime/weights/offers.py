@@ -159,6 +159,30 @@ class OfferIndex:
         return f"{text}: publish it, or give the receiver a dict without it"
 
 
+def find_dropped_parameters(offers: Sequence[RankLayout], wanted: RankLayout) -> list[str]:
+    """List the offered parameters that a receiver lacks, although it has a layer that holds them.
+
+    Such are adapters, biases and scales, without which the layer computes something else. Whole
+    layers that the receiver lacks, such as a value head or another pipeline stage, do not count.
+    """
+    wanted_names = {tensor.name for tensor in wanted}
+    wanted_layers = {name.rpartition(".")[0] for name in wanted_names}
+    dropped: dict[str, None] = {}
+    for layout in offers:
+        for tensor in layout:
+            if tensor.name in wanted_names or tensor.is_buffer:
+                continue
+            if not wanted_layers.isdisjoint(_list_enclosing_modules(tensor.name)):
+                dropped[tensor.name] = None
+    return list(dropped)
+
+
+def _list_enclosing_modules(name: str) -> list[str]:
+    """Return the names of the modules below the root in which a tensor lies, as "a" and "a.b"."""
+    parts = name.split(".")
+    return [".".join(parts[:count]) for count in range(1, len(parts))]
+
+
 def _suggest_name(name: str, candidates: list[str]) -> str:
     """Return a sentence about the candidate that `name` most likely means, or "" if none is."""
     for candidate in sorted(candidates, key=lambda candidate: abs(len(candidate) - len(name))):

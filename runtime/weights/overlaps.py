@@ -18,13 +18,12 @@ def check_no_overlap(named_views: Sequence[tuple[str, torch.Tensor]]) -> None:
     """Raise `MisuseError` if two elements, of one view or of two, have the same memory."""
     layouts = []
     for name, view in named_views:
-        layout = MemoryLayout.from_tensor(view)
-        if not view.is_contiguous() and _may_overlap_itself(layout):
+        if may_overlap_itself(view):
             raise MisuseError(
                 f"elements of {name!r} share their memory, as after expand(), so they cannot take "
                 "different values: give it memory of its own with contiguous(), or leave it out"
             )
-        layouts.append(layout)
+        layouts.append(MemoryLayout.from_tensor(view))
 
     # Views whose ranges of addresses overlap may still be disjoint, as the columns of a matrix are.
     for group in group_overlapping(layouts):
@@ -41,8 +40,11 @@ def check_no_overlap(named_views: Sequence[tuple[str, torch.Tensor]]) -> None:
             )
 
 
-def _may_overlap_itself(layout: MemoryLayout) -> bool:
+def may_overlap_itself(view: torch.Tensor) -> bool:
     """Return False if each dimension steps over everything that the finer dimensions span."""
+    if view.is_contiguous():
+        return False
+    layout = MemoryLayout.from_tensor(view)
     span_bytes = layout.itemsize
     for stride, length in sorted(zip(layout.strides, layout.shape, strict=True)):
         if length > 1 and stride < span_bytes:

@@ -28,6 +28,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.config import read_config
 from runtime.control.weights.messages import Participant, SideGroupSpec
 from runtime.errors import Closed, MisuseError, PeerLostError
+from runtime.weights.overlaps import may_overlap_itself
 from runtime.weights.side_group import SideGroup, describe_participant
 from runtime.weights.tensor_matcher import TensorMatcher, TensorOperation
 from runtime.weights.tensor_messages import TransferTerms
@@ -330,10 +331,11 @@ def _check_tensor(tensor: object, *, is_written: bool) -> None:
         raise MisuseError(
             "a tensor group moves dense tensors, not sparse, nested, quantized or meta ones"
         )
-    dimensions = zip(tensor.shape, tensor.stride(), strict=True)
-    is_expanded = any(size > 1 and stride == 0 for size, stride in dimensions)
-    if is_written and is_expanded and tensor.numel():
-        raise MisuseError("an expanded tensor cannot be received into: give its `clone()`")
+    if is_written and may_overlap_itself(tensor):
+        raise MisuseError(
+            "a tensor whose elements share memory, such as an expanded one, cannot be received "
+            "into: give its `clone()`"
+        )
 
 
 def _stage(tensor: torch.Tensor, device: torch.device, is_sender: bool) -> torch.Tensor:

@@ -131,6 +131,7 @@ def check_bad_arguments(group):
         (lambda: group.send([1], to=other), "not a list"),
         (lambda: group.send(torch.eye(2).to_sparse(), to=other), "dense"),
         (lambda: group.recv(zeros(1).expand(2), src=other), "expanded"),
+        (lambda: group.recv(zeros(3).unfold(0, 2, 1), src=other), "share memory"),
         (lambda: group.recv(zeros(1), src=other, timeout=-1), "timeout=-1"),
     ]:
         with pytest.raises(runtime.MisuseError, match=words):

@@ -42,7 +42,8 @@ class WeightReceiver:
     DTensors' meshes, the whole worker group for `TensorShard`s, or this worker alone.
 
     `verify` compares a checksum of each piece with its source's. With `share`, replicas of the
-    same layout may fetch a version from this one. A process has one receiver for each name.
+    same layout may fetch a version from this one. That keeps the tensors' memory in use, so pass
+    `share=False` if you offload the model. A process has one receiver for each name.
     """
 
     def __init__(
@@ -87,7 +88,8 @@ class WeightReceiver:
         """Return the version that all ranks of the replica wholly have, or None.
 
         It is None before the first update, while the weights are half written, and after another
-        rank of the replica has died.
+        rank of the replica has died. It does not notice what your own code does to the model: after
+        discarding the weights, as an engine's sleep may, close this receiver and create a new one.
         """
         held = self._state.find_whole_version()
         return None if held is None else held.version

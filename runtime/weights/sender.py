@@ -50,7 +50,8 @@ class WeightSender:
     """Publishes versions of a model's weights, which the `WeightReceiver`s of `name` fetch.
 
     `tensors` is a module, or a dict of tensors, DTensors and `TensorShard`s. It is read anew at
-    each `publish`. Floating-point tensors of 16 bits or more are cast to `dtype`, if given.
+    each `publish`. Floating-point tensors of 16 bits or more are cast to `dtype`, if given,
+    except for a module's buffers.
 
     All workers of the caller's role publish each version, each its own shard. If only some do, as
     under `if rank == 0:`, name them in `ranks`.
@@ -105,7 +106,8 @@ class WeightSender:
         report. Versions may repeat or go back: the newest is the one that was published last.
 
         Raise `Timeout` if these waits take more than `timeout` seconds, and
-        `ResourceInsufficientError` if the host has no memory for the copy.
+        `ResourceInsufficientError` if the host has no memory for the copy. The other ranks may
+        have published nonetheless, so after an error repeat `version` only with unchanged weights.
         """
         delivery = self._copy_and_announce(version, wait, timeout)
         with waits.Wait(delivery.request.list_awaited if delivery.request.roles else tuple):

@@ -57,6 +57,11 @@ def is_tensor(value: Any) -> bool:
     return "torch" in sys.modules and isinstance(value, sys.modules["torch"].Tensor)
 
 
+def is_storage_freed(tensor: Any) -> bool:
+    """Return whether a tensor has no memory, as when its owner has offloaded it."""
+    return bool(tensor.untyped_storage().nbytes() == 0)
+
+
 def is_torch_instance(value: Any, name: str) -> bool:
     """Return whether a value is an instance of torch's class `name`, without importing torch."""
     return any(

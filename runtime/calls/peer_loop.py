@@ -17,7 +17,7 @@ from runtime.errors import Closed, MisuseError
 
 T = TypeVar("T")
 
-_CLOSED_MESSAGE = "the runtime of this process was closed meanwhile"
+CLOSED_MESSAGE = "the runtime of this process was closed meanwhile"
 
 
 def refuse_blocking(loop: asyncio.AbstractEventLoop, what: str, instead: str) -> None:
@@ -49,7 +49,7 @@ def run_blocking(
     try:
         return futures.run(work, loop)
     except concurrent.futures.CancelledError:
-        raise Closed(_CLOSED_MESSAGE) from None
+        raise Closed(CLOSED_MESSAGE) from None
 
 
 async def run_async(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> T:
@@ -67,7 +67,15 @@ async def run_async(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoo
         task = asyncio.current_task()
         if task is None or task.cancelling():
             raise
-        raise Closed(_CLOSED_MESSAGE) from None
+        raise Closed(CLOSED_MESSAGE) from None
+
+
+def submit(work: Coroutine[Any, Any, T], loop: asyncio.AbstractEventLoop) -> futures.SafeFuture[T]:
+    """Start `work` on `loop` from any thread. Raise `Closed` if the loop has been closed."""
+    try:
+        return futures.submit(work, loop)
+    except RuntimeError:
+        raise Closed(CLOSED_MESSAGE) from None
 
 
 def wait_or_cancel(future: concurrent.futures.Future[T], timeout: float | None = None) -> T:
@@ -89,4 +97,4 @@ def _check_loop_open(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, 
     """Discard `work` and raise `Closed` if `loop` can no longer run it."""
     if loop.is_closed():
         work.close()
-        raise Closed(_CLOSED_MESSAGE)
+        raise Closed(CLOSED_MESSAGE)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from runtime.base.local_shards import is_sharded, is_tensor, is_torch_instance
+from runtime.base.local_shards import is_sharded, is_storage_freed, is_tensor, is_torch_instance
 from runtime.checkpoint.snapshot import LARGE_BYTES
 from runtime.checkpoint.tensors import shard_of
 
@@ -189,13 +189,13 @@ class ObjectLoadPlan:
             load()
             # An object that clears its tensors before it copies has cleared what it was given.
             has_worked = all(
-                _is_storage_freed(staged.local) or staged.is_intact() for staged in chosen
+                is_storage_freed(staged.local) or staged.is_intact() for staged in chosen
             )
         finally:
             if not has_worked:
                 for staged, old in zip(chosen, old_values, strict=True):
                     staged.is_in_place = False
-                    if not _is_storage_freed(staged.local):
+                    if not is_storage_freed(staged.local):
                         staged.local.copy_(old)
         return has_worked
 
@@ -215,7 +215,7 @@ def can_be_filled(tensor: Any) -> bool:
     if not is_ordinary_tensor or str(tensor.layout) != "torch.strided":
         return False
     return not (
-        tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or _is_storage_freed(tensor)
+        tensor.is_inference() or tensor.is_conj() or tensor.is_neg() or is_storage_freed(tensor)
     )
 
 
@@ -223,8 +223,3 @@ def _is_dense(tensor: Any) -> bool:
     """Return whether the elements neither overlap nor leave gaps, in any order of dimensions."""
     by_stride = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
     return bool(tensor.permute(by_stride).is_contiguous())
-
-
-def _is_storage_freed(tensor: Any) -> bool:
-    """Return whether a tensor has no memory, as when its owner has offloaded it."""
-    return bool(tensor.untyped_storage().nbytes() == 0)

@@ -38,7 +38,7 @@ class KeptGroups:
         """Return the group in which to send to `receivers`, and open it if it is new."""
         kept = self._groups.pop(spec.id, None)
         if kept is None:
-            # A receiver keeps only one group, so it has given up its earlier ones.
+            # Each NCCL group costs GPU memory, so only one is kept for each receiver.
             for receiver in receivers:
                 self.close_groups_of(receiver, "a new side group has replaced it")
             kept = _SendingGroup(SideGroup(spec, device, stall_timeout_s), frozenset(receivers))

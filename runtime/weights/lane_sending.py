@@ -10,14 +10,12 @@ from itertools import zip_longest
 import torch
 
 from runtime.base.futures import SafeFuture
+from runtime.base.local_shards import is_storage_freed
 from runtime.base.threads import start_daemon
-from runtime.weights.layouts import Bucket, decode_lane
+from runtime.weights.layouts import ROUNDS_UNDER_WAY, Bucket, decode_lane
 from runtime.weights.packing import BucketBuffers
 from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import SideGroup
-
-_ROUNDS_UNDER_WAY = 2
-"""One round is packed while the one before it is on the wire."""
 
 
 class LaneSender:
@@ -76,12 +74,12 @@ class LaneSender:
 
         for number, buckets in enumerate(_list_rounds(lanes)):
             # The buffers of a round are free again when it has been sent.
-            if len(under_way) == _ROUNDS_UNDER_WAY:
+            if len(under_way) == ROUNDS_UNDER_WAY:
                 self._wait_for_round(under_way.popleft())
             sends = []
             for place, bucket in buckets.items():
                 check_memory(tensors, bucket)
-                slot = (place, number % _ROUNDS_UNDER_WAY)
+                slot = (place, number % ROUNDS_UNDER_WAY)
                 sends.append((self.receivers[place], buffers.pack(tensors, bucket, slot)))
                 buckets_left[place] -= 1
             # This comes first, since a receiver may unpin as soon as the round is posted.
@@ -112,7 +110,7 @@ def _list_rounds(lanes: list[list[Bucket | None]]) -> Iterator[dict[int, Bucket]
 def check_memory(tensors: LocalTensors, bucket: Bucket) -> None:
     """Raise `RuntimeError` if a tensor of the bucket was freed, since reading it would crash."""
     for piece in bucket.pieces:
-        if any(view.untyped_storage().nbytes() == 0 for view in tensors.views[piece.name]):
+        if any(is_storage_freed(view) for view in tensors.views[piece.name]):
             raise RuntimeError(f"the memory of {piece.name!r} has been freed")
 
 

@@ -55,6 +55,9 @@ EMPTY_BUCKET = Bucket("uint8", 0, ())
 Lane = list[Bucket | None]
 """What one source sends to one receiver. Bucket k travels in round k, and None skips a round."""
 
+ROUNDS_UNDER_WAY = 2
+"""How many rounds are open at a time. One is on the wire while another is packed or unpacked."""
+
 
 def encode_layout(layout: RankLayout) -> bytes:
     """Convert a layout to the bytes that travel."""

@@ -26,7 +26,7 @@ class Offer(Payload):
     layout: bytes
     layout_digest: str
     mapping: MappingAddress | None = None
-    """None for a replica, whose tensors are its model's own."""
+    """None for a twin, whose tensors are its model's own."""
 
 
 class GetOffer(Request[Offer | None], tag="offer"):

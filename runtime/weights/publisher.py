@@ -15,6 +15,7 @@ import torch
 
 from runtime.base import futures
 from runtime.base.futures import SafeFuture
+from runtime.calls import peer_loop
 from runtime.calls.context import Context, get_current
 from runtime.control.state_machine import ControlRequest
 from runtime.control.weights.messages import (
@@ -120,10 +121,7 @@ class Publisher:
 
     def _tell_master(self, request: ControlRequest[None]) -> SafeFuture[None]:
         """Send a message to the master, behind all earlier ones."""
-        try:
-            return futures.submit(self._tell_master_in_turn(request), self.context.loop)
-        except RuntimeError:  # The loop is closed.
-            raise Closed("the job has ended for this process") from None
+        return peer_loop.submit(self._tell_master_in_turn(request), self.context.loop)
 
     def _tell_master_and_wait(self, request: ControlRequest[None]) -> None:
         """Send a message that matters only for as long as the job goes on, so ignore errors."""

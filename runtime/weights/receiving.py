@@ -9,14 +9,11 @@ from typing import NamedTuple
 from runtime.base.futures import SafeFuture
 from runtime.weights.checksums import checksum_piece
 from runtime.weights.destinations import TransferDestination
-from runtime.weights.layouts import Bucket, Lane, TensorPiece
+from runtime.weights.layouts import ROUNDS_UNDER_WAY, Bucket, Lane, TensorPiece
 from runtime.weights.packing import BucketBuffers, copy_values
 from runtime.weights.shards import LocalTensors, name_dtype
 from runtime.weights.side_group import SideGroup
 from runtime.weights.update_waits import AttemptWaiter
-
-_ROUNDS_UNDER_WAY = 2
-"""One round is on the wire while the one before it is unpacked."""
 
 
 class WrittenPiece(NamedTuple):
@@ -58,7 +55,7 @@ class GroupLanes:
         receives = []
         for peer, bucket in self._find_buckets(number).items():
             tensors = self._destination.provide_tensors(number)
-            slot = (peer, number % _ROUNDS_UNDER_WAY)
+            slot = (peer, number % ROUNDS_UNDER_WAY)
             receives.append((peer, self._buffers.prepare(tensors, bucket, slot)))
         if receives:
             self._posted_rounds[number] = self._group.exchange([], receives)
@@ -75,7 +72,7 @@ class GroupLanes:
 
         tensors = self._destination.provide_tensors(number)
         for peer, bucket in bucket_by_peer.items():
-            self._buffers.unpack(tensors, bucket, (peer, number % _ROUNDS_UNDER_WAY))
+            self._buffers.unpack(tensors, bucket, (peer, number % ROUNDS_UNDER_WAY))
         return bucket_by_peer
 
     def _find_buckets(self, number: int) -> dict[str, Bucket]:
@@ -110,7 +107,7 @@ class IncomingTransfer:
     ) -> None:
         """Receive all rounds. Mapped pieces are copied while the side group's are on the wire."""
         if group_lanes is not None:
-            for number in range(_ROUNDS_UNDER_WAY):
+            for number in range(ROUNDS_UNDER_WAY):
                 group_lanes.post_round(number)
 
         self._destination.complete_rounds(0)
@@ -122,7 +119,7 @@ class IncomingTransfer:
             self._destination.complete_rounds(number + 1)
             # This comes last, so that a loaded batch is freed before a new one is allocated.
             if group_lanes is not None:
-                group_lanes.post_round(number + _ROUNDS_UNDER_WAY)
+                group_lanes.post_round(number + ROUNDS_UNDER_WAY)
 
     def _copy_mapped_bucket(self, peer: str, mapped: MappedLane, number: int) -> None:
         bucket = mapped.lane[number]

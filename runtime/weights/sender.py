@@ -13,9 +13,10 @@ from typing import NoReturn, Self, overload
 
 import torch
 
-from runtime.base import futures, waits
+from runtime.base import waits
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.futures import SafeFuture
+from runtime.base.wait_records import OpenWait
 from runtime.calls import peer_loop
 from runtime.calls.future import Future
 from runtime.control.client import ControlClient
@@ -110,7 +111,7 @@ class WeightSender:
         have published nonetheless, so after an error repeat `version` only with unchanged weights.
         """
         delivery = self._copy_and_announce(version, wait, timeout)
-        with waits.Wait(delivery.request.list_awaited if delivery.request.roles else tuple):
+        with waits.Wait(delivery.list_awaited):
             loop = self._publisher.context.loop
             return peer_loop.run_blocking(delivery.finish(), loop, "publish()", "a thread")
 
@@ -124,14 +125,14 @@ class WeightSender:
         """
         delivery = self._copy_and_announce(version, wait, timeout)
         context = self._publisher.context
-        work = futures.submit(delivery.finish(), context.loop)
+        work = peer_loop.submit(delivery.finish(), context.loop)
 
         def abandon(_calls: object) -> None:
             work.cancel()
 
         def copy_outcome(_work: object) -> None:
             if work.cancelled():
-                future.settle(error=Closed("the job has ended for this process"))
+                future.settle(error=Closed(peer_loop.CLOSED_MESSAGE))
             elif work.exception() is not None:
                 future.settle(error=work.exception())
             else:
@@ -142,7 +143,7 @@ class WeightSender:
             (),
             lambda: f"the delivery of version {version} of the weights {self._name!r}",
             abandon,
-            delivery.request.list_awaited if delivery.request.roles else tuple,
+            delivery.list_awaited,
         )
         work.add_done_callback(copy_outcome)
         return future
@@ -234,6 +235,10 @@ class _PendingPublish:
     request: WaitForDelivery
     started_at: float
     deadline: float
+
+    def list_awaited(self) -> list[OpenWait]:
+        """Return what `finish` waits for. Without `wait=`, that is no other worker."""
+        return list(self.request.list_awaited()) if self.request.roles else []
 
     async def finish(self) -> DeliveryReport | None:
         """Wait on the peer loop until the master knows the version, and the roles have it."""

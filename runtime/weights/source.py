@@ -31,7 +31,7 @@ from runtime.calls.handler_context import get_current_call
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.calls.outgoing import CallOptions
 from runtime.control.weights.messages import Participant
-from runtime.errors import Closed, MisuseError, PeerLostError
+from runtime.errors import MisuseError, PeerLostError
 from runtime.weights import checksums
 from runtime.weights.kept_groups import KeptGroups
 from runtime.weights.lane_sending import LaneSender, check_memory, use_own_stream
@@ -58,7 +58,6 @@ T = TypeVar("T")
 
 _MAX_NAME_LENGTH = 200
 _STOP_POLL_INTERVAL_S = 0.05
-_CLOSED_MESSAGE = "the runtime of this process was closed meanwhile"
 
 _SourceRequest = GetOffer | Pin | RenewPin | SendLanes | GetChecksums | Unpin
 
@@ -103,10 +102,7 @@ def ask_source(
         head, _ = codec.split_payloads(answer)
         return decode_answer(request, head)
 
-    try:
-        return futures.submit(call(), endpoint.mailbox.loop)
-    except RuntimeError:  # The loop is closed.
-        raise Closed(_CLOSED_MESSAGE) from None
+    return peer_loop.submit(call(), endpoint.mailbox.loop)
 
 
 class _ServedWeights(NamedTuple):

@@ -10,7 +10,13 @@ from random import Random
 from runtime.base import waits
 from runtime.base.aio import Backoff
 from runtime.base.phrases import format_count
-from runtime.control.weights.messages import AttemptReport, BeginUpdate, ConfirmUpdate, UpdateOrder
+from runtime.control.weights.messages import (
+    UNKNOWN_ATTEMPT,
+    AttemptReport,
+    BeginUpdate,
+    ConfirmUpdate,
+    UpdateOrder,
+)
 from runtime.errors import RuntimeFault, Timeout
 from runtime.weights.attempt import UpdateAttempt
 from runtime.weights.receiver_state import HeldVersion, ReceiverState
@@ -24,8 +30,6 @@ _HARMLESS_FAILURES = 2
 """How often a publication may fail without a warning: the model may just have been moved."""
 _RETRY_OVERTIME_S = 1.0
 """How long failed attempts are repeated beyond the timeout, so that `timeout=0` survives one."""
-_UNKNOWN_ATTEMPT = 0
-"""In `ConfirmUpdate`, this stands for whichever attempt the rank is in."""
 
 
 class ReplicaUpdate:
@@ -97,7 +101,7 @@ class ReplicaUpdate:
         """End the attempt that the master may have ordered just when this rank was interrupted."""
         worker = name_peers([self._state.identity.participant.peer])
         report = AttemptReport("retry", f"the update was interrupted in {worker}")
-        tell_master(self._state.context, ConfirmUpdate(self._name, _UNKNOWN_ATTEMPT, report))
+        tell_master(self._state.context, ConfirmUpdate(self._name, UNKNOWN_ATTEMPT, report))
 
     def _record_failure(self, order: UpdateOrder, report: AttemptReport, seconds: float) -> None:
         """Count an attempt that has failed after `seconds`. Raise `Timeout` if the time is up."""

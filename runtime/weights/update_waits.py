@@ -13,10 +13,11 @@ from contextlib import suppress
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
-from runtime.base import futures, waits
+from runtime.base import waits
 from runtime.base.futures import SafeFuture
 from runtime.base.phrases import fold_names
 from runtime.base.wait_records import OpenWait
+from runtime.calls import peer_loop
 from runtime.calls.context import Context
 from runtime.calls.directory import get_actor_name
 from runtime.control.state_machine import ControlRequest
@@ -27,7 +28,6 @@ T = TypeVar("T")
 
 _OVERTIME_STALL_S = 5.0
 """How long a source may stay silent in an update whose timeout has passed."""
-_RUNTIME_CLOSED_MESSAGE = "the runtime of this process was closed meanwhile"
 
 
 class AttemptFailed(Exception):
@@ -208,10 +208,7 @@ def _submit_to_master(
 ) -> SafeFuture[T]:
     """Send a request to the master from any thread, and return the future of its answer."""
     timeout = None if limit_s == math.inf else limit_s
-    try:
-        return futures.submit(context.control.ask(request, timeout), context.loop)
-    except RuntimeError:  # The loop is closed.
-        raise Closed(_RUNTIME_CLOSED_MESSAGE) from None
+    return peer_loop.submit(context.control.ask(request, timeout), context.loop)
 
 
 def name_peers(peers: Iterable[str]) -> str:
@@ -221,7 +218,7 @@ def name_peers(peers: Iterable[str]) -> str:
 
 def _read_result(future: SafeFuture[T]) -> T:
     if future.cancelled():  # Only the peer loop cancels it, when it ends.
-        raise Closed(_RUNTIME_CLOSED_MESSAGE)
+        raise Closed(peer_loop.CLOSED_MESSAGE)
     return future.result()
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from runtime.base.phrases import fold_names
 from runtime.control.state_machine import CallId, Effect, Reply
 from runtime.control.weights.messages import (
+    UNKNOWN_ATTEMPT,
     AttemptReport,
     ConfirmUpdate,
     ReportPinned,
@@ -87,7 +88,8 @@ def handle_step(
 ) -> list[Effect]:
     """Record that a rank has its pins or its pieces, or end the attempt because it has not."""
     replica = weights.find_replica(worker)
-    if replica is not None and request.attempt == 0 and request.report.outcome != "ok":
+    has_missed_order = request.attempt == UNKNOWN_ATTEMPT and request.report.outcome != "ok"
+    if replica is not None and has_missed_order:
         effects = fail_attempt(weights, replica, request.report)
         return [*effects, _answer_step(request, call, request.report)]
 

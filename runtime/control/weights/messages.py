@@ -27,7 +27,7 @@ class Participant(Payload, frozen=True):  # type: ignore[misc]
 
 
 class WeightSource(Payload, frozen=True):  # type: ignore[misc]
-    """A process from which a publication can be fetched: a sender, or a rank of a replica."""
+    """A process from which a publication can be fetched: a sender, or a rank of a twin."""
 
     participant: Participant
     copy: int
@@ -198,11 +198,15 @@ class ReportProgress(_WeightsRequest[None], tag="progress"):
     attempt: int
 
 
+UNKNOWN_ATTEMPT = 0
+"""In `ConfirmUpdate`, this stands for whichever attempt the replica is in."""
+
+
 class ConfirmUpdate(_UpdateStep[AttemptReport], tag="confirm"):
     """Says that this rank has all its pieces, or why not. A failure is answered at once.
 
     A rank that gives an attempt up sends this with a failure, whichever step it has reached. If
-    it has missed its order, `attempt` is 0, which stands for whatever attempt the replica is in.
+    it has missed its order, `attempt` is `UNKNOWN_ATTEMPT`.
     """
 
     attempt: int

@@ -15,7 +15,7 @@ A receiver maps the copies of its own host. All other pieces reach it through a 
 
     what a rank holds       shards, modules, fsdp, overlaps, layouts
     which piece comes when  offers, plan, kept_plans
-    a source                published_copy, pins, lane_sending, kept_groups, messages
+    a source                published_copy, pins, lane_sending, kept_groups, weak_tensors, messages
     a receiver's state      receiver_state, replica, connections, held_pins
     a receiver's work       receiving, destinations, update_waits, update_thread
     reading tensors         packing, checksums

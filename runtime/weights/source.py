@@ -49,6 +49,7 @@ from runtime.weights.messages import (
 )
 from runtime.weights.pins import PinTable
 from runtime.weights.shards import LocalTensors
+from runtime.weights.weak_tensors import WeakTensors
 from runtime.wire import codec
 from runtime.wire.codec import Encoded
 
@@ -108,7 +109,8 @@ def ask_source(
 class _ServedWeights(NamedTuple):
     """What a source serves."""
 
-    tensors: LocalTensors
+    find_tensors: Callable[[], LocalTensors | None]
+    """Returns the tensors, or None if the user's code has moved or freed a twin's."""
     copy: int
     offer: Offer
     device: torch.device
@@ -135,6 +137,8 @@ class SourceServer:
         """It saves encoding an unchanged layout again."""
 
         self._served: _ServedWeights | None = None
+        self._pinned_tensors: LocalTensors | None = None
+        """The served tensors while anybody has a pin. Only then is a twin's memory kept alive."""
         self._pins = PinTable()
         self._pin_ended = asyncio.Event()
         self._withdrawals = 0
@@ -166,9 +170,12 @@ class SourceServer:
         layout = offer.layout if offer and is_unchanged else encode_layout(tensors.layout)
         self._last_offer = Offer(layout, tensors.digest, mapping)
 
-        served = _ServedWeights(tensors, copy, self._last_offer, device or tensors.device)
+        served = _ServedWeights(lambda: tensors, copy, self._last_offer, device or tensors.device)
         if self._is_twin:
-            served = served._replace(fingerprint=checksums.fingerprint_tensors(tensors))
+            served = served._replace(
+                find_tensors=WeakTensors(tensors).find_tensors,
+                fingerprint=checksums.fingerprint_tensors(tensors),
+            )
         else:
             served = served._replace(samples=checksums.sample_boxes(tensors))
         self._run_on_loop(self._begin_serving, served)
@@ -176,7 +183,8 @@ class SourceServer:
     def withdraw(self, should_stop: Callable[[], bool] | None = None) -> bool:
         """Refuse new pins, wait for the old ones to end or stall, and then serve nothing.
 
-        If `should_stop` becomes true while receivers have pins, return False and go on serving.
+        If `should_stop` becomes true while receivers have pins, return False and go on serving. A
+        twin does so also without pins, since the peer loop may be waiting in `close()` for this.
         """
         loop = self._endpoint.mailbox.loop
         peer_loop.refuse_blocking(loop, "waiting for receivers", "`await asyncio.to_thread(...)`")
@@ -207,7 +215,8 @@ class SourceServer:
         warn_at = time.monotonic() + waits.WARN_AFTER_S
         with waits.Wait(self._list_awaited) as wait:
             while not futures.wait_for_all([withdrawal], _STOP_POLL_INTERVAL_S):
-                if should_stop is not None and self._pins.list_receivers() and should_stop():
+                may_stop = self._is_twin or self._pins.list_receivers()
+                if should_stop is not None and may_stop and should_stop():
                     return False
                 if wait.subject is None and time.monotonic() >= warn_at:
                     wait.warn(self._method, self.describe_pins())
@@ -277,6 +286,8 @@ class SourceServer:
     def _end_pin(self, receiver: str, reason: str) -> None:
         """Forget a receiver's pin, and stop a transfer that has not served it yet."""
         self._pins.remove(receiver)
+        if not self._pins.list_receivers():
+            self._pinned_tensors = None
         transfer = self._transfers.pop(receiver, None)
         if transfer is not None:
             transfer.stop_if_unserved(receiver, reason)
@@ -313,7 +324,12 @@ class SourceServer:
         # The request may have been on its way while the receiver died.
         if self._endpoint.caller.is_dead(receiver):
             return None
+        tensors = self._pinned_tensors or served.find_tensors()
+        if tensors is None:
+            self._stop_serving("the tensors of its source have been freed")
+            return None
         self._end_pin(receiver, f"{get_actor_name(receiver)} has begun anew")
+        self._pinned_tensors = tensors
         self._pins.add(receiver, request, time.monotonic())
         return PinReceipt(served.offer.mapping, served.samples, self._groups.list_open(receiver))
 
@@ -328,11 +344,11 @@ class SourceServer:
         for receiver in receivers:
             self._renew_pin(receiver, attempt)
 
-    def _get_pinned_weights(self, receiver: str, attempt: int) -> _ServedWeights:
+    def _get_pinned_tensors(self, receiver: str, attempt: int) -> LocalTensors:
         """Return what a receiver has pinned, or refuse its request if the pin is gone."""
-        if self._served is None or not self._pins.has(receiver, attempt):
+        if self._pinned_tensors is None or not self._pins.has(receiver, attempt):
             raise self._build_refusal("it no longer holds the version that was being fetched")
-        return self._served
+        return self._pinned_tensors
 
     def _build_refusal(self, reason: str) -> CallRefused:
         peer = self._endpoint.peer
@@ -341,14 +357,14 @@ class SourceServer:
 
     async def _send_lanes(self, receiver: str, request: SendLanes) -> None:
         """Start the transfer to the receiver's side group unless it runs, and wait for its end."""
-        served = self._get_pinned_weights(receiver, request.attempt)
+        tensors = self._get_pinned_tensors(receiver, request.attempt)
         if receiver not in self._transfers:
-            self._start_transfer(served, receiver, request)
+            self._start_transfer(tensors, receiver, request)
         failure = await _wait_without_cancelling(self._transfers[receiver].failure)
         if failure:
             raise self._build_refusal(failure)
 
-    def _start_transfer(self, served: _ServedWeights, receiver: str, request: SendLanes) -> None:
+    def _start_transfer(self, tensors: LocalTensors, receiver: str, request: SendLanes) -> None:
         """Begin to send the lanes of all members of the group that have pinned in this attempt."""
         members = {member.peer for member in request.group.members}
         all_lanes = self._pins.collect_lanes(request.attempt)
@@ -357,7 +373,9 @@ class SourceServer:
             raise self._build_refusal(f"{get_actor_name(receiver)} has asked for no pieces")
 
         stall_timeout_s = self._pins.get_request(receiver).stall_timeout_s
-        group = self._groups.find_or_open(request.group, lanes, served.device, stall_timeout_s)
+        assert self._served is not None  # There are no pins otherwise.
+        device = self._served.device
+        group = self._groups.find_or_open(request.group, lanes, device, stall_timeout_s)
         renew = partial(self._run_on_loop, self._renew_pins, tuple(lanes), request.attempt)
         transfer = LaneSender(group, lanes, renew)
         self._transfers.update(dict.fromkeys(lanes, transfer))
@@ -365,10 +383,10 @@ class SourceServer:
         transfer.reading_ended.add_done_callback(
             lambda _: self._run_on_loop(self._reading_transfers.discard, transfer)
         )
-        transfer.start(served.tensors)
+        transfer.start(tensors)
 
     async def _compute_checksums(self, receiver: str, request: GetChecksums) -> list[int]:
-        tensors = self._get_pinned_weights(receiver, request.attempt).tensors
+        tensors = self._get_pinned_tensors(receiver, request.attempt)
         renew = partial(self._run_on_loop, self._renew_pin, receiver, request.attempt)
         return await _read_on_thread(tensors, partial(_checksum_lane, tensors, request, renew))
 
@@ -385,17 +403,20 @@ class SourceServer:
     async def _stop_serving_if_changed(self) -> None:
         """Break all pins if the user's code has changed or freed a twin's tensors."""
         served = self._served
+        tensors = self._pinned_tensors
         assert served is not None
-        has_changed = await _read_on_thread(served.tensors, partial(_has_changed, served))
+        assert tensors is not None
+        compare = partial(_has_changed, tensors, served.fingerprint)
+        has_changed = await _read_on_thread(tensors, compare)
         if has_changed and self._served is served:
             self._stop_serving("the tensors of its source have changed")
 
 
-def _has_changed(served: _ServedWeights) -> bool:
+def _has_changed(tensors: LocalTensors, fingerprint: int) -> bool:
     """Return whether a twin's tensors are no longer what they were."""
-    if not served.tensors.has_memory():
+    if not tensors.has_memory():
         return True
-    return checksums.fingerprint_tensors(served.tensors) != served.fingerprint
+    return checksums.fingerprint_tensors(tensors) != fingerprint
 
 
 def _checksum_lane(

@@ -10,6 +10,7 @@ import signal
 import sys
 import threading
 import time
+import weakref
 from pathlib import Path
 
 import pytest
@@ -293,6 +294,12 @@ class Checks:
             with torch.inference_mode():
                 engine.model[0].weight[5, 5] += 1
 
+        def move_model_and_back(engine):
+            old_memory = weakref.ref(engine.model[0].weight.untyped_storage())
+            with torch.inference_mode():
+                engine.model.double().float()
+            wait_until(lambda: old_memory() is None)
+
         def wait_in_vain(engine):
             reopen_with_model(engine)
             with pytest.raises(runtime.Timeout):
@@ -308,6 +315,14 @@ class Checks:
         assert [answer[0] for answer in self.update(self.parallel[2:])] == [version] * 2
 
         self.do(self.plain[0], change_weight)
+        self.do(self.plain[1], wait_in_vain)
+
+        # A twin that has been a source does not keep the memory of a model that is moved.
+        version = self.publish()
+        self.update(self.plain[0])
+        self.do(self.trainers, lambda trainer: trainer.sender.release())
+        assert self.update(self.plain[1])[0] == version
+        self.do(self.plain[0], move_model_and_back)
         self.do(self.plain[1], wait_in_vain)
         version = self.publish()
         assert [answer[0] for answer in self.update(self.plain)] == [version] * 2

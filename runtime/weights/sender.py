@@ -83,6 +83,8 @@ class WeightSender:
         """None once the sender is closed."""
         self._dtype = dtype
         self._senders = _list_senders(current_worker().actor_info, ranks)
+        self._missed_version: int | None = None
+        """The version that this rank has just failed to publish, while the others may have."""
         self._in_use = threading.Lock()
         self._publisher = claim_publisher(name)
 
@@ -107,8 +109,8 @@ class WeightSender:
         report. Versions may repeat or go back: the newest is the one that was published last.
 
         Raise `Timeout` if these waits take more than `timeout` seconds, and
-        `ResourceInsufficientError` if the host has no memory for the copy. The other ranks may
-        have published nonetheless, so after an error repeat `version` only with unchanged weights.
+        `ResourceInsufficientError` if the host has no memory for the copy. If one of several
+        senders has failed before its copy was made, it must go on with another version.
         """
         delivery = self._copy_and_announce(version, wait, timeout)
         with waits.Wait(delivery.list_awaited):
@@ -213,6 +215,8 @@ class WeightSender:
         with self._use_exclusively("publish"), torch.no_grad():
             if self._tensors is None:
                 raise Closed(f"{self!r} is closed")
+            self._refuse_missed_version(version)
+            self._missed_version = version
             model = locate_tensors(self._tensors, writable=False)
             announced = self._publisher.publish(
                 model, self._dtype, version, self._senders, lambda: time.monotonic() >= deadline
@@ -221,8 +225,18 @@ class WeightSender:
             reason = self._publisher.server.describe_pins()
             text = f"version {version} was not published within {timeout:g} s: {reason}"
             raise Timeout(text, time.monotonic() - started_at)
+        self._missed_version = None
         control = self._publisher.context.control
         return _PendingPublish(control, version, announced, request, started_at, deadline)
+
+    def _refuse_missed_version(self, version: int) -> None:
+        """Keep this rank's second try from being joined with the other ranks' first."""
+        if version == self._missed_version and len(self._senders) > 1:
+            raise MisuseError(
+                f"version {version} of the weights {self._name!r} has just failed in this rank. "
+                "The other ranks may have published it, so repeating it could mix two training "
+                f"steps: publish another version on all ranks, such as {version + 1}"
+            )
 
 
 @dataclass(frozen=True)

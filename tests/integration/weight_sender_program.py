@@ -173,7 +173,9 @@ def check_trainers_and_rollouts():
     stuck = [rollouts[rank].call("do", get_stuck_in_a_transfer) for rank in (0, 1)]
     pids = [wait_for_key(f"stuck rollout-{rank}") for rank in (0, 1)]
     with pytest.raises(runtime.RemoteError, match=r"within 0.1 s: .* fetched by rollout-\[0-1\]"):
-        trainers[0].call("do", publish, 3, None, 0.1).result()
+        trainers[0].call("do", publish, 30, None, 0.1).result()
+    with pytest.raises(runtime.RemoteError, match="repeating it could mix two training steps"):
+        trainers[0].call("do", publish, 30).result()
     held_up = trainers.call("do", publish, 3, "rollout")
     wait_until(lambda: "rollout-1" in trainers[0].call("list_awaited_workers").result())
     for pid in pids:

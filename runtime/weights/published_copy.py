@@ -72,8 +72,8 @@ class PublishedCopy:
         self._memory[:_TOKEN_BYTES] = token
         self.address = MappingAddress(os.getpid(), self._segment.fd, size, token)
         self.tensors = _view_tensors(self._memory, layout)
-        self._has_tried_to_pin = False
-        self._unpin: weakref.finalize[[memoryview, torch.device], PublishedCopy] | None = None
+        self._has_tried_to_pin_memory = False
+        self._unpinner: weakref.finalize[[memoryview, torch.device], PublishedCopy] | None = None
         _copies_of_this_process.add(self)
 
     def fill(self, model: LocalTensors) -> None:
@@ -81,8 +81,8 @@ class PublishedCopy:
         sources = [view for _, view in model.list_views()]
         targets = [view for _, view in self.tensors.list_views()]
         gpus = {source.device for source in sources if source.is_cuda}
-        if gpus and not self._has_tried_to_pin:
-            self._pin(next(iter(gpus)))
+        if gpus and not self._has_tried_to_pin_memory:
+            self._pin_memory(next(iter(gpus)))
         _wait_for_offloading(sources)
         try:
             for source, target in zip(sources, targets, strict=True):
@@ -97,14 +97,14 @@ class PublishedCopy:
 
     def free(self) -> None:
         """Give the memory back to the system, although other processes may still map it."""
-        if self._unpin is not None:
-            self._unpin()
+        if self._unpinner is not None:
+            self._unpinner()
         self._segment.discard_pages()
         _close_descriptor(self._segment)
 
-    def _pin(self, device: torch.device) -> None:
+    def _pin_memory(self, device: torch.device) -> None:
         """Pin the memory so that GPUs copy to it directly, or warn if that fails."""
-        self._has_tried_to_pin = True
+        self._has_tried_to_pin_memory = True
         try:
             pin_memory(self._memory, device)
         except RuntimeError as error:
@@ -115,13 +115,13 @@ class PublishedCopy:
             )
             return
         # The finalizer holds the view, so the memory is unpinned before it is unmapped.
-        self._unpin = weakref.finalize(self, unpin_memory, self._memory, device)
-        self._unpin.atexit = False  # At exit CUDA may be gone already.
+        self._unpinner = weakref.finalize(self, unpin_memory, self._memory, device)
+        self._unpinner.atexit = False  # At exit CUDA may be gone already.
 
     def _disown_after_fork(self) -> None:
         """Let go of the parent's memory in a forked child, which could outlive the parent."""
-        if self._unpin is not None:
-            self._unpin.detach()
+        if self._unpinner is not None:
+            self._unpinner.detach()
         _close_descriptor(self._segment)
 
 

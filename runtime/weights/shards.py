@@ -11,7 +11,13 @@ from typing import Any
 import torch
 
 from runtime.base.geometry import Box, find_flaws
-from runtime.base.local_shards import LocalShard, find_local_shard, is_sharded, is_wrapper
+from runtime.base.local_shards import (
+    LocalShard,
+    find_local_shard,
+    is_sharded,
+    is_storage_freed,
+    is_wrapper,
+)
 from runtime.errors import MisuseError
 from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece, digest_layout
 from runtime.weights.modules import list_weights
@@ -72,7 +78,7 @@ class LocalTensors:
 
     def has_memory(self) -> bool:
         """Return False if user code has freed a view's storage, so that reading it would crash."""
-        return all(view.untyped_storage().nbytes() for _, view in self.list_views())
+        return not any(is_storage_freed(view) for _, view in self.list_views())
 
     def list_views(self) -> list[tuple[TensorPiece, torch.Tensor]]:
         """List each box with its view, in the order of the layout. Tied memory is listed once."""
@@ -245,8 +251,7 @@ def _find_shard(name: str, tensor: torch.Tensor, writable: bool) -> LocalShard:
 
 def _make_plain_view(name: str, view: torch.Tensor) -> torch.Tensor:
     """Return a tensor with the memory of `view` that any thread may write, in any mode."""
-    storage = view.untyped_storage()
-    if storage.nbytes() == 0:
+    if is_storage_freed(view):
         raise MisuseError(
             f"the memory of {name!r} has been freed, as by offloading or by FSDP: bring it back "
             "first, and pass the module instead of tensors that were taken from it earlier"
@@ -256,7 +261,7 @@ def _make_plain_view(name: str, view: torch.Tensor) -> torch.Tensor:
     # torch lets only code in inference mode write to a tensor that was made in that mode.
     with torch.inference_mode(False):
         plain = torch.empty(0, dtype=view.dtype, device=view.device)
-        plain.set_(storage, view.storage_offset(), view.shape, view.stride())
+        plain.set_(view.untyped_storage(), view.storage_offset(), view.shape, view.stride())
         # torch conjugates and negates lazily, so the memory alone does not give the values.
         if view.is_conj():
             plain = plain.conj()

@@ -28,14 +28,15 @@ from runtime.calls.endpoint import Endpoint
 from runtime.config import read_config
 from runtime.control.weights.messages import Participant, SideGroupSpec
 from runtime.errors import Closed, MisuseError, PeerLostError
+from runtime.weights.layouts import ROUNDS_UNDER_WAY
 from runtime.weights.overlaps import may_overlap_itself
+from runtime.weights.packing import view_bytes
 from runtime.weights.side_group import SideGroup, describe_participant
 from runtime.weights.tensor_matcher import TensorMatcher, TensorOperation
 from runtime.weights.tensor_messages import TransferTerms
 
 _ROUND_BYTES = 8 << 20
 """A tensor moves in rounds of this size, since the limit on stalls applies to each round."""
-_ROUNDS_UNDER_WAY = 2
 
 _SideGroupsByMembers = dict[tuple[Participant, ...], SideGroup]
 
@@ -230,7 +231,7 @@ class TensorGroup:
             return
         self._raise_if_closed()
         if steps.cancelled():
-            raise Closed("the runtime of this process was closed meanwhile")
+            raise Closed(peer_loop.CLOSED_MESSAGE)
         (steps if steps.done() else future).result()
 
     def _raise_if_closed(self) -> None:
@@ -270,7 +271,7 @@ class TensorGroup:
         steps: SafeFuture[None],
     ) -> None:
         """Move the staged tensor through all `groups` at once, round by round."""
-        flat_by_device = {device: _view_bytes(tensor) for device, tensor in staged.items()}
+        flat_by_device = {device: view_bytes(each.detach()) for device, each in staged.items()}
         size_bytes = max(map(len, flat_by_device.values()), default=0)
         under_way: deque[SafeFuture[None]] = deque()
         for start in range(0, size_bytes, _ROUND_BYTES):
@@ -281,7 +282,7 @@ class TensorGroup:
                     under_way.append(group.exchange([(receiver.peer, chunk)], []))
                 else:
                     under_way.append(group.exchange([], [(sender.peer, chunk)]))
-            while len(under_way) >= _ROUNDS_UNDER_WAY * len(groups):
+            while len(under_way) >= ROUNDS_UNDER_WAY * len(groups):
                 self._wait_for(under_way.popleft(), steps)
         for future in under_way:
             self._wait_for(future, steps)
@@ -345,8 +346,3 @@ def _stage(tensor: torch.Tensor, device: torch.device, is_sender: bool) -> torch
         return tensor
     staged = torch.empty(tensor.shape, dtype=tensor.dtype, device=device)
     return staged.copy_(tensor) if is_sender else staged
-
-
-def _view_bytes(tensor: torch.Tensor) -> torch.Tensor:
-    # A contiguous tensor may have any stride in a dimension of size 1, which `view` would refuse.
-    return tensor.detach().as_strided((tensor.numel(),), (1,)).view(torch.uint8)

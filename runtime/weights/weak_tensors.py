@@ -48,6 +48,8 @@ class _WeakView:
         self._offset = view.storage_offset()
         self._shape = view.shape
         self._stride = view.stride()
+        self._is_conj = view.is_conj()
+        self._is_neg = view.is_neg()
 
     def find_view(self) -> torch.Tensor | None:
         """Return the view anew, or None if its storage is gone or has been resized."""
@@ -56,4 +58,10 @@ class _WeakView:
         if storage is None or storage.nbytes() != self._storage_bytes:
             return None
         view = torch.empty(0, dtype=self._dtype, device=self._device)
-        return view.set_(storage, self._offset, self._shape, self._stride)
+        view.set_(storage, self._offset, self._shape, self._stride)
+        # torch conjugates and negates lazily, so the memory alone does not give the values.
+        if self._is_conj:
+            view = view.conj()
+        if self._is_neg:
+            view = torch._neg_view(view)
+        return view

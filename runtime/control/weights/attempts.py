@@ -25,7 +25,7 @@ from runtime.control.weights.records import (
     Weights,
 )
 from runtime.control.weights.side_groups import assign_groups
-from runtime.control.weights.sources import Choice
+from runtime.control.weights.sources import SourceChoice
 from runtime.errors import MisuseError
 
 # -- the steps ------------------------------------------------------------------------------------
@@ -35,7 +35,7 @@ def start_attempt(
     weights: Weights,
     replica: ReplicaRecord,
     publication: Publication,
-    choice: Choice,
+    choice: SourceChoice,
     now: float,
     *,
     has_twins: bool,

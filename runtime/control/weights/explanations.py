@@ -12,7 +12,7 @@ from runtime.control.weights.deliveries import DeliveryProgress
 from runtime.control.weights.messages import describe_delivery_wait, describe_update_wait
 from runtime.control.weights.records import DeliveryWait, Need, ReplicaRecord, Weights
 from runtime.control.weights.roster import Roster
-from runtime.control.weights.sources import Supply
+from runtime.control.weights.sources import SourceSupply
 from runtime.errors import join_names
 
 _MAX_RANGES = 8
@@ -107,7 +107,7 @@ def _explain_need(
     elif not need.accepts(newest.version):
         situation = f"version {need.min_version} is needed, and the newest is {newest.version}"
     else:
-        supply = Supply(weights, newest)
+        supply = SourceSupply(weights, newest)
         if supply.is_busy_for(replica) or supply.list_fetching_twins(replica):
             busy = _list_fetching_workers(weights)
             text = f"the sources of version {newest.version} are busy with {_fold(busy)}"

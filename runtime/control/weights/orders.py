@@ -9,7 +9,7 @@ from runtime.control.state_machine import Effect, Reply
 from runtime.control.weights import attempts, replicas, senders
 from runtime.control.weights.records import Need, ReplicaRecord, Weights
 from runtime.control.weights.roster import Roster
-from runtime.control.weights.sources import Supply
+from runtime.control.weights.sources import SourceSupply
 from runtime.errors import RuntimeFault
 
 
@@ -60,10 +60,10 @@ class _OrderGiver:
         return []
 
     @cached_property
-    def _supply(self) -> Supply:
+    def _supply(self) -> SourceSupply:
         newest = self._weights.publications.newest
         assert newest is not None
-        return Supply(self._weights, newest)
+        return SourceSupply(self._weights, newest)
 
     @cached_property
     def _final_error(self) -> RuntimeFault | None:

@@ -16,7 +16,7 @@ MAX_PULLS_PER_TWIN = 2
 """How many replicas may pull from one twin at a time."""
 
 
-class Choice(NamedTuple):
+class SourceChoice(NamedTuple):
     """The sources of one attempt. The fields are those of an `AttemptRecord`."""
 
     sources: tuple[WeightSource, ...]
@@ -24,7 +24,7 @@ class Choice(NamedTuple):
     group_count: int
 
 
-class Supply:
+class SourceSupply:
     """Who holds the publication `newest`, and how busy each of them is.
 
     It serves one pass over the waiting replicas, and must be told of each attempt that starts.
@@ -50,7 +50,7 @@ class Supply:
         if attempt.publication == self._newest.number:
             self._fetching_by_layouts.setdefault(replica.layouts, []).append(replica)
 
-    def choose(self, replica: ReplicaRecord, need: Need) -> Choice | None:
+    def choose(self, replica: ReplicaRecord, need: Need) -> SourceChoice | None:
         """Return the nearest sources that have room for a replica, or None if there are none."""
         senders = self._newest.sources
         if senders and all(host in need.hosts for host in self._newest.hosts):
@@ -89,14 +89,14 @@ class Supply:
         twins[:] = [twin for twin in twins if self._pulls_by_twin[twin.name] < MAX_PULLS_PER_TWIN]
         return twins
 
-    def _choose_senders(self, need: Need) -> Choice:
+    def _choose_senders(self, need: Need) -> SourceChoice:
         # A host needs a side group unless it has all the senders.
         hosts_with_group = [host for host in set(need.hosts) if (host,) != self._newest.hosts]
-        return Choice(self._newest.sources, twin="", group_count=len(hosts_with_group))
+        return SourceChoice(self._newest.sources, twin="", group_count=len(hosts_with_group))
 
-    def _choose_twin(self, twins: list[ReplicaRecord], need: Need) -> Choice:
+    def _choose_twin(self, twins: list[ReplicaRecord], need: Need) -> SourceChoice:
         least_busy = min(twins, key=lambda twin: self._pulls_by_twin[twin.name])
-        return Choice(least_busy.shared, least_busy.name, group_count=len(set(need.hosts)))
+        return SourceChoice(least_busy.shared, least_busy.name, group_count=len(set(need.hosts)))
 
 
 def _is_on_hosts(twin: ReplicaRecord, hosts: tuple[str, ...]) -> bool:

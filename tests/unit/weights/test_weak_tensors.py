@@ -32,3 +32,10 @@ def test_a_strided_view_is_found_and_a_freed_storage_stays_freed():
     fused.untyped_storage().resize_(0)
     assert weak.find_tensors() is None
     assert fused.untyped_storage().nbytes() == 0
+
+
+def test_lazily_conjugated_and_negated_views_keep_their_values():
+    weights = {"conj": torch.tensor([1 + 2j]).conj(), "neg": torch.tensor([3 + 4j]).conj().imag}
+    views = WeakTensors(locate_tensors(weights, writable=True)).find_tensors().views
+    assert views["conj"][0].item() == 1 - 2j
+    assert views["neg"][0].item() == -4

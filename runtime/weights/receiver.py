@@ -113,10 +113,10 @@ class WeightReceiver:
         again. Nothing may use the model meanwhile, and nothing writes to it after this has ended.
 
         `timeout` limits the wait for a version and for the other ranks, and raises `Timeout`. It
-        does not cut off a transfer that makes progress. Raises `MisuseError` on all ranks, before
-        a byte moves, if the tensors do not fit those of the senders. Raises `Closed` if the senders
-        have ended without such a version, and `PeerLostError` if they are gone for good. After any
-        error, `version` tells whether the old weights are still whole.
+        does not cut off this rank's transfer while that moves. Raises `MisuseError` on all ranks,
+        before a byte moves, if the tensors do not fit those of the senders. Raises `Closed` if the
+        senders have ended without such a version, and `PeerLostError` if they are gone for good.
+        After any error, `version` tells whether the old weights are still whole.
         """
         refuse_blocking(self._context.loop, "update()", "`await update_async()`")
         min_version, waiter = self._prepare_update(min_version, timeout)

@@ -20,6 +20,17 @@ def _discard_prestarted_agent() -> None:
         _prestarted_agents.pop().discard()
 
 
+def _exit_as_interrupted() -> NoReturn:
+    """End this process by SIGINT. A shell reports that as exit code 130.
+
+    A shell goes on with its loop or script after a program that merely exits with 130, since it
+    takes that program to have dealt with Ctrl-C.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    signal.raise_signal(signal.SIGINT)
+    os._exit(128 + signal.SIGINT)  # The first process of a container is immune to the signal.
+
+
 def _exit_on_early_signal(number: int, frame: object) -> None:
     """Handle Ctrl-C or SIGTERM that comes before the launcher has installed its own handlers."""
     _discard_prestarted_agent()
@@ -27,6 +38,8 @@ def _exit_on_early_signal(number: int, frame: object) -> None:
     try:
         os.write(2, f"runtime: stopped by {name} before the job had begun\n".encode())
     finally:
+        if number == signal.SIGINT:
+            _exit_as_interrupted()
         os._exit(128 + number)
 
 
@@ -54,10 +67,16 @@ It would be useless, or there is time to start it while ssh connects.
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the launcher, and return its exit code. `argv` defaults to the process's arguments."""
+    try:
+        return _launch_and_report_errors(sys.argv[1:] if argv is None else argv)
+    except KeyboardInterrupt:
+        return 128 + signal.SIGINT
+
+
+def _launch_and_report_errors(argv: Sequence[str]) -> int:
+    """Run the launcher, and return its exit code. Raise `KeyboardInterrupt` after Ctrl-C."""
     from runtime.processes import spawn
 
-    if argv is None:
-        argv = sys.argv[1:]
     spawn.fill_standard_streams()
     stdin_fd = os.dup(0)
 
@@ -73,8 +92,6 @@ def main(argv: Sequence[str] | None = None) -> int:
 
     try:
         return _launch(argv, start_local_agent, stdin_fd)
-    except KeyboardInterrupt:  # The job has not begun yet.
-        return 130
     except RuntimeFault as error:
         program = _get_command_name().removeprefix("python -m ")
         for line in str(error).splitlines():
@@ -98,17 +115,16 @@ def _launch(
     from runtime.launcher.facts import gather_facts
     from runtime.launcher.options import format_help, parse_options
     from runtime.launcher.run import Launcher
-    from runtime.launcher.terminal import run_in_terminal
+    from runtime.launcher.terminal import add_terminal_to_options, run_in_terminal
 
     options = parse_options(argv, os.environ)
     if options.help:
         _print(format_help(command=_get_command_name()))
         return 0
     facts = gather_facts(options)
-    colour = os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ
     # Creating the launcher checks the settings file, which a dry run must do, too.
     launcher = Launcher(
-        replace(options, colour=colour, stdin_fd=stdin_fd), facts, start_local_agent
+        add_terminal_to_options(replace(options, stdin_fd=stdin_fd)), facts, start_local_agent
     )
 
     if slurm.is_follower(options, facts.env):
@@ -174,12 +190,14 @@ def _print(text: str) -> None:
 
 
 def run_and_exit(argv: Sequence[str]) -> NoReturn:
-    """Run `main` as the whole process: handle early signals, and exit with its code."""
+    """Run the launcher as the whole process: handle early signals, and exit with its code."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _exit_on_early_signal)
     try:
-        code = main(argv)
+        code = _launch_and_report_errors(argv)
         sys.stdout.flush()
+    except KeyboardInterrupt:
+        _exit_as_interrupted()
     except BrokenPipeError:  # The reader has gone, as in `--dry-run | head`.
         code = 128 + signal.SIGPIPE
     # Do not wait for the console's thread, which may be blocked on a stopped terminal.

@@ -24,6 +24,7 @@ from runtime.agent.messages import (
     JobCommand,
     LogEvent,
     MessageEvent,
+    OpenRowsEvent,
     PingCommand,
     PongEvent,
     RestartingEvent,
@@ -35,7 +36,7 @@ from runtime.errors import WireError
 from runtime.plan.assignment import Assignment
 from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.disks import run_on_disk
-from runtime.processes.output import StreamName
+from runtime.processes.streams import OpenRows, StreamName
 from runtime.status.report import describe_restart
 
 logger = logging.getLogger(__name__)
@@ -172,6 +173,17 @@ class LauncherConnection:
         """Send lines that workers have printed, and wait until the pipe has room for more."""
         self._channel.send(_FRAME_KIND_BY_STREAM[stream], lines)
         await self._channel.drain()
+
+    def offer_open_rows(self, open_rows: OpenRows) -> bool:
+        """Send the state of a worker's progress bars, and return whether it was sent.
+
+        While the launcher does not read, states are left out, so that they never fill the pipe and
+        make the worker wait. The removal of bars is always sent, since nothing may follow it.
+        """
+        if open_rows.rows and self._channel.has_backlog():
+            return False
+        self.send_event(OpenRowsEvent(open_rows))
+        return True
 
     async def detach(self, log_path: str) -> None:
         """Go on without the launcher, and make `log_path` the agent's standard error."""

@@ -21,6 +21,8 @@ import msgspec
 from runtime.base.messages import Message
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.membership.records import JobNode
+from runtime.processes.ptys import TerminalSize
+from runtime.processes.streams import OpenRows
 from runtime.status.report import Outcome
 
 
@@ -152,6 +154,12 @@ class ResumedCommand(AgentCommand, tag="resumed"):
     """Tell the agent that the launcher runs again after a `SuspendedCommand`."""
 
 
+class ResizeCommand(AgentCommand, tag="resize"):
+    """Tell the agent the new size of the launcher's terminal."""
+
+    size: TerminalSize
+
+
 class LeaveCommand(AgentCommand, tag="leave"):
     """Tell an agent to kill its workers and exit, without involving the master."""
 
@@ -200,6 +208,7 @@ JobCommand = (
     | PingCommand
     | SuspendedCommand
     | ResumedCommand
+    | ResizeCommand
     | LeaveCommand
     | StopCommand
     | KillCommand
@@ -301,6 +310,12 @@ class ExitedEvent(AgentEvent, tag="exited"):
     """True if a signal has ended the process, and the job had not asked it to stop."""
 
 
+class OpenRowsEvent(AgentEvent, tag="rows"):
+    """A worker has redrawn its progress bars. Only a launcher on a terminal gets this."""
+
+    open_rows: OpenRows
+
+
 # -- events of the control plane, which the agent passes on ---------------------------------------
 
 
@@ -354,6 +369,7 @@ AnyEvent = (
     | EndEvent
     | StartedEvent
     | ExitedEvent
+    | OpenRowsEvent
     | BegunEvent
     | MasterEvent
     | VotersEvent

@@ -171,7 +171,7 @@ class _Agent:
             async with (
                 self._event_log,
                 _make_endpoint(assignment) as endpoint,
-                Outputs(output_settings, self._launcher.send_output) as outputs,
+                Outputs(output_settings, self._launcher) as outputs,
             ):
                 end, local_failures = await self._take_part_in_job(endpoint, outputs)
                 _kill_all_processes(self._starter)
@@ -251,7 +251,7 @@ class _Agent:
                     process=proctable.identify_own_process(),
                 )
                 self._launcher.send_event(listening)
-            local_end = await self._supervise_workers(session, supervisor)
+            local_end = await self._supervise_workers(session, supervisor, outputs)
             await history.wait_until_announced()
             return await session.exchange_final_reports(local_end), list_local_failures(local_end)
 
@@ -268,7 +268,9 @@ class _Agent:
                 case messages.LeaveCommand() | messages.KillCommand() | None:
                     return None
 
-    async def _supervise_workers(self, session: AgentSession, supervisor: Supervisor) -> JobEnd:
+    async def _supervise_workers(
+        self, session: AgentSession, supervisor: Supervisor, outputs: Outputs
+    ) -> JobEnd:
         """Run the workers until the job has ended, and wait for their last checkpoints."""
         assignment = self._assignment
         loop = asyncio.get_running_loop()
@@ -284,7 +286,7 @@ class _Agent:
         saves = Saves(assignment.job_dir, session.client.ask, self._launcher.send_event)
         async with saves:
             supervisor.spawn(session.run(supervisor), "desired state")
-            supervisor.serve(self._handle_launcher_commands(session, saves), "launcher")
+            supervisor.serve(self._handle_launcher_commands(session, saves, outputs), "launcher")
             supervisor.serve(_handle_sigterm(session, assignment.host, terminated), "SIGTERM")
             if assignment.address:
                 supervisor.serve(_keep_renewing_lease(session, assignment.job_dir), "lease")
@@ -293,7 +295,9 @@ class _Agent:
                 await saves.drain(assignment.drain_timeout_s, of_all=session.is_master)
         return end
 
-    async def _handle_launcher_commands(self, session: AgentSession, saves: Saves) -> None:
+    async def _handle_launcher_commands(
+        self, session: AgentSession, saves: Saves, outputs: Outputs
+    ) -> None:
         """Carry out the launcher's commands. If the launcher goes away without having detached, end
         the job on this host.
         """
@@ -308,6 +312,8 @@ class _Agent:
                     self._record_keeper.set_record(record, written=command.written)
                     if assignment.address:
                         self._record_keeper.share(session.ask)
+                case messages.ResizeCommand():
+                    outputs.resize(command.size)
                 case messages.KillCommand():
                     saves.abandon()
                     await session.handle_command(command)

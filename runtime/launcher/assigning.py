@@ -270,5 +270,7 @@ def _build_output_settings(options: LaunchOptions, plan: Plan) -> OutputSettings
         prefix=options.log_prefix if options.tag_output else "",
         timestamp=options.timestamp,
         colour=options.colour,
+        terminal_streams=options.terminal_streams,
+        terminal_size=options.terminal_size,
         several_hosts=len(plan.hosts) > 1 or bool(plan.begin.settings.join_timeout_s),
     )

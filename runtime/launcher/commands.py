@@ -12,12 +12,15 @@ import shutil
 import sys
 from argparse import Namespace
 from datetime import UTC, datetime
+from functools import partial
 from typing import Any
 
 from runtime.base import aio
 from runtime.base.version import VERSION
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.launcher import job_client
+from runtime.processes.lines import BARS_SUFFIX
+from runtime.processes.ptys import can_redraw, measure_terminal
 from runtime.status import jobs, logfiles, report, screens
 from runtime.status.logprint import LogPrinter
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
@@ -71,25 +74,33 @@ def _format_job_state(job: JobRecord, state: job_client.JobState) -> str:
 async def show_logs(arguments: Namespace) -> int:
     """Print what the workers of a job have printed."""
     job = await find_job(arguments)
-    streams = (arguments.stream,) if arguments.stream else logfiles.STREAMS
+    streams: tuple[str, ...] = (arguments.stream,) if arguments.stream else logfiles.STREAMS
+    shows_bars = arguments.follow and not arguments.json and can_redraw(1)
+    if shows_bars:
+        streams += tuple(stream + BARS_SUFFIX for stream in streams)
     query = logfiles.LogQuery(arguments.role, arguments.rank, streams, arguments.lines)
     printer = LogPrinter(
         _write_stdout,
         several_hosts=len(job.hosts) > 1,
         colour=_uses_colour(),
         as_json=arguments.json,
+        measure_terminal=partial(measure_terminal, 1) if shows_bars else None,
     )
     failed_hosts: list[str] = []
 
     async def show(host: str, item: logfiles.LogPiece | RuntimeFault) -> None:
         if isinstance(item, RuntimeFault):
+            printer.erase_bars()
             print_notice(f"no (more) output of {host}: {item}")
             failed_hosts.append(host)
         else:
             printer.show(host, item)
 
-    async with aio.background(printer.show_unfinished(), "unfinished lines"):
-        await job_client.read_logs(job, query, show, follow=arguments.follow)
+    try:
+        async with aio.background(printer.show_unfinished(), "unfinished lines"):
+            await job_client.read_logs(job, query, show, follow=arguments.follow)
+    finally:
+        printer.erase_bars()
     had_output = printer.end()
     if had_output:
         return 0
@@ -250,12 +261,12 @@ async def join_job(arguments: Namespace) -> int:
     from runtime.launcher.facts import gather_facts
     from runtime.launcher.options import LaunchOptions
     from runtime.launcher.run import Launcher
-    from runtime.launcher.terminal import run_in_terminal
+    from runtime.launcher.terminal import add_terminal_to_options, run_in_terminal
 
     # Except for `run`, the arguments are named like the fields of `LaunchOptions`.
     values = {name: value for name, value in vars(arguments).items() if value is not None}
     del values["run"]
-    options = LaunchOptions(**values, colour=_uses_colour())
+    options = add_terminal_to_options(LaunchOptions(**values))
     return await run_in_terminal(Launcher(options, gather_facts(options)))
 
 

@@ -3,6 +3,8 @@
 A write can block for as long as a terminal is stopped or a pager is open. A thread does the
 writing, so that the launcher still handles signals. Senders call `drain`, which keeps the backlog
 bounded. A stream whose reader is gone is dropped: the job goes on, and its logs have everything.
+
+On a terminal, the same thread draws the workers' progress bars whenever it has no lines to write.
 """
 
 from __future__ import annotations
@@ -11,12 +13,17 @@ import asyncio
 import os
 import select
 import threading
+import time
 from collections import deque
 from typing import Literal
 
 from runtime.base import aio
+from runtime.processes.ptys import can_redraw, measure_terminal
+from runtime.processes.streams import OpenRows
+from runtime.status.bar_area import BarArea
 
 _MAX_BACKLOG_BYTES = 4 * 1024 * 1024
+_MIN_REDRAW_INTERVAL_S = 0.05
 
 
 class Console:
@@ -27,8 +34,13 @@ class Console:
         self._loop = asyncio.get_running_loop()
         self._broken_fds: set[int] = set()
 
-        # The condition guards the three attributes below it.
+        self._bars_fd = stderr if can_redraw(stderr) else stdout
+        self._next_redraw_at = 0.0
+
+        # The condition guards the five attributes below it.
         self._backlog_changed = threading.Condition()
+        self._bars = BarArea()
+        self._are_bars_hidden = False
         self._backlog: deque[tuple[int, bytes]] = deque()
         self._backlog_bytes = 0
         self._closed = False
@@ -46,6 +58,24 @@ class Console:
             self._backlog_bytes += len(data)
             if self._backlog_bytes > _MAX_BACKLOG_BYTES:
                 self._backlog_has_space.clear()
+            self._backlog_changed.notify()
+
+    def show_open_rows(self, open_rows: OpenRows) -> None:
+        """Replace the progress bars of one stream. This never blocks."""
+        with self._backlog_changed:
+            self._bars.update(open_rows)
+            self._backlog_changed.notify()
+
+    def hide_bars(self, hidden: bool) -> None:
+        """Take the progress bars off the screen, or let them come back."""
+        with self._backlog_changed:
+            self._are_bars_hidden = hidden
+            self._backlog_changed.notify()
+
+    def redraw_bars(self) -> None:
+        """Draw the progress bars again, for a terminal whose size has changed."""
+        with self._backlog_changed:
+            self._bars.is_outdated = True
             self._backlog_changed.notify()
 
     async def drain(self) -> None:
@@ -70,20 +100,43 @@ class Console:
 
     def _write_backlog(self) -> None:
         """Write queued output until the console is closed. This runs on the console's thread."""
-        while True:
-            with self._backlog_changed:
-                while not self._backlog and not self._closed:
-                    self._backlog_changed.wait()
-                if not self._backlog:
-                    self._loop.call_soon_threadsafe(self._writer_finished.set)
-                    return
-                fd, data = self._backlog.popleft()
+        while (item := self._wait_for_next_write()) is not None:
+            fd, data = item
             self._write_all(fd, data)
             with self._backlog_changed:
                 self._backlog_bytes -= len(data)
                 is_backlog_small = self._backlog_bytes <= _MAX_BACKLOG_BYTES // 2
             if is_backlog_small and not self._backlog_has_space.is_set():
                 self._loop.call_soon_threadsafe(self._backlog_has_space.set)
+        self._loop.call_soon_threadsafe(self._writer_finished.set)
+
+    def _wait_for_next_write(self) -> tuple[int, bytes] | None:
+        """Return a descriptor and what to write to it, or None once the console is closed."""
+        with self._backlog_changed:
+            while True:
+                are_bars_in_the_way = self._backlog or self._closed or self._are_bars_hidden
+                if self._bars.is_drawn and are_bars_in_the_way:
+                    return self._count_as_backlog(self._bars.erase())
+                if self._backlog:
+                    return self._backlog.popleft()
+                if self._closed:
+                    return None
+                if self._are_bars_hidden or not self._bars.is_outdated:
+                    self._backlog_changed.wait()
+                    continue
+
+                # Bars that lines have displaced come back at once, or they would flicker.
+                now = time.monotonic()
+                if self._bars.is_drawn and now < self._next_redraw_at:
+                    self._backlog_changed.wait(self._next_redraw_at - now)
+                    continue
+                self._next_redraw_at = now + _MIN_REDRAW_INTERVAL_S
+                return self._count_as_backlog(self._bars.draw(measure_terminal(self._bars_fd)))
+
+    def _count_as_backlog(self, drawing: bytes) -> tuple[int, bytes]:
+        """Return the write that draws or erases the bars, and count it like a queued one."""
+        self._backlog_bytes += len(drawing)
+        return self._bars_fd, drawing
 
     def _write_all(self, fd: int, data: bytes) -> None:
         """Block until all of `data` is written, or until the descriptor fails."""

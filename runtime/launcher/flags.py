@@ -33,6 +33,7 @@ from runtime.launcher.flag_values import (
     parse_shell_words,
     parse_text,
 )
+from runtime.launcher.overrides import Override
 from runtime.plan.hang_policy import HANG_ACTIONS
 
 _MASK_BIT_BY_STREAM = {"stdout": 1, "stderr": 2}
@@ -126,6 +127,14 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("-m --module", "the program is a module, as with python -m"),
         Flag("--entry", "a function or a class", "PKG.MOD:OBJ", parse_text, dest="entry_text"),
         Flag("--job", "a job of several roles", "FILE", parse_path, dest="job_file"),
+        Flag(
+            "--set",
+            "change a value of the job file, such as config.lr=1e-5; +KEY adds one; repeatable",
+            "KEY=VALUE",
+            Override.parse,
+            dest="overrides",
+            many=True,
+        ),
         Flag("--no-python", "the program is an executable, not a Python script"),
         Flag("--python", "the interpreter of the workers (this one)", "PATH", parse_path),
         Flag("--workdir", "the directory that workers start in (this one)", "DIR", parse_path),

@@ -7,9 +7,9 @@ from dataclasses import replace
 
 from runtime.errors import ConfigError
 from runtime.job import WITNESS, JobSpec
-from runtime.job_toml import job_from_toml
 from runtime.launcher import per_node, slurm
 from runtime.launcher.options import LaunchOptions
+from runtime.launcher.overrides import read_job_with_overrides
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.plan.hosts import mark_local, parse_hostfile, parse_hosts, select_hosts
 from runtime.plan.plan import Facts, Host
@@ -92,7 +92,9 @@ def load_job_file(options: LaunchOptions, facts: Facts) -> JobSpec:
     launcher.
     """
     assert options.job_file is not None
-    job = options.job or job_from_toml(facts.files[options.job_file], options.job_file)
+    job = options.job or read_job_with_overrides(
+        facts.files[options.job_file], options.job_file, options.overrides
+    )
     if not options.driven and not any(role.driver for role in job.roles.values()):
         raise ConfigError(
             f"{options.job_file}: none of its roles is a driver, so the job would end at once; "

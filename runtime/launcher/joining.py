@@ -363,13 +363,21 @@ def _adapt_first_host_assignment(
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
 
     name = link.host.name
+    output = replace(
+        common.output,
+        console={},
+        several_hosts=True,
+        colour=options.colour,
+        terminal_streams=options.terminal_streams,
+        terminal_size=options.terminal_size,
+    )
     return replace(
         common,
         host=name,
         address=addresses.address[name],
         job_dir=link.hello.job_dir,
         env={**facts.env, **select_forwarded_env(common.env), **addresses.build_env(name)},
-        output=replace(common.output, console={}, several_hosts=True, colour=options.colour),
+        output=output,
     )
 
 

@@ -26,8 +26,10 @@ from runtime.launcher.flags import (
     Flag,
     StreamSelection,
 )
+from runtime.launcher.overrides import Override
 from runtime.plan.hang_policy import HangAction, HangPolicy
 from runtime.plan.plan import Host
+from runtime.processes.ptys import TerminalSize
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,7 @@ class LaunchOptions:
     help: bool = False
     entry: Entry | None = None
     job_file: str | None = None
+    overrides: tuple[Override, ...] = ()
     nnodes: tuple[int, int] | None = None
     nproc_per_node: int | Literal["gpu", "cpu", "auto"] | None = None
     total: int | None = None
@@ -106,6 +109,9 @@ class LaunchOptions:
 
     # The fields below have no flag. The code that creates the `Launcher` sets them.
     colour: bool = False
+    terminal_streams: frozenset[str] = frozenset()
+    """Those of "stdout" and "stderr" that are shown on a terminal."""
+    terminal_size: TerminalSize = field(default_factory=TerminalSize)
     notice: float = 60.0
     """The time that workers get after SIGTERM or SIGUSR1.
 
@@ -411,7 +417,10 @@ def _choose_entry(
     if "job_file" in values or "entry_text" in values:
         if program:
             command = " ".join(program)
-            problems.append(f"{entry_flags[0]}: takes no program beside it (found {command!r})")
+            problem = f"{entry_flags[0]}: takes no program beside it (found {command!r})"
+            if "job_file" in values and "=" in program[0]:
+                problem += "; write --set before each KEY=VALUE"
+            problems.append(problem)
         if "job_file" in values:
             return None
         return _parse_object_entry(values["entry_text"], problems)
@@ -466,6 +475,11 @@ def _find_conflicting_flags(values: Mapping[str, Any]) -> list[str]:
                 problems.append(
                     f"{flag}: cannot be used with --job; set it for each role in the file"
                 )
+    elif "overrides" in values:
+        problems.append(
+            "--set: changes a job file, so it goes with --job; "
+            "a script's own arguments go after its name"
+        )
     if "include" in values and "exclude" in values:
         problems.append("--include and --exclude: one of them, not both")
 

@@ -34,6 +34,7 @@ from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import run_in_home, run_on_disk
+from runtime.processes.ptys import TerminalSize
 from runtime.status import jobs
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
@@ -131,6 +132,12 @@ class Launcher:
         """Tell the agents that this process runs again after `suspend`."""
         if self._session is not None:
             self._session.announce_resumption()
+
+    def resize(self, terminal_size: TerminalSize) -> None:
+        """Tell the workers the new size of the terminal that shows their output."""
+        self.options = replace(self.options, terminal_size=terminal_size)
+        if self._session is not None:
+            self._session.announce_terminal_size(terminal_size)
 
     def hold(self, held: bool) -> None:
         """Set whether a job that is driven by the launching program stays up after its driver roles

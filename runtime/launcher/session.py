@@ -36,9 +36,11 @@ from runtime.agent.messages import (
     MasterAddressCommand,
     MasterEvent,
     MessageEvent,
+    OpenRowsEvent,
     PingCommand,
     RefusedEvent,
     RegisterCommand,
+    ResizeCommand,
     RestartingEvent,
     ResumedCommand,
     StartedEvent,
@@ -59,6 +61,8 @@ from runtime.plan.assignment import Assignment
 from runtime.processes.channel import Frame, FrameKind
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
+from runtime.processes.ptys import TerminalSize
+from runtime.processes.streams import OpenRows, StreamId
 from runtime.status import jobs, report
 from runtime.status.records import JobRecord
 from runtime.status.report import Outcome
@@ -90,6 +94,7 @@ class LaunchEvent(NamedTuple):
     - "begun": all hosts are there, and the workers that `text` lists are being started
     - "started", "exited": the worker `name` has started, or has ended for the cause `text`
     - "stdout", "stderr": `data` has whole lines of workers, each with its prefix
+    - "rows": `open_rows` has a worker's progress bars; only a launcher on a terminal gets these
     - "restarting", "message": `text` is for the user
     - "verdict": the job hangs, and `text` has the lines that say who is waited for
     """
@@ -98,6 +103,9 @@ class LaunchEvent(NamedTuple):
     text: str = ""
     name: str = ""
     data: bytes = b""
+    was_killed: bool = False
+    """A signal has ended the worker that has exited, and the job had not asked it to stop."""
+    open_rows: OpenRows | None = None
 
 
 EventListener = Callable[[LaunchEvent], Awaitable[None]]
@@ -144,6 +152,8 @@ class LaunchSession(aio.Service):
         self._first_stop_request: tuple[int, str] | None = None
         """The exit code and the reason of the first call of `stop`."""
         self._job_over = asyncio.Event()
+        self._open_rows: list[dict[StreamId, OpenRows]] = [{} for _ in self._agents]
+        """The progress bars that the terminal shows, for each agent."""
 
         # The control plane, as node indices. An index beyond our agents is a host that has joined.
         self._master = 0
@@ -213,6 +223,11 @@ class LaunchSession(aio.Service):
         """Tell the agents that the launcher runs again."""
         self._send_to_all_agents(ResumedCommand())
 
+    def announce_terminal_size(self, size: TerminalSize) -> None:
+        """Tell the agents that the launcher's terminal has been resized."""
+        if self.running and self._tasks:  # No command may come before the assignments.
+            self._send_to_all_agents(ResizeCommand(size))
+
     async def _end_session_after_timeout(self, timeout_s: float, force: bool) -> None:
         """End the session after a timeout, even if an agent or the listener hangs."""
         await asyncio.sleep(timeout_s)
@@ -252,6 +267,7 @@ class LaunchSession(aio.Service):
         except WireError as error:
             agent.link_failure = f"what came from it cannot be understood: {error}"
             agent.link.kill()
+        await self._finish_open_rows(agent)
         if agent.final_report is None and not self._is_detached():
             await self._handle_lost_link(agent)
         agent.done.set()
@@ -302,7 +318,11 @@ class LaunchSession(aio.Service):
                 self._detach_if_ready()
                 await self._listener(LaunchEvent("started", name=event.name))
             case ExitedEvent():
-                await self._listener(LaunchEvent("exited", event.cause, event.name))
+                exited = LaunchEvent("exited", event.cause, event.name, was_killed=event.was_killed)
+                await self._listener(exited)
+            case OpenRowsEvent():
+                self._open_rows[agent.node][event.open_rows.stream] = event.open_rows
+                await self._listener(LaunchEvent("rows", open_rows=event.open_rows))
             case RestartingEvent():
                 self._restart_count += 1
                 text = report.describe_restart(event.restart)
@@ -321,6 +341,13 @@ class LaunchSession(aio.Service):
                 self._finish_if_over()
             case EndEvent() | RefusedEvent():
                 self._handle_final_report(agent, event)
+
+    async def _finish_open_rows(self, agent: AgentState) -> None:
+        """Turn the progress bars of an agent that is gone into lines, as nothing will end them."""
+        for stream, rows, _ in self._open_rows[agent.node].values():
+            if rows:
+                await self._listener(LaunchEvent("rows", open_rows=OpenRows(stream, [])))
+                await self._listener(LaunchEvent(stream.name, data=b"\n".join(rows) + b"\n"))
 
     async def _show_message(self, text: str) -> None:
         await self._listener(LaunchEvent("message", text))

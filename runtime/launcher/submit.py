@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from pathlib import PurePath
 
 from runtime.errors import ConfigError
-from runtime.job_toml import job_from_toml
 from runtime.launcher.host_selection import choose_hosts, has_named_hosts
 from runtime.launcher.options import LaunchOptions
+from runtime.launcher.overrides import read_job_with_overrides
 from runtime.plan.plan import Facts
 
 
@@ -78,7 +78,8 @@ def _build_sbatch_argv(options: LaunchOptions, facts: Facts) -> list[str]:
     node_range = options.nnodes
     tasks_per_node = options.nproc_per_node
     if options.job_file is not None:
-        job = job_from_toml(facts.files[options.job_file], options.job_file)
+        job_text = facts.files[options.job_file]
+        job = read_job_with_overrides(job_text, options.job_file, options.overrides)
         name = job.name
         tasks_per_node = job.device_per_node
         node_range = (job.node_num, job.node_num) if job.node_num else None

@@ -10,14 +10,18 @@ import os
 import signal
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 
 from runtime.base import aio
 from runtime.base.logs import configure_logging
 from runtime.base.phrases import format_count, format_duration
+from runtime.launcher.cause_first import CauseFirstQueue
 from runtime.launcher.console import Console
+from runtime.launcher.options import LaunchOptions
 from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
 from runtime.processes import spawn
+from runtime.processes.ptys import TerminalSize, can_redraw, measure_terminal
 from runtime.status import report
 from runtime.status.records import JobRecord
 
@@ -30,8 +34,22 @@ _STOP_SIGNALS = (
 )
 _REMAINING_WORKERS_INTERVAL_S = 2.0
 """While the job stops, the workers that still run are listed at most this often."""
+_ERASE_BARS_S = 0.1
+"""The time that the console's thread gets to erase the bars before Ctrl-Z stops the process."""
+_CTRL_C_EXIT_CODE = 128 + signal.SIGINT
 _DEFAULT_WIDTH = 100
 _MAX_WIDTH = 120
+
+
+def add_terminal_to_options(options: LaunchOptions) -> LaunchOptions:
+    """Return `options` with what the workers must know about this process's terminal."""
+    fds = {"stdout": 1, "stderr": 2}
+    return replace(
+        options,
+        colour=os.isatty(1) and os.isatty(2) and "NO_COLOR" not in os.environ,
+        terminal_streams=frozenset(name for name, fd in fds.items() if can_redraw(fd)),
+        terminal_size=_measure_own_terminal(),
+    )
 
 
 async def run_in_terminal(
@@ -40,8 +58,13 @@ async def run_in_terminal(
     """Run the job, write all its output, and return its exit code. Call it on the main thread.
 
     `on_begun` is called once, when the job has begun. It returns a message for the user.
+    Raise `KeyboardInterrupt` in place of returning its exit code if Ctrl-C has stopped the job.
     """
-    return await _Terminal(launcher, on_begun).run()
+    terminal = _Terminal(launcher, on_begun)
+    code = await terminal.run()
+    if terminal.has_seen_ctrl_c and code == _CTRL_C_EXIT_CODE:
+        raise KeyboardInterrupt
+    return code
 
 
 class _Terminal:
@@ -51,10 +74,12 @@ class _Terminal:
         self._launcher = launcher
         self._on_begun = on_begun
         self._console = Console()
+        self._events = CauseFirstQueue(self._show_event)
         self._running_workers: set[str] = set()
         self._signal_count = 0
         self._has_scheduler_warning = False
         self._signal_received = asyncio.Event()
+        self.has_seen_ctrl_c = False
 
     async def run(self) -> int:
         """Run the job, show how it ended, and return its exit code."""
@@ -64,7 +89,8 @@ class _Terminal:
         self._install_signal_handlers(loop)
         try:
             async with aio.background(self._report_remaining_workers(), "remaining workers"):
-                outcome = await self._launcher.run(self._show_event)
+                outcome = await self._launcher.run(self._handle_event)
+            self._events.flush()
             if outcome is None:
                 self._console.write("stdout", f"{self._launcher.job.job_id}\n".encode())
                 self._print_unless_quiet(_describe_detached_job(self._launcher.job))
@@ -75,6 +101,7 @@ class _Terminal:
                 self._print_unless_quiet(_describe_finished_job(outcome, duration))
             return outcome.code
         finally:
+            self._events.flush()
             # The job is over, so a signal now only ends the wait for a slow reader.
             for number in _STOP_SIGNALS:
                 loop.add_signal_handler(number, self._signal_received.set)
@@ -85,13 +112,22 @@ class _Terminal:
         for number in _STOP_SIGNALS:
             if number != signal.SIGHUP or not is_under_nohup:
                 loop.add_signal_handler(number, self._handle_stop_signal, number)
-        loop.add_signal_handler(signal.SIGTSTP, self._suspend)
+        loop.add_signal_handler(signal.SIGTSTP, self._handle_ctrl_z)
+        if self._launcher.options.terminal_streams:
+            loop.add_signal_handler(signal.SIGWINCH, self._handle_resize)
 
-    async def _show_event(self, event: LaunchEvent) -> None:
+    async def _handle_event(self, event: LaunchEvent) -> None:
+        """Have an event shown, and wait if it has filled the console with output."""
+        self._events.put(event)
+        if event.data:
+            await self._console.drain()
+
+    def _show_event(self, event: LaunchEvent) -> None:
         """Print an event's output or text, and keep track of the workers that run."""
         if event.data:
             self._console.write("stdout" if event.kind == "stdout" else "stderr", event.data)
-            await self._console.drain()
+        elif event.open_rows is not None:
+            self._console.show_open_rows(event.open_rows)
         elif event.kind == "started":
             self._running_workers.add(event.name)
         elif event.kind == "exited":
@@ -110,7 +146,9 @@ class _Terminal:
 
     def _handle_stop_signal(self, number: signal.Signals) -> None:
         """Stop the job, more forcefully with each signal."""
+        self._events.flush()
         is_ctrl_c = number is signal.SIGINT
+        self.has_seen_ctrl_c |= is_ctrl_c
         if self._has_scheduler_warning and not is_ctrl_c:
             return  # A scheduler may signal several times. The workers keep their time to save.
         is_from_slurm = number == signal.SIGTERM and "SLURM_JOB_ID" in os.environ
@@ -140,11 +178,26 @@ class _Terminal:
         else:
             self._launcher.abandon()
 
+    def _handle_resize(self) -> None:
+        self._launcher.resize(_measure_own_terminal())
+        self._console.redraw_bars()
+
+    def _handle_ctrl_z(self) -> None:
+        """Suspend this process, but first clear the place where the shell will write."""
+        if not self._launcher.options.terminal_streams:
+            self._suspend()
+            return
+        self._console.hide_bars(True)
+        asyncio.get_running_loop().call_later(_ERASE_BARS_S, self._suspend)
+
     def _suspend(self) -> None:
-        """Handle Ctrl-Z: stop this process, and let the job go on."""
+        """Stop this process until the shell continues it, and let the job go on."""
         self._launcher.suspend()
         os.kill(os.getpid(), signal.SIGSTOP)
         self._launcher.resume()
+        self._console.hide_bars(False)
+        if self._launcher.options.terminal_streams:
+            self._handle_resize()  # Meanwhile only the shell was told of a new size.
 
     async def _report_remaining_workers(self) -> None:
         """List the workers that still run after a signal, whenever that list has changed."""
@@ -187,6 +240,10 @@ def _describe_detached_job(job: JobRecord) -> str:
         f"  end it  {command} stop {job.job_id}",
     ]
     return "\n".join(lines) + "\n"
+
+
+def _measure_own_terminal() -> TerminalSize:
+    return measure_terminal(2 if can_redraw(2) else 1)
 
 
 def _measure_failure_box_width() -> int:

@@ -28,7 +28,9 @@ Watching processes:
 Pipes and output:
     channel.py      frames between the launcher and an agent
     descriptors.py  passes a file descriptor over a unix socket
-    output.py       reads what workers print; `lines.py` formats it, and `logfile.py` stores it
+    output.py       gives each worker its pipes, or pseudo-terminals from `ptys.py`
+    streams.py      copies one of them to the console, and through `logfile.py` to a file
+    screen.py       tells finished lines from progress bars; `lines.py` formats both
 
 Other resources of a host:
     jobdir.py       the private folder for a job's sockets

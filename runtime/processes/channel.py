@@ -136,6 +136,10 @@ class Channel:
         """Queue a command or an event."""
         self.send(kind, pack_message(message))
 
+    def has_backlog(self) -> bool:
+        """Return whether queued frames are waiting for the other side to read."""
+        return self._writer.transport.get_write_buffer_size() > 0
+
     async def drain(self) -> None:
         """Wait until the write buffer has room, or the other side is gone."""
         with suppress(ConnectionError):

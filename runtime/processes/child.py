@@ -151,6 +151,8 @@ def run_worker(spec: ChildSpec) -> int:
         os.write(2, message.encode(errors="backslashreplace"))
         return 126
     _reopen_standard_streams()
+    if os.isatty(1):
+        _adapt_environment_to_pty()
     problem = _start_logging()
     if problem:
         sys.stderr.write(f"runtime: {problem}\n")
@@ -239,6 +241,16 @@ def _reopen_standard_streams() -> None:
     sys.stdin = open(0, encoding="utf-8", errors="surrogateescape", closefd=False)  # noqa: SIM115
     sys.stdout = sys.__stdout__ = _open_output_stream(1)  # type: ignore[misc]
     sys.stderr = sys.__stderr__ = _open_output_stream(2)  # type: ignore[misc]
+
+
+def _adapt_environment_to_pty() -> None:
+    """Tell libraries and programs what they cannot find out from the agent's pseudo-terminal."""
+    # No key that the user presses arrives there, so a pager would wait for ever.
+    os.environ["PAGER"] = "cat"
+    os.environ["GIT_PAGER"] = "cat"
+    # rich would measure the terminal of standard input, which has no room for the line's prefix.
+    if os.isatty(0) or "COLUMNS" in os.environ:
+        os.environ["COLUMNS"] = str(os.get_terminal_size(1).columns)
 
 
 def _open_output_stream(fd: int) -> io.TextIOWrapper:

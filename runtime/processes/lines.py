@@ -1,116 +1,136 @@
-"""Cut the bytes that a worker prints into whole lines for the console, and keep its last lines.
+"""Format a worker's finished lines and open rows (`screen.py`), and keep its last lines.
 
-A line never mixes with another, whatever its length and encoding. A progress bar, whose states are
-separated by carriage returns, is reduced to its latest state. This module does no I/O.
+A line never mixes with another, whatever its length and encoding, and its colours end with it. This
+module does no I/O.
 """
 
 from __future__ import annotations
 
+import math
+import re
 from collections import deque
 from collections.abc import Callable
 
-LONGEST_LINE = 16 * 1024 * 1024
-"""A longer line is shown in pieces."""
+from runtime.processes.screen import Screen, remove_escape_sequences
+
+BARS_SUFFIX = ".bars"
+"""The ending of the file beside a stream's log that has its current progress bars."""
+
+BAR_SAMPLE_MARK = b" [in progress]\n"
+"""In a log file, this ends a line that has the state of a bar which was still running."""
 
 _LINE_CONTINUES_MARK = b" [line continues]\n"
 
-_MAX_PROMPT_BYTES = 4096
-"""The longest output without a line feed that is shown at once, as a prompt must be."""
+_SAMPLE_DELAY_S = 1.0
+"""A bar that ends sooner, or text that gets its line feed sooner, is only shown when finished."""
+_BAR_SAMPLE_INTERVAL_S = 30.0
 
 _TAIL_BYTES = 64 * 1024
 
 _C_STACK_PREFIXES = (b"Current thread's C stack trace", b'  Binary file "')
 """Python 3.14 prints these lines last at a crash. They would displace the program's own stack."""
 
+_RESET_STYLE = b"\x1b[0m"
+_MAX_CARRIED_STYLES = 8
+_STYLE = re.compile(rb"\x1b\[[0-9;:]*m")
+_STYLE_THAT_RESETS = re.compile(rb"\x1b\[0*m")
+_STYLE_LEFT_ON_AT_LINE_END = re.compile(rb"\x1b\[(?!0*m)[0-9;:]*m[^\x1b\n]*+(?!\x1b\[)")
+_SCREEN_COMMAND = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*[@-ln-~]|[78DEMc])")
+"""Matches the escape sequences that would disturb the lines of others, such as "clear screen"."""
+
 
 class LineFormatter:
-    """Turns the bytes of one stream into whole lines, each with the result of `make_prefix`."""
+    """Puts the result of `make_prefix` before each line of one stream.
 
-    def __init__(self, make_prefix: Callable[[], bytes]) -> None:
+    With `for_terminal`, it also keeps the stream's escape sequences from affecting other output.
+    """
+
+    def __init__(self, make_prefix: Callable[[], bytes], *, for_terminal: bool = False) -> None:
         self._make_prefix = make_prefix
-        self._unfinished_line = bytearray()
-        """The bytes after the last line feed."""
-        self._progress_bar_state: bytes | None = None
-        """The latest state of a progress bar, if it has not been shown yet."""
-        self._unfinished_line_at_last_check = b""
-        self._unfinished_line_shown = b""
+        self._is_for_terminal = for_terminal
+        self._active_styles: list[bytes] = []
+        """The colours that the last line has left on, and with which the next one begins."""
 
-    def feed(self, data: bytes) -> bytes:
-        """Take more bytes, and return the lines that they complete."""
-        end = data.rfind(b"\n") + 1
-        lines = b""
-        if end:
-            lines = self._add_prefixes(bytes(self._unfinished_line) + data[:end])
-            self._unfinished_line.clear()
-            self._progress_bar_state = None
-            self._unfinished_line_at_last_check = b""
-            self._unfinished_line_shown = b""
-        self._unfinished_line += data[end:]
-        if b"\r" in self._unfinished_line:
-            self._drop_old_progress_bar_states()
-        elif len(self._unfinished_line) >= LONGEST_LINE:
-            lines += self._make_prefix() + bytes(self._unfinished_line) + _LINE_CONTINUES_MARK
-            self._unfinished_line.clear()
-        return lines
-
-    def take_unfinished(self) -> bytes:
-        """Return the line that has not ended yet, if it is worth showing and was not shown before.
-
-        For a progress bar that is its latest state. Other text, such as a prompt, is returned once
-        it has stayed the same between two calls.
-        """
-        if self._progress_bar_state is not None:
-            state = self._progress_bar_state
-            self._progress_bar_state = None
-            return self._make_prefix() + state + b"\n"
-        if (
-            not self._unfinished_line
-            or b"\r" in self._unfinished_line
-            or len(self._unfinished_line) > _MAX_PROMPT_BYTES
-        ):
+    def format_lines(self, lines: bytes, *, is_last: bool = False) -> bytes:
+        """Return what a `Screen` has finished as whole lines. `is_last` marks the stream's end."""
+        if not lines:
             return b""
-
-        text = bytes(self._unfinished_line)
-        has_grown = text != self._unfinished_line_at_last_check
-        self._unfinished_line_at_last_check = text
-        if has_grown or text == self._unfinished_line_shown:
-            return b""
-        self._unfinished_line_shown = text
-        return self._make_prefix() + text + b"\n"
-
-    def end(self) -> bytes:
-        """Return the text after the stream's last line feed, as a line of its own."""
-        rest = bytes(self._unfinished_line)
-        self._unfinished_line.clear()
-        if b"\r" in rest:
-            return self.take_unfinished()
-        if not rest or rest == self._unfinished_line_shown:
-            return b""
-        return self._add_prefixes(rest + b"\n")
-
-    def _drop_old_progress_bar_states(self) -> None:
-        """Drop all states of a progress bar but the latest, so that the buffer does not grow."""
-        *earlier_states, current = bytes(self._unfinished_line).split(b"\r")
-        earlier_states = [state for state in earlier_states if state.strip()]
-        if current.strip():
-            # The state may be cut off here. The next interval shows the rest.
-            self._progress_bar_state = current
-        elif earlier_states:
-            self._progress_bar_state = earlier_states[-1]
-            current = earlier_states[-1] + b"\r"
-        # A carriage return stays in the buffer, to mark the line as a progress bar.
-        if not current.endswith(b"\r"):
-            current = b"\r" + current
-        self._unfinished_line = bytearray(current)
-
-    def _add_prefixes(self, block: bytes) -> bytes:
-        """Put the prefix before each line of `block`, which ends with a line feed."""
-        if b"\r" in block:
-            block = b"".join(
-                _apply_carriage_returns(line) + b"\n" for line in block[:-1].split(b"\n")
+        if not lines.endswith(b"\n"):
+            lines += b"\n" if is_last else _LINE_CONTINUES_MARK
+        if b"\r" in lines:
+            lines = b"".join(
+                _apply_carriage_returns(line) + b"\n" for line in lines[:-1].split(b"\n")
             )
+        if self._is_for_terminal and (self._active_styles or b"\x1b" in lines):
+            lines = self._end_styles_with_lines(_SCREEN_COMMAND.sub(b"", lines))
         prefix = self._make_prefix()
-        return prefix + block[:-1].replace(b"\n", b"\n" + prefix) + b"\n"
+        return prefix + lines[:-1].replace(b"\n", b"\n" + prefix) + b"\n"
+
+    def format_rows(self, rows: list[bytes]) -> list[bytes]:
+        """Return open rows as a terminal is to show them."""
+        prefix = self._make_prefix()
+        return [prefix + _SCREEN_COMMAND.sub(b"", row) for row in rows]
+
+    def _end_styles_with_lines(self, lines: bytes) -> bytes:
+        """Switch colours off at the end of each line, and on again at the start of the next."""
+        if not self._active_styles and not _STYLE_LEFT_ON_AT_LINE_END.search(lines):
+            return lines
+        styled_lines = []
+        for line in lines[:-1].split(b"\n"):
+            opening = b"".join(self._active_styles)
+            for style in _STYLE.findall(line):
+                if _STYLE_THAT_RESETS.fullmatch(style):
+                    self._active_styles.clear()
+                else:
+                    self._active_styles.append(style)
+            del self._active_styles[:-_MAX_CARRIED_STYLES]
+            closing = _RESET_STYLE if self._active_styles else b""
+            styled_lines.append(opening + line + closing + b"\n")
+        return b"".join(styled_lines)
+
+
+class OpenRowSampler:
+    """Decides when the open rows of a `Screen` are worth writing where nothing can be redrawn.
+
+    Call the `take` methods at each tick, with a monotonic time in seconds.
+    """
+
+    def __init__(self, screen: Screen) -> None:
+        self._screen = screen
+        self._text = b""
+        self._text_due_at = math.inf
+        self._last_bars: list[bytes] = []
+        self._bars_due_at = math.inf
+        self._bars_taken_at = -math.inf
+
+    def take_text(self, now: float) -> bytes:
+        """Return plain text without a line feed, such as a prompt, once it has stopped growing."""
+        text = self._screen.get_unfinished_text()
+        if text != self._text:
+            self._text = text
+            self._text_due_at = now + _SAMPLE_DELAY_S
+        if now < self._text_due_at:
+            return b""
+        self._text_due_at = math.inf
+        return text
+
+    def take_bars(self, now: float) -> bytes:
+        """Return the state of the progress bars as lines, if it is time and they have changed."""
+        bars = self._screen.list_bars()
+        if not bars or bars == self._last_bars:
+            self._bars_due_at = math.inf
+            return b""
+        self._bars_due_at = min(self._bars_due_at, now + _SAMPLE_DELAY_S)
+        if now < max(self._bars_due_at, self._bars_taken_at + _BAR_SAMPLE_INTERVAL_S):
+            return b""
+        self._last_bars = bars
+        self._bars_taken_at = now
+        return b"\n".join(bars) + b"\n"
+
+    def restart_delays(self) -> None:
+        """Take note that the screen has had no open rows, so that the next ones are new."""
+        self._text = b""
+        self._bars_due_at = math.inf
 
 
 class OutputTail:
@@ -127,9 +147,13 @@ class OutputTail:
         while self._size - len(self._chunks[0]) >= _TAIL_BYTES:
             self._size -= len(self._chunks.popleft())
 
-    def list_lines(self, count: int = 50) -> list[str]:
-        """Return the last `count` lines, oldest first. Undecodable bytes become escapes."""
-        raw_lines = b"".join(self._chunks).rstrip().split(b"\n")
+    def list_lines(self, count: int = 50, *, unfinished: bytes = b"") -> list[str]:
+        """Return the last `count` lines, oldest first and without colours.
+
+        `unfinished` is output that follows all that was fed. Undecodable bytes become escapes.
+        """
+        output = remove_escape_sequences(b"".join([*self._chunks, unfinished]))
+        raw_lines = output.rstrip().split(b"\n")
         lines = [_apply_carriage_returns(line) for line in raw_lines]
         lines = [line for line in lines if line and not line.startswith(_C_STACK_PREFIXES)]
         return [line.decode(errors="backslashreplace") for line in lines[-count:]]

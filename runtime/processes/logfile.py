@@ -2,6 +2,9 @@
 
 A slow disk slows the worker down. A disk that is full or hangs only costs output, and that loss is
 reported.
+
+Beside `stderr.log`, the file `stderr.bars` has the current state of the stream's progress bars, for
+`logs -f`. It exists only while there are any.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from concurrent.futures import Executor
 from contextlib import suppress
 
 from runtime.processes.disks import STUCK_S
+from runtime.processes.lines import BARS_SUFFIX
 
 _MAX_BUFFERED_BYTES = 1024 * 1024
 _MISSING_OUTPUT_MARKER = "\n[runtime: output is missing here: {}]\n"
@@ -29,6 +33,7 @@ class BufferedLogFile:
         self._executor = executor
         self._on_loss = on_loss
         self._buffer = bytearray()
+        self._new_bars: bytes | None = None
         self._has_work = asyncio.Event()
         self._buffer_taken = asyncio.Event()
         self._has_ended = False
@@ -52,6 +57,11 @@ class BufferedLogFile:
                 self._buffer += _MISSING_OUTPUT_MARKER.format("the disk did not answer").encode()
                 self._report_lost_output("the disk does not answer")
 
+    def replace_bars(self, lines: bytes) -> None:
+        """Have `run` store the current state of the progress bars, or remove it if it is empty."""
+        self._new_bars = lines
+        self._has_work.set()
+
     def end(self) -> None:
         """Make `run` return once it has written everything."""
         self._has_ended = True
@@ -63,7 +73,9 @@ class BufferedLogFile:
         while True:
             data = self._buffer
             is_last = self._has_ended
+            bars = self._new_bars
             self._buffer = bytearray()
+            self._new_bars = None
             self._is_disk_stuck = False
             self._has_work.clear()
             self._buffer_taken.set()
@@ -73,6 +85,9 @@ class BufferedLogFile:
                 )
             except OSError as error:
                 self._report_lost_output(str(error.strerror))
+            if bars is not None:
+                with suppress(OSError):  # The log gets the bars' last state in any case.
+                    await loop.run_in_executor(self._executor, self._store_bars, bars)
             if is_last:
                 return
             await self._has_work.wait()
@@ -81,6 +96,16 @@ class BufferedLogFile:
         if not self._has_reported_lost_output:
             self._has_reported_lost_output = True
             self._on_loss(f"output is missing in {self._path}: {reason}")
+
+    def _store_bars(self, lines: bytes) -> None:
+        """Replace the file of the bars in one step. This runs on a thread."""
+        path = self._path.removesuffix(".log") + BARS_SUFFIX
+        if not lines:
+            os.unlink(path)
+            return
+        with open(f"{path}.new", "wb") as file:
+            file.write(lines)
+        os.replace(file.name, path)
 
     def _append_to_file(self, data: memoryview, is_last: bool) -> None:
         """Append to the file, and mark the gap if that fails. This runs on a thread."""

@@ -1,7 +1,7 @@
 """Read what workers print, and send it to their log files and to the launcher's console.
 
-Each worker has two pipes. Their bytes go to the log files unchanged, and to the console as whole
-lines with a prefix (`lines.py`). A progress bar appears there as one line per interval.
+Each worker has two pipes, which `streams.py` copies. If the launcher shows a stream on a terminal,
+a pseudo-terminal takes the place of that pipe.
 
 Nothing is buffered without bound. While the console or the disk cannot take more, the pipes are not
 read, and in the end the worker itself waits in its `print`.
@@ -12,27 +12,23 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from datetime import datetime
 from string import Template
-from time import monotonic
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from runtime.base import aio
-from runtime.processes.lines import LineFormatter, OutputTail
+from runtime.base.columns import count_columns, sanitize
 from runtime.processes.logfile import BufferedLogFile
+from runtime.processes.ptys import TerminalSize, open_pty
+from runtime.processes.streams import ConsoleSink, StreamCopier, StreamId, StreamName
 
 logger = logging.getLogger(__name__)
 
-StreamName = Literal["stdout", "stderr"]
-
-ConsoleSink = Callable[[StreamName, bytes], Awaitable[None]]
-"""A function that takes whole, prefixed lines for the console, and returns when it has room."""
-
-_READ_CHUNK_BYTES = 256 * 1024
-_SHOW_UNFINISHED_LINES_INTERVAL_S = 1.0
+_MIN_PTY_COLUMNS = 20
 _ANSI_COLOURS = (36, 33, 35, 32, 34, 31)
 _OTHER_RANKS_KEY = -1
 
@@ -50,6 +46,10 @@ class OutputSettings:
     timestamp: bool = False
     colour: bool = False
     several_hosts: bool = False
+    terminal_streams: frozenset[str] = frozenset()
+    """The streams that the launcher writes to a terminal."""
+    terminal_size: TerminalSize = field(default_factory=TerminalSize)
+    """The size of that terminal."""
 
     def shows(self, local_rank: int, stream: StreamName) -> bool:
         """Return whether a worker's stream appears on the console."""
@@ -86,14 +86,15 @@ class Capture:
         self._console_sink = sink
         self._open_log_file = open_log_file
         self.pid = 0
-        self.output_at: float | None = None
-        """The monotonic time at which the worker has last printed something."""
-        self.tails: dict[StreamName, OutputTail] = {"stdout": OutputTail(), "stderr": OutputTail()}
-        self._formatters = {name: LineFormatter(self._make_prefix) for name in self.tails}
-        self._read_fds: dict[StreamName, int] = {}
+        self._terminal_size = settings.terminal_size
+        self._copiers: dict[StreamName, StreamCopier] = {}
         self._readers: set[asyncio.Task[None]] = set()
-        self._idle_streams: set[StreamName] = set()
-        """The streams from which everything that the worker has written was read."""
+
+    @property
+    def output_at(self) -> float | None:
+        """Return the monotonic time at which the worker has last printed something."""
+        times = [copier.output_at for copier in self._copiers.values()]
+        return max(filter(None, times), default=None)
 
     @property
     def folder(self) -> str | None:
@@ -106,20 +107,29 @@ class Capture:
 
     def list_last_lines(self) -> list[str]:
         """Return the last lines of standard error or, if that is empty, of standard output."""
-        return self.tails["stderr"].list_lines() or self.tails["stdout"].list_lines()
+        stderr_lines = self._copiers["stderr"].list_last_lines()
+        return stderr_lines or self._copiers["stdout"].list_last_lines()
 
     def open(self) -> tuple[int, int]:
         """Make the pipes. Return the worker's stdout and stderr, which the caller must close."""
-        self._read_fds["stdout"], stdout = os.pipe()
-        self._read_fds["stderr"], stderr = os.pipe()
+        stdout = self._open_stream("stdout")
+        stderr = self._open_stream("stderr")
+        self._copiers["stdout"].other_stream = self._copiers["stderr"]
+        self._copiers["stderr"].other_stream = self._copiers["stdout"]
         return stdout, stderr
 
     def run(self, service: aio.Service) -> None:
         """Start reading the pipes, in tasks of `service`."""
         source = self._source
-        for name, fd in self._read_fds.items():
-            task = service.spawn(self._copy_stream(name, fd), f"{source.role}-{source.rank} {name}")
+        for name in self._copiers:
+            task = service.spawn(self._copy_stream(name), f"{source.role}-{source.rank} {name}")
             self._readers.add(task)
+
+    def resize(self, terminal_size: TerminalSize) -> None:
+        """Pass the size of the launcher's terminal on to the worker."""
+        self._terminal_size = terminal_size
+        for copier in self._copiers.values():
+            copier.resize(self._compute_pty_size())
 
     async def wait(self, timeout: float) -> bool:
         """Wait until both pipes are closed. Return False if one is still open after `timeout`."""
@@ -128,49 +138,32 @@ class Capture:
         _, pending = await asyncio.wait(self._readers, timeout=timeout)
         return not pending
 
-    async def show_unfinished(self) -> None:
-        """Show output that has no line feed yet, such as a progress bar, on the console."""
-        for name in tuple(self._idle_streams):
-            text = self._formatters[name].take_unfinished()
-            if text and self._settings.shows(self._source.local_rank, name):
-                await self._console_sink(name, text)
+    def _open_stream(self, name: StreamName) -> int:
+        """Make the pipe or pseudo-terminal of one stream, and return the end for the worker."""
+        source = self._source
+        is_shown = self._settings.shows(source.local_rank, name)
+        ends = None
+        if is_shown and name in self._settings.terminal_streams:
+            with suppress(OSError):  # A host has a limited number of them, and a pipe will do.
+                ends = open_pty(self._compute_pty_size())
+        read_fd, write_fd = ends or os.pipe()
 
-    async def _copy_stream(self, name: StreamName, fd: int) -> None:
-        """Copy one pipe to its tail, its log file and the console, until the pipe is closed."""
-        loop = asyncio.get_running_loop()
-        reader = asyncio.StreamReader(limit=_READ_CHUNK_BYTES)
-        transport, _ = await loop.connect_read_pipe(
-            lambda: asyncio.StreamReaderProtocol(reader), os.fdopen(fd, "rb", 0)
-        )
+        stream = StreamId(source.role, source.rank, source.attempt, name)
+        console = self._console_sink if is_shown else None
+        self._copiers[name] = StreamCopier(stream, read_fd, console, self._make_prefix)
+        return write_fd
+
+    async def _copy_stream(self, name: StreamName) -> None:
         file = None
         if self.folder:
             file = self._open_log_file(f"{self.folder}/{name}.log")
-        is_shown = self._settings.shows(self._source.local_rank, name)
-        formatter = self._formatters[name]
-        tail = self.tails[name]
-        try:
-            while data := await self._read_chunk(name, reader):
-                self.output_at = monotonic()
-                tail.feed(data)
-                if file is not None:
-                    await file.write(data)
-                lines = formatter.feed(data)
-                if lines and is_shown:
-                    await self._console_sink(name, lines)
-        finally:
-            transport.close()
-            if file is not None:
-                file.end()
-            last_line = formatter.end()
-            if last_line and is_shown:
-                await self._console_sink(name, last_line)
+        await self._copiers[name].run(file)
 
-    async def _read_chunk(self, name: StreamName, reader: asyncio.StreamReader) -> bytes:
-        self._idle_streams.add(name)
-        try:
-            return await reader.read(_READ_CHUNK_BYTES)
-        finally:
-            self._idle_streams.discard(name)
+    def _compute_pty_size(self) -> TerminalSize:
+        """Return the room that the prefix leaves for the worker's text."""
+        prefix_columns = count_columns(sanitize(self._make_prefix().decode()))
+        columns = max(_MIN_PTY_COLUMNS, self._terminal_size.columns - prefix_columns)
+        return self._terminal_size._replace(columns=columns)
 
     def _make_prefix(self) -> bytes:
         """Return the prefix for the lines that are shown now."""
@@ -221,6 +214,12 @@ class Outputs(aio.Service):
         self._captures.add(capture)
         return capture
 
+    def resize(self, terminal_size: TerminalSize) -> None:
+        """Pass a new size of the launcher's terminal on to all workers, present and future."""
+        self._settings = replace(self._settings, terminal_size=terminal_size)
+        for capture in self._captures:
+            capture.resize(terminal_size)
+
     def forget(self, capture: Capture) -> None:
         """Drop the capture of a process that has exited and whose pipes have been read."""
         self._captures.discard(capture)
@@ -250,15 +249,6 @@ class Outputs(aio.Service):
     def _report_lost_output(self, text: str) -> None:
         logger.warning("%s; --log-dir chooses another place", text)
         self.first_loss = self.first_loss or text
-
-    async def _on_start(self) -> None:
-        self.serve(self._show_unfinished_lines(), "unfinished lines")
-
-    async def _show_unfinished_lines(self) -> None:
-        while True:
-            await asyncio.sleep(_SHOW_UNFINISHED_LINES_INTERVAL_S)
-            for capture in tuple(self._captures):
-                await capture.show_unfinished()
 
     async def _on_close(self) -> None:
         self._executor.shutdown(wait=False)

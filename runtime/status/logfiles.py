@@ -4,6 +4,9 @@ The files are `attempt_<n>/<role>/<rank>/{stdout,stderr}.log` below the job's lo
 kept between two reads. The caller remembers how far each file was read (`positions`), so a host can
 serve any number of followers, and a follower can resume after a break. `logprint.py` turns the
 bytes into lines.
+
+A query may also name the streams "stdout.bars" and "stderr.bars". Those files are replaced instead
+of appended to, so each of their pieces is a whole file, and their position is a checksum.
 """
 
 from __future__ import annotations
@@ -11,9 +14,12 @@ from __future__ import annotations
 import glob
 import os
 import re
+import zlib
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple
+
+from runtime.processes.lines import BARS_SUFFIX
 
 STREAMS = ("stdout", "stderr")
 BATCH_BYTES = 512 * 1024
@@ -22,7 +28,9 @@ _MAX_BYTES_PER_FILE_READ = 64 * 1024
 """One read takes at most this many bytes from each file, so that no file crowds out the others."""
 _MAX_SEARCH_BYTES = 64 * 1024 * 1024
 """The search for a file's last lines goes back at most this far from its end."""
-_LOG_PATH_PATTERN = r"attempt_(?P<attempt>\d+)/(?P<role>[^/]+)/(?P<rank>\d+)/(?P<stream>\w+)\.log"
+_LOG_PATH_PATTERN = (
+    r"attempt_(?P<attempt>\d+)/(?P<role>[^/]+)/(?P<rank>\d+)/(?P<stream>\w+(\.bars)?)(\.log)?"
+)
 
 
 class LogQuery(NamedTuple):
@@ -83,7 +91,9 @@ def read(
 
     `ranks` limits the output to these (role, rank) pairs, for a folder that several hosts share.
     """
-    files = list(_find_log_files(folder, query, ranks))
+    all_files = list(_find_log_files(folder, query, ranks))
+    bar_files = [file for file in all_files if file.stream.endswith(BARS_SUFFIX)]
+    files = [file for file in all_files if not file.stream.endswith(BARS_SUFFIX)]
     files.sort(key=lambda file: (file.attempt, file.modified_at))
     if positions is None:
         positions = _find_start_positions(folder, files, query.lines)
@@ -106,7 +116,26 @@ def read(
         free_bytes -= len(data)
         new_positions[file.path] = start + len(data)
         pieces.append(LogPiece(file.role, file.rank, file.attempt, file.stream, data))
+    pieces += _read_changed_bars(folder, bar_files, new_positions)
     return LogBatch(pieces, new_positions, has_more)
+
+
+def _read_changed_bars(
+    folder: str, files: list[_FileInfo], positions: dict[str, int]
+) -> Iterator[LogPiece]:
+    """Yield the bars that have changed, and update `positions`. Ended bars are an empty piece."""
+    known_paths = {path for path in positions if path.endswith(BARS_SUFFIX)}
+    existing_paths = {file.path for file in files}
+    for path in sorted(known_paths | existing_paths):
+        data = b""
+        if path in existing_paths:
+            data = _read_byte_range(os.path.join(folder, path), 0, _MAX_BYTES_PER_FILE_READ)
+        checksum = zlib.crc32(data)  # It is 0 for no data.
+        match = re.fullmatch(_LOG_PATH_PATTERN, path)
+        if match is not None and checksum != positions.get(path, 0):
+            positions[path] = checksum
+            rank = int(match["rank"])
+            yield LogPiece(match["role"], rank, int(match["attempt"]), match["stream"], data)
 
 
 def list_attempts(folder: str) -> set[tuple[str, int, int]]:
@@ -121,7 +150,7 @@ def _find_log_files(
     """Yield the log files that both `query` and `ranks` select."""
     role_glob = "*" if query.role is None else glob.escape(query.role)
     rank_glob = "*" if query.rank is None else str(query.rank)
-    for path in glob.iglob(f"attempt_*/{role_glob}/{rank_glob}/*.log", root_dir=folder):
+    for path in glob.iglob(f"attempt_*/{role_glob}/{rank_glob}/std*", root_dir=folder):
         match = re.fullmatch(_LOG_PATH_PATTERN, path)
         if match is None or match["stream"] not in query.streams:
             continue

@@ -1,17 +1,25 @@
-"""Prints pieces of log files as whole lines, each with its rank as a prefix or as JSON."""
+"""Prints pieces of log files as whole lines, each with its rank as a prefix or as JSON.
+
+On a terminal it also draws the progress bars of a running job below the lines.
+"""
 
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
-from runtime.processes.lines import LineFormatter
+from runtime.processes.lines import BAR_SAMPLE_MARK, BARS_SUFFIX, LineFormatter, OpenRowSampler
+from runtime.processes.ptys import TerminalSize
+from runtime.processes.screen import TICK_INTERVAL_S, Screen
+from runtime.processes.streams import OpenRows, StreamId, StreamName
+from runtime.status.bar_area import BarArea
 from runtime.status.logfiles import LogPiece
 
-_UNFINISHED_LINE_INTERVAL_S = 1.0
 _FIRST_ROLE_COLOUR = 36
 """The first role gets this ANSI colour (cyan). Further roles count down from it."""
 _COLOUR_COUNT = 6
@@ -26,15 +34,23 @@ class _StreamKey(NamedTuple):
     stream: str
 
 
-class _OpenLog(NamedTuple):
-    """The attempt whose log is being printed, and the buffer with its unfinished line."""
+@dataclass
+class _OpenLog:
+    """The attempt whose log is being printed, and its unfinished lines."""
 
     attempt: int
-    lines: LineFormatter
+    screen: Screen
+    sampler: OpenRowSampler
+    formatter: LineFormatter
+    shown_text: bytes = b""
+    """The last text without a line feed that has been printed."""
 
 
 class LogPrinter:
-    """Joins pieces of log files into lines, and passes whole lines to `write`."""
+    """Joins pieces of log files into lines, and passes whole lines to `write`.
+
+    Only a printer that has `measure_terminal` may be given pieces with progress bars.
+    """
 
     def __init__(
         self,
@@ -43,43 +59,91 @@ class LogPrinter:
         several_hosts: bool = False,
         colour: bool = False,
         as_json: bool = False,
+        measure_terminal: Callable[[], TerminalSize] | None = None,
     ) -> None:
         self._write = write
         self._has_several_hosts = several_hosts
         self._colour = colour
         self._as_json = as_json
+        self._measure_terminal = measure_terminal
+        self._bars = BarArea()
         self._open_logs: dict[_StreamKey, _OpenLog] = {}
         self._coloured_roles: list[str] = []
 
     def show(self, host: str, piece: LogPiece) -> None:
-        """Print the lines that this piece completes."""
+        """Print the lines that this piece completes, or draw the bars that it has."""
         key = _StreamKey(host, piece.role, piece.rank, piece.stream)
-        log = self._open_logs.get(key)
-        if log is not None and log.attempt != piece.attempt:
-            self._print(key, log.attempt, log.lines.end())
-            log = None
-        if log is None:
-            log = _OpenLog(piece.attempt, LineFormatter(partial(self._format_prefix, key)))
-            self._open_logs[key] = log
-        self._print(key, log.attempt, log.lines.feed(piece.data))
+        if piece.stream.endswith(BARS_SUFFIX):
+            self._update_bars(key, piece)
+        else:
+            log = self._find_or_open_log(key, piece.attempt)
+            self._print(key, log, log.screen.feed(piece.data))
+        self._draw_bars()
 
     async def show_unfinished(self) -> None:
-        """Print the current state of progress bars and prompts each second, until cancelled."""
+        """Print prompts and other text that gets no line feed, until cancelled."""
+        loop = asyncio.get_running_loop()
         while True:
-            await asyncio.sleep(_UNFINISHED_LINE_INTERVAL_S)
+            await asyncio.sleep(TICK_INTERVAL_S)
             for key, log in self._open_logs.items():
-                self._print(key, log.attempt, log.lines.take_unfinished())
+                self._print(key, log, log.screen.tick())
+                self._print(key, log, log.sampler.take_bars(loop.time()))
+                text = log.sampler.take_text(loop.time())
+                if text:
+                    self._print(key, log, text, is_last=True)
+                    log.shown_text = text
+            self._draw_bars()
+
+    def erase_bars(self) -> None:
+        """Take the progress bars off the screen, so that something else can be printed."""
+        if self._bars.is_drawn:
+            self._write(self._bars.erase())
 
     def end(self) -> bool:
         """Print the lines that are still unfinished. Return whether there was any output at all."""
         for key, log in self._open_logs.items():
-            self._print(key, log.attempt, log.lines.end())
+            self._end_log(key, log)
         return bool(self._open_logs)
 
-    def _print(self, key: _StreamKey, attempt: int, text: bytes) -> None:
-        """Write whole lines, either as they are or as one JSON document each."""
+    def _find_or_open_log(self, key: _StreamKey, attempt: int) -> _OpenLog:
+        """Return the log of this attempt, and end that of an earlier one."""
+        log = self._open_logs.get(key)
+        if log is not None:
+            if log.attempt == attempt:
+                return log
+            self._end_log(key, log)
+        screen = Screen()
+        log = _OpenLog(attempt, screen, OpenRowSampler(screen), self._make_formatter(key))
+        self._open_logs[key] = log
+        return log
+
+    def _end_log(self, key: _StreamKey, log: _OpenLog) -> None:
+        rest = log.screen.end()
+        if rest != log.shown_text:
+            self._print(key, log, rest, is_last=True)
+
+    def _make_formatter(self, key: _StreamKey) -> LineFormatter:
+        is_terminal = self._measure_terminal is not None
+        return LineFormatter(partial(self._format_prefix, key), for_terminal=is_terminal)
+
+    def _update_bars(self, key: _StreamKey, piece: LogPiece) -> None:
+        name = cast(StreamName, piece.stream.removesuffix(BARS_SUFFIX))
+        rows = self._make_formatter(key).format_rows(piece.data.splitlines())
+        # The bars of a new attempt replace those that a lost host could not remove.
+        self._bars.update(OpenRows(StreamId(piece.role, piece.rank, 0, name), rows))
+
+    def _draw_bars(self) -> None:
+        if self._measure_terminal is not None and self._bars.is_outdated:
+            self._write(self._bars.draw(self._measure_terminal()))
+
+    def _print(self, key: _StreamKey, log: _OpenLog, lines: bytes, is_last: bool = False) -> None:
+        """Write finished lines, either with a prefix or as one JSON document each."""
+        if self._measure_terminal is not None and BAR_SAMPLE_MARK in lines:
+            lines = _remove_bar_samples(lines)  # The bars themselves are drawn below.
+        text = log.formatter.format_lines(lines, is_last=is_last)
         if not text:
             return
+        self.erase_bars()
         if not self._as_json:
             self._write(text)
             return
@@ -88,7 +152,7 @@ class LogPrinter:
                 "host": key.host,
                 "role": key.role,
                 "rank": key.rank,
-                "attempt": attempt,
+                "attempt": log.attempt,
                 "stream": key.stream,
                 "line": line,
             }
@@ -107,3 +171,8 @@ class LogPrinter:
             colour = _FIRST_ROLE_COLOUR - self._coloured_roles.index(key.role) % _COLOUR_COUNT
             prefix = f"\x1b[{colour}m{prefix}\x1b[0m"
         return prefix.encode(errors="backslashreplace")
+
+
+def _remove_bar_samples(lines: bytes) -> bytes:
+    kept = [line for line in io.BytesIO(lines) if not line.endswith(BAR_SAMPLE_MARK)]
+    return b"".join(kept)

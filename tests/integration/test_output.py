@@ -134,7 +134,7 @@ def test_a_part_of_a_line_is_in_the_file_before_the_worker_ends(
     job.wait_until(lambda: path.exists() and path.read_bytes() == b"loading", "it was written")
 
 
-def test_a_bar_with_carriage_returns_shows_its_last_state_and_stays_raw_in_the_file(
+def test_a_bar_with_carriage_returns_leaves_its_last_state_on_the_console_and_in_the_file(
     write: Write, launch: Launch
 ) -> None:
     script = write(
@@ -151,9 +151,9 @@ def test_a_bar_with_carriage_returns_shows_its_last_state_and_stays_raw_in_the_f
     )
     job = launch(*TWO, script)
     assert job.wait() == 0
-    raw = {r: "".join(f"\r{r} at {p:3d}%" for p in range(101)) + f"\n{r} done\n" for r in (0, 1)}
     for rank in (0, 1):
-        assert log(job, rank) == raw[rank].encode()
+        assert b"\r" not in log(job, rank)
+        assert log(job, rank).endswith(f"{rank} at 100%\n{rank} done\n".encode())
         mine = lines_by_rank(job.out_bytes)[rank]
         assert mine[-1] == f"{rank} done".encode()
         assert mine[-2].endswith(f"{rank} at 100%".encode())

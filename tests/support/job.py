@@ -197,7 +197,10 @@ class Job:
     # -- waiting ---------------------------------------------------------------------------------
 
     def wait(self, timeout: float = 45.0) -> int:
-        """The launcher's exit code, once it has ended and its output was read to the end."""
+        """The launcher's exit code, once it has ended and its output was read to the end.
+
+        After Ctrl-C the launcher ends itself by SIGINT, which is 130 here, as in a shell.
+        """
         try:
             code = self.popen.wait(timeout)
         except subprocess.TimeoutExpired:
@@ -205,7 +208,7 @@ class Job:
         self.seconds = time.monotonic() - self.started
         for stream in self._streams:
             assert stream.wait_for_end(5.0), f"somebody still holds its output{self.describe()}"
-        return code
+        return 130 if code == -signal.SIGINT else code
 
     def wait_until(self, condition: Callable[[], object], what: str, timeout: float = 30.0) -> None:
         """Wait until `condition()` is true; an ended launcher ends the wait early."""
@@ -278,6 +281,10 @@ class Job:
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the launcher, as `kill` does."""
         self.popen.send_signal(number)
+
+    def resize(self, columns: int, rows: int) -> None:
+        """Change the size of the terminal."""
+        termios.tcsetwinsize(self._master, (rows, columns))
 
     def type(self, text: str) -> None:
         os.write(self._master, text.encode())

@@ -6,102 +6,65 @@ import os
 from pathlib import Path
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from runtime.errors import ConfigError
 from runtime.launcher.flags import StreamSelection, select_console_streams
 from runtime.processes.disks import make_log_folder
-from runtime.processes.lines import LONGEST_LINE, LineFormatter, OutputTail
+from runtime.processes.lines import LineFormatter, OpenRowSampler, OutputTail
 from runtime.processes.output import OutputSettings
+from runtime.processes.screen import Screen
 
 
-def lines() -> LineFormatter:
-    return LineFormatter(lambda: b"[a 0] ")
+def make_formatter(*, for_terminal: bool = False) -> LineFormatter:
+    return LineFormatter(lambda: b"[a 0] ", for_terminal=for_terminal)
 
 
-def test_a_line_is_shown_once_it_is_complete() -> None:
-    tested = lines()
-    assert tested.feed(b"one ") == b""
-    assert tested.feed(b"line\nnext") == b"[a 0] one line\n"
-    assert tested.end() == b"[a 0] next\n"
+@pytest.mark.parametrize(
+    ("lines", "shown"),
+    [
+        (b"a\n\nb\n", b"[a 0] a\n[a 0] \n[a 0] b\n"),
+        (b"a\r\nb\r\n", b"[a 0] a\n[a 0] b\n"),
+        (b"10%\r20%\n", b"[a 0] 20%\n"),
+        (b"very long", b"[a 0] very long [line continues]\n"),
+        (b"\x1b[31mred\n", b"[a 0] \x1b[31mred\n"),
+    ],
+)
+def test_each_line_gets_the_prefix(lines: bytes, shown: bytes) -> None:
+    assert make_formatter().format_lines(lines) == shown
 
 
-def test_empty_lines_keep_their_place() -> None:
-    assert lines().feed(b"a\n\nb\n") == b"[a 0] a\n[a 0] \n[a 0] b\n"
+def test_the_last_line_gets_a_line_feed() -> None:
+    assert make_formatter().format_lines(b"last", is_last=True) == b"[a 0] last\n"
 
 
-def test_at_the_end_of_complete_lines_nothing_is_added() -> None:
-    tested = lines()
-    tested.feed(b"a\n")
-    assert tested.end() == b""
+def test_on_a_terminal_a_colour_goes_on_in_the_next_line_of_its_stream_only() -> None:
+    formatter = make_formatter(for_terminal=True)
+    assert formatter.format_lines(b"\x1b[31ma\n") == b"[a 0] \x1b[31ma\x1b[0m\n"
+    assert formatter.format_lines(b"b\x1b[0m\nc\n") == b"[a 0] \x1b[31mb\x1b[0m\n[a 0] c\n"
 
 
-def test_a_windows_line_end_is_no_progress_bar() -> None:
-    assert lines().feed(b"a\r\nb\r\n") == b"[a 0] a\n[a 0] b\n"
+def test_on_a_terminal_no_worker_clears_the_screen() -> None:
+    formatter = make_formatter(for_terminal=True)
+    assert formatter.format_lines(b"\x1b[H\x1b[2J\x1b[?1049ha\n") == b"[a 0] a\n"
 
 
-def test_of_a_finished_progress_bar_the_last_state_is_shown() -> None:
-    assert lines().feed(b"\r 10%\r 50%\r100%\ndone\n") == b"[a 0] 100%\n[a 0] done\n"
+def test_a_running_bar_is_sampled_after_a_second_and_then_twice_a_minute() -> None:
+    screen = Screen()
+    sampler = OpenRowSampler(screen)
+    samples = []
+    for second in range(70):
+        screen.feed(b"\r%d s" % second)
+        samples.append(sampler.take_bars(second))
+    assert b"".join(samples) == b"1 s\n31 s\n61 s\n"
 
 
-@pytest.mark.parametrize("text", [b"\r 10%\r 20%", b" 10%\r 20%\r"], ids=["before", "after"])
-def test_a_running_bar_is_shown_at_its_last_state_once(text: bytes) -> None:
-    tested = lines()
-    assert tested.feed(text) == b""
-    assert tested.take_unfinished() == b"[a 0]  20%\n"
-    assert tested.take_unfinished() == b""
-    tested.feed(b"\r 30%")
-    assert tested.take_unfinished() == b"[a 0]  30%\n"
-
-
-def test_a_bar_that_never_ends_does_not_grow() -> None:
-    tested = lines()
-    for step in range(10_000):
-        tested.feed(b"\r%06d of many" % step)
-    assert len(tested._unfinished_line) < 100
-
-
-def test_a_bar_without_newline_ends_with_its_last_state() -> None:
-    tested = lines()
-    tested.feed(b"\r1\r2")
-    assert tested.end() == b"[a 0] 2\n"
-
-
-def test_a_prompt_is_shown_when_it_has_not_grown_and_only_once() -> None:
-    tested = lines()
-    tested.feed(b"load")
-    assert tested.take_unfinished() == b""
-    tested.feed(b"ing")
-    assert tested.take_unfinished() == b""
-    assert tested.take_unfinished() == b"[a 0] loading\n"
-    assert tested.take_unfinished() == b""
-    assert tested.end() == b""
-
-
-def test_a_prompt_that_goes_on_is_shown_whole() -> None:
-    tested = lines()
-    tested.feed(b"loading")
-    tested.take_unfinished()
-    tested.take_unfinished()
-    assert tested.feed(b" done\n") == b"[a 0] loading done\n"
-
-
-def test_a_line_beyond_all_measure_is_cut_with_a_mark() -> None:
-    tested = lines()
-    shown = tested.feed(b"x" * LONGEST_LINE)
-    assert shown.endswith(b" [line continues]\n")
-    assert shown.count(b"x") == LONGEST_LINE
-    assert tested.feed(b"y\n") == b"[a 0] y\n"
-
-
-@given(st.lists(st.binary().map(lambda data: data.replace(b"\r", b"")), max_size=20))
-def test_no_byte_is_lost_however_the_stream_is_cut(pieces: list[bytes]) -> None:
-    tested = lines()
-    shown = b"".join([*(tested.feed(piece) for piece in pieces), tested.end()])
-    whole = b"".join(pieces)
-    expected = whole if whole.endswith(b"\n") or not whole else whole + b"\n"
-    assert shown == b"".join(b"[a 0] " + line + b"\n" for line in expected.split(b"\n")[:-1])
+def test_a_prompt_is_sampled_when_it_has_stopped_growing_and_only_once() -> None:
+    screen = Screen()
+    sampler = OpenRowSampler(screen)
+    screen.feed(b"load")
+    assert sampler.take_text(0) == b""
+    screen.feed(b"ing")
+    assert [sampler.take_text(now) for now in (1, 2, 3)] == [b"", b"loading", b""]
 
 
 def test_a_tail_leaves_out_the_c_stack_of_a_crash() -> None:

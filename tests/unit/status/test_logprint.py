@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 
-from runtime.status.logfiles import LogPiece
+from runtime.processes.ptys import TerminalSize
+from runtime.status.logfiles import LogPiece, LogQuery, read
 from runtime.status.logprint import LogPrinter
 
 
@@ -47,3 +49,28 @@ def test_as_json_each_line_is_a_document() -> None:
     lines = [json.loads(line) for line in out]
     assert [line.pop("line") for line in lines] == ["a", "\\xff", "half"]
     assert lines[0] == {"host": "h1", "role": "t", "rank": 0, "attempt": 2, "stream": "stderr"}
+
+
+def test_on_a_terminal_the_bars_of_a_running_job_are_drawn_in_place_of_their_samples(
+    tmp_path: Path,
+) -> None:
+    folder = tmp_path / "attempt_0" / "t" / "0"
+    folder.mkdir(parents=True)
+    (folder / "stderr.log").write_bytes(b"note\n10% [in progress]\n")
+    (folder / "stderr.bars").write_bytes(b"20%\n")
+    query = LogQuery(streams=("stderr", "stderr.bars"))
+    out: list[bytes] = []
+    printer = LogPrinter(out.append, measure_terminal=TerminalSize)
+
+    batch = read(str(tmp_path), query)
+    for each in batch.pieces:
+        printer.show("", each)
+    lines, bars = out
+    assert lines == b"[t 0] note\n"
+    assert b"[t 0] 20%" in bars
+    assert b"\n" not in bars
+
+    assert read(str(tmp_path), query, batch.positions).pieces == []
+    (folder / "stderr.bars").unlink()
+    ended_bars = read(str(tmp_path), query, batch.positions).pieces
+    assert ended_bars == [piece(b"", stream="stderr.bars")]

@@ -63,7 +63,7 @@ def remove_escape_sequences(data: bytes) -> bytes:
 
 
 @dataclass
-class _ScreenRow:
+class _EditableRow:
     """One open row of the screen."""
 
     text: bytearray = field(default_factory=bytearray)
@@ -88,7 +88,7 @@ class Screen:
     """The open rows of one output stream. Methods that finish rows return them as lines."""
 
     def __init__(self) -> None:
-        self._rows = [_ScreenRow()]
+        self._rows = [_EditableRow()]
         self._finished: list[bytes] = []
         self._incomplete_sequence = b""
 
@@ -157,7 +157,7 @@ class Screen:
         if len(row.text) >= LONGEST_LINE:
             self._finish_rows_above_cursor()
             self._finished.append(row.format())
-            self._rows[0] = _ScreenRow()
+            self._rows[0] = _EditableRow()
         return self._take_finished()
 
     def tick(self) -> bytes:
@@ -200,7 +200,7 @@ class Screen:
         else:
             rows = [row for row in self._rows if row.replaced_texts or not row.is_blank()]
             self._finished += [row.format() + b"\n" for row in rows]
-        self._rows = [_ScreenRow()]
+        self._rows = [_EditableRow()]
         return self._take_finished()
 
     # Text
@@ -236,7 +236,7 @@ class Screen:
             self._begin_row(row)
         row.text += text
 
-    def _begin_row(self, row: _ScreenRow) -> None:
+    def _begin_row(self, row: _EditableRow) -> None:
         """Make room for text at the start of the cursor's row, and finish the rows that it ends."""
         if not self._has_returned:
             row.replaced_texts.clear()
@@ -312,7 +312,7 @@ class Screen:
         self._has_returned = True
 
     def _erase_row(self) -> None:
-        self._rows[self._cursor] = _ScreenRow(is_redrawn=True)
+        self._rows[self._cursor] = _EditableRow(is_redrawn=True)
 
     def _delete_characters(self, count: int) -> None:
         """Move the cursor to the left. A program does that to replace what it passes."""
@@ -330,7 +330,7 @@ class Screen:
         finished_count = min(count - self._cursor, _MAX_OPEN_ROWS - len(self._rows))
         if finished_count > 0:
             # The program returns to rows that have been handed out. New ones take their place.
-            self._rows[:0] = [_ScreenRow(is_redrawn=True) for _ in range(finished_count)]
+            self._rows[:0] = [_EditableRow(is_redrawn=True) for _ in range(finished_count)]
             self._has_returned_to_finished_row = True
         self._ticks_since_move_up = 0
         self._cursor = max(0, self._cursor - count)
@@ -342,7 +342,7 @@ class Screen:
     def _move_down(self, count: int) -> None:
         self._cursor += count
         while len(self._rows) <= self._cursor:
-            self._rows.append(_ScreenRow())
+            self._rows.append(_EditableRow())
         if self._cursor > _MAX_OPEN_ROWS:
             self._finish_rows(self._cursor - _MAX_OPEN_ROWS)
         self._is_at_row_start = True

@@ -497,8 +497,7 @@ def test_ctrl_c_while_the_job_starts_ends_it_with_130(write: Write, launch: Laun
     job = launch(*TWO, script)
     job.wait_until(lambda: len(job.processes()) > 1, "the agent was started")
     job.signal(signal.SIGINT)
-    # Before the launcher can answer for itself the signal ends it; a shell calls both of them 130.
-    assert job.wait(15) in (130, -signal.SIGINT)
+    assert job.wait(15) == 130
     assert "Traceback" not in job.err
     assert_no_noise(job)
     job.assert_nothing_left()

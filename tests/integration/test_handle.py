@@ -423,7 +423,8 @@ def test_ctrl_c_stops_a_submitted_job(program):
     )
     job.wait_for_text("runs")
     job.signal(signal.SIGINT)
-    assert (job.wait(), "saved True" in job.out) == (-signal.SIGINT, True), job.describe()
+    job.wait()
+    assert (job.popen.returncode, "saved True" in job.out) == (-signal.SIGINT, True), job.describe()
     job.assert_nothing_left()
 
 

@@ -271,7 +271,7 @@ def test_an_interrupt_while_the_launcher_still_imports_is_one_line(write: Write)
     command = [sys.executable, "-c", IMPORTING, str(write("w.py", "print('ran')"))]
     done = subprocess.run(command, capture_output=True, text=True, timeout=50)
     assert (done.returncode, done.stdout, done.stderr) == (
-        130,
+        -signal.SIGINT,
         "",
         "runtime: stopped by Ctrl-C before the job had begun\n",
     )

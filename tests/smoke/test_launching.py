@@ -2,7 +2,6 @@
 
 import json
 import re
-import signal
 
 from tests.support.processes import is_alive
 from tests.support.programs import simple_role
@@ -81,7 +80,7 @@ def test_ctrl_c_ends_the_job_and_leaves_nothing(write, launch):
     job = launch("--job", "job.toml", terminal=True)
     job.wait_for_text("in the loop", count=2, timeout=120)
     job.press_ctrl_c()
-    assert job.wait(120) in (-signal.SIGINT, 130), job.describe()
+    assert job.wait(120) == 130, job.describe()
     job.assert_nothing_left(within=30)
 
 

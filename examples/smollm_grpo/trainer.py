@@ -1,0 +1,202 @@
+"""The trainers: they shard the model with FSDP2, and learn from the generators' completions."""
+
+import random
+import statistics
+import subprocess
+import sys
+import time
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+
+import torch
+import torch.distributed as dist
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PreTrainedModel
+
+import runtime
+from generator import WEIGHTS, choose_device_and_dtype
+from grpo import Sample, assign_advantages, compute_loss
+from task import Problem, compute_reward, load_problems
+
+MAX_GRADIENT_NORM = 1.0
+
+
+class Trainer:
+    """One rank of the training. Rank 0 also calls the generators, prints and exports."""
+
+    def run(self) -> None:
+        """Resume if there is a checkpoint, train, and export the model."""
+        self.prepare()
+        self.resume()
+        self.publish_weights()
+        self.evaluate()
+        while self.step < self.config.steps:
+            self.train_step()
+            stopping = self.agree_to_stop()
+            if stopping or self.is_due(self.config.save_every):
+                self.checkpoints.save(self.collect_state(), self.step)
+            if stopping:
+                self.checkpoints.wait_sync()
+                return
+            self.publish_weights()
+            if self.is_due(self.config.evaluate_every):
+                self.evaluate()
+        self.checkpoints.wait_sync()
+        if self.rank == 0:
+            self.export()
+
+    def prepare(self) -> None:
+        """Load the task and the pretrained model, and connect to the rest of the job."""
+        self.worker = runtime.current_worker()
+        self.config = SimpleNamespace(**self.worker.job_info.user_config)
+        if self.config.group_size < 2 or self.config.temperature <= 0:
+            raise ValueError("GRPO needs a group_size of 2 or more, and a temperature above 0")
+        self.rank = dist.get_rank()
+        self.step = 0
+        self.problems, self.held_out_problems = load_problems()
+        self.tokenizer = AutoTokenizer.from_pretrained(self.config.model)
+
+        device, dtype = choose_device_and_dtype()
+        self.model = load_sharded_model(self.config.model, device, dtype)
+        self.optimizer = torch.optim.AdamW(self.model.parameters(), weight_decay=0.0)
+        self.sender = runtime.WeightSender(WEIGHTS, self.model, dtype=dtype)
+        self.checkpoint_folder = Path(self.config.out, "checkpoints")
+        self.checkpoints = runtime.CheckpointManager(self.checkpoint_folder, keep_last_n=2)
+        # If a generator dies, its call is repeated in the process that replaces it.
+        self.generators = runtime.RoleGroup("generator").options(retry=3, idempotent=True)
+        self.log(f"training {self.config.model} on {device.type}")
+
+    def collect_state(self) -> dict[str, object]:
+        """Return all that a resume needs. Prompts and seeds follow from the step."""
+        return {"model": self.model, "optimizer": self.optimizer, "step": self.step}
+
+    def resume(self) -> None:
+        """Restore the newest checkpoint, if there is one."""
+        with suppress(FileNotFoundError):
+            self.step = self.checkpoints.restore(self.collect_state())["step"]
+            self.log(f"resumed step {self.step} from {self.checkpoint_folder}")
+        # The job file's rate replaces that of the checkpoint.
+        for group in self.optimizer.param_groups:
+            group["lr"] = self.config.learning_rate
+
+    def publish_weights(self) -> None:
+        """Offer this rank's shard to the generators, and wait until all ranks have done so."""
+        self.sender.publish(version=self.step)
+        dist.barrier()
+
+    def train_step(self) -> None:
+        """Sample with the current weights, and take one optimizer step."""
+        started = time.monotonic()
+        shared = [self.sample_groups() if self.rank == 0 else None]
+        dist.broadcast_object_list(shared)
+        samples = shared[0]
+        self.accumulate_gradients(samples)
+        torch.nn.utils.clip_grad_norm_(self.model.parameters(), MAX_GRADIENT_NORM)
+        self.optimizer.step()
+        self.optimizer.zero_grad()
+        self.step += 1
+
+        reward = statistics.mean(sample.reward for sample in samples)
+        self.worker.report(step=self.step, reward=reward)
+        seconds = time.monotonic() - started
+        self.log(f"step {self.step}/{self.config.steps}: reward {reward:.2f}, {seconds:.1f} s")
+
+    def sample_groups(self) -> list[Sample]:
+        """Draw this step's problems, and return a group of samples for each, with advantages."""
+        size = self.config.group_size
+        rng = random.Random(f"{self.config.seed}/{self.step}")
+        problems = rng.sample(self.problems, self.config.prompts_per_step)
+        repeated = [problem for problem in problems for _ in range(size)]
+        samples = self.generate(repeated, self.config.temperature, seed=rng.getrandbits(31))
+        for start in range(0, len(samples), size):
+            assign_advantages(samples[start : start + size])
+        return samples
+
+    def generate(self, problems: list[Problem], temperature: float, seed: int) -> list[Sample]:
+        """Divide the problems among the generators, and return a scored sample for each."""
+        chats = [problem["messages"] for problem in problems]
+        prompts = self.tokenizer.apply_chat_template(
+            chats, add_generation_prompt=True, return_dict=False
+        )
+        seeds = list(range(seed, seed + len(prompts)))
+        completions = self.generators.call_batch(
+            "generate", len(prompts), prompts, seeds, temperature, min_version=self.step
+        )
+        samples = []
+        for problem, prompt, completion in zip(problems, prompts, completions, strict=True):
+            if completion.version != self.step:
+                raise RuntimeError(f"step {self.step} got a sample of version {completion.version}")
+            text = self.tokenizer.decode(completion.tokens, skip_special_tokens=True)
+            reward = compute_reward(problem, text, completion.finished)
+            samples.append(Sample(prompt, completion.tokens, reward))
+        return samples
+
+    def accumulate_gradients(self, samples: list[Sample]) -> None:
+        """Compute the gradient of the mean loss per token. All ranks pass the same samples."""
+        world_size = dist.get_world_size()
+        # FSDP2 averages the gradients of the ranks, where their sum is needed.
+        scale = world_size / sum(len(sample.completion) for sample in samples)
+        # A sample without an advantage adds nothing to the gradient.
+        useful = [sample for sample in samples if sample.advantage != 0]
+        batch_size = self.config.micro_batch_size * world_size
+        for start in range(0, len(useful), batch_size):
+            batch = useful[start : start + batch_size]
+            own_samples = batch[self.rank :: world_size]
+            if not own_samples:
+                # Every rank must take part in every pass, since it holds a shard of the model.
+                own_samples = [replace(batch[0], advantage=0.0)]
+            loss = compute_loss(self.model, own_samples, self.config.temperature)
+            (loss * scale).backward()
+
+    def evaluate(self) -> None:
+        """Print the mean reward of greedy answers to the held-out problems."""
+        with self.worker.phase("evaluation"):
+            if self.rank == 0:
+                samples = self.generate(self.held_out_problems, temperature=0.0, seed=0)
+                reward = statistics.mean(sample.reward for sample in samples)
+                example = self.tokenizer.decode(samples[0].completion, skip_special_tokens=True)
+                self.log(f"held-out reward at step {self.step}: {reward:.2f}, such as {example!r}")
+            dist.barrier()
+
+    def export(self) -> None:
+        """Write the last checkpoint as a folder that `from_pretrained` loads."""
+        folder = Path(self.config.out, "model")
+        command = [sys.executable, "-m", "runtime", "ckpt", "export", self.checkpoint_folder]
+        options = ["--key", "model", "--step", str(self.step)]
+        with self.worker.phase("export"):
+            subprocess.run([*command, f"{folder}/", *options], check=True)
+        # The config's dtype is the one that `from_pretrained` loads the weights in.
+        AutoConfig.from_pretrained(self.config.model, dtype=torch.float32).save_pretrained(folder)
+        self.model.generation_config.save_pretrained(folder)
+        self.tokenizer.save_pretrained(folder)
+        self.log(f"exported step {self.step} to {folder}")
+
+    def agree_to_stop(self) -> bool:
+        """Return whether any rank was asked to stop, so that all save the same step."""
+        votes = torch.tensor(int(self.worker.should_stop))
+        dist.all_reduce(votes)
+        return bool(votes)
+
+    def is_due(self, interval: int) -> bool:
+        """Return whether this step is the last, or a multiple of `interval`."""
+        return self.step % interval == 0 or self.step == self.config.steps
+
+    def log(self, text: str) -> None:
+        """Print on rank 0 only."""
+        if self.rank == 0:
+            print(text, flush=True)
+
+
+def load_sharded_model(name: str, device: torch.device, dtype: torch.dtype) -> PreTrainedModel:
+    """Return the model sharded over all ranks. It has float32 weights and computes in `dtype`."""
+    # The model stays in evaluation mode, since dropout would make it differ from the generators'.
+    model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    precision = MixedPrecisionPolicy(param_dtype=dtype, reduce_dtype=torch.float32)
+    layers = [part for part in model.modules() if type(part).__name__ in model._no_split_modules]
+    for part in (*layers, model):
+        fully_shard(part, mesh=mesh, mp_policy=precision)
+    return model

@@ -1,0 +1,45 @@
+"""A task for the example that a random model can score on. It records every answer.
+
+The prompts differ in length, so that batches are padded. While the file `hold-N` exists, the
+trainer waits at its first reward of step N, which lets a test act at a known moment.
+"""
+
+import json
+import string
+import time
+from pathlib import Path
+
+import runtime
+
+Problem = dict
+
+
+def load_problems():
+    """Return the problems to train on, and those that are held out."""
+    problems = [
+        {"messages": [{"role": "user", "content": string.ascii_letters[index : 2 * index + 1]}]}
+        for index in range(12)
+    ]
+    held_out = [problem | {"held_out": True} for problem in problems[::4]]
+    return problems, held_out
+
+
+def compute_reward(problem, text, finished):
+    """Return how many digits the answer has, and one more if it is finished."""
+    reward = float(sum(map(str.isdigit, text)) + finished)
+    answer = problem | {"text": text, "finished": finished, "reward": reward}
+    with Path("answers.jsonl").open("a") as file:
+        print(json.dumps(answer), file=file)
+    wait_if_held()
+    return reward
+
+
+def wait_if_held():
+    """Wait while the test holds the step that is being sampled."""
+    config = runtime.current_worker().job_info.user_config
+    lines = Path("answers.jsonl").read_text().splitlines()
+    trained = sum("held_out" not in json.loads(line) for line in lines)
+    step = (trained - 1) // (config["prompts_per_step"] * config["group_size"]) + 1
+    while Path(f"hold-{step}").exists() and not runtime.current_worker().should_stop:
+        Path(f"held-{step}").touch()
+        time.sleep(0.05)

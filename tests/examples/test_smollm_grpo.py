@@ -1,0 +1,114 @@
+"""The example with a pretrained model, copied out of the repository and run on a tiny Llama.
+
+`smollm_grpo_programs/replay.py` repeats each run in plain torch, and compares the exports.
+"""
+
+import os
+import re
+import runpy
+import shutil
+import signal
+import subprocess
+import sys
+from pathlib import Path
+
+import psutil
+import pytest
+
+from tests.support.gpus import standin_env
+from tests.support.job import ROOT
+
+EXAMPLE = ROOT / "examples" / "smollm_grpo"
+PROGRAMS = Path(__file__).with_name("smollm_grpo_programs")
+WAIT_S = 240
+# Nine samples in batches of two leave the second trainer without one in the last pass.
+SETTINGS = {"prompts_per_step": 3, "group_size": 3, "micro_batch_size": 2, "learning_rate": 0.01}
+
+pytestmark = pytest.mark.timeout(900)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory):
+    """Return the folder of a tiny random model."""
+    folder = tmp_path_factory.mktemp("model")
+    subprocess.run([sys.executable, PROGRAMS / "make_model.py", folder], check=True)
+    return folder
+
+
+@pytest.fixture
+def start(launch, model, tmp_path):
+    """Copy the example, change its task and sizes, and return a function that launches it."""
+    shutil.copytree(EXAMPLE, tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("out"))
+    shutil.copy(PROGRAMS / "task.py", tmp_path)
+    text = (tmp_path / "job.toml").read_text()
+    for key, value in SETTINGS.items():
+        text = re.sub(rf"(?m)^{key} = \S+", f"{key} = {value}", text)
+    (tmp_path / "job.toml").write_text(text)
+
+    def start(*overrides, env=None):
+        options = ["--job", "job.toml", "--set", f"config.model={model}"]
+        for override in overrides:
+            options += ["--set", override]
+        return launch(*options, env=env)
+
+    return start
+
+
+def kill_worker(job, name):
+    """Kill the worker whose process title has this name."""
+    for process in job.processes():
+        if f"worker {name} " in " ".join(psutil.Process(process.pid).cmdline()):
+            os.kill(process.pid, signal.SIGKILL)
+            return
+    raise AssertionError(f"{name} does not run{job.describe()}")
+
+
+def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model, shell, tmp_path):
+    (tmp_path / "hold-2").touch()
+    (tmp_path / "hold-3").touch()
+    job = start("config.steps=5")
+    job.wait_for_files("held-2", timeout=WAIT_S)
+    kill_worker(job, "generator-1")
+    (tmp_path / "hold-2").unlink()
+    job.wait_for_files("held-3", timeout=WAIT_S)
+    job.signal(signal.SIGTERM)
+    assert job.wait(WAIT_S) == 128 + signal.SIGTERM, job.describe()
+    assert "committed step 3" in job.err
+    assert not (tmp_path / "out" / "model").exists()
+
+    (tmp_path / "hold-3").unlink()
+    job = start("config.steps=5", "roles.generator.total=1")
+    assert job.wait(WAIT_S) == 0, job.describe()
+    assert "resumed step 3" in job.out
+    assert "replayed 5 steps" in shell(f"python {PROGRAMS}/replay.py {model} 1e-3", timeout=WAIT_S)
+
+
+def test_a_run_on_four_gpus_resumes_on_one(start, model, shell):
+    job = start("config.steps=2", env=standin_env(4))
+    assert job.wait(WAIT_S) == 0, job.describe()
+    assert f"training {model} on cuda" in job.out
+
+    one_gpu = [
+        f"roles.{role}.{setting}"
+        for role in ("trainer", "generator")
+        for setting in ("total=1", "resource.accelerator=0.5")
+    ]
+    job = start("config.steps=3", *one_gpu, env=standin_env(1))
+    assert job.wait(WAIT_S) == 0, job.describe()
+    assert "resumed step 2" in job.out
+    # On GPUs the example computes in bfloat16, and the replay in float32.
+    assert "replayed 3 steps" in shell(f"python {PROGRAMS}/replay.py {model} 0.2", timeout=WAIT_S)
+
+
+def test_the_task_rewards_only_finished_right_answers_and_holds_problems_out():
+    task = runpy.run_path(str(EXAMPLE / "task.py"))
+    problems, held_out = task["load_problems"]()
+    assert (len(problems), len(held_out)) == (720, 100)
+    assert not any(problem in problems for problem in held_out)
+
+    def score(text, finished=True):
+        return task["compute_reward"]({"answer": "68"}, text, finished)
+
+    assert score("46 + 22 = 68.") == 1
+    assert score("46 + 22 = 68", finished=False) == 0
+    assert [score(text) for text in ("", "168", "-68", "1.68", "68 or 69")] == [0] * 5

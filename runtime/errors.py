@@ -3,6 +3,7 @@
     RuntimeFault                         the base; `.reason` says what happened
     ├─ MisuseError (ValueError)          the caller is wrong: bad argument, unknown role or thread
     │  ├─ ArgumentError (TypeError)      the arguments do not fit the signature of what was called
+    │  ├─ NameTakenError                 another role or reservation has this alias
     │  └─ VersionConflict                a conditional `kv.put` met another version
     ├─ NotExposedError (AttributeError)  the called process has no such method
     ├─ RemoteError                       the called method raised
@@ -51,6 +52,10 @@ class MisuseError(RuntimeFault, ValueError):
 
 class ArgumentError(MisuseError, TypeError):
     """The arguments do not fit the signature of the called method, or cannot be sent."""
+
+
+class NameTakenError(MisuseError):
+    """Another temporary role, or another reservation, has this alias in this namespace."""
 
 
 class VersionConflict(MisuseError):

@@ -40,10 +40,10 @@ class Generator:
 
     @runtime.rpc
     def generate(
-        self, prompts: list[list[int]], seeds: list[int], temperature: float, min_version: int
+        self, prompts: list[list[int]], seeds: list[int], temperature: float
     ) -> list[Completion]:
         """Fetch the newest weights, and return one completion for each prompt."""
-        version = self.engine.update(min_version)
+        version = self.engine.update()
         # The engine takes one seed for a batch. No other generator has this one.
         rows = self.engine.generate(prompts, temperature, self.max_new_tokens, seeds[0])
         return [Completion(tokens, tokens[-1] in self.stop_tokens, version) for tokens in rows]
@@ -63,9 +63,9 @@ class TransformersEngine:
         self.stop_tokens = stop_tokens
         self.receiver = runtime.WeightReceiver(weights, self.model)
 
-    def update(self, min_version: int) -> int:
+    def update(self) -> int:
         """Fetch the newest weights, and return their version."""
-        return self.receiver.update(min_version=min_version)
+        return self.receiver.update()
 
     def generate(
         self, prompts: list[list[int]], temperature: float, max_new_tokens: int, seed: int

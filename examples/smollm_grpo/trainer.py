@@ -84,6 +84,7 @@ class Trainer:
 
     def publish_weights(self) -> None:
         """Offer this rank's shard to the generators, and wait until all ranks have done so."""
+        # After a resume the version may go back. Generators fetch the one published last.
         self.sender.publish(version=self.step)
         dist.barrier()
 
@@ -123,7 +124,7 @@ class Trainer:
         )
         seeds = list(range(seed, seed + len(prompts)))
         completions = self.generators.call_batch(
-            "generate", len(prompts), prompts, seeds, temperature, min_version=self.step
+            "generate", len(prompts), prompts, seeds, temperature
         )
         samples = []
         for problem, prompt, completion in zip(problems, prompts, completions, strict=True):
@@ -165,9 +166,9 @@ class Trainer:
         """Write the last checkpoint as a folder that `from_pretrained` loads."""
         folder = Path(self.config.out, "model")
         command = [sys.executable, "-m", "runtime", "ckpt", "export", self.checkpoint_folder]
-        options = ["--key", "model", "--step", str(self.step)]
+        options = [f"{folder}/", "--key", "model", "--step", str(self.step)]
         with self.worker.phase("export"):
-            subprocess.run([*command, f"{folder}/", *options], check=True)
+            subprocess.run([*command, *options], check=True, stdout=subprocess.DEVNULL)
         # The config's dtype is the one that `from_pretrained` loads the weights in.
         AutoConfig.from_pretrained(self.config.model, dtype=torch.float32).save_pretrained(folder)
         self.model.generation_config.save_pretrained(folder)

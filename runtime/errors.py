@@ -8,6 +8,7 @@
     ├─ NotExposedError (AttributeError)  the called process has no such method
     ├─ RemoteError                       the called method raised
     ├─ PeerLostError (ConnectionError)   the called process is gone
+    ├─ ValueLostError                    the owner of a future that was passed on is gone
     ├─ CallGroupError (ExceptionGroup)   calls to several members of a role failed
     ├─ WorkerFailureError                one or more workers of a group or job failed
     ├─ BarrierBroken                     a barrier can no longer be completed
@@ -141,6 +142,18 @@ class PeerLostError(RuntimeFault, ConnectionError):
         self.role = role
         self.rank = rank
         self.host = host
+        self.cause = cause
+
+
+class ValueLostError(RuntimeFault):
+    """The value of a future cannot be fetched, because the process that owned it is gone.
+
+    `.owner` is that process. `.cause` says why, as in "SIGKILL", "exit 1" or "host unreachable".
+    """
+
+    def __init__(self, reason: str, owner: str = "", cause: str = "") -> None:
+        super().__init__(reason)
+        self.owner = owner
         self.cause = cause
 
 

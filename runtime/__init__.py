@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from runtime.calls.proxy import export_rpc_instance as export_rpc_instance
     from runtime.calls.proxy import export_rpc_method as export_rpc_method
     from runtime.calls.sequence import FutureSequence as FutureSequence
+    from runtime.calls.sharing import put as put
     from runtime.calls.stub import remote as remote
     from runtime.checkpoint import CheckpointManager as CheckpointManager
     from runtime.checkpoint import RecoveryInfo as RecoveryInfo
@@ -112,6 +113,7 @@ if TYPE_CHECKING:
     from runtime.errors import ResourceInsufficientError as ResourceInsufficientError
     from runtime.errors import RuntimeFault as RuntimeFault
     from runtime.errors import Timeout as Timeout
+    from runtime.errors import ValueLostError as ValueLostError
     from runtime.errors import VersionConflict as VersionConflict
     from runtime.errors import WireError as WireError
     from runtime.errors import WorkerFailureError as WorkerFailureError
@@ -159,6 +161,7 @@ _EXPORTS = LazyExports(
             "export_rpc_method",
         ],
         "runtime.calls.sequence": ["FutureSequence"],
+        "runtime.calls.sharing": ["put"],
         "runtime.calls.stub": ["remote"],
         "runtime.checkpoint": [
             "CheckpointManager",
@@ -244,6 +247,7 @@ _EXPORTS = LazyExports(
             "ResourceInsufficientError",
             "RuntimeFault",
             "Timeout",
+            "ValueLostError",
             "VersionConflict",
             "WireError",
             "WorkerFailureError",

@@ -18,6 +18,7 @@ The answer returns by `Callee.on_handler_ended` and `Caller.on_answer`, and sett
     the calling side         outgoing, routes, backpressure, decoding, unfinished, awaited
     the serving side         incoming, method_table, handler_context, cycles, fence, lost_weights
     streaming calls          stream_producer, stream_consumer
+    futures that travel      sharing (`put`), references/
     finding other processes  directory, locator
     threads and event loops  mailbox, peer_loop, user_loop, asyncio_patches, timers
     state of the process     context, role_owners

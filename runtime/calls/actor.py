@@ -75,7 +75,7 @@ class RoleActor:
         target = self.info.name
         prepared = submit.prepare_call(endpoint, (target,), method, args, kwargs, self._options)
         calls: list[OutgoingCall] = []
-        future = submit.create_future(endpoint, prepared.method, target, calls)
+        future = submit.create_future(endpoint, prepared.method, target, calls, self._options.raw)
         callback = submit.make_settler(future)
         endpoint.mailbox.run(submit.start_call, endpoint, target, prepared, callback, calls)
         return future

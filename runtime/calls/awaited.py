@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from runtime.base.wait_records import OpenWait
+from runtime.base.wait_records import OpenWait, unite_workers
 from runtime.calls.locator import PING
 from runtime.calls.outgoing import OutgoingCall
 
@@ -15,8 +15,18 @@ def list_awaited_calls(method: str, calls: Sequence[OutgoingCall]) -> list[OpenW
     `method` is what the user has called. The calls themselves may only fetch a stream's items, or
     have a broadcast relayed.
     """
-    callees = [call.target for call in list(calls) if call.callback is not None]
-    waits = []
+    callees = []
+    waits: list[OpenWait] = []
+    for call in list(calls):
+        if call.callback is None:
+            continue
+        # A call that waits for a future among its arguments does not wait for its callee yet.
+        arguments_ready = call.route.find_awaited_arguments(call)
+        if arguments_ready is None:
+            callees.append(call.target)
+        else:
+            waits += arguments_ready._list_awaited()
+    waits = unite_workers(waits)
     for role, names in _group_by_role(callees).items():
         what = f"{role} to be ready" if method == PING else f"{role}.{method}()"
         waits.append(OpenWait("call", what, on=names))

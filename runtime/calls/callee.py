@@ -29,12 +29,14 @@ from runtime.calls.handler_context import get_current_call
 from runtime.calls.incoming import CLOSED, QUEUED, IncomingCall
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method_table import MethodTable
-from runtime.calls.outgoing import measure_size
+from runtime.calls.outgoing import HandOverFunction, measure_size
+from runtime.calls.references.arguments import ArgumentFailed
 from runtime.calls.stream_producer import NEXT_ITEMS_METHOD, StreamProducer
 from runtime.calls.timers import Timers
 from runtime.errors import MisuseError, NotExposedError, PeerLostError, RuntimeFault
 from runtime.transport.base import Link
 from runtime.wire import codec, messages
+from runtime.wire.carried import CarriedFutures
 
 logger = logging.getLogger(__name__)
 
@@ -60,6 +62,8 @@ class Callee:
         stage: Callable[[codec.Encoded], codec.Encoded],
         fence: Fence,
     ) -> None:
+        self.hand_over: HandOverFunction
+        """Sends the records that carry futures. The endpoint sets it."""
         self._methods = methods
         self._fence = fence
         self._loop = mailbox.loop
@@ -207,7 +211,10 @@ class Callee:
         if call.kind != messages.CAST and error is None:
             try:
                 record = messages.ResultRecord(call.id, *value)
-                call.link.send(messages.encode(record), ordered=False)
+                if record.buffers and CarriedFutures in map(type, record.buffers):
+                    self.hand_over(call.link, messages.encode(record), False)
+                else:
+                    call.link.send(messages.encode(record), ordered=False)
             except MisuseError as refusal:
                 text = f"{self._executor.name_handler(call)}(): its result: {refusal}"
                 error = CallRefused(MisuseError(text))
@@ -218,13 +225,22 @@ class Callee:
         """Send the error of a handler to its caller. The error of a cast is logged instead."""
         self.calls_failed += 1
         is_refusal = isinstance(error, CallRefused)
-        fault = error.fault if isinstance(error, CallRefused) else error
+        fault = error
+        if isinstance(error, CallRefused):
+            fault = error.fault
+        elif isinstance(error, ArgumentFailed):
+            fault = error.error
         name = self._executor.name_handler(call)
         if call.kind == messages.CAST:
             logger.warning("one-way call of %s to %s failed", call.link.peer, name, exc_info=fault)
             return
 
-        payload = codec.encode_error(fault, own=is_refusal, pickle=call.method.pickle)
+        payload = codec.encode_error(
+            fault,
+            own=is_refusal,
+            pickle=call.method.pickle,
+            is_passed_on=isinstance(error, ArgumentFailed),
+        )
         try:
             _send_error(call.link, call.id, payload)
         except MisuseError as refusal:

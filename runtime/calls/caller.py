@@ -31,12 +31,19 @@ from runtime.calls.handler_context import current_handler
 from runtime.calls.locator import EXIT_CAUSE_TIMEOUT_S, PING, Locator
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import is_internal
-from runtime.calls.outgoing import DEFAULT_OPTIONS, AnswerCallback, CallOptions, OutgoingCall
+from runtime.calls.outgoing import (
+    DEFAULT_OPTIONS,
+    AnswerCallback,
+    CallOptions,
+    HandOverFunction,
+    OutgoingCall,
+)
 from runtime.calls.routes import ConnectFunction, Route, RouteTable, SpawnFunction, Target
 from runtime.calls.timers import Timers
 from runtime.errors import Closed, Full, MisuseError, PeerLostError, RuntimeFault, Timeout
 from runtime.transport.base import CONNECTION_LOST, Link, TrafficClass
 from runtime.wire import codec, messages
+from runtime.wire.carried import CarriedFutures
 from runtime.wire.codec import Encoded
 
 logger = logging.getLogger(__name__)
@@ -98,6 +105,8 @@ class Caller:
         self._locator = locator
         self._fence = locator.fence
         self._spawn_task = spawn
+        self.hand_over: HandOverFunction
+        """Sends the records that carry futures. The endpoint sets it."""
         self._timers = Timers[OutgoingCall](mailbox.loop, self._on_deadline)
         self.routes = RouteTable(
             connect, locator, spawn, self._transmit_call, self._fail_call, control_only=control_only
@@ -155,6 +164,8 @@ class Caller:
         route.send(call)
         if call.staging is not None:
             call.staging.add_done_callback(partial(self._on_gpu_tensors_staged, route))
+        if call.arguments_ready is not None:
+            call.arguments_ready.add_done_callback(partial(self._on_arguments_ready, call))
         return call
 
     def call_async(
@@ -211,6 +222,11 @@ class Caller:
         with suppress(Closed):
             self._mailbox.post(route.send_staged)
 
+    def _on_arguments_ready(self, call: OutgoingCall, _ready: object) -> None:
+        """Send a call whose arguments are done now. This runs on any thread."""
+        with suppress(Closed):
+            self._mailbox.run(call.route.send_ready, call)
+
     def _transmit_call(self, call: OutgoingCall, link: Link) -> None:
         """Write `call` to `link`. Its route calls this when the call may leave."""
         payload = call.payload
@@ -229,7 +245,10 @@ class Caller:
             record = messages.CallRecord(
                 call.id, call.method, seconds_left, options.kind, options.origin, *payload
             )
-            link.send(messages.encode(record))
+            if payload.buffers and CarriedFutures in map(type, payload.buffers):
+                self.hand_over(link, messages.encode(record), True)
+            else:
+                link.send(messages.encode(record))
         except MisuseError as error:
             # The call is larger than any peer would accept, or the GPU has failed.
             self._loop.call_soon(self._fail_call, call, error)
@@ -366,6 +385,7 @@ class Caller:
         call.callback = None
         call.payload = None
         call.staging = None
+        call.arguments_ready = None
         if call.options.parent is not None:
             call.options = call.options._replace(parent=None)
         call.route.end_broadcast(call)

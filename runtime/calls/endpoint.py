@@ -33,14 +33,20 @@ from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import find_rpc_methods, get_rpc_options
 from runtime.calls.method_table import MethodTable
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions
+from runtime.calls.references.exchange import FutureExchange
+from runtime.calls.references.messages import OWNER_METHOD
+from runtime.calls.references.owner import FutureOwner
 from runtime.calls.relay import RELAY, Relay
 from runtime.calls.routes import Target
 from runtime.errors import Full, MisuseError, WireError
 from runtime.transport.base import Link, Record, TrafficClass, Transport
 from runtime.wire import codec, messages
-from runtime.wire.frames import LIMITS
+from runtime.wire.carried import CarriedFutures
+from runtime.wire.frames import LIMITS, Buffer
 
 logger = logging.getLogger(__name__)
+
+_ANSWER_RECORDS = (messages.ResultRecord, messages.ErrorRecord, messages.TakenRecord)
 
 
 class EndpointStatistics(NamedTuple):
@@ -128,6 +134,8 @@ class Endpoint(Service):
         self._mailbox: Mailbox | None = None
         self._caller: Caller
         self._callee: Callee
+        self.futures: FutureExchange
+        """Passes futures to other processes, and borrows theirs."""
 
     @property
     def peer(self) -> str:
@@ -190,6 +198,10 @@ class Endpoint(Service):
         self._callee = Callee(
             self._methods, self._mailbox, self._caller, settings, self.stage, self._fence
         )
+        self.futures = FutureExchange(self, self.peer, self.spawn)
+        self._caller.hand_over = self.futures.send
+        self._callee.hand_over = self.futures.send
+        self._methods.add(OWNER_METHOD, FutureOwner(self.futures).handle_request, raw=True)
         self._methods.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
         self._loopback = Loopback(self.peer, loop, self.on_record, self.on_link_lost)
         await self._transport.start(self)
@@ -205,6 +217,7 @@ class Endpoint(Service):
             if self._own_runner is not None:
                 self._own_runner.stop()
             self._stager.close()
+            self.futures.close()
             await self._transport.close()
             self._mailbox.close()
 
@@ -214,17 +227,23 @@ class Endpoint(Service):
         """Decode a record that has arrived, and pass it to the serving or the calling side."""
         try:
             message = messages.decode(record)
+            if type(message) is messages.HandOverRecord:
+                message = messages.decode(self.futures.receive(link, message))
         except WireError as error:
             self._reject_link(link, error)
             return
         if isinstance(message, messages.CallRecord):
             self._callee.on_call(link, message)
+        elif isinstance(message, _ANSWER_RECORDS):
+            self._caller.on_answer(link, message)
         elif isinstance(message, messages.CancelRecord):
             self._callee.on_cancel(link, message)
         elif isinstance(message, messages.LostRecord):
             self.fence(message.peer)
+        elif isinstance(message, messages.ReceiptRecord):
+            self.futures.on_receipt(link, message.id)
         else:
-            self._caller.on_answer(link, message)
+            self._reject_link(link, WireError("malformed message", "a hand-over of a hand-over"))
 
     def is_relayed(self, header: bytes) -> bool:
         """Return whether `header` begins a broadcast that this process forwards within its host."""
@@ -232,6 +251,7 @@ class Endpoint(Service):
 
     def on_link_lost(self, link: Link, reason: str) -> None:
         """End the calls that were made on `link`, in either direction."""
+        self.futures.on_link_lost(link)
         if link.outbound:
             self._caller.on_link_lost(link, reason)
         else:
@@ -288,7 +308,23 @@ class Endpoint(Service):
                 f"too large to be sent: {len(buffers)} tensors, arrays and other large parts, "
                 f"at most {LIMITS.record_buffers}"
             )
+        if CarriedFutures in map(type, buffers):
+            return codec.Encoded(body, self._stage_with_futures(buffers, broadcast))
         return codec.Encoded(body, self._stager.stage(buffers, broadcast))
+
+    def _stage_with_futures(self, buffers: list[Buffer], broadcast: bool) -> list[Buffer]:
+        """Copy the buffers that hold bytes, and make the futures ready to be passed on."""
+        plain = [buffer for buffer in buffers if type(buffer) is not CarriedFutures]
+        copies = iter(self._stager.stage(plain, broadcast))
+        staged: list[Buffer] = []
+        for buffer in buffers:
+            if type(buffer) is CarriedFutures:
+                for future in buffer.futures.values():
+                    self.futures.share(future)
+                staged.append(buffer)
+            else:
+                staged.append(next(copies))
+        return staged
 
     def wait_for_window(
         self, names: Sequence[str], size: int, timeout: float | None = None
@@ -344,6 +380,7 @@ class Endpoint(Service):
         """Fail calls to the dead process `peer` with `PeerLostError`, and cancel calls from it."""
         self.caller.mark_dead(peer, cause)
         self._callee.drop_calls_from(peer)
+        self.futures.on_death(peer)
         for callback in self._death_callbacks:
             callback(peer, cause)
 

@@ -31,9 +31,11 @@ from runtime.calls.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, In
 from runtime.calls.lost_weights import LostWeights
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method_table import ExportedMethod, find_argument_error
+from runtime.calls.references.arguments import Arguments, AsyncArgumentFetcher, fetch_values
 from runtime.calls.stream_producer import END_OF_STREAM
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.wire import codec
+from runtime.wire.carried import find_carried
 
 logger = logging.getLogger(__name__)
 
@@ -120,6 +122,7 @@ class HandlerExecutor:
         self._blocked_loop_timer: asyncio.TimerHandle | None = None
         self._peer_loop_tasks: _HandlerTasks = {}
         self._user_loop_tasks: _HandlerTasks = {}
+        self._argument_fetcher = AsyncArgumentFetcher()
         self._is_closed = False
 
     def submit(self, call: IncomingCall) -> None:
@@ -213,20 +216,39 @@ class HandlerExecutor:
         if self._prepare_handler_thread is not None and not call.method.on_peer_loop:
             self._prepare_handler_thread()
 
-    def _invoke_handler(self, call: IncomingCall) -> Any:
-        """Decode the arguments of `call`, call its handler, and return what that returns."""
+    def _decode_arguments(self, call: IncomingCall) -> Arguments:
+        """Take the payload out of `call`, and return the arguments in it."""
         body, buffers = call.payload
         call.payload = None
-        method = call.method
-        if method.raw:
-            return method.function(codec.Encoded(body, buffers))
-
         try:
-            args, kwargs = codec.decode_arguments(body, buffers, pickle=method.pickle)
+            return codec.decode_arguments(body, buffers, pickle=call.method.pickle)
         except WireError as error:
             text = f"{self.name_handler(call)}(): its arguments cannot be read there: {error}"
             raise CallRefused(ArgumentError(text)) from error
 
+    def _awaits_arguments(self, call: IncomingCall) -> bool:
+        """Return whether futures, in `call` or in an earlier one, may delay its async handler."""
+        if call.method.raw or call.method.on_peer_loop:
+            return False
+        _, buffers = call.payload
+        return find_carried(buffers) is not None or call.peer in self._argument_fetcher.call_counts
+
+    def _invoke_handler(self, call: IncomingCall, arguments: Arguments | None = None) -> Any:
+        """Call the handler of `call`, and return what that returns.
+
+        Unless `arguments` are given, they are decoded, and the futures among them are waited for.
+        """
+        method = call.method
+        if arguments is None:
+            body, buffers = call.payload
+            if method.raw:
+                call.payload = None
+                return method.function(codec.Encoded(body, buffers))
+            arguments = self._decode_arguments(call)
+            if buffers and find_carried(buffers) is not None:
+                arguments = fetch_values(*arguments)
+
+        args, kwargs = arguments
         try:
             return method.function(*args, **kwargs)
         except TypeError as error:
@@ -258,6 +280,7 @@ class HandlerExecutor:
                 what="its result",
                 wait_for_gpu=wait_for_gpu,
                 for_staging=True,
+                carries_futures=True,
             )
             return self._stage(payload)
         except MisuseError as error:
@@ -390,7 +413,13 @@ class HandlerExecutor:
         self._mark_handler_started(call)
         try:
             self._prepare_thread(call)
-            work = self._invoke_handler(call)
+            arguments = None
+            fetcher = self._argument_fetcher
+            # The first test spares most calls the second.
+            if (call.payload[1] or fetcher.call_counts) and self._awaits_arguments(call):
+                arguments = await fetcher.fetch_values(call.peer, *self._decode_arguments(call))
+            work = self._invoke_handler(call, arguments)
+            del arguments  # The handler may free them before it ends.
             if call.stream is not None:
                 encode = partial(self._encode_result_async, call)
                 await call.stream.produce_all(work, encode, self._run_on_peer_loop)

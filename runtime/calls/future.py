@@ -2,6 +2,7 @@
 
 Giving up the wait, as `result(timeout)` does, leaves the call running. Only `cancel`, or cancelling
 a task that awaits the future, gives up the call. `submit` creates these futures and settles them.
+`references` passes them to other processes.
 """
 
 from __future__ import annotations
@@ -10,13 +11,14 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import os
 import threading
 import time
 import weakref
 from abc import abstractmethod
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from functools import partial
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn, Self, TypeVar
 
 from runtime.base import gpu, waits
 from runtime.base.futures import SafeFuture, cancel_all
@@ -25,6 +27,7 @@ from runtime.calls.mailbox import Mailbox
 from runtime.calls.outgoing import OutgoingCall
 from runtime.calls.peer_loop import build_refusal
 from runtime.errors import Closed, RuntimeFault, Timeout, join_names
+from runtime.wire import carried
 
 logger = logging.getLogger(__name__)
 
@@ -89,7 +92,14 @@ class _UnreadError:
 
 
 class Future(SafeFuture[T], SharedAwaitable[T]):
-    """The result of a call: a `concurrent.futures.Future` that can also be awaited."""
+    """The result of a call: a `concurrent.futures.Future` that can also be awaited.
+
+    It can be passed to other processes. As a direct argument of a call it arrives as its value.
+    Within another value it arrives as a future.
+    """
+
+    _encoded_copy: Any = None
+    """The `references.encoded_future.EncodedCopy`, once this future has been passed on."""
 
     def __init__(
         self,
@@ -114,6 +124,15 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
 
     # -- for users ------------------------------------------------------------------------------
 
+    @property
+    def id(self) -> str:
+        """Return 32 hexadecimal digits that name this future in every process."""
+        attributes = vars(self)
+        if "_id" not in attributes:  # Most futures never need one.
+            attributes.setdefault("_id", os.urandom(16).hex())
+        future_id: str = attributes["_id"]
+        return future_id
+
     def result(self, timeout: float | None = None) -> T:
         """Wait for the result and return it, or raise what the call failed with.
 
@@ -123,7 +142,10 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         when it was cancelled.
         """
         try:
-            return super().result(timeout)
+            value = super().result(timeout)
+            if self._encoded_copy is not None:
+                self._encoded_copy.take(value)
+            return value
         except Closed:
             exit_if_orphaned()
             raise
@@ -205,8 +227,14 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             state = "done"
         return f"<Future {state}: {self._describe()}>"
 
-    def __reduce__(self) -> NoReturn:
-        raise TypeError("a future stays in its process; pass its result()")
+    def __reduce__(self) -> tuple[Any, ...]:
+        return carried.reduce_future(self)
+
+    def __copy__(self) -> Self:
+        return self
+
+    def __deepcopy__(self, memo: object) -> Self:
+        return self
 
     # -- settling -------------------------------------------------------------------------------
 
@@ -339,6 +367,15 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         if not names:
             return self._describe()
         return f"the result of {join_names(names, _MAX_CALLS_IN_MESSAGE)}"
+
+
+def shield(future: Future[Any]) -> Future[None]:
+    """Return a future that is done when `future` is, in whatever way. It never cancels `future`."""
+    signal: Future[None] = Future(
+        future._mailbox, future._calls, future._describe, lambda _: None, future._list_awaited
+    )
+    future.add_done_callback(lambda _: signal.settle())
+    return signal
 
 
 def exit_if_orphaned() -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from runtime.calls.gpu_staging import find_staging
-from runtime.transport.base import Link
+from runtime.calls.gpu_staging import Staging, find_staging
+from runtime.transport.base import Link, Record
 from runtime.wire import messages
+from runtime.wire.carried import find_carried
 from runtime.wire.codec import Encoded
 from runtime.wire.frames import Buffer
 
@@ -42,6 +43,10 @@ class CallOptions(NamedTuple):
     """The process on whose behalf the call is relayed. The callee refuses it if that is lost."""
     awaits_ruling: bool = False
     """True if a broken link fails the call only once it is known whether the callee lives."""
+    blocks: bool = True
+    """False if the calling thread never waits for the send window. The call waits on its route."""
+    keeps_order: bool = True
+    """False if later calls may pass this one while it waits for futures among its arguments."""
 
 
 DEFAULT_OPTIONS = CallOptions()
@@ -50,10 +55,15 @@ AnswerCallback = Callable[["OutgoingCall", Any, Exception | None], object]
 """Receives a call with its result or its error. It is called once, on the peer loop."""
 
 
+HandOverFunction = Callable[[Link, Record, bool], None]
+"""Sends a record that carries futures. Its last argument is the `ordered` of `Link.send`."""
+
+
 class OutgoingCall:
     """One call that this process has made, from its creation until its answer."""
 
     __slots__ = (
+        "arguments_ready",
         "callback",
         "deadline",
         "id",
@@ -83,8 +93,15 @@ class OutgoingCall:
         self.payload: Encoded | None = payload
         """The arguments. They are kept until the answer comes, since a retry sends them again."""
         self.size = measure_size(*payload)
-        self.staging = find_staging(payload.buffers) if payload.buffers else None
+        self.staging: Staging | None = None
         """Done when the GPU tensors among the arguments are copied. None if there are none."""
+        self.arguments_ready: Any = None
+        """A `Future` that is done when the futures that are arguments are. None without any."""
+        if payload.buffers:
+            self.staging = find_staging(payload.buffers)
+            carried = find_carried(payload.buffers)
+            if carried is not None:
+                self.arguments_ready = carried.ready
         self.retries_left = options.retry if options.idempotent else 0
         self.is_in_flight = False
         """True while the call's size counts against the send window of its route."""

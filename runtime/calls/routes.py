@@ -1,12 +1,13 @@
 """Decide when a call may leave for its callee. Each callee has one `Route`.
 
-A call waits on its route for any of four reasons:
+A call waits on its route for any of five reasons:
 
 - The callee has not been found yet, so there is no link.
 - The send window is full: too many bytes were sent that the callee has not begun to work on.
 - An earlier broadcast is unanswered. A sync `load_weights` has therefore ended before an async
   `generate` of the same caller begins.
 - Its GPU tensors, or those of an earlier call, have not been copied yet.
+- A future among its arguments, or among those of an earlier call, is not done yet.
 """
 
 from __future__ import annotations
@@ -77,6 +78,10 @@ class Route:
         """The calls that wait until the open broadcasts are answered."""
         self._calls_behind_gpu_copy: dict[OutgoingCall, None] = {}
         """The first call whose GPU tensors are not copied yet, and all that were made after it."""
+        self._calls_behind_argument: dict[OutgoingCall, None] = {}
+        """The first call that waits for a future among its arguments, and all later ones."""
+        self._unordered_calls: dict[OutgoingCall, None] = {}
+        """The calls that wait for a future among their arguments, and let later ones pass."""
 
     def __str__(self) -> str:
         return f"{self.bytes_in_flight} bytes are under way and {self.bytes_waiting} wait"
@@ -102,11 +107,25 @@ class Route:
 
     def send(self, call: OutgoingCall) -> None:
         """Send `call` now if nothing holds it back, else as soon as it may leave."""
-        if self._calls_behind_gpu_copy or call.staging is not None:
+        if self._calls_behind_argument or call.arguments_ready is not None:
+            self._hold_for_arguments(call)
+        elif self._calls_behind_gpu_copy or call.staging is not None:
             self._calls_behind_gpu_copy[call] = None
             self.bytes_waiting += call.size
         else:
             self._send_or_queue(call)
+
+    def send_ready(self, ready_call: OutgoingCall) -> None:
+        """Send `ready_call`, whose arguments are done now, and the calls that it has held back."""
+        if ready_call in self._unordered_calls:
+            self.withdraw(ready_call)
+            self._send_when_staged(ready_call)
+        while self._calls_behind_argument:
+            call = next(iter(self._calls_behind_argument))
+            if _waits_for_arguments(call):
+                return
+            self.withdraw(call)
+            self._send_when_staged(call)
 
     def send_staged(self) -> None:
         """Send, in order, the waiting calls whose GPU tensors have now been copied."""
@@ -126,6 +145,27 @@ class Route:
             self._flush_queue()
         if self._calls_behind_gpu_copy:
             self.send_staged()
+        if self._calls_behind_argument:
+            self.send_ready(call)
+
+    def _hold_for_arguments(self, call: OutgoingCall) -> None:
+        """Keep `call` until its arguments, and those of the calls before it, are done."""
+        # The runtime's own calls pass, since the futures may depend on them.
+        is_runtimes_own = call.method.startswith(RESERVED_PREFIX) and not call.options.is_broadcast
+        if is_runtimes_own:
+            self._send_when_staged(call)
+            return
+        calls = self._calls_behind_argument if call.options.keeps_order else self._unordered_calls
+        calls[call] = None
+        self.bytes_waiting += call.size
+        if not _waits_for_arguments(call):
+            self.send_ready(call)
+
+    def _send_when_staged(self, call: OutgoingCall) -> None:
+        """Send a call whose arguments are done, unless something else holds it back."""
+        self._calls_behind_gpu_copy[call] = None
+        self.bytes_waiting += call.size
+        self.send_staged()
 
     def _send_or_queue(self, call: OutgoingCall) -> None:
         """Send a call whose payload is complete, unless a broadcast or the window holds it back."""
@@ -177,6 +217,10 @@ class Route:
         """
         if call not in self._open_broadcasts:
             return
+        if replacement in self._calls_behind_argument and not _waits_for_arguments(replacement):
+            # It waits only behind a call that was made after the broadcast.
+            self.withdraw(replacement)
+            self._send_when_staged(replacement)
         del self._open_broadcasts[call]
         held_calls = self._calls_behind_broadcast
         self._calls_behind_broadcast = {}
@@ -215,7 +259,7 @@ class Route:
 
     def withdraw(self, call: OutgoingCall) -> None:
         """Remove `call` from this route, if it waits here."""
-        for calls in (self._queue, self._calls_behind_broadcast, self._calls_behind_gpu_copy):
+        for calls in self._list_waiting_lines():
             if call in calls:
                 del calls[call]
                 self.bytes_waiting -= call.size
@@ -226,6 +270,8 @@ class Route:
         self._queue = {}
         self._calls_behind_broadcast = {}
         self._calls_behind_gpu_copy = {}
+        self._calls_behind_argument = {}
+        self._unordered_calls = {}
         self.bytes_waiting = 0
         self._run_window_callbacks()
         return calls
@@ -238,6 +284,10 @@ class Route:
 
     def explain_delay(self, call: OutgoingCall) -> str:
         """Explain why `call`, which waits here, has not been sent."""
+        arguments_ready = self.find_awaited_arguments(call)
+        if arguments_ready is not None:
+            whose = "an earlier call's" if call.arguments_ready is not arguments_ready else "an"
+            return f"{whose} argument is not there yet ({arguments_ready._describe()})"
         if call in self._calls_behind_gpu_copy:
             return "its tensors, or those of an earlier call, wait for work on this process's GPU"
         if call in self._calls_behind_broadcast:
@@ -246,12 +296,34 @@ class Route:
             return f"{self.name} is starting, restarting or not known yet"
         return f"{self.name} is behind with what it was sent before"
 
+    def find_awaited_arguments(self, call: OutgoingCall) -> Any:
+        """Return the `arguments_ready` that holds `call` back, or None. Any thread may ask."""
+        candidates = [call]
+        if call in self._calls_behind_argument:
+            first_in_line = list(self._calls_behind_argument)[:1]
+            candidates = [*first_in_line, call]
+        for candidate in candidates:
+            arguments_ready = candidate.arguments_ready
+            if arguments_ready is not None and not arguments_ready.done():
+                return arguments_ready
+        return None
+
     def list_waiting_casts(self) -> list[OutgoingCall]:
         """Return the casts among the calls that wait here."""
         return [call for call in self._list_waiting_calls() if call.options.kind == messages.CAST]
 
     def _list_waiting_calls(self) -> list[OutgoingCall]:
-        return [*self._queue, *self._calls_behind_broadcast, *self._calls_behind_gpu_copy]
+        return [call for calls in self._list_waiting_lines() for call in calls]
+
+    def _list_waiting_lines(self) -> tuple[dict[OutgoingCall, None], ...]:
+        """Return the lines in which calls wait, beginning with the one that leaves first."""
+        return (
+            self._queue,
+            self._calls_behind_broadcast,
+            self._calls_behind_gpu_copy,
+            self._calls_behind_argument,
+            self._unordered_calls,
+        )
 
     # -- the send window ------------------------------------------------------------------------
 
@@ -402,3 +474,7 @@ class RouteTable:
         links = {route.link for route in routes if route.link is not None}
         bytes_on_routes = sum(route.bytes_waiting for route in routes)
         return bytes_on_routes + sum(link.count_queued_bytes() for link in links)
+
+
+def _waits_for_arguments(call: OutgoingCall) -> bool:
+    return call.arguments_ready is not None and not call.arguments_ready.done()

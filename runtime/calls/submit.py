@@ -24,7 +24,10 @@ from runtime.calls.gpu_staging import is_in_event_loop
 from runtime.calls.handler_context import current_handler
 from runtime.calls.method import StubBase, get_rpc_name
 from runtime.calls.outgoing import AnswerCallback, CallOptions, OutgoingCall, measure_size
+from runtime.calls.references.arguments import list_direct_futures, when_ready
+from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.errors import RuntimeFault
+from runtime.wire.carried import find_carried
 from runtime.wire.codec import Encoded, encode_arguments
 
 MethodRef = str | Callable[..., Any] | StubBase
@@ -65,8 +68,13 @@ def prepare_call(
     Raise `MisuseError` for arguments that cannot be sent.
     """
     name = get_rpc_name(method)
-    payload = encode_arguments(args, kwargs, wait_for_gpu=not is_in_event_loop(), for_staging=True)
-    endpoint.wait_for_window(targets, measure_size(*payload), options.timeout)
+    payload = encode_arguments(
+        args, kwargs, wait_for_gpu=not is_in_event_loop(), for_staging=True, carries_futures=True
+    )
+    if options.blocks:
+        endpoint.wait_for_window(targets, measure_size(*payload), options.timeout)
+    if payload.buffers:
+        _note_future_arguments(endpoint, payload, args, kwargs)
 
     # Only this thread knows which handler it runs, so the peer loop has to be told.
     handler = current_handler.get()
@@ -75,13 +83,30 @@ def prepare_call(
     return PreparedCall(name, endpoint.stage(payload, broadcast=options.is_broadcast), options)
 
 
+def _note_future_arguments(
+    endpoint: Endpoint, payload: Encoded, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> None:
+    """Have the call of `payload` wait on its route for those arguments that are futures."""
+    carried = find_carried(payload.buffers)
+    if carried is None:
+        return
+    awaited = list_direct_futures(args, kwargs)
+    if awaited:
+        carried.ready = when_ready(endpoint.mailbox, awaited)
+
+
 def create_future(
-    endpoint: Endpoint, method: str, target: str, calls: Sequence[OutgoingCall]
+    endpoint: Endpoint, method: str, target: str, calls: Sequence[OutgoingCall], raw: bool = False
 ) -> Future[Any]:
-    """Create the future of `calls`. That list is still empty: `start_call` fills it on the loop."""
+    """Create the future of `calls`. That list is still empty: `start_call` fills it on the loop.
+
+    The future of a `raw` call keeps its result encoded.
+    """
     caller = endpoint.caller
     describe = partial(describe_wait, caller, method, target, calls)
     list_awaited = partial(list_awaited_calls, method, calls)
+    if raw:
+        return EncodedFuture(endpoint, calls, describe, caller.abandon_all, list_awaited)
     return Future(endpoint.mailbox, calls, describe, caller.abandon_all, list_awaited)
 
 

@@ -208,7 +208,7 @@ class DataQueue(Generic[T]):
             version = check_int("version", version, 0)
         wait_for_gpu = not is_in_event_loop()
         items = [
-            codec.encode(obj, what=f"item {place}", wait_for_gpu=wait_for_gpu)
+            codec.encode(obj, what=f"item {place}", wait_for_gpu=wait_for_gpu, carries_futures=True)
             for place, obj in enumerate(objs)
         ]
         if any(item.buffers for item in items):

@@ -9,6 +9,7 @@ of records into one message for a transport. Begin with `codec.py`.
     tensors      tensors, gpu_copies, pinned_memory; reducers and sharded pickle the objects that
                  hold tensors
     exceptions   remote
+    futures      carried
 
 `docs/contributing/wire.md` describes the protocol. This code runs for every call, so it avoids
 function calls and allocations where it can.

@@ -41,6 +41,7 @@ def encode_arguments(
     pickle: bool = True,
     wait_for_gpu: bool = True,
     for_staging: bool = False,
+    carries_futures: bool = False,
 ) -> Encoded:
     """Encode the arguments of one call. Raises `MisuseError`, naming one that cannot be sent."""
     arguments: list[Any]
@@ -57,6 +58,7 @@ def encode_arguments(
         what=_name_argument,
         wait_for_gpu=wait_for_gpu,
         for_staging=for_staging,
+        carries_futures=carries_futures,
     )
 
 

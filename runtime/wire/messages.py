@@ -84,7 +84,31 @@ class LostRecord(NamedTuple):
     peer: str
 
 
-DecodedRecord = CallRecord | ResultRecord | ErrorRecord | CancelRecord | TakenRecord | LostRecord
+class HandOverRecord(NamedTuple):
+    """Wraps a call or a result that carries futures. See `calls.references`."""
+
+    id: int
+    """The number of the hand-over."""
+    body: Buffer
+    buffers: Sequence[Buffer] = ()
+
+
+class ReceiptRecord(NamedTuple):
+    """Says that the owners of the futures in the hand-over `id` know of their new holder."""
+
+    id: int
+
+
+DecodedRecord = (
+    CallRecord
+    | ResultRecord
+    | ErrorRecord
+    | CancelRecord
+    | TakenRecord
+    | LostRecord
+    | HandOverRecord
+    | ReceiptRecord
+)
 
 
 def _is_valid_id(id: object) -> bool:
@@ -116,6 +140,8 @@ _RECORD_KINDS_BY_NUMBER: dict[int, tuple[type[Any], Callable[..., bool], bool]] 
     4: (CancelRecord, _is_valid_id, False),
     5: (TakenRecord, _is_valid_id, False),
     6: (LostRecord, _is_valid_peer, False),
+    7: (HandOverRecord, _is_valid_id, True),
+    8: (ReceiptRecord, _is_valid_id, False),
 }
 """For each kind: its class, the check of its fields before the body, and whether it has a body."""
 _RECORD_KINDS_BY_CLASS = {

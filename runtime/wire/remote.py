@@ -20,6 +20,9 @@ The body is one of two lists:
 
     [True, class name, args, attributes]                     for one of the runtime's own errors
     [False, type name, message, traceback, parts or None]    for any other (`_pickle_error_parts`)
+
+In the error of a future that is passed on, the second list ends with the peer, role and rank that
+have raised it.
 """
 
 from __future__ import annotations
@@ -60,24 +63,28 @@ _C_DESCRIPTOR_TYPES = (types.MemberDescriptorType, types.GetSetDescriptorType)
 # -- sending ----------------------------------------------------------------------------------
 
 
-def encode_error(error: BaseException, *, own: bool = False, pickle: bool = True) -> Encoded:
+def encode_error(
+    error: BaseException, *, own: bool = False, pickle: bool = True, is_passed_on: bool = False
+) -> Encoded:
     """Encode an error for the caller. This never raises.
 
     With `own`, an error of `runtime.errors` arrives as its own class, and not as a `RemoteError`.
+    With `is_passed_on`, a `RemoteError` keeps its remote traceback and the process that raised it.
     """
     if own and _find_runtime_error_class(type(error).__name__) is type(error):
         return _encode_runtime_error(error, pickle)
 
-    if isinstance(error, RemoteError):
-        type_name, message, *_ = _get_remote_fields(error)
-    else:
+    raised_in: list[Any] = []
+    if not isinstance(error, RemoteError):
         type_name = format_class_name(type(error))
         message = _format_message(error)
-    texts = [
-        _shorten_error_text(type_name),
-        _shorten_error_text(message),
-        _shorten_error_text(_format_traceback(error)),
-    ]
+        traceback_text = _format_traceback(error)
+    elif is_passed_on:
+        type_name, message, traceback_text, *raised_in = _get_remote_fields(error)
+    else:
+        type_name, message, *_ = _get_remote_fields(error)
+        traceback_text = _format_traceback(error)
+    texts = [_shorten_error_text(text) for text in (type_name, message, traceback_text)]
 
     origin = _find_origin_class(error)
     parts = None
@@ -85,7 +92,7 @@ def encode_error(error: BaseException, *, own: bool = False, pickle: bool = True
         # Groups can be nested too deeply. From that depth on, only the texts travel.
         with suppress(RecursionError):
             parts = _pickle_error_parts(error, origin)
-    return encode([False, *texts, parts], pickle=False)
+    return encode([False, *texts, parts, *raised_in], pickle=False)
 
 
 def _encode_runtime_error(error: BaseException, pickle: bool) -> Encoded:
@@ -242,6 +249,8 @@ def decode_error(
     is_own = value[0]
     if is_own is True and len(value) == 4:
         return _restore_runtime_error(*value[1:])
+    if is_own is False and list(map(type, value[5:])) == [str, str, int]:
+        *value, peer, role, rank = value
     if is_own is not False or len(value) != 5 or not {str}.issuperset(map(type, value[1:4])):
         raise WireError("malformed error")
 

@@ -14,6 +14,7 @@ import msgpack
 from runtime.base.imports import get_imported
 from runtime.errors import WireError
 from runtime.wire import tensors
+from runtime.wire.carried import CarriedFutures, thread_state
 from runtime.wire.frames import Buffer
 from runtime.wire.value_format import (
     EXT_BIG_INT,
@@ -151,6 +152,17 @@ class _ValueDecoder:
         if not self._may_import:
             raise WireError("needs import", "a pickle may name any module")
         buffers = list(self._buffers)
+        if not buffers or type(buffers[-1]) is not CarriedFutures:
+            return self._load_pickle(data, buffers)
+
+        outer_futures = thread_state.arrived
+        try:
+            thread_state.arrived = buffers[-1].futures
+            return self._load_pickle(data, buffers[:-1])
+        finally:
+            thread_state.arrived = outer_futures
+
+    def _load_pickle(self, data: bytes, buffers: list[Buffer]) -> Any:
         pickled: Buffer = data
         if not data and buffers:
             pickled = buffers.pop()  # A large pickle is the last buffer.

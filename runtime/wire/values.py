@@ -13,6 +13,7 @@ import msgpack
 from runtime.base.imports import get_imported
 from runtime.errors import MisuseError
 from runtime.wire import reducers, tensors, unsendable
+from runtime.wire.carried import CarriedFutures, thread_state
 from runtime.wire.frames import Buffer
 from runtime.wire.gpu_copies import GpuBytes, GpuCopy, GpuMode
 from runtime.wire.unsendable import format_class_name as format_class_name
@@ -69,11 +70,13 @@ def encode(
     what: unsendable.ValueName = "the value",
     wait_for_gpu: bool = True,
     for_staging: bool = False,
+    carries_futures: bool = False,
 ) -> Encoded:
     """Encode `value`. Its buffers are not copied, so they must not change until they have left.
 
     With `for_staging`, or without `wait_for_gpu`, some buffers may still be on a GPU
-    (`wire.gpu_copies`). Only `Endpoint.stage` can take those.
+    (`wire.gpu_copies`). Only `Endpoint.stage` can take those. The same holds for futures, which
+    the value may contain only with `carries_futures` (`wire.carried`).
 
     Raises `MisuseError` for a part that cannot be pickled, or that needs pickle although `pickle`
     is off. The message names the part's type and its place in `what`.
@@ -91,7 +94,7 @@ def encode(
             )
     except (_NeedsPickle, _RepeatedContainer, RecursionError, ValueError) as error:
         if pickle:
-            return _pickle_or_explain(value, what, gpu_mode)
+            return _pickle_or_explain(value, what, gpu_mode, carries_futures)
         if isinstance(error, _NeedsPickle):
             raise unsendable.make_needs_pickle_error(value, error.args[0], what) from None
         name = unsendable.name_part(what)
@@ -268,12 +271,22 @@ _CONVERTERS_BY_TYPE: dict[type, Callable[[_ValueEncoder, Any], Any]] = {
 # -- pickle -----------------------------------------------------------------------------------
 
 
-def _pickle_or_explain(value: Any, what: unsendable.ValueName, gpu_mode: GpuMode) -> Encoded:
+def _pickle_or_explain(
+    value: Any, what: unsendable.ValueName, gpu_mode: GpuMode, carries_futures: bool
+) -> Encoded:
     """Encode `value` as a pickle. Raises a `MisuseError` that names the part which fails."""
+    futures: dict[str, Any] = {}
+    outer_futures = thread_state.collected  # Pickling runs the user's code, which may encode too.
     try:
-        return encode_as_pickle(value, gpu_mode)
+        thread_state.collected = futures if carries_futures else None
+        payload = encode_as_pickle(value, gpu_mode)
     except USER_CODE_ERRORS as error:
         raise unsendable.make_unpicklable_error(value, error, what, encode_as_pickle) from error
+    finally:
+        thread_state.collected = outer_futures
+    if futures:
+        payload.buffers.append(CarriedFutures(futures))
+    return payload
 
 
 def encode_as_pickle(value: Any, gpu_mode: GpuMode = GpuMode.COPY) -> Encoded:

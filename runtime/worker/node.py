@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from runtime.base.aio import Service, background
@@ -241,6 +242,9 @@ class Node(Service):
         await self._warning_filter.start()
         loop = asyncio.get_running_loop()
         self._context = context.Context(loop, self.endpoint, self.control, self.control)
+        self.endpoint.futures.on_first_share = partial(
+            self._context.before_leaving.append, self.endpoint.futures.wait_until_not_needed
+        )
         context.install(self._context)
 
     async def _on_close(self) -> None:

@@ -35,13 +35,6 @@ async def test_a_blocking_wait_on_the_loop_names_the_async_form(job: World) -> N
     assert "done" in repr(future)
 
 
-async def test_a_future_as_an_argument_is_refused_with_what_to_pass(job: World) -> None:
-    future = RoleGroup("w").call("who")
-    with pytest.raises(MisuseError, match=r"argument 0\[0\] \(\S*Future\) .* pass its result\(\)"):
-        RoleGroup("w").call("who", [future])
-    await future
-
-
 async def test_giving_up_the_wait_is_not_giving_up_the_call(job: World) -> None:
     gate = asyncio.Event()
 

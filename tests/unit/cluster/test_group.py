@@ -160,11 +160,11 @@ def test_a_wrong_call_is_refused_before_any_worker_is_called(ranks, call, argume
     assert ranks.count_calls() == [0, 0, 0, 0]
 
 
-def test_a_future_cannot_be_an_argument(ranks):
+def test_a_future_as_an_argument_arrives_as_its_value(ranks):
     group = group_of(ranks)
-    future = group.run_rank_0_async("echo")
-    with pytest.raises(MisuseError, match="result"):
-        group.run_all_workers_single_data("echo", future)
+    future = group.run_rank_0_async("echo", "x")
+    results = group.run_all_workers_single_data("echo", future)
+    assert results == group.run_all_workers_single_data("echo", future.result())
 
 
 @pytest.mark.parametrize(

@@ -1,0 +1,267 @@
+"""Send and receive the records that carry futures, and carry out what the `Ledger` decides.
+
+A hand-over lacks its receipt if one of its two processes dies, or if their link ends. The receiver
+may be registering with the owner at that moment, and nobody can tell. So what was held for a dead
+process or a lost link is kept for `RELEASE_DELAY_S` more. A receiver that is slower still gets a
+future that fails with `ValueLostError`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
+from typing import Any, Protocol, cast
+
+import msgspec
+
+from runtime.base.threads import ElasticThreadPool
+from runtime.calls.caller import Caller
+from runtime.calls.directory import PeerAddress
+from runtime.calls.future import Future
+from runtime.calls.references import ledger
+from runtime.calls.references.borrowed import BorrowedFuture, OwnerClient
+from runtime.calls.references.encoded_future import EncodedCopy, EncodedFuture, Sender
+from runtime.calls.references.ledger import Effect, Holder, Ledger, Reference
+from runtime.calls.references.messages import AddHolder, CancelFuture, HandOver, RemoveHolder
+from runtime.calls.references.table import FutureTable
+from runtime.calls.routes import SpawnFunction
+from runtime.errors import MisuseError, ValueLostError, WireError
+from runtime.transport.base import Link, Record
+from runtime.wire import messages
+from runtime.wire.carried import CarriedFutures
+
+RELEASE_DELAY_S = 3.0
+"""How long futures are still kept for a process that has died, or for a link that has ended."""
+
+_POLL_INTERVAL_S = 0.02
+"""How often a process whose program has returned looks whether it is still needed."""
+
+
+class ExchangeEndpoint(Sender, Protocol):
+    """What a `FutureExchange` needs of its `Endpoint`."""
+
+    @property
+    def address(self) -> PeerAddress:
+        """Return the address at which others reach this process."""
+        ...
+
+    @property
+    def caller(self) -> Caller:
+        """Return the calling side."""
+        ...
+
+    @property
+    def running(self) -> bool:
+        """Return whether the endpoint has not begun to close."""
+        ...
+
+
+class FutureExchange:
+    """One process's part in passing futures. It runs on the peer loop, unless a method says so."""
+
+    def __init__(self, endpoint: ExchangeEndpoint, peer: str, spawn: SpawnFunction) -> None:
+        self._endpoint = endpoint
+        self._peer = peer
+        self._loop = endpoint.mailbox.loop
+        self._ledger = Ledger(peer)
+        self._client = OwnerClient(endpoint.caller, spawn)
+        self._encoding_threads = ElasticThreadPool("runtime-encode")
+        self._kept: dict[str, Future[Any]] = {}
+        """The futures that the ledger wants kept, by id."""
+        self.table = FutureTable(endpoint.mailbox, self._on_collected)
+        self.on_first_share: Callable[[], None] | None = None
+        """Is called, on any thread, when this process first passes a future on."""
+
+    def close(self) -> None:
+        """Let go of all futures that were kept for others."""
+        self.table.close()
+        self._kept.clear()
+
+    # -- sending --------------------------------------------------------------------------------
+
+    def share(self, future: Future[Any]) -> Reference:
+        """Make `future` ready to be passed on, and return its reference. Any thread may ask."""
+        on_first_share = self.on_first_share
+        if on_first_share is not None:
+            self.on_first_share = None
+            on_first_share()
+        self.table.add(future)
+        if not isinstance(future, EncodedFuture) and future._encoded_copy is None:
+            copy = EncodedCopy(self._endpoint, future)
+            if vars(future).setdefault("_encoded_copy", copy) is copy:  # Two threads may be here.
+                future.add_done_callback(partial(copy.follow, threads=self._encoding_threads))
+        return self._make_reference(future)
+
+    def send(self, link: Link, record: Record, ordered: bool) -> None:
+        """Send a record whose buffers hold futures, and keep those until the receipt comes."""
+        buffers = []
+        references = {}
+        future_ids: list[str] = []
+        for place, buffer in enumerate(record.buffers):
+            if type(buffer) is CarriedFutures:
+                references[place] = list(map(self._make_reference, buffer.futures.values()))
+                future_ids += buffer.futures
+            else:
+                buffers.append(buffer)
+
+        number, effects = self._ledger.begin_hand_over(link, future_ids)
+        self._apply(effects)
+        body = msgspec.msgpack.encode(HandOver(record.header, references))
+        try:
+            link.send(messages.encode(messages.HandOverRecord(number, body, buffers)), ordered)
+        except MisuseError:
+            self.on_receipt(link, number)
+            raise
+
+    def on_receipt(self, link: Link, number: int) -> None:
+        """Let go of the futures of a hand-over, since its receiver holds them now."""
+        self._apply(self._ledger.end_hand_over(link, number))
+
+    def _make_reference(self, future: Future[Any]) -> Reference:
+        owner = future.owner if isinstance(future, BorrowedFuture) else self._endpoint.address
+        return Reference(future.id, owner)
+
+    # -- receiving ------------------------------------------------------------------------------
+
+    def receive(self, link: Link, record: messages.HandOverRecord) -> Record:
+        """Borrow the futures of a hand-over, and return the record that carries them.
+
+        Raise `WireError` if it is malformed.
+        """
+        try:
+            hand_over = msgspec.msgpack.decode(record.body, type=HandOver)
+        except msgspec.DecodeError as error:
+            raise WireError("malformed message", str(error)[:200]) from None
+
+        buffers = list(record.buffers)
+        all_references = []
+        for place, references in sorted(hand_over.references.items()):
+            futures = {reference.id: self._find_or_create(reference) for reference in references}
+            buffers.insert(place, CarriedFutures(futures))
+            all_references += references
+        self._apply(self._ledger.receive(link, record.id, all_references))
+        return Record(hand_over.header, buffers)
+
+    def borrow(self, reference: Reference) -> Future[Any]:
+        """Return the future of a reference that has come without a hand-over."""
+        future = self._find_or_create(reference)
+        self._apply(self._ledger.borrow([reference]))
+        return future
+
+    def cancel_at_owner(self, future: BorrowedFuture[Any]) -> None:
+        """Ask the owner of `future` to cancel it."""
+
+        async def cancel() -> None:
+            await self._client.tell(future.owner, CancelFuture(future.id))
+
+        self._client.spawn(cancel())
+
+    def _find_or_create(self, reference: Reference) -> Future[Any]:
+        """Return this process's one object for the future that `reference` names."""
+        future = self.table.find(reference.id)
+        if future is None:
+            # If it is our own and has been freed, reading it asks this process, and so fails.
+            future = BorrowedFuture(self._endpoint, reference, self._client)
+            self.table.add(future)
+        return future
+
+    def _on_collected(self, future_ids: list[str]) -> None:
+        self._apply(self._ledger.drop(future_ids))
+
+    # -- as an owner ----------------------------------------------------------------------------
+
+    def find_own(self, future_id: str) -> Future[Any]:
+        """Return a future of this process. If it has been freed, return one that says so."""
+        future = self.table.find(future_id)
+        if future is not None and not isinstance(future, BorrowedFuture):
+            return future
+        text = (
+            f"the value of a future of {self._peer} has been freed: its last holder was gone "
+            "before this process could take it over"
+        )
+        freed = EncodedFuture[Any](self._endpoint, (), lambda: text, lambda _: None)
+        freed._fail(ValueLostError(text, self._peer, "freed"))
+        return freed
+
+    def add_holder(self, future_ids: Sequence[str], holder: Holder) -> list[Future[Any]]:
+        """Keep futures for `holder`, and return those that have not been freed already."""
+        found = map(self.table.find, future_ids)
+        futures = [future for future in found if future is not None]
+        for future in futures:
+            self._apply(self._ledger.add_holder(future.id, holder))
+        if self._endpoint.caller.is_dead(holder.peer):  # The news of its death has come first.
+            self.on_death(holder.peer)
+        return futures
+
+    def remove_holder(self, peer: str, registrations: dict[str, int]) -> None:
+        """Stop keeping futures for the process `peer`."""
+        for future_id, registration in registrations.items():
+            self._apply(self._ledger.remove_holder(future_id, Holder(peer, registration)))
+
+    async def wait_until_not_needed(self) -> None:
+        """Wait until no other process would lose a future if this one ended."""
+        # This polls, because no event tells when a call leaves. The first pause also lets the
+        # calls begin that still lie in the mailbox.
+        await asyncio.sleep(_POLL_INTERVAL_S)
+        while self._ledger.is_needed or self._has_unsent_futures():  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    def _has_unsent_futures(self) -> bool:
+        for call in self._endpoint.caller.list_open_calls():
+            buffers = call.payload.buffers if call.payload else ()
+            if call.link is None and CarriedFutures in map(type, buffers):
+                return True
+        return False
+
+    # -- deaths and lost links ------------------------------------------------------------------
+
+    def on_death(self, peer: str) -> None:
+        """Release, after a delay, what was kept for the dead process `peer`."""
+        if not self._ledger.is_needed:
+            return
+        self._loop.call_later(RELEASE_DELAY_S, lambda: self._apply(self._ledger.forget_peer(peer)))
+        for link in cast("list[Link]", self._ledger.list_links()):
+            if link.peer == peer:
+                self.on_link_lost(link)
+
+    def on_link_lost(self, link: Link) -> None:
+        """Release, after a delay, what was handed over on a link that has ended."""
+        if self._ledger.is_needed:
+            self._loop.call_later(
+                RELEASE_DELAY_S, lambda: self._apply(self._ledger.forget_link(link))
+            )
+
+    # -- the effects of the ledger --------------------------------------------------------------
+
+    def _apply(self, effects: Iterable[Effect]) -> None:
+        """Carry out `effects`. Once the endpoint closes, its end tells the others all they need."""
+        if not self._endpoint.running:
+            return
+        for effect in effects:
+            match effect:
+                case ledger.Keep(future_id):
+                    future = self.table.find(future_id)
+                    assert future is not None  # Whoever has told the ledger still refers to it.
+                    self._kept[future_id] = future
+                case ledger.LetGo(future_id):
+                    del self._kept[future_id]
+                case ledger.Register():
+                    self._client.spawn(self._register(effect))
+                case ledger.Release():
+                    self._client.spawn(self._release(effect))
+                case ledger.SendReceipt(link, number):
+                    receipt = messages.encode(messages.ReceiptRecord(number))
+                    cast("Link", link).send(receipt, ordered=False)
+
+    async def _register(self, effect: ledger.Register) -> None:
+        request = AddHolder(effect.future_ids, effect.registration)
+        waits_by_id = await self._client.tell(effect.owner, request) or {}
+        for future_id, owners_waits in waits_by_id.items():
+            future = self._kept.get(future_id)
+            if isinstance(future, BorrowedFuture):
+                future.owners_waits += owners_waits
+        self._apply(self._ledger.confirm(effect.registration))
+
+    async def _release(self, effect: ledger.Release) -> None:
+        await self._client.tell(effect.owner, RemoveHolder(effect.registrations))

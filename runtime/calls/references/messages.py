@@ -1,0 +1,60 @@
+"""Declare what the senders, the borrowers and the owners of futures exchange."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+from runtime.base.messages import Payload, Request
+from runtime.base.wait_records import OpenWait
+from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.references.ledger import Reference
+
+OWNER_METHOD = RESERVED_PREFIX + "futures"
+"""The method by which an owner answers each `OwnerRequest`."""
+
+
+class HandOver(Payload):
+    """The body of a `HandOverRecord`: a call or a result, and the futures that it carries."""
+
+    header: bytes
+    """The header of the call or the result."""
+    references: dict[int, list[Reference]]
+    """The futures, by the place that their `CarriedFutures` has among the record's buffers."""
+
+
+class AddHolder(Request[dict[str, list[OpenWait]]], tag="add holder"):
+    """Makes the caller a holder of futures. The answer says what the pending ones wait for."""
+
+    future_ids: list[str]
+    registration: int
+
+
+class RemoveHolder(Request[None], tag="remove holder"):
+    """Undoes `AddHolder`. It has the number of each future's registration, by the future's id."""
+
+    registrations: dict[str, int]
+
+
+class WaitUntilDone(Request[None], tag="wait"):
+    """Is answered when a future is done, without its value."""
+
+    future_id: str
+
+
+class CancelFuture(Request[None], tag="cancel"):
+    """Cancels a future."""
+
+    future_id: str
+
+
+Outcome = Literal["value", "error", "cancelled"]
+"""How a future has ended. The value or the error follows as a payload."""
+
+
+class FetchOutcome(Request[Outcome], tag="fetch"):
+    """Is answered when a future is done, with its value or its error."""
+
+    future_id: str
+
+
+OwnerRequest = AddHolder | RemoveHolder | WaitUntilDone | CancelFuture | FetchOutcome

@@ -1,0 +1,75 @@
+"""Answer the requests of the processes that have borrowed this one's futures."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from runtime.base.messages import decode, encode
+from runtime.base.wait_records import OpenWait
+from runtime.calls.future import Future, shield
+from runtime.calls.handler_context import get_current_call
+from runtime.calls.references.encoded_future import EncodedFuture, get_encoded
+from runtime.calls.references.exchange import FutureExchange
+from runtime.calls.references.ledger import Holder
+from runtime.calls.references.messages import (
+    AddHolder,
+    CancelFuture,
+    FetchOutcome,
+    Outcome,
+    OwnerRequest,
+    RemoveHolder,
+    WaitUntilDone,
+)
+from runtime.errors import RemoteError, RuntimeFault
+from runtime.wire import codec
+from runtime.wire.codec import Encoded
+
+
+class FutureOwner:
+    """Serves `OWNER_METHOD` on the peer loop, so it answers even while the program is busy."""
+
+    def __init__(self, exchange: FutureExchange) -> None:
+        self._exchange = exchange
+
+    async def handle_request(self, payload: Encoded) -> Encoded:
+        """Carry out one `OwnerRequest`."""
+        head, _ = codec.split_payloads(payload)
+        peer = get_current_call().peer
+        answer: object = None
+        payloads: list[Encoded] = []
+        match decode(head, OwnerRequest):
+            case AddHolder(future_ids, registration):
+                futures = self._exchange.add_holder(future_ids, Holder(peer, registration))
+                answer = _list_waits_of_pending(futures)
+            case RemoveHolder(registrations):
+                self._exchange.remove_holder(peer, registrations)
+            case CancelFuture(future_id):
+                self._exchange.find_own(future_id).cancel()
+            case WaitUntilDone(future_id):
+                await self._wait_until_done(future_id)
+            case FetchOutcome(future_id):
+                answer, payloads = _encode_outcome(await self._wait_until_done(future_id))
+        return codec.join_payloads(encode(answer), payloads)
+
+    async def _wait_until_done(self, future_id: str) -> EncodedFuture[Any]:
+        """Return the encoded form of a future, once that is done."""
+        future = get_encoded(self._exchange.find_own(future_id))
+        if not future.done():
+            # This is the borrower's wait, so it is not registered as one of this process.
+            await asyncio.wrap_future(shield(future))
+        return future
+
+
+def _encode_outcome(future: EncodedFuture[Any]) -> tuple[Outcome, list[Encoded]]:
+    if future.cancelled():
+        return "cancelled", []
+    error = future.exception()
+    if error is None:
+        return "value", [future.get_payload()]
+    is_runtimes_own = isinstance(error, RuntimeFault) and not isinstance(error, RemoteError)
+    return "error", [codec.encode_error(error, own=is_runtimes_own, is_passed_on=True)]
+
+
+def _list_waits_of_pending(futures: list[Future[Any]]) -> dict[str, list[OpenWait]]:
+    return {future.id: list(future._list_awaited()) for future in futures if not future.done()}

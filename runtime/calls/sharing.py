@@ -1,0 +1,110 @@
+"""Make futures that hold values, and work with futures that pass between processes.
+
+`put` is for programs. The other functions are for packages that build on futures.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from runtime.base import waits
+from runtime.calls import context, peer_loop
+from runtime.calls.future import Future
+from runtime.calls.future import shield as shield
+from runtime.calls.gpu_staging import is_in_event_loop
+from runtime.calls.references import arguments
+from runtime.calls.references.borrowed import BorrowedFuture
+from runtime.calls.references.encoded_future import EncodedFuture
+from runtime.calls.references.ledger import Reference
+from runtime.wire import carried
+
+T = TypeVar("T")
+
+_pinned_futures: set[Future[Any]] = set()
+"""The futures that were pickled as `Pinnable` outside of a call."""
+
+
+def put(value: T) -> EncodedFuture[T]:
+    """Copy `value`, and return a future of it that can be passed to other processes.
+
+    The value stays in this process until nobody refers to the future, and goes from here directly
+    to whoever reads it. Each read gives a copy of its own. Raises `MisuseError` for a value that
+    cannot be sent.
+    """
+    future: EncodedFuture[T] = create_pending("the value of runtime.put()")
+    future.store(value, wait_for_gpu=not is_in_event_loop())
+    return future
+
+
+def create_pending(
+    what: str,
+    list_awaited: waits.AwaitedLister = tuple,
+    abandon: Callable[[], object] | None = None,
+) -> EncodedFuture[Any]:
+    """Return a future that the caller settles later, and that can be passed on meanwhile.
+
+    `what` describes its value. If it is cancelled, `abandon` is called on the peer loop.
+    """
+
+    def on_cancel(_: object) -> None:
+        if abandon is not None:
+            abandon()
+
+    return EncodedFuture(context.get_current().endpoint, (), lambda: what, on_cancel, list_awaited)
+
+
+def when_ready(futures: Sequence[Future[Any]]) -> Future[None]:
+    """Return a future that is done when all of `futures` are, without fetching their values."""
+    return arguments.when_ready(context.get_current().endpoint.mailbox, futures)
+
+
+def cancel_at_owner(future: Future[Any]) -> None:
+    """Cancel `future` for everybody, even if another process owns it."""
+    if isinstance(future, BorrowedFuture):
+        endpoint = context.get_current().endpoint
+        endpoint.mailbox.run(endpoint.futures.cancel_at_owner, future)
+    else:
+        future.cancel()
+
+
+def on_release(future: Future[Any], callback: Callable[[], object]) -> None:
+    """Call `callback` on the peer loop once no process refers to this process's `future`.
+
+    The callback itself must not refer to it.
+    """
+    context.get_current().endpoint.futures.table.watch(future, callback)
+
+
+def make_ticket(future: Future[Any]) -> Reference:
+    """Return plain data for which `borrow` gives `future`. The ticket does not keep it alive."""
+    return context.get_current().endpoint.futures.share(future)
+
+
+def borrow(ticket: Reference) -> Future[Any]:
+    """Return the future of `ticket`. If it has been freed, reading it raises `ValueLostError`."""
+    endpoint = context.get_current().endpoint
+    if endpoint.mailbox.is_loop_thread():
+        return endpoint.futures.borrow(ticket)
+
+    async def borrow_on_loop() -> Future[Any]:
+        return endpoint.futures.borrow(ticket)
+
+    return peer_loop.run_blocking(borrow_on_loop(), endpoint.mailbox.loop, "borrow()", "a thread")
+
+
+class Pinnable:
+    """Wraps a future so that any pickler accepts it. It is unpickled as the future itself.
+
+    Nobody can count the copies of a pickle that was made outside of a call. So such a pickle keeps
+    the value for as long as this process lives.
+    """
+
+    def __init__(self, future: Future[Any]) -> None:
+        self._future = future
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        if carried.thread_state.collected is not None:
+            return carried.reduce_future(self._future)
+        _pinned_futures.add(self._future)
+        return borrow, (make_ticket(self._future),)

@@ -31,7 +31,12 @@ from runtime.calls.incoming import CLOSED, QUEUED, RUNNING, ConcurrencyLimit, In
 from runtime.calls.lost_weights import LostWeights
 from runtime.calls.mailbox import Mailbox
 from runtime.calls.method_table import ExportedMethod, find_argument_error
-from runtime.calls.references.arguments import Arguments, AsyncArgumentFetcher, fetch_values
+from runtime.calls.references.arguments import (
+    ON_ARGUMENT_FAILURE,
+    Arguments,
+    AsyncArgumentFetcher,
+    fetch_values,
+)
 from runtime.calls.stream_producer import END_OF_STREAM
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.wire import codec
@@ -233,6 +238,17 @@ class HandlerExecutor:
         _, buffers = call.payload
         return find_carried(buffers) is not None or call.peer in self._argument_fetcher.call_counts
 
+    async def _fetch_arguments(self, call: IncomingCall) -> Arguments:
+        """Return the arguments of an async handler, with values in place of futures."""
+        args, kwargs = self._decode_arguments(call)
+        try:
+            return await self._argument_fetcher.fetch_values(call.peer, args, kwargs)
+        except BaseException:
+            on_failure = getattr(call.method.function, ON_ARGUMENT_FAILURE, None)
+            if on_failure is not None:
+                on_failure(kwargs)
+            raise
+
     def _invoke_handler(self, call: IncomingCall, arguments: Arguments | None = None) -> Any:
         """Call the handler of `call`, and return what that returns.
 
@@ -414,10 +430,10 @@ class HandlerExecutor:
         try:
             self._prepare_thread(call)
             arguments = None
-            fetcher = self._argument_fetcher
-            # The first test spares most calls the second.
-            if (call.payload[1] or fetcher.call_counts) and self._awaits_arguments(call):
-                arguments = await fetcher.fetch_values(call.peer, *self._decode_arguments(call))
+            has_buffers = bool(call.payload[1])
+            # The tests in line spare most calls a function call.
+            if (has_buffers or self._argument_fetcher.call_counts) and self._awaits_arguments(call):
+                arguments = await self._fetch_arguments(call)
             work = self._invoke_handler(call, arguments)
             del arguments  # The handler may free them before it ends.
             if call.stream is not None:

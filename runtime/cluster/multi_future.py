@@ -52,6 +52,10 @@ class MultiWorkerFuture(list[Future[Any]]):
 
     __hash__ = object.__hash__  # type: ignore[assignment]  # `asyncio.gather` needs it
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle it as a plain list of futures, since only the program knows the group."""
+        return list, (list(self),)
+
     def done(self) -> bool:
         """Return whether all workers have answered."""
         return all(map(Future.done, self.futures))

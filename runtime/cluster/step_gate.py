@@ -27,6 +27,7 @@ from typing import Any, NamedTuple
 
 from runtime.base.messages import encode
 from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.references.arguments import ON_ARGUMENT_FAILURE
 from runtime.cluster.collectives import CollectiveCounts, count_collectives
 from runtime.cluster.messages import PauseAnswer, StepReport
 from runtime.errors import WorkerFailureError
@@ -146,6 +147,7 @@ class StepGate:
             finally:
                 self._end_counting_collectives(call)
 
+        setattr(call_async, ON_ARGUMENT_FAILURE, self._note_missed_async_step)
         wrapper = call_sync if is_sync else call_async
         return functools.update_wrapper(wrapper, method)
 
@@ -277,6 +279,14 @@ class StepGate:
         is_awaited_step = ticket.is_step and ticket.number not in self._withdrawn_steps
         if is_awaited_step and self._has_process_group():
             self._failed_steps[ticket.number] = holds_above
+
+    def _note_missed_async_step(self, kwargs: dict[str, Any]) -> None:
+        """Hold later calls, since a future among the arguments of an async call has failed.
+
+        A sync step needs no such notice, because the ticket of the next one names it.
+        """
+        ticket = Ticket(*kwargs.get(TICKET_KEYWORD, _NO_TICKET))
+        self._note_step_failure(ticket, holds_above=ticket.number)
 
     def _warn_of_failure_outside_step(self, name: str, error: BaseException) -> None:
         """Warn once for each method. Only the caller knows whether other ranks have this call."""

@@ -166,6 +166,7 @@ class ActivityTracker:
             collectives_done=self._pulse.collectives_done,
             calls_served=self._pulse.calls_served,
             items_moved=self._pulse.items_moved,
+            held_bytes=self._pulse.held_bytes,
         )
 
     def _measure_age(self, since: float | None) -> float | None:

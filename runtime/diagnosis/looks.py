@@ -63,6 +63,8 @@ class WorkerActivity(Payload):
     items_moved: int = 0
     serving_s: float | None = None
     """How long ago the oldest unanswered call arrived, or None if there is no such call."""
+    held_bytes: int = 0
+    """The size of the values that the worker holds for futures."""
 
 
 class ChildLook(Payload):

@@ -35,6 +35,8 @@ class Pulse:
     """The `what` of the worker's oldest wait, or `SOME_COLLECTIVE`, or "" if it does not wait."""
     serving_s: float | None = None
     """How long before `at` the oldest unanswered call arrived, or None if there is no such call."""
+    held_bytes: int = 0
+    """The size of the values that the worker holds for futures."""
 
 
 @dataclass(frozen=True)

@@ -154,6 +154,7 @@ def _add_activity(
         waits_for=activity.waiting_for,
         cpu_percent=activity.cpu_percent,
         memory_bytes=activity.memory_bytes,
+        held_bytes=activity.held_bytes,
     )
     if long_wait is None:
         return worker

@@ -46,6 +46,7 @@ class PulseCounters(NamedTuple):
     is_waiting: bool = False
     waiting_for: str = ""
     serving_s: float | None = None
+    held_bytes: int = 0
 
 
 class PulseFile:

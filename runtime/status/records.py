@@ -169,6 +169,7 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
     - `waits_for` says what the worker waits for. Once that has lasted a few seconds, `wait_s` says
       how long, and `waits_on` names the workers that can end the wait.
     - `cpu_percent` (100 is one core) and `memory_bytes` are those of the worker's own process.
+    - `held_bytes` is the size of the values that it holds for futures, such as those of `put`.
     - `gpus` has the numbers that `nvidia-smi` gives to the worker's GPUs. `gpu_percent` is how busy
       they are, with anybody's work. `gpu_memory_bytes` is what the worker and its children hold.
     """
@@ -185,6 +186,7 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
     gpus: tuple[int, ...] = ()
     gpu_percent: float | None = None
     gpu_memory_bytes: int | None = None
+    held_bytes: int | None = None
 
 
 class GpuStatus(NamedTuple):

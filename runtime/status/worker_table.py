@@ -7,7 +7,18 @@ from collections.abc import Sequence
 from runtime.base.phrases import fold_names, format_duration, format_size
 from runtime.status.records import GpuStatus, WorkerStatus
 
-PROCESS_TITLES = ("worker", "host", "pid", "state", "restarts", "cpu", "memory", "gpu", "cause")
+PROCESS_TITLES = (
+    "worker",
+    "host",
+    "pid",
+    "state",
+    "restarts",
+    "cpu",
+    "memory",
+    "held",
+    "gpu",
+    "cause",
+)
 PROGRESS_TITLES = ("worker", "step", "age", "phase", "waits for", "metrics")
 ALL_TITLES = (*PROCESS_TITLES[:-1], *PROGRESS_TITLES[1:], "cause")
 
@@ -30,6 +41,7 @@ def format_worker_cells(worker: WorkerStatus) -> dict[str, str]:
         "restarts": str(worker.restart_count or ""),
         "cpu": _format_percent(worker.cpu_percent),
         "memory": _format_bytes(worker.memory_bytes),
+        "held": _format_bytes(worker.held_bytes or None),
         "gpu": ", ".join(filter(None, gpu)),
         "step": "" if worker.step is None else str(worker.step),
         "age": "" if worker.step_age_s is None else format_duration(worker.step_age_s),

@@ -100,7 +100,7 @@ TOPICS = [
         "Calls and queues",
         "runtime",
         "[Calls, streams and queues](../calls.md)",
-        "rpc RoleGroup RoleActor Future FutureSequence Whole remote export_rpc_method "
+        "rpc RoleGroup RoleActor Future FutureSequence put Whole remote export_rpc_method "
         "export_rpc_instance create_rpc_proxy DataQueue Leased",
     ),
     Topic(

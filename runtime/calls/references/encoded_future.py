@@ -8,7 +8,7 @@ from typing import Any, Protocol, TypeVar
 
 from runtime.base import held_values, waits
 from runtime.base.futures import SafeFuture
-from runtime.base.threads import ElasticThreadPool
+from runtime.base.threads import ThreadRunner
 from runtime.calls import gpu_staging
 from runtime.calls.future import Future
 from runtime.calls.mailbox import Mailbox
@@ -128,7 +128,7 @@ class EncodedCopy(EncodedFuture[T]):
     def __init__(self, endpoint: Sender, original: Future[T]) -> None:
         super().__init__(endpoint, (), original._describe, lambda _: None, original._list_awaited)
 
-    def follow(self, original: Future[T], threads: ElasticThreadPool) -> None:
+    def follow(self, original: Future[T], threads: ThreadRunner) -> None:
         """End as `original` has ended. On the peer loop, leave the encoding to `threads`."""
         if original.cancelled():
             self._complete_cancellation()
@@ -149,7 +149,7 @@ class EncodedCopy(EncodedFuture[T]):
             return
         try:
             self.store(value)
-        except MisuseError as error:
+        except (MisuseError, MemoryError) as error:
             self._fail(MisuseError(f"{self._describe()} cannot be passed on: {error}"))
 
 

@@ -15,7 +15,7 @@ from typing import Any, Protocol, cast
 
 import msgspec
 
-from runtime.base.threads import ElasticThreadPool
+from runtime.base.threads import ThreadRunner
 from runtime.calls.caller import Caller
 from runtime.calls.directory import PeerAddress
 from runtime.calls.future import Future
@@ -33,6 +33,9 @@ from runtime.wire.carried import CarriedFutures
 
 RELEASE_DELAY_S = 3.0
 """How long futures are still kept for a process that has died, or for a link that has ended."""
+
+_ENCODING_THREADS = 4
+"""The threads that encode the results which have been passed on before they came."""
 
 _POLL_INTERVAL_S = 0.02
 """How often a process whose program has returned looks whether it is still needed."""
@@ -66,7 +69,7 @@ class FutureExchange:
         self._loop = endpoint.mailbox.loop
         self._ledger = Ledger(peer)
         self._client = OwnerClient(endpoint.caller, spawn)
-        self._encoding_threads = ElasticThreadPool("runtime-encode")
+        self._encoding_threads = ThreadRunner("runtime-encode", threads=_ENCODING_THREADS)
         self._kept: dict[str, Future[Any]] = {}
         """The futures that the ledger wants kept, by id."""
         self.table = FutureTable(endpoint.mailbox, self._on_collected)
@@ -74,7 +77,8 @@ class FutureExchange:
         """Is called, on any thread, when this process first passes a future on."""
 
     def close(self) -> None:
-        """Let go of all futures that were kept for others."""
+        """End the threads, and let go of all futures that were kept for others."""
+        self._encoding_threads.finish()
         self.table.close()
         self._kept.clear()
 

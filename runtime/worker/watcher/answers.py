@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from runtime.base import waits
+from runtime.base import held_values, waits
 from runtime.diagnosis.worker_state import SOME_COLLECTIVE, Arrivals, WorkerState
 from runtime.status.pulse import PulseCounters
 from runtime.worker.watcher.flight_recorder import FlightRecorder
@@ -64,4 +64,5 @@ class AnswerBuilder:
             is_waiting=oldest_wait is not None or is_in_collective,
             waiting_for=waiting_for,
             serving_s=max((call.seconds for call in waits.list_served_calls()), default=None),
+            held_bytes=held_values.count_bytes(),
         )

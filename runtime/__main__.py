@@ -2,6 +2,8 @@
 
 import sys
 
+_CTRL_C_EXIT_CODE = 130
+
 
 def main() -> int:
     """Run the command that the process's arguments name, and return its exit code."""
@@ -12,7 +14,12 @@ def main() -> int:
         run_and_exit(sys.argv[2:])
     from runtime import cli
 
-    return cli.main()
+    code = cli.main()
+    if code == _CTRL_C_EXIT_CODE:
+        from runtime.launch import exit_as_interrupted
+
+        exit_as_interrupted()
+    return code
 
 
 if __name__ == "__main__":

@@ -20,7 +20,7 @@ def _discard_prestarted_agent() -> None:
         _prestarted_agents.pop().discard()
 
 
-def _exit_as_interrupted() -> NoReturn:
+def exit_as_interrupted() -> NoReturn:
     """End this process by SIGINT. A shell reports that as exit code 130.
 
     A shell goes on with its loop or script after a program that merely exits with 130, since it
@@ -39,7 +39,7 @@ def _exit_on_early_signal(number: int, frame: object) -> None:
         os.write(2, f"runtime: stopped by {name} before the job had begun\n".encode())
     finally:
         if number == signal.SIGINT:
-            _exit_as_interrupted()
+            exit_as_interrupted()
         os._exit(128 + number)
 
 
@@ -197,7 +197,7 @@ def run_and_exit(argv: Sequence[str]) -> NoReturn:
         code = _launch_and_report_errors(argv)
         sys.stdout.flush()
     except KeyboardInterrupt:
-        _exit_as_interrupted()
+        exit_as_interrupted()
     except BrokenPipeError:  # The reader has gone, as in `--dry-run | head`.
         code = 128 + signal.SIGPIPE
     # Do not wait for the console's thread, which may be blocked on a stopped terminal.

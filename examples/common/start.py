@@ -47,9 +47,6 @@ def start(
 
     out.mkdir(parents=True, exist_ok=True)
     (out / "job.toml").write_text(job.to_toml())
-    if sys.stdout.isatty():
-        # The workers write to a pipe, so they cannot see that the output ends on a terminal.
-        os.environ.setdefault("FORCE_COLOR", "1")
     os.chdir(ROOT)  # where the workers find `examples`
     command = [sys.executable, "-m", "runtime.launch", "--job", str(out / "job.toml")]
     sys.stdout.flush()

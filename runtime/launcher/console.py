@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import os
 import select
+import stat
 import threading
 import time
 from collections import deque
@@ -24,6 +25,8 @@ from runtime.status.bar_area import BarArea
 
 _MAX_BACKLOG_BYTES = 4 * 1024 * 1024
 _MIN_REDRAW_INTERVAL_S = 0.05
+_PIPE_READER_DELAY_S = 0.02
+"""The time that a reader such as `tee` gets to print a line before the bars come back."""
 
 
 class Console:
@@ -35,6 +38,7 @@ class Console:
         self._broken_fds: set[int] = set()
 
         self._bars_fd = stderr if can_redraw(stderr) else stdout
+        self._pipe_fds = {fd for fd in (stdout, stderr) if stat.S_ISFIFO(os.fstat(fd).st_mode)}
         self._next_redraw_at = 0.0
 
         # The condition guards the five attributes below it.
@@ -103,6 +107,8 @@ class Console:
         while (item := self._wait_for_next_write()) is not None:
             fd, data = item
             self._write_all(fd, data)
+            if fd in self._pipe_fds:
+                self._next_redraw_at = time.monotonic() + _PIPE_READER_DELAY_S
             with self._backlog_changed:
                 self._backlog_bytes -= len(data)
                 is_backlog_small = self._backlog_bytes <= _MAX_BACKLOG_BYTES // 2
@@ -118,6 +124,7 @@ class Console:
                 if self._bars.is_drawn and are_bars_in_the_way:
                     return self._count_as_backlog(self._bars.erase())
                 if self._backlog:
+                    self._next_redraw_at = 0.0  # Displaced bars would flicker if they waited.
                     return self._backlog.popleft()
                 if self._closed:
                     return None
@@ -125,9 +132,8 @@ class Console:
                     self._backlog_changed.wait()
                     continue
 
-                # Bars that lines have displaced come back at once, or they would flicker.
                 now = time.monotonic()
-                if self._bars.is_drawn and now < self._next_redraw_at:
+                if now < self._next_redraw_at:
                     self._backlog_changed.wait(self._next_redraw_at - now)
                     continue
                 self._next_redraw_at = now + _MIN_REDRAW_INTERVAL_S

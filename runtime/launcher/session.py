@@ -344,7 +344,8 @@ class LaunchSession(aio.Service):
 
     async def _finish_open_rows(self, agent: AgentState) -> None:
         """Turn the progress bars of an agent that is gone into lines, as nothing will end them."""
-        for stream, rows, _ in self._open_rows[agent.node].values():
+        for stream, open_rows in self._open_rows[agent.node].items():
+            rows = open_rows.rows
             if rows:
                 await self._listener(LaunchEvent("rows", open_rows=OpenRows(stream, [])))
                 await self._listener(LaunchEvent(stream.name, data=b"\n".join(rows) + b"\n"))

@@ -248,6 +248,8 @@ def _adapt_environment_to_pty() -> None:
     # No key that the user presses arrives there, so a pager would wait for ever.
     os.environ["PAGER"] = "cat"
     os.environ["GIT_PAGER"] = "cat"
+    # The editor of IPython and ipdb would wait for the terminal to tell where the cursor is.
+    os.environ["IPY_TEST_SIMPLE_PROMPT"] = "1"
     # rich would measure the terminal of standard input, which has no room for the line's prefix.
     if os.isatty(0) or "COLUMNS" in os.environ:
         os.environ["COLUMNS"] = str(os.get_terminal_size(1).columns)

@@ -116,7 +116,7 @@ class OpenRowSampler:
 
     def take_bars(self, now: float) -> bytes:
         """Return the state of the progress bars as lines, if it is time and they have changed."""
-        bars = self._screen.list_bars()
+        bars = self._screen.list_bars_without_lines()
         if not bars or bars == self._last_bars:
             self._bars_due_at = math.inf
             return b""

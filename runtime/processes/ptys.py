@@ -11,6 +11,12 @@ import termios
 import tty
 from typing import NamedTuple
 
+PROMPT_ANSWERED = b"\x1b]peer-runtime;answered\x07"
+"""A worker prints this escape sequence when the user has answered its prompt.
+
+The user's Enter has ended the prompt's line on the launcher's terminal, but not in the stream.
+"""
+
 
 class TerminalSize(NamedTuple):
     """The size of a terminal, in characters."""

@@ -32,9 +32,12 @@ _MOVE_UP_MEMORY_TICKS = 20
 _MAX_OPEN_ROWS = 200
 """No terminal is higher, so no program returns further."""
 _MAX_SHOWN_ROW_BYTES = 64 * 1024
+
 _MAX_RETURNS_IN_TEXT = 8
-"""A line that begins as plain text and has no more carriage returns than this is data, such as a
-model's sample, and not a bar. Nothing of it is dropped.
+_MAX_TICKS_IN_TEXT = 2
+"""A line that begins as plain text may be data, such as a model's sample, of which nothing must be
+dropped. It is taken for a bar only if it exceeds both limits: it has many carriage returns, and it
+takes its time.
 """
 
 _ESCAPE_SEQUENCE = re.compile(
@@ -69,7 +72,21 @@ class _EditableRow:
     text: bytearray = field(default_factory=bytearray)
     is_redrawn: bool = False
     replaced_texts: list[bytes] = field(default_factory=list)
-    """What carriage returns have replaced in a row that may be data (`_MAX_RETURNS_IN_TEXT`)."""
+    """What carriage returns have replaced in a row that may be data."""
+    tick_count: int = 0
+    """The number of ticks at which the cursor has been behind text in this row."""
+
+    def keep_text_if_data(self) -> None:
+        """Remember the text that is about to be replaced, unless the row is a bar."""
+        began_as_text = bool(self.replaced_texts) or not self.is_redrawn
+        is_bar = (
+            len(self.replaced_texts) >= _MAX_RETURNS_IN_TEXT
+            and self.tick_count > _MAX_TICKS_IN_TEXT
+        )
+        if began_as_text and not is_bar:
+            self.replaced_texts.append(bytes(self.text))
+        else:
+            self.replaced_texts.clear()
 
     def format(self) -> bytes:
         """Return the row as a line, without a line feed."""
@@ -102,6 +119,8 @@ class Screen:
         """The cursor has gone back in this row, so the next text is a redraw."""
         self._begins_frame = False
         """The cursor has gone back over its own text, and not down again since then."""
+        self._last_frame_height = 0
+        """The number of rows that the current frame has replaced, or 0 in the first frame."""
         self._is_cursor_hidden = False
         self._has_returned_to_finished_row = False
         self._ticks_since_move_up = _MOVE_UP_MEMORY_TICKS
@@ -110,6 +129,17 @@ class Screen:
     def has_open_rows(self) -> bool:
         """Return whether any output has not been handed out yet."""
         return len(self._rows) > 1 or bool(self._rows[0].text)
+
+    @property
+    def has_moved_up_lately(self) -> bool:
+        """Return whether the program is likely to return to rows that it leaves."""
+        return self._ticks_since_move_up < _MOVE_UP_MEMORY_TICKS
+
+    @property
+    def has_left_rows(self) -> bool:
+        """Return whether the cursor is in an empty row below all open rows, as after a bar."""
+        is_in_last_row = 0 < self._cursor == len(self._rows) - 1
+        return is_in_last_row and self._rows[-1].is_blank() and not self._draws_frames
 
     @property
     def _draws_frames(self) -> bool:
@@ -132,6 +162,13 @@ class Screen:
         if not filled:
             return []
         return [bytes(row.text.rstrip()) for row in rows[filled[0] : filled[-1] + 1]]
+
+    def list_bars_without_lines(self) -> list[bytes]:
+        """Return `list_bars` without the lines that rich has just printed above its frame."""
+        bars = self.list_bars()
+        if self._draws_frames and self._last_frame_height:
+            return bars[-self._last_frame_height :]
+        return bars
 
     def feed(self, data: bytes) -> bytes:
         """Take more output, and return the lines that it finishes.
@@ -163,17 +200,19 @@ class Screen:
     def tick(self) -> bytes:
         """Let time pass, and return the rows that the cursor has left for a whole tick."""
         self._ticks_since_move_up += 1
-        has_moved_up_lately = self._ticks_since_move_up < _MOVE_UP_MEMORY_TICKS
-        if not has_moved_up_lately:
+        if not self.has_moved_up_lately:
             self._has_returned_to_finished_row = False
         while len(self._rows) - 1 > self._cursor and self._rows[-1].is_blank():
             self._rows.pop()
 
-        # Between two frames of rich, the cursor rests at the end of the last row.
         row = self._rows[self._cursor]
+        if row.text:
+            row.tick_count += 1
+
+        # Between two frames of rich, the cursor rests at the end of the last row.
         rests_in_frame = self._is_cursor_hidden and bool(row.text)
         # On a busy host, tqdm may be held up while its cursor is in a nested bar.
-        is_in_nested_bar = has_moved_up_lately and not row.is_blank()
+        is_in_nested_bar = self.has_moved_up_lately and not row.is_blank()
         if not (rests_in_frame or is_in_nested_bar or self._has_returned_to_finished_row):
             self._finish_rows(self._top_visited_row)
         self._top_visited_row = self._cursor
@@ -183,8 +222,7 @@ class Screen:
         """Return the rows above the cursor without waiting for a tick, unless the program is in the
         middle of a redraw. Call this when it has gone on to print elsewhere.
         """
-        is_in_last_row = self._cursor == len(self._rows) - 1
-        if is_in_last_row and self._rows[-1].is_blank() and not self._draws_frames:
+        if self.has_left_rows:
             self._finish_rows_above_cursor()
         return self._take_finished()
 
@@ -241,11 +279,7 @@ class Screen:
         if not self._has_returned:
             row.replaced_texts.clear()
         elif not row.is_blank():
-            may_be_data = bool(row.replaced_texts) or not row.is_redrawn
-            if may_be_data and len(row.replaced_texts) < _MAX_RETURNS_IN_TEXT:
-                row.replaced_texts.append(bytes(row.text))
-            else:
-                row.replaced_texts.clear()
+            row.keep_text_if_data()
         if remove_escape_sequences(bytes(row.text)):  # A colour alone is meant for the new text.
             row.text.clear()
         row.is_redrawn = self._has_returned or self._draws_frames
@@ -253,6 +287,8 @@ class Screen:
         is_new_frame = self._draws_frames and self._begins_frame
         if is_new_frame or not row.is_redrawn:
             self._finish_rows_above_cursor()
+        if is_new_frame:
+            self._last_frame_height = len(self._rows)
         self._is_at_row_start = False
         self._has_returned = False
         self._begins_frame = False
@@ -273,11 +309,12 @@ class Screen:
         if control[0].startswith(b"\r"):
             self._return_to_row_start()
             if control["old_states"]:
-                self._erase_row()
+                self._skip_old_states(control["old_states"])
         elif control[0].startswith(b"\b"):
             self._delete_characters(len(control[0]))
         elif control["cursor"]:
             self._is_cursor_hidden = control["cursor"] == b"l"
+            self._last_frame_height = 0
         else:
             self._apply_command(control["command"], int(control["count"] or 0))
 
@@ -304,6 +341,16 @@ class Screen:
             case b"J" if not count:
                 del self._rows[self._cursor + 1 :]
                 self._apply_command(b"K", 0)
+
+    def _skip_old_states(self, states: bytes) -> None:
+        """Pass over texts that each end with a carriage return, faster than one by one."""
+        first_state, _, other_states = states.removesuffix(b"\r").partition(b"\r")
+        self._write_text(first_state)
+        row = self._rows[self._cursor]
+        if row.replaced_texts:
+            row.replaced_texts += [bytes(row.text), *other_states.split(b"\r")]
+        row.text.clear()
+        self._return_to_row_start()
 
     def _return_to_row_start(self) -> None:
         if not self._is_at_row_start:

@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple, Protocol
 
 from runtime.processes.lines import BAR_SAMPLE_MARK, LineFormatter, OpenRowSampler, OutputTail
 from runtime.processes.logfile import BufferedLogFile
-from runtime.processes.ptys import TerminalSize, resize_pty
+from runtime.processes.ptys import PROMPT_ANSWERED, TerminalSize, resize_pty
 from runtime.processes.screen import TICK_INTERVAL_S, Screen, remove_escape_sequences
 
 StreamName = Literal["stdout", "stderr"]
@@ -23,6 +23,7 @@ StreamName = Literal["stdout", "stderr"]
 _READ_CHUNK_BYTES = 256 * 1024
 _MAX_READS_PER_CHUNK = 64
 _STORE_OPEN_ROWS_INTERVAL_S = 1.0
+_NESTED_BAR_WAIT_S = 0.03
 
 
 class StreamId(NamedTuple):
@@ -41,6 +42,8 @@ class OpenRows(NamedTuple):
     rows: list[bytes]
     is_prompt: bool = False
     """The only row is plain text, at whose end the cursor belongs."""
+    was_answered: bool = False
+    """There are no rows, and the last prompt must not be erased: the user has typed behind it."""
 
 
 class ConsoleSink(Protocol):
@@ -134,11 +137,35 @@ class StreamCopier:
 
     async def _handle_output(self, data: bytes) -> None:
         self.output_at = monotonic()
-        other = self.other_stream
-        if other is not None and other._screen.has_open_rows:
-            # A bar that has just ended on stderr stands before the next line on stdout.
-            await other._write_finished(other._screen.finish_left_rows())
+        if self.other_stream is not None:
+            await self.other_stream._write_ended_bars()
+        if self._is_terminal:
+            *answered_parts, data = data.split(PROMPT_ANSWERED)
+            for part in answered_parts:
+                await self._write_finished(self._screen.feed(part))
+                await self._end_answered_prompt()
         await self._write_finished(self._screen.feed(data))
+
+    async def _write_ended_bars(self) -> None:
+        """Write the bars that have just ended, ahead of the other stream's next line."""
+        if not self._screen.has_left_rows:
+            return
+        if self._screen.has_moved_up_lately:
+            # On its way to a nested bar, tqdm prints the same line feed as at a bar's end.
+            last_output_at = self.output_at
+            await asyncio.sleep(_NESTED_BAR_WAIT_S)
+            if self.output_at != last_output_at:
+                return
+        await self._write_finished(self._screen.finish_left_rows())
+
+    async def _end_answered_prompt(self) -> None:
+        """Finish a prompt in the log file only. The terminal has it already, with the answer."""
+        if self._screen.get_unfinished_text():
+            async with self._write_lock:
+                await self._write_to_file(self._screen.end() + b"\n")
+            if self._console is not None:
+                self._console.offer_open_rows(OpenRows(self._stream, [], was_answered=True))
+            self._rows_on_terminal = []
 
     async def _tick(self, now: float) -> None:
         """Write the rows that time has finished, and show those that are still open."""

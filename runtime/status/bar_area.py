@@ -1,8 +1,13 @@
 """Draws the progress bars of all workers below the other output of a terminal. It does no I/O.
 
-Between two drawings the cursor rests at the area's top left, so erasing never has to count rows.
-That keeps it from erasing anything else when the terminal has been resized, when the user has
-pressed Enter, or when another program has printed a line.
+The cursor rests in a row of its own, between the last line and the bars:
+
+    [trainer 0] loss 0.31
+    [trainer 0] Go on? _              <- empty, unless a worker has printed a prompt
+    [trainer 0] 40%|####      |
+
+So erasing never has to count rows, and cannot hit a line after the terminal has been resized. And
+a redraw leaves alone what others have written at the cursor, such as pdb or the user who types.
 """
 
 from __future__ import annotations
@@ -11,12 +16,17 @@ from runtime.base.phrases import format_count
 from runtime.processes.ptys import TerminalSize
 from runtime.processes.streams import OpenRows, StreamId
 
-# The space moves the cursor away from the screen's corner. There, tmux would take the erasing for
-# a "clear screen", and save the bars to its history each time.
-_ERASE_FROM_THIS_ROW_DOWN = b"\r \x1b[J\r"
+_SAVE_CURSOR = b"\x1b7"
+_RESTORE_CURSOR = b"\x1b8"
+_DOWN_OR_SCROLL = b"\x1bD"
+_TO_NEXT_ROW = b"\r\x1b[B"
 _WRAPPING_OFF = b"\x1b[?7l"
 _WRAPPING_ON = b"\x1b[?7h"
 _RESET_STYLE = b"\x1b[0m"
+# The space moves the cursor away from the screen's corner. There, tmux would take the erasing for
+# a "clear screen", and save the bars to its history each time.
+_ERASE_AFTER_CURSOR = _SAVE_CURSOR + b" \x1b[J" + _RESTORE_CURSOR
+
 _MIN_HEIGHT = 2
 _ROWS_LEFT_FOR_LINES = 4
 
@@ -26,6 +36,7 @@ class BarArea:
 
     def __init__(self) -> None:
         self._open_rows: dict[StreamId, OpenRows] = {}
+        self._drawn_prompt = b""
         self.is_drawn = False
         self.is_outdated = False
         """The terminal does not show the current rows."""
@@ -36,34 +47,68 @@ class BarArea:
             self._open_rows[open_rows.stream] = open_rows
         else:
             self._open_rows.pop(open_rows.stream, None)
+        if open_rows.was_answered:
+            self._drawn_prompt = b""
         self.is_outdated = True
 
     def erase(self) -> bytes:
         """Take the area off the screen, so that lines can be written in its place."""
         if not self.is_drawn:
             return b""
+        to_start = b"\r" if self._drawn_prompt else b""
+        self._drawn_prompt = b""
         self.is_drawn = False
         self.is_outdated = True
-        return _ERASE_FROM_THIS_ROW_DOWN
+        return to_start + _ERASE_AFTER_CURSOR
 
     def draw(self, size: TerminalSize) -> bytes:
         """Draw the current rows over the earlier ones. Rows that are too wide are cut off."""
-        erasing = self.erase()
+        prompt, bars = self._choose_rows()
+        if prompt and prompt == self._drawn_prompt:
+            drawing = _ERASE_AFTER_CURSOR  # The user may have typed behind the prompt.
+        else:
+            drawing = self.erase()
+            if prompt:
+                drawing += _cut_off_at_margin(prompt)
+        if bars:
+            drawing += _draw_below_cursor(_limit_height(bars, size))
+
+        self._drawn_prompt = prompt
+        self.is_drawn = bool(prompt or bars)
         self.is_outdated = False
+        return drawing
+
+    def _choose_rows(self) -> tuple[bytes, list[bytes]]:
+        """Return the text for the cursor's row, and the rows for the place below it."""
         streams = [self._open_rows[stream] for stream in sorted(self._open_rows)]
-        rows = [row for stream in streams for row in stream.rows]
-        if not rows:
-            return erasing
-        self.is_drawn = True
+        prompts = [each for each in streams if each.is_prompt]
+        prompt = b""
+        if prompts:
+            # Usually it is rank 0 that reads the user's input.
+            asking = min(prompts, key=lambda each: each.stream.rank)
+            streams.remove(asking)
+            prompt = asking.rows[0]
+        return prompt, [row for each in streams for row in each.rows]
 
-        height = max(_MIN_HEIGHT, size.rows - _ROWS_LEFT_FOR_LINES)
-        if len(rows) > height:
-            hidden_rows = format_count(len(rows) - height + 1, "more row")
-            rows[height - 1 :] = [f"... and {hidden_rows}".encode()]
-        drawing = b"\n".join(row + _RESET_STYLE for row in rows)
 
-        if len(rows) > 1:
-            drawing += b"\r\x1b[%dA" % (len(rows) - 1)
-        elif not streams[0].is_prompt:
-            drawing += b"\r"
-        return erasing + _WRAPPING_OFF + drawing + _WRAPPING_ON
+def _limit_height(rows: list[bytes], size: TerminalSize) -> list[bytes]:
+    """Return as many of `rows` as fit the terminal, and then a row that counts the others."""
+    height = max(_MIN_HEIGHT, size.rows - _ROWS_LEFT_FOR_LINES)
+    if len(rows) <= height:
+        return rows
+    shown_rows = rows[: height - 1]
+    hidden_rows = format_count(len(rows) - len(shown_rows), "more row")
+    return [*shown_rows, f"... and {hidden_rows}".encode()]
+
+
+def _draw_below_cursor(rows: list[bytes]) -> bytes:
+    """Return the bytes that draw `rows`, and leave the cursor in its place in the text."""
+    # The terminal must scroll first, because a saved position does not move with the text.
+    making_room = _DOWN_OR_SCROLL * len(rows) + b"\x1b[%dA" % len(rows)
+    drawing = b"".join(_TO_NEXT_ROW + _cut_off_at_margin(row) for row in rows)
+    return making_room + _SAVE_CURSOR + drawing + _RESTORE_CURSOR
+
+
+def _cut_off_at_margin(row: bytes) -> bytes:
+    """Return the bytes that write `row` in one row of the terminal, however wide it is."""
+    return _WRAPPING_OFF + row + _RESET_STYLE + _WRAPPING_ON

@@ -12,7 +12,7 @@ Begin with `main.py`, which follows a worker from its start to its exit code.
     connection        starts the `node` on its `node_thread`, joins the job, and leaves it
     signals           turns SIGTERM into a request to stop
     watcher           tells the agent what the worker is doing, for when the job hangs
-    debugging         makes `breakpoint()` work
+    debugging         makes `breakpoint()` and `input()` work
     error_report      prints the program's error, and writes it down for the agent
     finalization      does what the interpreter does at a normal exit
 

@@ -1,12 +1,29 @@
-"""Make `breakpoint()` work in a worker, whose output normally passes through the launcher."""
+"""Make `breakpoint()` and `input()` work in a worker, whose output passes through the launcher."""
 
 from __future__ import annotations
 
+import builtins
+import io
 import os
 import sys
 import warnings
+from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import Any
+
+from runtime.processes.ptys import PROMPT_ANSWERED
+
+_ERASE_AFTER_CURSOR = "\x1b[J"
+
+
+class _DebuggerOutput(io.TextIOWrapper):
+    """The user's terminal, on which the launcher may have drawn bars below the cursor."""
+
+    def write(self, text: str) -> int:
+        """Write `text` in the place of the bars."""
+        super().write(_ERASE_AFTER_CURSOR + text)
+        return len(text)
 
 
 def enter_debugger(worker_name: str, *args: Any, **kwargs: Any) -> None:
@@ -19,8 +36,33 @@ def enter_debugger(worker_name: str, *args: Any, **kwargs: Any) -> None:
         )
         return
     # pdb writes to the terminal directly, since the launcher would hold back its prompt.
-    terminal = os.fdopen(0, "w", closefd=False) if os.isatty(0) else None
+    terminal = None
+    if os.isatty(0):
+        terminal = _DebuggerOutput(io.FileIO(0, "w", closefd=False), write_through=True)
     debugger = import_module("pdb").Pdb(stdout=terminal, nosigint=True)
     if terminal:
         debugger.prompt = f"[{worker_name}] (Pdb) "
     debugger.set_trace(sys._getframe(1))
+
+
+def adapt_input_to_pty() -> None:
+    """Replace `input` if the worker reads the user's terminal and prints to a pseudo-terminal.
+
+    Python takes the two for one device, on which the user's Enter ends the prompt's line. Here the
+    prompt would stay open, and the launcher would show it again below every later line.
+    """
+    if os.isatty(0) and os.isatty(1):
+        builtins.input = partial(_read_answer, builtins.input)
+
+
+def _read_answer(python_input: Callable[[object], str], prompt: object = "") -> str:
+    """Print `prompt`, and return the user's next line without its line feed, as `input` does."""
+    if not sys.stdin.isatty():  # The program has replaced it.
+        return python_input(prompt)
+    sys.stdout.write(str(prompt))
+    sys.stdout.flush()
+    line = sys.stdin.readline()
+    if not line:
+        raise EOFError("EOF when reading a line")
+    os.write(1, PROMPT_ANSWERED)
+    return line.removesuffix("\n")

@@ -97,12 +97,13 @@ class _WorkerLifecycle:
         return self._clean_up_after_program(error)
 
     def _install_hooks(self) -> None:
-        """Install the worker's signal handlers and its hook for `breakpoint()`."""
+        """Install the worker's signal handlers and its hooks for `breakpoint()` and `input()`."""
         self._stop_request.waits_for_agent = not self._is_driver
         self._stop_request.install()
         alarms.warn_off_main_thread()
         if not os.environ.get("PYTHONBREAKPOINT"):
             sys.breakpointhook = partial(debugging.enter_debugger, self._spec.info.name)
+        debugging.adapt_input_to_pty()
         # The agent gets a scheduler's warnings as well, and then sends SIGTERM.
         for signal_number in spawn.WARNING_SIGNALS:
             signal.signal(signal_number, signal.SIG_IGN)

@@ -42,7 +42,7 @@ def test_ctrl_c_shows_what_is_known_and_leaves_nothing(tmp_path):
         check.send_signal(signal.SIGINT)
         table, _ = check.communicate()
 
-    assert check.returncode == 130
+    assert check.returncode == -signal.SIGINT
     assert re.search(r"versions +ok", table)
     assert "FAILED" not in table
     assert table.splitlines()[-1].startswith("stopped by SIGINT")

@@ -85,6 +85,51 @@ def test_bars_of_tqdm_and_rich_redraw_in_place_below_the_lines(write, launch, tm
     assert (job.logs / "latest/attempt_0/default/1/stdout.log").read_text() == "loss\n"
 
 
+QUESTIONS = """
+    import os, time
+    from tqdm import tqdm
+
+    if os.environ["RANK"] == "1":
+        for _ in tqdm(iter(lambda: os.path.exists("done"), True), desc="other"):
+            time.sleep(0.02)
+    else:
+        name = input("name? ")
+        age = input("age? ")
+        breakpoint()
+        print("got", name, age)
+        open("done", "w").close()
+"""
+
+
+def test_bars_leave_prompts_and_typed_text_alone(write, launch):
+    options = ("-q", "-n", "2", "--preload", "none")
+    job = launch(*options, write("t.py", QUESTIONS), terminal=True, env={"TERM": "xterm"})
+
+    def list_rows():
+        return [row.rstrip() for row in play(job, columns=200).display if row.strip()]
+
+    def answer(prompt, text):
+        job.wait_until(lambda: prompt in list_rows(), f"it showed {prompt}")
+        job.type(text)
+        job.wait_until(lambda: f"{prompt} {text}" in list_rows(), "the text was echoed")
+        redraw_count = job.out.count("other")
+        job.wait_until(lambda: job.out.count("other") > redraw_count + 1, "the bar was redrawn")
+        job.type("\n")
+
+    answer("[default 0] name?", "Ada")
+    answer("[default 0] age?", "36")
+    answer("[default-0] (Pdb)", "continue")
+    assert job.wait() == 0
+    assert [row for row in list_rows() if row.startswith(("[default 0]", "[default-0]"))] == [
+        "[default 0] name? Ada",
+        "[default 0] age? 36",
+        "[default-0] (Pdb) continue",
+        "[default 0] got Ada 36",
+    ]
+    log = job.logs / "latest/attempt_0/default/0/stdout.log"
+    assert log.read_text() == "name? \nage? \ngot Ada 36\n"
+
+
 def test_a_terminal_gets_all_that_workers_have_printed_just_before_their_end(write, launch):
     script = """
         import os

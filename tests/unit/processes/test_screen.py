@@ -56,7 +56,6 @@ BAR = b"".join(b"\r%d%%" % percent for percent in range(101))
     [
         (BAR + b"\ndone\n", b"100%\ndone\n"),
         (BAR, b"100%\n"),
-        (BAR[1:] + b"\r", b"100%\n"),
         (BAR + b"\r    \r", b""),
         (b"\r1%\r  \rnote\n\r2%\n", b"note\n2%\n"),
         (b"\r1%warning\n\r2%\n", b"1%warning\n2%\n"),
@@ -73,6 +72,16 @@ def test_of_a_bar_the_last_state_remains_and_of_text_everything(
 ) -> None:
     assert play(output) == lines
     assert play(*(bytes([byte]) for byte in output)) == lines
+
+
+def test_text_with_many_carriage_returns_is_a_bar_only_if_it_takes_time() -> None:
+    text = BAR[1:] + b"\n"
+    assert play(text) == text
+    assert play(*(bytes([byte]) for byte in text)) == text
+
+    screen = Screen()
+    finished = screen.feed(b"a\r" * 20) + wait(screen, 3) + screen.feed(text) + screen.end()
+    assert finished == b"100%\n"
 
 
 def test_nested_bars_stay_open_even_if_ticks_come_between_them() -> None:
@@ -99,6 +108,7 @@ def test_frames_of_rich_stay_open_and_lines_above_them_are_finished() -> None:
     screen = Screen()
     assert screen.feed(HIDE_CURSOR + b"a 1\nb 1") + wait(screen, 50) == b""
     assert screen.feed(erase_frame + b"note\na 2\nb 2") == b""
+    assert screen.list_bars_without_lines() == [b"a 2", b"b 2"]
     assert screen.feed(erase_frame + b"a 3\nb 3") == b"note\n"
     assert screen.list_bars() == [b"a 3", b"b 3"]
 

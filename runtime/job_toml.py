@@ -158,6 +158,7 @@ _ROLE_KEYS: dict[str, _ValueReader] = {
     "ready": _read_text,
     "ready_timeout": _read_float,
     "wait_for": _read_names,
+    "rank_variables": _read_bool,
 }
 _RESTART_KEYS: dict[str, _ValueReader] = {"policy": _make_choice_reader(Policy), "max": _read_int}
 _RESOURCE_KEYS: dict[str, _ValueReader] = {

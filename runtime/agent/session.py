@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple, Protocol
@@ -326,7 +327,8 @@ class AgentSession(Service):
         self.spawn(self._leave_when_cut_off(), "cut off")
         if self._node == 0:
             setup = decode(self._assignment.entry, JobSetup)
-            await self.ask(BeginJob.from_setup(setup, self._address, self._assignment.address))
+            ip = self._assignment.address
+            await self.ask(BeginJob.from_setup(setup, self._address, ip, _count_cpus()))
         else:
             await self._register_with_master()
         self.serve(self._send_heartbeats(), "heartbeat")
@@ -343,6 +345,7 @@ class AgentSession(Service):
             ip=self._assignment.address,
             node=self._node,
             joins=decode(entry, HostDescription) if entry else None,
+            cpus=_count_cpus(),
         )
         # The master may move meanwhile. A new one announces itself only to the agents that it
         # knows, and a deposed one does not answer. So the first master is asked for its successor.
@@ -607,3 +610,8 @@ class AgentSession(Service):
         if self._master_can_move and is_replicated:
             return f"{text}; QuorumLost, unless only this host is cut off"
         return text
+
+
+def _count_cpus() -> int:
+    """Count the cores on which this host's workers may run."""
+    return len(os.sched_getaffinity(0))

@@ -79,20 +79,26 @@ class WorkerFactory:
         self.arena = create_arena(assignment, _ARENA_SLOT_COUNT)
         """The shared memory through which workers of this host pass large buffers."""
 
-    async def fetch_assignment(self, added: int) -> Assignment:
+    async def fetch_assignment(self, added: int, role_name: str) -> Assignment:
         """Return this host's assignment, extended by roles that were added to the running job.
 
-        `added` is the number of that addition, or 0 for the roles of the launch.
+        `added` is the number of that addition, or 0 for the roles of the launch. `role_name` is
+        the role that is about to start.
         """
         if not added:
             return self._assignment
         program = await self._control.ask(GetProgram(added))
         assert program is not None
         addition, import_path = pickle.loads(program)
+        added_roles = addition.roles
+        if role_name not in added_roles:
+            # It is a temporary role, whose name the master has completed.
+            (role,) = added_roles.values()
+            added_roles = {role_name: replace(role, name=role_name)}
         job = self._assignment.job
         extended_job = replace(
             job,
-            roles={**job.roles, **addition.roles},
+            roles={**job.roles, **added_roles},
             config=addition.config or job.config,
             global_env={**job.global_env, **addition.global_env},
         )
@@ -109,7 +115,7 @@ class WorkerFactory:
         """Make the specs and pipes of some workers of a role, and begin to read the pipes."""
         actors = _list_actors_with_local_ranks(assignment.job, layout, workers)
         envs = _plan_worker_environments(assignment, role, desired, workers, actors)
-        colour = list(layout.roles).index(role.name)
+        colour = desired.added if desired.hosts else list(layout.roles).index(role.name)
         master_address = None
         master_port = None
         if desired.master is not None:
@@ -125,6 +131,7 @@ class WorkerFactory:
                 master_addr=master_address,
                 master_port=master_port,
                 server_urls=desired.server_urls,
+                rank_variables=role.rank_variables,
             )
             if role.is_server:
                 port = self._server_ports.assign(worker.name)
@@ -258,9 +265,8 @@ def make_basic_spec(
 
 
 def list_all_actors(job: JobSpec, layout: JobLayout) -> list[ActorInfo]:
-    """Return all actors of a complete layout, which has the hosts of every role."""
-    hosts = {role: hosts for role, hosts in layout.roles.items() if hosts is not None}
-    return list(list_actors(job, hosts))
+    """Return the actors of all roles in a layout."""
+    return list(list_actors(job, layout.roles))
 
 
 def _list_actors_with_local_ranks(

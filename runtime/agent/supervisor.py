@@ -158,7 +158,9 @@ class Supervisor(aio.Service):
         self._driver_names = set()
         for role in desired.roles.values():
             for worker in role.workers:
-                self._last_actions[worker.peer] = earlier_actions.get(worker.peer, "")
+                # A temporary role is left out of the desired states while it simply runs.
+                known_action = "run" if worker.has_joined else ""
+                self._last_actions[worker.peer] = earlier_actions.get(worker.peer, known_action)
                 if role.drives:
                     self._driver_names.add(worker.name)
 
@@ -181,7 +183,11 @@ class Supervisor(aio.Service):
         to_end = [worker for worker in changed if worker.desired != "run"]
         if to_start:
             assert desired.layout is not None
-            self._schedule_worker_start(role_name, role, to_start, desired.layout)
+            layout = desired.layout
+            if role.hosts:
+                roles = layout.roles | {role_name: role.hosts}
+                layout = msgspec.structs.replace(layout, roles=roles)
+            self._schedule_worker_start(role_name, role, to_start, layout)
         for worker in to_end:
             if self._last_actions[worker.peer] in ("", "port"):
                 self._report_unstarted_workers([worker])
@@ -278,7 +284,7 @@ class Supervisor(aio.Service):
         self._server_ports.forget_removed_roles(layout.roles)
         try:
             await self._leftovers.make_room([worker.name for worker in workers], layout.roles)
-            assignment = await self._worker_factory.fetch_assignment(role.added)
+            assignment = await self._worker_factory.fetch_assignment(role.added, role_name)
             role_spec = assignment.job.roles[role_name]
             prepared = self._worker_factory.prepare(assignment, role_spec, role, workers, layout)
             pids = await self._worker_factory.start(role_spec, prepared)
@@ -416,11 +422,12 @@ class Supervisor(aio.Service):
         self._send_event(MessageEvent(text))
 
     async def _reap_and_enforce_memory_limits(self) -> None:
-        """Reap orphans regularly, and kill the workers that exceed their memory limit."""
+        """Regularly reap orphans, end idle zygotes, and kill workers above their memory limit."""
         while True:
             await asyncio.sleep(_REAP_AND_MEMORY_CHECK_INTERVAL_S)
             worker_pids = [process.exit_watcher.pid for process in self._processes.values()]
             spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
+            self._starter.end_idle_zygotes(worker_pids)
             for process in self._processes.values():
                 excess = explain_memory_excess(process.spec, process.exit_watcher.pid)
                 if excess:

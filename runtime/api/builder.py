@@ -268,6 +268,10 @@ class JobBuilder:
         """Make the GPU of each worker's `LOCAL_RANK` its current device."""
         return self._set_role_options(rank_based_gpu_selection=True)
 
+    def no_rank_variables(self) -> Self:
+        """Start a simple role without `RANK` and torchrun's other variables. `env` may set them."""
+        return self._set_role_options(rank_variables=False)
+
     def sub_stage(self, sub_stage: Sequence[str | int] = ()) -> Self:
         """Set labels that the role's own code can read as `actor_info.spec.sub_stage`."""
         return self._set_role_options(sub_stage=sub_stage)

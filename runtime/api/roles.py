@@ -53,34 +53,45 @@ async def add_roles_async(
         return await run_with_client_async(partial(_add_roles, request, timeout))
 
 
-def remove_role(name: str) -> None:
+def remove_role(
+    name: str, *, kill: bool = False, wait: bool = True, cause: str | None = None
+) -> None:
     """Stop the workers of a role, and wait until its devices and its name are free.
 
-    The workers have the shutdown timeout to end. In a worker of that role, this returns at once.
-    Later calls to its workers raise `PeerLostError`. If the job has no such role, this raises
-    `MisuseError`.
+    The workers have the shutdown timeout to end, or no time with `kill`. Without `wait`, and in a
+    worker of that role, this returns at once. Later calls to its workers raise `PeerLostError`,
+    with this `cause`. If the job has no such role, this raises `MisuseError`; a temporary role that
+    is gone already is no error.
     """
+    request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited):
-        run_with_client(partial(_remove_role, name), "remove_role_async")
+        run_with_client(partial(_remove_role, request, wait), "remove_role_async")
 
 
-async def remove_role_async(name: str) -> None:
+async def remove_role_async(
+    name: str, *, kill: bool = False, wait: bool = True, cause: str | None = None
+) -> None:
     """Remove a role, as `remove_role` does. If this is cancelled, the role is removed anyway."""
+    request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited, is_task=True):
-        await run_with_client_async(partial(_remove_role, name))
+        await run_with_client_async(partial(_remove_role, request, wait))
+
+
+def build_job(roles: JobBuilder | JobSpec) -> JobSpec:
+    """Return the checked job that has these roles."""
+    if not isinstance(roles, JobBuilder | JobSpec):
+        raise MisuseError(
+            'add_roles takes a builder, as JobBuilder().role("judge").run(Judge), '
+            f"not {roles!r:.60}"
+        )
+    return roles.build() if isinstance(roles, JobBuilder) else validate(roles)
 
 
 def build_add_request(
     roles: JobBuilder | JobSpec, *, wait: bool = False, exist_ok: bool = False
 ) -> AddRoles:
     """Check these roles, and build the request that adds them to the job."""
-    if not isinstance(roles, JobBuilder | JobSpec):
-        raise MisuseError(
-            'add_roles takes a builder, as JobBuilder().role("judge").run(Judge), '
-            f"not {roles!r:.60}"
-        )
-    job = roles.build() if isinstance(roles, JobBuilder) else validate(roles)
-    job = check_entries(job, os.getcwd())
+    job = check_entries(build_job(roles), os.getcwd())
     return AddRoles(
         roles=make_role_descriptions(job),
         program=_pickle_program(job),
@@ -103,14 +114,15 @@ def _pickle_program(job: JobSpec) -> bytes:
 
 async def _add_roles(request: AddRoles, timeout: float | None, client: ControlClient) -> RoleGroup:
     await client.ask(request, timeout)
-    await client.refresh()
+    await client.refresh(with_temporary_roles=False)
     return RoleGroup(roles=[role.name for role in request.roles])
 
 
-async def _remove_role(name: str, client: ControlClient) -> None:
+async def _remove_role(request: RemoveRole, wait: bool, client: ControlClient) -> None:
+    name = request.role
     if not isinstance(name, str):
         raise MisuseError(f"remove_role takes the name of a role, not {name!r:.60}")
-    is_own_role = await client.ask(RemoveRole(name))
-    if not is_own_role:
+    is_own_role = await client.ask(request)
+    if wait and not is_own_role:
         await client.ask(WaitForRemoval(name))
-    await client.refresh()
+    await client.refresh(with_temporary_roles=False)

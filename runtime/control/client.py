@@ -280,9 +280,25 @@ class ControlClient(Service):
         """Return the actors of each role in rank order, as of the last membership update."""
         return self._roles
 
-    async def refresh(self) -> None:
-        """Fetch the latest membership update, so that `roles` is up to date."""
-        self._apply_membership_update(await self.ask(GetUpdate(since=self._membership_version)))
+    async def refresh(self, *, with_temporary_roles: bool = True) -> None:
+        """Fetch the latest membership update, so that `roles` is up to date.
+
+        Nobody is told of a new temporary role, so `roles` has those only as of this call.
+        """
+        query = GetUpdate(self._membership_version, with_temporary_roles=with_temporary_roles)
+        update = await self.ask(query)
+        self._apply_membership_update(update)
+        self.remember_roles(update.temporary_roles)
+
+    def remember_roles(self, hosts_by_role: Mapping[str, list[str]]) -> None:
+        """Add roles to `roles`, or change them, given the host of each rank."""
+        if not hosts_by_role:
+            return
+        roles = dict(self._roles)
+        for role, hosts in hosts_by_role.items():
+            spec = roles[role][0].spec if role in roles else None
+            roles[role] = build_actor_infos(role, hosts, spec)
+        self._roles = roles
 
     async def resolve(self, name: str) -> PeerAddress:
         """Wait until an actor runs, and return its address. A role's name means its rank 0."""
@@ -367,9 +383,10 @@ class ControlClient(Service):
         self._membership_version = update.version
         # The master forgets the broadcasts to a removed role, whose name a new role may take.
         self._recorded_broadcasts.clear()
-        self._roles = {
-            role: self._build_actors_of_role(role, hosts) for role, hosts in update.roles.items()
-        }
+        removed = self._roles.keys() & update.removed_roles
+        if removed:
+            self._roles = {name: each for name, each in self._roles.items() if name not in removed}
+        self.remember_roles(update.roles)
         for peer in update.lost:
             if peer != self._peer:
                 self._endpoint.fence(peer)
@@ -380,12 +397,3 @@ class ControlClient(Service):
                 del self._addresses[name]
             if peer != self._peer:
                 self._endpoint.mark_dead(peer, cause)
-
-    def _build_actors_of_role(self, role: str, hosts: list[str] | None) -> list[ActorInfo]:
-        """Return a role's actors, one for each of `hosts`. If that is None, return the known
-        actors.
-        """
-        if hosts is None:
-            return self._roles[role]
-        spec = self._roles[role][0].spec if role in self._roles else None
-        return build_actor_infos(role, hosts, spec)

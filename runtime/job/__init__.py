@@ -140,6 +140,8 @@ class RoleSpec:
     wait_for: tuple[str, ...] | None = None
     """The server roles that must be ready before a worker starts. None means all of them or, for a
     server, those whose URLs stand in its arguments or its `env`."""
+    rank_variables: bool = True
+    """False if the workers get none of torchrun's variables. `env` may then set those."""
 
     @property
     def is_server(self) -> bool:

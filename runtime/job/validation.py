@@ -10,7 +10,7 @@ from runtime.job import JobSpec, OpenJob, Policy, RoleSpec
 from runtime.job.servers import find_server_problems
 
 ENV_NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
-IDENTITY_ENV = frozenset(
+_TORCHRUN_IDENTITY_ENV = frozenset(
     {
         "RANK",
         "LOCAL_RANK",
@@ -26,6 +26,10 @@ IDENTITY_ENV = frozenset(
         "TORCHELASTIC_MAX_RESTARTS",
         "TORCHELASTIC_RUN_ID",
         "TORCHELASTIC_ERROR_FILE",
+    }
+)
+RUNTIME_IDENTITY_ENV = frozenset(
+    {
         "RUNTIME_JOB_ID",
         "RUNTIME_ROLE",
         "RUNTIME_ACTOR",
@@ -35,6 +39,8 @@ IDENTITY_ENV = frozenset(
         "RUNTIME_GLOBAL_WORLD_SIZE",
     }
 )
+"""The runtime's own variables that identify a worker. Every worker has them."""
+IDENTITY_ENV = _TORCHRUN_IDENTITY_ENV | RUNTIME_IDENTITY_ENV
 """The variables that identify a worker. A job may not set them. Inherited ones are replaced."""
 
 
@@ -79,9 +85,12 @@ def find_role_problems(role: RoleSpec) -> list[str]:
         amount = getattr(role.resource, key)
         if not amount >= 0:  # This also refuses NaN.
             key_problems.append(f"resource.{key} = {amount}: must be 0 or more")
+    if role.kind == "elastic" and not role.rank_variables:
+        key_problems.append("rank_variables = false: an elastic role needs torchrun's variables")
     problems += [f"roles.{role.name}.{problem}" for problem in key_problems]
 
-    return problems + _find_env_problems(f"roles.{role.name}.env", role.env)
+    reserved = IDENTITY_ENV if role.rank_variables else RUNTIME_IDENTITY_ENV
+    return problems + _find_env_problems(f"roles.{role.name}.env", role.env, reserved)
 
 
 def _find_counts_below_one(role: RoleSpec) -> list[str]:
@@ -134,13 +143,13 @@ def _find_restart_problems(role: RoleSpec) -> list[str]:
     return problems
 
 
-def _find_env_problems(where: str, env: Mapping[str, str]) -> list[str]:
+def _find_env_problems(where: str, env: Mapping[str, str], reserved: frozenset[str]) -> list[str]:
     """List the variables that a job may not set, or that a process cannot have."""
     problems = []
     for name, value in env.items():
         if not ENV_NAME.fullmatch(name):
             problems.append(f"{where}: {name!r} is no name of a variable")
-        elif name in IDENTITY_ENV:
+        elif name in reserved:
             problems.append(f"{where}: {name} is set by the launcher and cannot be chosen")
         elif "\0" in value:
             problems.append(f"{where}.{name}: a value cannot hold a zero byte")
@@ -149,7 +158,7 @@ def _find_env_problems(where: str, env: Mapping[str, str]) -> list[str]:
 
 def find_job_problems(job: JobSpec, faulty_roles: frozenset[str] = frozenset()) -> list[str]:
     """List the mistakes of the job as a whole. The counts of `faulty_roles` are not judged."""
-    problems = _find_env_problems("global_env", job.global_env)
+    problems = _find_env_problems("global_env", job.global_env, IDENTITY_ENV)
     if not job.roles and not isinstance(job, OpenJob):
         problems.append("roles: a job needs at least one role")
     for key in ("node_num", "device_per_node"):

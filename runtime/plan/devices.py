@@ -233,6 +233,11 @@ def take_devices(
     return taken
 
 
+def list_device_shares(amount: float, devices: Sequence[str]) -> list[tuple[str, float]]:
+    """Return how much of each device is held by whoever `take_devices` has given them."""
+    return [(device, min(1.0, amount - index)) for index, device in enumerate(devices)]
+
+
 def _describe_device_shortage(
     roles: Sequence[RoleSpec], free: Mapping[str, _FreeShareByDevice]
 ) -> str:

@@ -10,6 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from runtime.base import ray_path
 from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, make_url_env
 from runtime.job.validation import IDENTITY_ENV
@@ -56,6 +57,8 @@ class WorkerStart(NamedTuple):
     """For a server, the IP address and the port on which it is to listen."""
     server_urls: Mapping[str, Sequence[str]] | None = None
     """For a client, the URLs of each server role that it has waited for."""
+    rank_variables: bool = True
+    """The `RoleSpec.rank_variables` of the worker's role."""
 
 
 def plan_worker_envs(
@@ -86,7 +89,12 @@ def plan_worker_envs(
         if mask is not None:
             env[MASK_VARIABLE] = mask
         env.update(role.env)
-        env.update(_make_identity_env(role, info, node_counts[info.role], facts.job_id))
+        if role.rank_variables:
+            env.update(_make_torchrun_env(role, info, node_counts[info.role], facts.job_id))
+        env["RUNTIME_JOB_ID"] = facts.job_id
+        env["RUNTIME_ROLE"] = role.name
+        env["RUNTIME_ACTOR"] = info.name
+        env["RUNTIME_HOST"] = info.host
         env["RUNTIME_GLOBAL_RANK"] = str(global_rank)
         env["RUNTIME_GLOBAL_WORLD_SIZE"] = str(len(actors))
         if len(job.roles) > 1:
@@ -105,12 +113,10 @@ def _make_default_env(workers_on_host: int, facts: Facts) -> dict[str, str]:
     return {name: value for name, value in defaults.items() if name not in facts.env}
 
 
-def _make_identity_env(
+def _make_torchrun_env(
     role: RoleSpec, info: ActorInfo, node_count: int, job_id: str
 ) -> dict[str, str]:
-    """Return the variables that identify a worker: those of torchrun, with ranks counted per role,
-    and the runtime's own.
-    """
+    """Return the variables by which torchrun identifies a worker, with ranks counted per role."""
     max_restarts = 0 if role.restart.policy == "never" else role.restart.max
     return {
         "RANK": str(info.rank),
@@ -127,10 +133,6 @@ def _make_identity_env(
         "TORCHELASTIC_RUN_ID": job_id,
         # Nobody but rank 0 itself serves the store at MASTER_PORT.
         "TORCHELASTIC_USE_AGENT_STORE": "False",
-        "RUNTIME_JOB_ID": job_id,
-        "RUNTIME_ROLE": role.name,
-        "RUNTIME_ACTOR": info.name,
-        "RUNTIME_HOST": info.host,
     }
 
 
@@ -142,10 +144,13 @@ def make_worker_env(
     """
     env = {name: value for name, value in inherited.items() if name not in _UNINHERITED_VARIABLES}
     env.update(planned)
-    env["TORCHELASTIC_RESTART_COUNT"] = str(start.incarnation)
+    if ray_path.JOB_VARIABLE in env:
+        env["PYTHONPATH"] = ray_path.prepend_to_python_path(env.get("PYTHONPATH"))
     env["RUNTIME_INCARNATION"] = str(start.incarnation)
-    if start.error_file:
-        env["TORCHELASTIC_ERROR_FILE"] = start.error_file
+    if start.rank_variables:
+        env["TORCHELASTIC_RESTART_COUNT"] = str(start.incarnation)
+        if start.error_file:
+            env["TORCHELASTIC_ERROR_FILE"] = start.error_file
 
     env.update(make_server_env(start))
 

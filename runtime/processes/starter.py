@@ -3,8 +3,8 @@
 One zygote serves all workers that have the same preload list, and the same values for the variables
 that libraries read while they are imported. A zygote that must not be forked, or that crashes or
 hangs, is given up with one line in the log, and its workers are started by exec. A zygote that is
-killed later is replaced at the next start. The caller sees none of this. It passes specs and gets
-pids, each of which is a child of this process.
+killed later, or was ended since it had no workers for a while, is replaced at the next start. The
+caller sees none of this. It passes specs and gets pids, each of which is a child of this process.
 """
 
 from __future__ import annotations
@@ -13,10 +13,13 @@ import asyncio
 import logging
 import os
 import pickle
+import shlex
+import shutil
 import signal
 import socket
 import sys
-from collections.abc import Mapping, Sequence
+import time
+from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from runtime.errors import RuntimeFault
@@ -30,6 +33,8 @@ logger = logging.getLogger(__name__)
 AnswerT = TypeVar("AnswerT", zygote.PreloadAnswer, zygote.ForkAnswer)
 
 _FORK_TIMEOUT_S = 30.0
+_MAX_IDLE_S = 60.0
+"""How long a zygote is kept after its last worker has ended."""
 
 _ENV_VARS_APPLIED_BY_WORKER = frozenset(("PYTHONUNBUFFERED", "PYTHONFAULTHANDLER"))
 """Environment variables that each forked worker applies itself, so its zygote need not have them.
@@ -75,6 +80,10 @@ class _ZygoteClient:
         self._socket.setblocking(False)
         self._lock = asyncio.Lock()
         self.watcher = ChildWatcher(started.pid, lambda watcher, status: None)
+        self.worker_pids: set[int] = set()
+        """The workers that were forked from it, and are not known to have ended."""
+        self.used_at = time.monotonic()
+        """When it was last asked for, or seen to have a worker."""
 
     def is_alive(self) -> bool:
         return self.watcher.poll() is None
@@ -122,6 +131,7 @@ class _ZygoteClient:
         finally:
             for fd in (*spec_fds, null, begin_read, begin_write):
                 os.close(fd)
+        self.worker_pids.update(answer.pids)
         return answer.pids
 
     async def _ask_zygote(
@@ -219,6 +229,21 @@ class Starter:
         finally:
             close_streams(workers)
 
+    def end_idle_zygotes(self, worker_pids: Collection[int], idle_s: float = _MAX_IDLE_S) -> None:
+        """End the zygotes that have had no worker for `idle_s`. Call this regularly, with the pids
+        of all workers that run.
+        """
+        now = time.monotonic()
+        running = set(worker_pids)
+        for key, client in list(self._zygotes.items()):
+            client.worker_pids &= running
+            is_importing = self._locks[key].locked()
+            if client.worker_pids or is_importing:
+                client.used_at = now
+            elif now - client.used_at >= idle_s:
+                client.close()
+                del self._zygotes[key]
+
     def close(self) -> None:
         """Kill all zygotes. This is idempotent."""
         for client in self._list_zygote_clients():
@@ -254,6 +279,7 @@ class Starter:
             existing = self._zygotes.get(key)
             if existing is not None:
                 if existing.is_alive():
+                    existing.used_at = time.monotonic()
                     return existing
                 existing.close()
 
@@ -301,12 +327,13 @@ def _find_common_env(specs: Sequence[child.ChildSpec]) -> dict[str, str]:
 
 def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
     """Start each worker as a fresh interpreter, and return their pids."""
+    *wrapper, interpreter = _split_python_command(python)
     pids = []
     for worker in workers:
         spec_fd = child.pack_spec(worker.spec)
         try:
             pid = spawn.start(
-                child.make_command(python, spec_fd),
+                [*wrapper, *child.make_command(interpreter, spec_fd)],
                 env=worker.spec.env,
                 streams=spawn.StandardStreams(worker.stdin, worker.stdout, worker.stderr),
                 pass_fds=[spec_fd],
@@ -315,6 +342,16 @@ def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
             os.close(spec_fd)
         pids.append(pid)
     return pids
+
+
+def _split_python_command(python: str) -> list[str]:
+    """Return the words of a role's `python`, which is a path or a command such as "uv run"."""
+    if shutil.which(python):
+        return [python]  # A path may have spaces.
+    try:
+        return shlex.split(python) or [python]
+    except ValueError:
+        return [python]  # It is no command line either, and fails as a path that is not found.
 
 
 def _warn_of_exec_fallback(spec: child.ChildSpec, error: _ZygoteLost) -> None:

@@ -78,3 +78,117 @@ def test_a_worker_adds_roles_and_one_that_cannot_run_fails_alone(write, shell):
     assert shell("peer-runtime logs --role late").count("sum 3") == 3
 
     assert "has left" in shell("peer-runtime logs --role self")
+
+
+TEMPORARY_HEAD = """
+import os, sys, pytest, runtime
+from runtime import JobBuilder, RoleGroup, remove_role, rpc
+from runtime.api.reservations import *
+from runtime.api.temporary_roles import *
+from runtime.job import OpenJob
+
+class Probe:
+    def __init__(self):
+        if "BROKEN" in os.environ:
+            raise ValueError("no start")
+    @rpc
+    def env(self, *names): return [os.environ.get(name) for name in names]
+    @rpc
+    def exit(self, code): os._exit(code)
+    @rpc
+    def ask(self, role): return RoleGroup(role).call("env", "RUNTIME_ACTOR").result()
+    @rpc
+    def add(self, **options):
+        worker = add_temporary_role(probe(), **options).workers[0]
+        worker.ping().result()
+        return worker
+
+def probe():
+    return JobBuilder().role("probe").run(Probe)
+
+def env(role, *names):
+    return role.workers[0].call("env", *names).result()
+
+def is_gone(worker, cause):
+    with pytest.raises(runtime.PeerLostError, match=cause):
+        worker.call("env").result()
+"""
+
+
+def test_temporary_roles_are_named_owned_killed_and_restarted(write, shell):
+    write(
+        "t.py",
+        TEMPORARY_HEAD
+        + dedent("""
+        with runtime.start(OpenJob("t", {})):
+            plain = probe().no_rank_variables().env({"RANK": "5"})
+            old = add_temporary_role(plain, alias="a: ü", note=b"methods")
+            assert env(old, "RANK", "WORLD_SIZE", "RUNTIME_ROLE") == ["5", None, "probe.1"]
+            with pytest.raises(runtime.errors.NameTakenError):
+                add_temporary_role(probe(), alias="a: ü")
+            same = add_temporary_role(probe(), alias="a: ü", exist_ok=True)
+            assert (same.name, same.note, same.is_new) == (old.name, b"methods", False)
+
+            # A role that is younger than its caller is found by its name.
+            child = old.workers[0].call("add").result()
+            detached = old.workers[0].call("add", owned=False).result()
+            assert child.call("ask", detached.role).result() == [["probe.3-0"]]
+            remove_role(old.name, kill=True, cause="not wanted")
+            new = add_temporary_role(probe().restart(2), alias="a: ü", always_restart=True)
+            is_gone(old.workers[0], "not wanted")
+            assert describe_role(child.role).cause == "its owner probe.1-0 has ended"
+            assert [role.name for role in list_roles()] == [detached.role, new.name]
+
+            with pytest.raises(runtime.PeerLostError):
+                new.workers[0].call("exit", 0).result()
+            assert env(new, "RUNTIME_INCARNATION") == ["1"]
+            kill_workers(new.name)
+            assert env(new, "RUNTIME_INCARNATION") == ["2"]
+            kill_workers(new.name)
+            is_gone(new.workers[0], "SIGKILL")
+            assert find_role("a: ü") is None
+
+            broken = add_temporary_role(probe().env({"BROKEN": "1"}))
+            is_gone(broken.workers[0], "ValueError: no start")
+            remove_role(broken.name)
+            assert detached.call("env", "RANK").result() == ["0"]
+        """),
+    )
+    assert "the job goes on without probe.5-0" in shell("python t.py")
+
+
+def test_roles_and_reservations_are_pending_until_there_is_room(write, shell):
+    write(
+        "t.py",
+        TEMPORARY_HEAD
+        + dedent("""
+        with runtime.start(OpenJob("t", {})):
+            offer_amounts({"accelerator": 2, "licence": 1})
+            pair = reserve([{"accelerator": 1}] * 2, strategy="strict_pack")
+            assert (pair.state, pair.devices) == ("placed", [["0"], ["1"]])
+            half = {"accelerator": 0.5}
+            inside = add_temporary_role(probe(), needs=half, reservation=pair.key, bundle=1)
+            assert env(inside, "CUDA_VISIBLE_DEVICES") == ["1"]
+
+            later = reserve([{"accelerator": 1, "licence": 1}])
+            with pytest.raises(runtime.Timeout, match="waiting for room"):
+                wait_for_reservation(later.key, timeout=0.05)
+            outside, unwanted = [add_temporary_role(probe(), needs=half) for _ in range(2)]
+            answer = outside.workers[0].call("env", "CUDA_VISIBLE_DEVICES")
+            refusal = unwanted.workers[0].call("env")
+            assert (outside.state, outside.hosts) == ("pending", [""])
+            remove_role(unwanted.name)
+            with pytest.raises(runtime.PeerLostError, match="its role was removed"):
+                refusal.result()
+
+            release_reservation(pair.key)
+            assert wait_for_reservation(later.key).devices == [["0"]]
+            assert answer.result() == ["1"]
+            assert describe_role(inside.name).cause == "its reservation was released"
+            remove_role(inside.name)
+            (host,) = list_hosts()
+            assert host.free == {"accelerator": 0.5, "cpu": len(os.sched_getaffinity(0))}
+            print("all is well")
+        """),
+    )
+    assert "all is well" in shell("python t.py")

@@ -118,7 +118,7 @@ MUTANTS = {
     ),
     "a role takes reserved devices": (
         placement._compute_taken_device_shares,
-        "reserved.node == node",
+        "bundle.node == node",
         "False",
     ),
     "a group gives its devices up with its cluster": (
@@ -127,9 +127,9 @@ MUTANTS = {
         "",
     ),
     "a reservation outlives its owner": (
-        JobState.drop_requests_and_reservations,
-        "reservation.owner != peer",
-        "True",
+        JobState.drop_possessions,
+        "reservation.owner == peer",
+        "False",
     ),
     "a group outlives its cluster": (
         reconcile._remove_orphaned_groups,

@@ -299,9 +299,9 @@ def _check_devices(job: Any) -> None:
     for reservation in job.reservations.values():
         owner = job.find_actor_by_peer(reservation.owner)
         demand(owner and owner.live, reservation, "outlives its owner")
-        for reserved in reservation.nodes:
-            for device in reserved.devices:
-                taken[reserved.node, device] += reservation.gpus_per_bundle
+        for bundle in reservation.bundles:
+            for device in bundle.devices:
+                taken[bundle.node, device] += bundle.amounts["accelerator"]
     for actor in job.iter_actors():
         reservation = job.reservations.get(job.roles[actor.role].reservation)
         if reservation is not None:

@@ -359,7 +359,7 @@ ROLE_KEYS = (
     "python, workdir, "
     "preload, start_method, comm_auto_setup_process_group, comm_pre_check, init_process_group, "
     "group, auto_visible_device, rank_based_gpu_selection, sub_stage, node_group_failover, "
-    "memory_limit, ready, ready_timeout, wait_for"
+    "memory_limit, ready, ready_timeout, wait_for, rank_variables"
 )
 
 

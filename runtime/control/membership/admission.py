@@ -9,10 +9,10 @@ from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.membership import host_loss, job_end, placement, reservations, restart
 from runtime.control.membership.events import JobBegun
 from runtime.control.membership.messages import AddRoles, AttachProgram, BeginJob, RegisterAgent
-from runtime.control.membership.records import Actor, JobNode, Role
+from runtime.control.membership.records import CPU, Actor, JobNode, Role
 from runtime.control.membership.state import JobState, WaitingRequest
 from runtime.control.state_machine import CallId, Fail, Reply
-from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
+from runtime.errors import ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
 from runtime.job import format_actor_name
 
 AGENT_TIMEOUT_S = 60.0
@@ -38,7 +38,8 @@ def begin_job(job: JobState, request: BeginJob, agent: str, attached_role: str) 
         # Rank 0 is kept for the program that holds the job.
         job.place_role_actors(job.roles[attached_role], [(0, [])])
 
-    register_agent(job, RegisterAgent(request.address, request.ip, node=0), agent)
+    registration = RegisterAgent(request.address, request.ip, node=0, cpus=request.cpus)
+    register_agent(job, registration, agent)
     if job.settings.embedded:
         _adopt_externally_started_ranks(job, request.placed)
 
@@ -136,6 +137,7 @@ def register_agent(job: JobState, request: RegisterAgent, agent: str) -> int:
     node.agent = agent
     node.address = request.address
     node.ip = request.ip
+    node.amounts[CPU] = float(request.cpus)
     job.emit(AgentJoined(peer=agent, node=number, address=node.address, host=node.name))
 
     if request.joins is not None and job.stage == "running":
@@ -219,13 +221,10 @@ def _find_free_rank(job: JobState, role: Role, *, is_owner: bool) -> Actor | Non
 
 def add_roles(job: JobState, request: AddRoles, call: CallId) -> None:
     """Start more roles and answer `call`, or keep the request if it is to wait for room."""
-    if job.settings.embedded:
-        raise MisuseError(
-            "roles cannot be added to a job of torchrun, srun or mpirun; "
-            "start it with peer-runtime launch"
-        )
-    if job.stage != "running":
-        raise Closed(f"the job is {job.stage}: no role is added")
+    job.check_roles_can_be_added()
+    for description in request.roles:
+        if job.find_temporary_role(description.name) is not None:
+            raise MisuseError(f"{description.name!r} is a temporary role; choose another name")
 
     roles = [Role(**asdict(role), added=job.additions + 1) for role in request.roles]
     existing = [job.roles[role.name] for role in roles if role.name in job.roles]

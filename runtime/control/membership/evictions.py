@@ -109,7 +109,8 @@ def _can_job_do_without_node(job: JobState, node: int) -> bool:
     placement.move_unplaced_actors(trial)
     for role in trial.roles.values():
         is_stuck = any(actor.start_pending and trial.is_unplaced(actor) for actor in role.actors)
-        may_wait = not role.reservation and (role.join_timeout_s or job.settings.join_timeout_s)
+        join_timeout_s = role.join_timeout_s or job.settings.join_timeout_s
+        may_wait = role.temporary is not None or (join_timeout_s and not role.reservation)
         if is_stuck and not may_wait and placement.resize_role(trial, role) is None:
             return False
     return trial.stage == "running"

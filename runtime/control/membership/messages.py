@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Self
+from typing import Any, Literal, Self
 
 from msgspec import field
 
@@ -11,6 +11,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.control.failures import Death
 from runtime.control.membership.records import (
     ActorState,
+    Amounts,
     Desired,
     ExitKind,
     Hang,
@@ -18,6 +19,8 @@ from runtime.control.membership.records import (
     Reservation,
     ReservedNode,
     Stage,
+    Strategy,
+    TemporaryOptions,
     TiedBundles,
 )
 from runtime.control.state_machine import ControlRequest
@@ -31,8 +34,10 @@ class JobLayout(Payload):
     """Where the job's actors are, as of one version of the membership."""
 
     version: int
-    roles: dict[str, list[str] | None]
-    """By role, the host of each rank. None means that the role has not changed."""
+    roles: dict[str, list[str]]
+    """By role, the host of each rank. Temporary roles are left out, and an update has only the
+    roles that have changed.
+    """
     lost: list[str]
     """The processes that were declared lost, and may still run."""
 
@@ -44,6 +49,9 @@ class MembershipUpdate(JobLayout):
     """For each process that has ended, the cause in words."""
     exit_kinds: dict[str, ExitKind]
     """For each process that has ended, a code that says how."""
+    removed_roles: list[str] = field(default_factory=list)
+    temporary_roles: dict[str, list[str]] = field(default_factory=dict)
+    """If they were asked for, the hosts of all temporary roles."""
 
 
 class JobEnd(Payload, omit_defaults=False):
@@ -74,6 +82,8 @@ class DesiredWorker(Payload):
     desired: Desired = field(name="want")
     awaits_servers: bool = False
     """Whether the start is to be delayed, since one of the worker's servers is not ready."""
+    has_joined: bool = False
+    """Whether the process is known to have been started."""
 
 
 class DesiredRole(Payload):
@@ -98,10 +108,15 @@ class DesiredRole(Payload):
     """How many seconds the whole stop may take, including the time that the drivers have used."""
     server_urls: dict[str, list[str]] = field(default_factory=dict)
     """The URLs of each server role that this role waits for."""
+    hosts: list[str] = field(default_factory=list)
+    """For a temporary role, which no layout has, the host of each rank."""
 
 
 class DesiredState(Payload):
-    """Everything that one agent is to do. Each state is complete, so only the newest counts."""
+    """Everything that one agent is to do. Each state is complete, so only the newest counts.
+
+    A temporary role is left out while its workers have joined and are to go on running.
+    """
 
     version: int
     roles: dict[str, DesiredRole]
@@ -188,6 +203,57 @@ class RoleStates(Payload):
     """The `MembershipStatus.server_waits`."""
 
 
+TemporaryRoleState = Literal["pending", "placed", "restarting", "removed"]
+
+
+class TemporaryRoleSummary(Payload):
+    """A temporary role. `api.temporary_roles.TemporaryRole` explains the fields."""
+
+    name: str
+    state: TemporaryRoleState
+    hosts: list[str]
+    alias: str | None = None
+    namespace: str = ""
+    note: bytes = b""
+    devices: list[list[str]] = field(default_factory=list)
+    reservation: str | None = None
+    bundles: list[int | None] = field(default_factory=list)
+    restarts: int = 0
+    cause: str = ""
+    is_new: bool = False
+
+
+class ReservationSummary(Payload):
+    """A reservation, as it was when the master answered. `key` identifies it.
+
+    `state` is "pending", "placed" or "released". `hosts` and `devices` are by bundle, and empty for
+    a bundle that is not placed.
+    """
+
+    key: str
+    alias: str | None
+    namespace: str
+    strategy: Strategy
+    state: Literal["pending", "placed", "released"]
+    bundles: list[Amounts]
+    hosts: list[str]
+    devices: list[list[str]]
+
+
+class HostSummary(Payload):
+    """A host of the job, with its `total` and `free` amounts. An amount of 0 is left out.
+
+    `node` is its number, which no other host ever gets. `ip` is empty in a job on one host.
+    """
+
+    node: int
+    name: str
+    ip: str
+    is_up: bool
+    total: Amounts
+    free: Amounts
+
+
 class _MembershipRequest(ControlRequest[AnswerT]):
     """The base of all requests to the membership."""
 
@@ -213,11 +279,14 @@ class BeginJob(_MembershipRequest[None], tag="begin"):
     ip: str = ""
     held: bool = False
     placed: dict[str, list[tuple[int, int]]] = field(default_factory=dict)
+    cpus: int = 0
 
     @classmethod
-    def from_setup(cls, setup: JobSetup, address: str, ip: str = "") -> Self:
+    def from_setup(cls, setup: JobSetup, address: str, ip: str = "", cpus: int = 0) -> Self:
         """Make the request of the agent that takes calls at `address`."""
-        return cls(setup.settings, setup.nodes, setup.roles, address, ip, setup.held, setup.placed)
+        return cls(
+            setup.settings, setup.nodes, setup.roles, address, ip, setup.held, setup.placed, cpus
+        )
 
 
 class RegisterAgent(_MembershipRequest[int], tag="agent"):
@@ -229,6 +298,8 @@ class RegisterAgent(_MembershipRequest[int], tag="agent"):
     """The number of a node that the job expects."""
     joins: HostDescription | None = None
     """The description of a host that the job does not know yet. It is given in place of `node`."""
+    cpus: int = 0
+    """How many cores the job may use on the host."""
 
 
 class ReportNewMaster(_MembershipRequest[None], tag="moved"):
@@ -371,11 +442,33 @@ class AddRoles(_MembershipRequest[None], tag="add"):
         return OpenWait("other", f"room for the role {names}", on)
 
 
+class AddTemporaryRole(_MembershipRequest[TemporaryRoleSummary], tag="add temporary"):
+    """Add a temporary role, which is pending if it does not fit. The master completes its name."""
+
+    role: RoleDescription
+    program: bytes
+    options: TemporaryOptions = field(default_factory=TemporaryOptions)
+    owned: bool = True
+    """Whether the role ends with the caller's process."""
+    exist_ok: bool = False
+    """Whether the role that has the alias already is the answer. Otherwise it is an error."""
+
+
+class KillWorkers(_MembershipRequest[list[str]], tag="kill workers"):
+    """Kill a temporary role's processes, as a failure of theirs. The answer names them."""
+
+    role: str
+
+
 class RemoveRole(_MembershipRequest[bool], tag="remove"):
     """Stop the workers of a role and forget it. The answer is whether the caller is one of them."""
 
     role: str
     grace_s: float | None = None
+    kill: bool = False
+    """Whether the workers are killed at once, instead of being asked to stop."""
+    cause: str = ""
+    """What callers of the role are told."""
 
 
 class RestartRoles(_MembershipRequest[None], tag="restart"):
@@ -438,6 +531,24 @@ class ReserveBundles(_MembershipRequest[list[ReservedNode]], tag="reserve"):
         return OpenWait("other", f"room for the cluster {self.name!r}", on)
 
 
+class AddReservation(_MembershipRequest[ReservationSummary], tag="add reservation"):
+    """Make a user's reservation, which is pending if it does not fit. See `runtime.reserve`."""
+
+    key: str
+    bundles: list[Amounts]
+    strategy: Strategy = "pack"
+    alias: str | None = None
+    namespace: str = ""
+    owned: bool = True
+
+
+class OfferAmounts(_MembershipRequest[None], tag="offer"):
+    """Set how much a host offers of these amounts."""
+
+    host: str
+    amounts: Amounts
+
+
 class AssignBundles(_MembershipRequest[list[TiedBundles]], tag="assign"):
     """Give bundles of the reservation `key` to a role."""
 
@@ -479,6 +590,7 @@ class GetUpdate(_MembershipQuery[MembershipUpdate], tag="news"):
 
     since: int
     wait: bool = False
+    with_temporary_roles: bool = False
 
 
 class ResolveActor(_MembershipQuery[ActorAddress], tag="resolve"):
@@ -536,6 +648,54 @@ class WaitForRemoval(_MembershipQuery[None], tag="removed"):
         return OpenWait("other", f"the workers of {self.role} to end", on)
 
 
+class DescribeRole(_MembershipQuery[TemporaryRoleSummary], tag="describe role"):
+    """Ask for the state of a temporary role."""
+
+    name: str
+
+
+class FindRole(_MembershipQuery[TemporaryRoleSummary | None], tag="find role"):
+    """Ask for the temporary role that has an alias."""
+
+    alias: str
+    namespace: str = ""
+
+
+class ListTemporaryRoles(_MembershipQuery[list[TemporaryRoleSummary]], tag="temporary roles"):
+    """Ask for the temporary roles that are not removed."""
+
+
+class DescribeReservation(_MembershipQuery[ReservationSummary], tag="describe reservation"):
+    """Ask for the state of a user's reservation."""
+
+    key: str
+
+
+class FindReservation(_MembershipQuery[ReservationSummary | None], tag="find reservation"):
+    """Ask for the reservation that has an alias."""
+
+    alias: str
+    namespace: str = ""
+
+
+class ListReservations(_MembershipQuery[list[ReservationSummary]], tag="reservations"):
+    """Ask for the users' reservations."""
+
+
+class WaitForReservation(_MembershipQuery[ReservationSummary], tag="placed"):
+    """Wait until a user's reservation is placed."""
+
+    key: str
+
+    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
+        """Describe the wait for room on the job's hosts."""
+        return OpenWait("other", f"room for the reservation {self.key}", on)
+
+
+class ListHosts(_MembershipQuery[list[HostSummary]], tag="hosts"):
+    """Ask what each host offers, and how much of that is free."""
+
+
 class WaitForDrivers(_MembershipQuery[None], tag="finished"):
     """Wait until all drivers have returned or, if the job is being stopped, their grace period is
     over.
@@ -560,6 +720,14 @@ MembershipQuery = (
     | GetRoleStates
     | GetProgram
     | WaitForRemoval
+    | DescribeRole
+    | FindRole
+    | ListTemporaryRoles
+    | DescribeReservation
+    | FindReservation
+    | ListReservations
+    | WaitForReservation
+    | ListHosts
     | WaitForDrivers
     | WaitForEnd
 )
@@ -582,12 +750,16 @@ MembershipChange = (
     | ReportReturned
     | ReportServing
     | AddRoles
+    | AddTemporaryRole
+    | KillWorkers
     | RemoveRole
     | RestartRoles
     | HoldJob
     | StopJob
     | KillJob
     | ReserveBundles
+    | AddReservation
+    | OfferAmounts
     | AssignBundles
     | VacateBundles
     | ReleaseReservation

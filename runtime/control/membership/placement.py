@@ -11,16 +11,17 @@ from collections.abc import Iterable, Sequence
 from math import inf
 from typing import NamedTuple
 
-from runtime.control.membership.records import Actor, JobNode, Role
+from runtime.control.membership.records import ACCELERATOR, Actor, JobNode, Role
 from runtime.control.membership.state import JobState, Places
-from runtime.errors import Closed, ConfigError
+from runtime.errors import Closed, ConfigError, join_names
 from runtime.job import Entry, JobSpec, Resource, RoleSpec
-from runtime.plan.devices import SHARE_TOLERANCE
+from runtime.plan.devices import SHARE_TOLERANCE, list_device_shares
 from runtime.plan.placement import HostCapacity
 from runtime.plan.planning import arrange_roles
 
 _WHOLE_HOST_GROUP = -1
 """The group number that stands for all ranks of a role on one host."""
+_MAX_NAMED_HOLDERS = 16
 
 
 class _UnitKey(NamedTuple):
@@ -171,7 +172,7 @@ def _split_into_movable_units(job: JobState, actors: Iterable[Actor]) -> list[li
 
     A unit is a group, or an elastic role's ranks of one host, with what is collocated with it.
     """
-    movable = [actor for actor in actors if not job.roles[actor.role].reservation]
+    movable = [actor for actor in actors if _is_moved_in_units(job.roles[actor.role])]
 
     def make_whole_host_key(actor: Actor) -> _UnitKey:
         role = job.roles[actor.role]
@@ -196,6 +197,13 @@ def _split_into_movable_units(job: JobState, actors: Iterable[Actor]) -> list[li
 
     ordered_units = [units[key] for key in sorted(units, key=compute_priority)]
     return [unit for unit in ordered_units if _has_pending_start(unit)]
+
+
+def _is_moved_in_units(role: Role) -> bool:
+    """Return whether this file moves a role. A group never moves, and `pending.py` moves a
+    temporary role.
+    """
+    return not role.reservation and role.temporary is None
 
 
 def _has_pending_start(unit: list[Actor]) -> bool:
@@ -238,7 +246,7 @@ def list_actors_moving_with(job: JobState, actor: Actor) -> list[Actor]:
     that are collocated with them. The list is empty if `actor` cannot move.
     """
     role = job.roles[actor.role]
-    if role.reservation:
+    if not _is_moved_in_units(role):
         return []
     unit = []
     for other in job.roles.values():
@@ -448,9 +456,10 @@ def describe_device_holders(job: JobState) -> str:
         if not _is_covered_by_reservation(job, role):
             holdings.append((role.name, sum(_sum_device_shares(job, role.actors).values())))
     for reservation in job.reservations.values():
-        bundle_count = sum(len(reserved.devices) for reserved in reservation.nodes)
-        holdings.append((reservation.name, bundle_count * reservation.gpus_per_bundle))
-    return ", ".join(f"{name} holds {amount:.3g}" for name, amount in holdings if amount)
+        held = [bundle.amounts[ACCELERATOR] for bundle in reservation.bundles if bundle.devices]
+        holdings.append((reservation.name, sum(held)))
+    texts = [f"{name} holds {amount:.3g}" for name, amount in holdings if amount]
+    return join_names(texts, _MAX_NAMED_HOLDERS) if texts else ""
 
 
 def _group_actors_by_node(job: JobState) -> dict[int, list[Actor]]:
@@ -478,10 +487,11 @@ def _compute_taken_device_shares(
     ]
     taken = _sum_device_shares(job, uncovered)
     for reservation in job.reservations.values():
-        for reserved in reservation.nodes:
-            if reserved.node == node:
-                for device in reserved.devices:
-                    taken[device] += reservation.gpus_per_bundle
+        for bundle in reservation.bundles:
+            if bundle.node == node:
+                amount = bundle.amounts.get(ACCELERATOR, 0.0)
+                for device, share in list_device_shares(amount, bundle.devices):
+                    taken[device] += share
     return taken
 
 
@@ -489,7 +499,6 @@ def _sum_device_shares(job: JobState, actors: Iterable[Actor]) -> dict[str, floa
     """Return the fraction of each device that these actors hold. Any other device maps to 0."""
     shares = defaultdict[str, float](float)
     for actor in actors:
-        # An actor's whole devices come first in its list, and then its fraction of one.
-        for index, device in enumerate(actor.devices):
-            shares[device] += min(1.0, job.roles[actor.role].accelerator - index)
+        for device, share in list_device_shares(job.roles[actor.role].accelerator, actor.devices):
+            shares[device] += share
     return shares

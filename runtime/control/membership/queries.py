@@ -8,7 +8,14 @@ from __future__ import annotations
 from typing import TypeVar, assert_never
 
 from runtime.control.failures import find_root_cause, sort_causes_first
-from runtime.control.membership import hangs, last_saves, servers
+from runtime.control.membership import (
+    hangs,
+    last_saves,
+    pending,
+    servers,
+    temporary_roles,
+    user_reservations,
+)
 from runtime.control.membership import messages as requests
 from runtime.control.membership.messages import (
     ActorAddress,
@@ -34,6 +41,7 @@ from runtime.control.membership.state import (
 )
 from runtime.control.state_machine import Later
 from runtime.errors import MisuseError, PeerLostError, join_names
+from runtime.job import format_actor_name
 
 SummaryT = TypeVar("SummaryT", bound=ActorSummary)
 
@@ -44,7 +52,7 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
     """
     match query:
         case requests.GetUpdate():
-            return _build_membership_update(job, query.since, wait=query.wait)
+            return _build_membership_update(job, query)
         case requests.ResolveActor():
             return _resolve_actor(job, query.name)
         case requests.GetDesiredState():
@@ -63,6 +71,22 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
             return job.programs.get(query.added)
         case requests.WaitForRemoval():
             return _wait_for_role_removal(job, query.role)
+        case requests.DescribeRole():
+            return temporary_roles.summarize_role(job, query.name)
+        case requests.FindRole():
+            return temporary_roles.find_role(job, query.alias, query.namespace)
+        case requests.ListTemporaryRoles():
+            return temporary_roles.list_roles(job)
+        case requests.DescribeReservation():
+            return user_reservations.summarize_reservation(job, query.key)
+        case requests.FindReservation():
+            return user_reservations.find_reservation(job, query.alias, query.namespace)
+        case requests.ListReservations():
+            return user_reservations.list_reservations(job)
+        case requests.WaitForReservation():
+            return user_reservations.wait_for_reservation(job, query)
+        case requests.ListHosts():
+            return user_reservations.list_hosts(job)
         case requests.WaitForDrivers():
             return _wait_for_drivers(job)
         case requests.WaitForEnd():
@@ -83,6 +107,8 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
     roles = {}
     is_any_to_run = False
     for role in job.roles.values():
+        if role.temporary is not None and all(map(_runs_as_desired, role.actors)):
+            continue
         actors = [actor for actor in role.actors if actor.node == node]
         if any(actor.desired for actor in actors):
             roles[role.name] = _describe_desired_role(job, role, actors)
@@ -92,6 +118,10 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
     layout = describe_layout(job) if is_any_to_run else None
     end = _build_job_end(job) if job.stage == "ended" else None
     return DesiredState(version, roles, layout, job.code, job.draining is not None, end)
+
+
+def _runs_as_desired(actor: Actor) -> bool:
+    return actor.desired == "run" and bool(actor.address)
 
 
 def _describe_desired_role(job: JobState, role: Role, actors: list[Actor]) -> DesiredRole:
@@ -104,6 +134,7 @@ def _describe_desired_role(job: JobState, role: Role, actors: list[Actor]) -> De
             actor.local_rank,
             actor.desired,
             actor.awaits_servers,
+            has_joined=bool(actor.address),
         )
         for actor in actors
         if actor.desired
@@ -122,6 +153,7 @@ def _describe_desired_role(job: JobState, role: Role, actors: list[Actor]) -> De
         grace_s=role.stop_grace_s,
         limit_s=role.stop_limit_s,
         server_urls=role.server_urls,
+        hosts=[] if role.temporary is None else temporary_roles.list_worker_hosts(role),
     )
 
 
@@ -130,23 +162,21 @@ def _describe_desired_role(job: JobState, role: Role, actors: list[Actor]) -> De
 
 def describe_layout(job: JobState, since: int = -1) -> JobLayout:
     """Return where the actors are, leaving out what has not changed since the version `since`."""
-    hosts_by_role: dict[str, list[str] | None] = {}
+    hosts_by_role = {}
     for role in job.roles.values():
-        if not role.actors:
-            continue
-        hosts_by_role[role.name] = None
-        if role.version > since:
+        if role.version > since and role.actors and role.temporary is None:
             hosts_by_role[role.name] = [actor.host for actor in role.actors]
     lost = [peer for peer, version in job.lost.items() if version > since]
     return JobLayout(job.version, hosts_by_role, lost)
 
 
-def _build_membership_update(job: JobState, since: int, *, wait: bool) -> MembershipUpdate | Later:
+def _build_membership_update(job: JobState, query: requests.GetUpdate) -> MembershipUpdate | Later:
     """Return the changes of the layout, and the processes that have ended, since a version.
 
     Starts are left out. Every process listens, so they would make a job's start quadratic.
     """
-    if wait and since >= job.version:
+    since = query.since
+    if query.wait and since >= job.version:
         return Later(MEMBERSHIP_UPDATE_TOPIC, "waiting for news of the job")
     causes = {}
     exit_kinds = {}
@@ -156,20 +186,33 @@ def _build_membership_update(job: JobState, since: int, *, wait: bool) -> Member
         causes[peer] = ended.cause
         exit_kinds[peer] = ended.kind
     layout = describe_layout(job, since)
-    return MembershipUpdate(layout.version, layout.roles, layout.lost, causes, exit_kinds)
+    update = MembershipUpdate(layout.version, layout.roles, layout.lost, causes, exit_kinds)
+    for name, version in reversed(job.removed_roles.items()):
+        if version <= since:
+            break
+        update.removed_roles.append(name)
+    if query.with_temporary_roles:
+        for role in job.list_temporary_roles():
+            update.temporary_roles[role.name] = temporary_roles.list_worker_hosts(role)
+    return update
 
 
 def _resolve_actor(job: JobState, name: str) -> ActorAddress | Later:
     """Return where an actor takes calls, once it runs. Raise `PeerLostError` if it is gone."""
     actor = job.find_actor(name) or job.find_actor(f"{name}-0")
     if actor is None:
-        raise _explain_missing_actor(job, name)
+        return _wait_for_pending_actor(job, name)
+    role = job.roles[actor.role]
+    if role.temporary is not None and role.removing:
+        cause = role.removal_cause
+        reason = f"{actor.name} is gone: {cause}"
+        raise PeerLostError(reason, actor.peer, actor.role, actor.rank, actor.host, cause)
 
     cause_suffix = f": {actor.cause}" if actor.cause else ""
     if actor.gone:
         reason = f"{actor.name} on {actor.host} is gone{cause_suffix}"
         raise PeerLostError(reason, actor.peer, actor.role, actor.rank, actor.host, actor.cause)
-    if job.roles[actor.role].is_program:
+    if role.is_program:
         raise MisuseError(
             f"{actor.name} runs a command, which takes no calls; "
             "runtime.server_url waits for a server and returns its URL"
@@ -182,11 +225,24 @@ def _resolve_actor(job: JobState, name: str) -> ActorAddress | Later:
     )
 
 
+def _wait_for_pending_actor(job: JobState, name: str) -> Later:
+    """Wait for an actor of a pending role. Raise if the name is that of no such actor."""
+    if name in job.pending_roles:
+        name = format_actor_name(name, 0)
+    role_name, _, rank = name.rpartition("-")
+    role = job.pending_roles.get(role_name)
+    if role is None or not rank.isdecimal() or int(rank) >= role.total:
+        raise _explain_missing_actor(job, name)
+    return Later(make_actor_topic(name), f"waiting for room for {name}")
+
+
 def _explain_missing_actor(job: JobState, name: str) -> Exception:
     """Return the error for an actor that was removed, or that the job has never had."""
+    role, _, rank = name.rpartition("-")
     cause = job.removed.get(name)
+    if not cause and rank.isdecimal() and temporary_roles.was_removed(job, role):
+        cause = "its role was removed"  # That was so long ago that the cause is forgotten.
     if cause:
-        role, _, rank = name.rpartition("-")
         return PeerLostError(f"{name} is gone: {cause}", role=role, rank=int(rank), cause=cause)
     names = [actor.name for actor in job.iter_actors()]
     return MisuseError(f"the job has no actor {name!r}; it has {join_names(names)}")
@@ -211,7 +267,7 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
         stage=job.stage,
         code=job.code,
         restarts=job.restarts,
-        reason=job.reason or _describe_awaited_hosts(job),
+        reason=job.reason or _describe_awaited_hosts(job) or pending.describe_pending(job),
         since_s=job.now - job.stage_since,
         members=[_summarize_actor(job, actor, ActorStatus) for actor in workers],
         nodes=job.nodes,

@@ -7,9 +7,11 @@ from runtime.control.membership import (
     early_ends,
     evictions,
     job_end,
+    pending,
     restart,
     servers,
     stop_order,
+    temporary_roles,
 )
 from runtime.control.membership.state import JobState
 
@@ -20,11 +22,11 @@ def reconcile(job: JobState) -> None:
         admission.start_job_when_hosts_are_ready(job)
 
     if job.stage == "running":
-        _remove_orphaned_groups(job)
-        _forget_removed_roles(job)
+        _clear_away_ended_roles(job)
         evictions.drop_unfit_hosts(job)
         held_back = evictions.move_ranks_off_failing_hosts(job)
         restart.start_pending_actors(job, held_back)
+        _settle_temporary_roles(job, held_back)
 
     # A restart that was refused has just changed the stage.
     if job.stage == "running" and not job.held:
@@ -35,7 +37,27 @@ def reconcile(job: JobState) -> None:
     admission.retry_waiting_requests(job)
     if job.stage == "running":
         servers.release_clients(job)
+        pending.announce_long_waits(job)
+    else:
+        pending.give_up(job)
     early_ends.announce_early_ends(job)
+
+
+def _settle_temporary_roles(job: JobState, held_back: set[str]) -> None:
+    """Give the room of ended roles to what is pending, and restart the workers that have moved."""
+    while job.stage == "running":
+        # A restart that was refused, or a host that was dropped, may have ended more roles.
+        _clear_away_ended_roles(job)
+        has_moved_workers = pending.place_what_fits(job)
+        if not has_moved_workers:
+            return
+        restart.start_pending_actors(job, held_back)
+
+
+def _clear_away_ended_roles(job: JobState) -> None:
+    temporary_roles.remove_ended_roles(job)
+    _remove_orphaned_groups(job)
+    _forget_removed_roles(job)
 
 
 def _remove_orphaned_groups(job: JobState) -> None:
@@ -52,8 +74,9 @@ def _forget_removed_roles(job: JobState) -> None:
     """Delete the roles that are being removed and whose last process has ended."""
     for role in list(job.roles.values()):
         if role.removing and not role.has_processes:
-            job.place_role_actors(role, [], "its role was removed")
+            job.place_role_actors(role, [], role.removal_cause)
             del job.roles[role.name]
+            job.record_role_removal(role.name)
             is_program_needed = any(other.added == role.added for other in job.roles.values())
             if not is_program_needed:
                 job.programs.pop(role.added, None)

@@ -28,6 +28,14 @@ ExitKind = Literal["left", "succeeded", "terminated", "killed", "failed"]
 TiedBundles = tuple[int, list[int]]
 """The index of a reservation's node, and those of its bundles whose workers get the same data."""
 
+Amounts = dict[str, float]
+"""How much there is, or is needed, of each kind of resource. `room.py` counts them."""
+ACCELERATOR = "accelerator"
+CPU = "cpu"
+
+Strategy = Literal["pack", "spread", "strict_pack", "strict_spread"]
+"""How the bundles of a reservation are divided among hosts. See `strategies.py`."""
+
 
 class JobNode(HostDescription, omit_defaults=False):
     """One host with one agent. A host that comes back after its loss is a new node."""
@@ -47,6 +55,8 @@ class JobNode(HostDescription, omit_defaults=False):
     """The version of the node's desired state."""
     started: dict[str, int] = field(default_factory=dict)
     """For each actor, its first incarnation on this node, so that its logs can be found."""
+    amounts: Amounts = field(default_factory=dict)
+    """What the host offers besides its devices."""
 
     @property
     def joined(self) -> bool:
@@ -132,6 +142,10 @@ class Actor(Payload):
     """Whether the newest process of a server has passed its health check."""
     probe_problem: str = ""
     """Why the last health check of a starting server has failed."""
+    bundle: int | None = None
+    """For a worker of a temporary role, the index of the bundle that it runs in."""
+    is_kill_a_failure: bool = False
+    """Whether the actor is being killed so that its restart policy applies."""
 
     @property
     def state(self) -> ActorState:
@@ -159,6 +173,19 @@ class CountedFailure(NamedTuple):
     """The `Death.category` of the failure."""
 
 
+class TemporaryOptions(Payload):
+    """What only a temporary role has. `runtime.add_temporary_role` explains the fields."""
+
+    alias: str | None = None
+    namespace: str = ""
+    note: bytes = b""
+    always_restart: bool = False
+    needs: Amounts = field(default_factory=dict)
+    bundle: int | None = None
+    host: str | None = None
+    soft_host: bool = False
+
+
 class Role(RoleDescription):
     """A role of the running job, with its actors."""
 
@@ -179,6 +206,16 @@ class Role(RoleDescription):
     """
     removing: bool = False
     """Whether the role is being removed. It is forgotten as soon as its processes have ended."""
+    removal_cause: str = ""
+    """Why the role is being removed."""
+    temporary: TemporaryOptions | None = None
+    """It is set for a temporary role (`temporary_roles.py`)."""
+    owner: str = ""
+    """The process with which a temporary role ends, if there is one."""
+    lost_owner: str = ""
+    """The name of the owner's actor, once that process has ended."""
+    pending_since: float | None = None
+    """Since when the role is pending, until the user has been told."""
     serves: bool = False
     """Whether the role's workers only answer calls, and so never return."""
     deadline: float | None = None
@@ -224,12 +261,41 @@ class ReservedNode(Payload):
     """The GPU of each bundle. It is empty in a reservation without GPUs."""
 
 
+class Bundle(Payload):
+    """Amounts that a reservation holds on one node. It has no node while it is pending."""
+
+    amounts: Amounts
+    node: int | None = None
+    devices: list[str] = field(default_factory=list)
+
+
 class Reservation(Payload, omit_defaults=False):
-    """Bundles that are held for the process `owner`. `reservations.py` makes and ends them."""
+    """Bundles held for a cluster (`reservations.py`) or for a user (`user_reservations.py`)."""
 
     name: str
     owner: str
-    gpus_per_bundle: float
-    nodes: list[ReservedNode]
+    """The process with which the reservation ends. If it is empty, it lasts as long as the job."""
+    bundles: list[Bundle] = field(default_factory=list)
+
+    # A cluster's reservation has these fields.
+    nodes: list[ReservedNode] = field(default_factory=list)
+    """The bundles as the cluster numbers them."""
     roles: dict[str, list[TiedBundles]] = field(default_factory=dict)
     """By the name of a role, its bundles in the order of its ranks."""
+
+    # A user's reservation has these.
+    strategy: Strategy | None = None
+    alias: str | None = None
+    namespace: str = ""
+    pending_since: float | None = None
+    """Since when the reservation is pending, until the user has been told."""
+
+    @property
+    def is_of_cluster(self) -> bool:
+        """Return whether a `VirtualCluster` has made the reservation."""
+        return self.strategy is None
+
+    @property
+    def is_pending(self) -> bool:
+        """Return whether any bundle has no node."""
+        return any(bundle.node is None for bundle in self.bundles)

@@ -25,7 +25,13 @@ from runtime.control.membership.messages import (
     ReserveBundles,
     VacateBundles,
 )
-from runtime.control.membership.records import Reservation, ReservedNode, TiedBundles
+from runtime.control.membership.records import (
+    ACCELERATOR,
+    Bundle,
+    Reservation,
+    ReservedNode,
+    TiedBundles,
+)
 from runtime.control.membership.state import JobState, WaitingRequest
 from runtime.control.state_machine import CallId, Fail, Reply
 from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, join_names
@@ -58,8 +64,11 @@ def reserve_bundles(job: JobState, request: ReserveBundles, call: CallId) -> Non
         job.waiting_requests.append(WaitingRequest(call, request, str(error)))
         return
 
-    reservation = Reservation(request.name, call.client, request.gpus_per_bundle, nodes)
-    job.reservations[request.key] = reservation
+    bundles = []
+    for reserved in nodes:
+        for device in reserved.devices:
+            bundles.append(Bundle({ACCELERATOR: request.gpus_per_bundle}, reserved.node, [device]))
+    job.reservations[request.key] = Reservation(request.name, call.client, bundles, nodes)
     job.effects.append(Reply(call, nodes))
 
 
@@ -98,7 +107,8 @@ def vacate_bundles(job: JobState, request: VacateBundles) -> None:
 
 def release_reservation(job: JobState, request: ReleaseReservation) -> None:
     """End a reservation, or the waiting request for it, if there is one."""
-    job.reservations.pop(request.key, None)
+    if request.key in job.reservations:
+        job.end_reservation(request.key)
     for waiting in list(job.waiting_requests):
         if isinstance(waiting.request, ReserveBundles) and waiting.request.key == request.key:
             job.waiting_requests.remove(waiting)

@@ -48,15 +48,18 @@ _MAX_FAILURES_KEPT = 256
 def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
     """Record the end of an actor's process. If it has failed, plan a restart or give up."""
     role = job.roles[actor.role]
-    was_to_run = actor.desired == "run"
+    is_wanted = job.stage == "running" and not role.removing
+    was_to_run = actor.desired == "run" or (actor.is_kill_a_failure and is_wanted)
     death = _build_death_record(job, actor, report)
+    if role.temporary is not None:
+        death = _reinterpret_temporary_death(role, death, was_to_run=was_to_run and is_wanted)
     actor.desired = ""
     actor.code = death.exit_code
     job.fence(actor, death.cause, _classify_exit(death))
     if role.is_external:
         return
     if not death.exit_code:
-        if was_to_run and job.stage == "running" and not role.driver:
+        if was_to_run and job.stage == "running" and not role.driver and role.temporary is None:
             early_ends.record_early_end(job, actor)
         return
 
@@ -118,6 +121,18 @@ def _build_death_record(job: JobState, actor: Actor, report: ReportExit) -> Deat
     )
 
 
+def _reinterpret_temporary_death(role: Role, death: Death, *, was_to_run: bool) -> Death:
+    """Count a good exit as a failure if the role asks for that, and put a removal's kill down to
+    the cause of the removal.
+    """
+    assert role.temporary is not None
+    if role.temporary.always_restart and was_to_run and not death.exit_code:
+        return replace(death, ended_early=True)
+    if role.removing and death.killed:
+        return replace(death, cause=role.removal_cause)
+    return death
+
+
 def _classify_exit(death: Death) -> ExitKind:
     """Return how a process has ended, as a code that others need not parse."""
     if death.lost:
@@ -147,7 +162,9 @@ def start_pending_actors(job: JobState, held_back: set[str]) -> None:
     # Elastic roles go first: one that shrinks frees the roles that are collocated with it.
     for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
         pending = [actor for actor in role.actors if actor.start_pending]
-        if any(map(job.is_unplaced, pending)):
+        if not pending:
+            continue
+        if role.temporary is None and any(map(job.is_unplaced, pending)):
             placement.move_unplaced_actors(job)
         ready = [actor for actor in pending if actor.name not in held_back]
         if not ready:
@@ -198,6 +215,8 @@ def _stop_gang(job: JobState, role: Role) -> None:
 
 def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
     """Wait for a new host to join, since the `stuck` actors fit on none. Give up at the timeout."""
+    if role.temporary is not None:
+        return  # It waits for room as a pending role does, without a limit.
     if not stuck or (role.kind == "simple" and _has_shrinking_collocated_role(job, role)):
         role.deadline = None
         return
@@ -364,11 +383,18 @@ def restart_role_without_failure(
     job.ask_to_stop(role, why, grace_s)
 
 
-def remove_role(job: JobState, role: Role, why: str, grace_s: float | None = None) -> None:
-    """Stop the workers of a role. `reconcile.py` forgets the role when they have ended."""
+def remove_role(
+    job: JobState, role: Role, why: str, grace_s: float | None = None, *, kill: bool = False
+) -> None:
+    """Stop or kill the workers of a role. `reconcile.py` forgets the role when they have ended."""
     role.removing = True
+    role.removal_cause = role.removal_cause or why
     role.driver = False
     _continue_without_actors(job, role, role.actors, why, grace_s)
+    for actor in role.actors:
+        if kill and actor.desired == "stop":
+            actor.desired = "kill"
+            job.wake_agent(actor.node)
 
 
 def _continue_without_actors(

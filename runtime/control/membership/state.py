@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from runtime.base.messages import Payload
+from runtime.calls.directory import get_actor_name
 from runtime.control.commits.events import RankExited
 from runtime.control.events import MayStillRun, MemberChanged, ProcessLost
 from runtime.control.failures import Death
@@ -20,6 +21,7 @@ from runtime.control.membership.events import HostsChanged, UserNotice
 from runtime.control.membership.messages import AddRoles, ReserveBundles
 from runtime.control.membership.records import (
     Actor,
+    Bundle,
     ExitKind,
     Hang,
     JobNode,
@@ -28,11 +30,13 @@ from runtime.control.membership.records import (
     Stage,
 )
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
+from runtime.errors import Closed, MisuseError
 from runtime.job import format_actor_name
 from runtime.plan.job_setup import JobSettings
 
 _EXIT_HISTORY_LENGTH = 8192
 """How many ended processes, and removed actors, are remembered beyond the size of the job."""
+_MAX_RELEASED_RESERVATIONS = 1024
 
 STAGE_TOPIC = "stage"
 """The topic that wakes waiting queries when the job's stage or draining changes, or a host is
@@ -53,6 +57,11 @@ def make_node_topic(node: int) -> str:
 def make_actor_topic(name: str) -> str:
     """Return the topic of queries that wait for the state of an actor."""
     return f"actor {name}"
+
+
+def make_reservation_topic(key: str) -> str:
+    """Return the topic of queries that wait for a reservation to be placed."""
+    return f"reservation {key}"
 
 
 class Draining(Payload):
@@ -134,17 +143,25 @@ class JobState:
     """The processes of lost hosts, which may still run, each with the version of that update."""
     removed: dict[str, str] = field(default_factory=dict)
     """For each actor that is no longer part of the job, the reason."""
+    removed_roles: dict[str, int] = field(default_factory=dict)
+    """The roles that were removed, oldest first, each with the version of that update."""
+    pending_roles: dict[str, Role] = field(default_factory=dict)
+    """The temporary roles that have no actors yet, since they wait for room. Oldest first."""
     additions: int = 0
     """How often roles have been added to the running job."""
     programs: dict[int, bytes] = field(default_factory=dict)
     """For each numbered addition of roles, the code that agents need to start them."""
     waiting_requests: list[WaitingRequest] = field(default_factory=list)
     reservations: dict[str, Reservation] = field(default_factory=dict)
+    released_reservations: dict[str, Reservation] = field(default_factory=dict)
+    """The users' reservations that have ended, oldest first."""
 
     def __post_init__(self) -> None:
         # These last for one log entry only, so they are no fields and are never copied to a voter.
         self.now = 0.0
         self.effects: list[Effect] = []
+        self.has_freed_anything = False
+        """Whether a reservation has ended, or a role has lost its owner."""
         self._changed_actors: dict[str, Actor] = {}
         self._have_hosts_changed = False
 
@@ -170,6 +187,26 @@ class JobState:
         if actor is None or actor.peer != peer:
             return None
         return actor
+
+    def list_temporary_roles(self) -> list[Role]:
+        """Return the temporary roles: first those that are placed, then the pending ones."""
+        placed = [role for role in self.roles.values() if role.temporary is not None]
+        return [*placed, *self.pending_roles.values()]
+
+    def find_temporary_role(self, name: str) -> Role | None:
+        """Return the temporary role `name`, whether it is placed or pending."""
+        role = self.roles.get(name) or self.pending_roles.get(name)
+        return role if role is not None and role.temporary is not None else None
+
+    def check_roles_can_be_added(self) -> None:
+        """Raise unless the job runs, and starts its workers itself."""
+        if self.settings.embedded:
+            raise MisuseError(
+                "roles cannot be added to a job of torchrun, srun or mpirun; "
+                "start it with peer-runtime launch"
+            )
+        if self.stage != "running":
+            raise Closed(f"the job is {self.stage}: no role is added")
 
     def find_node_of_agent(self, agent: str) -> int | None:
         """Return the number of the node whose agent has this peer name."""
@@ -211,6 +248,10 @@ class JobState:
     def mark_stage_changed(self) -> None:
         """Wake the queries that wait for the job's end or for its drivers."""
         self.effects.append(Changed(STAGE_TOPIC))
+
+    def wake_queries(self, topic: str) -> None:
+        """Have the queries that wait for a topic asked again."""
+        self.effects.append(Changed(topic))
 
     def wake_agent(self, node: int) -> None:
         """Give a node's desired state a new version, so that its agent gets it."""
@@ -261,8 +302,14 @@ class JobState:
             actor.local_rank = ranks_on_node[node]
             ranks_on_node[node] += 1
             self.mark_actor_changed(actor)
-        role.version = self.publish_membership_update()
+        if role.temporary is None:
+            role.version = self.publish_membership_update()
         self.mark_hosts_changed()
+
+    def record_role_removal(self, name: str) -> None:
+        """Tell every process that a role is no longer part of the job."""
+        self.removed_roles.pop(name, None)  # The newest removal comes last.
+        self.removed_roles[name] = self.publish_membership_update()
 
     def set_incarnation(self, actor: Actor, incarnation: int) -> None:
         """Give an actor the identity of a new process."""
@@ -280,6 +327,7 @@ class JobState:
         actor.code = None
         actor.is_ready = False
         actor.probe_problem = ""
+        actor.is_kill_a_failure = False
         self.mark_actor_changed(actor)
 
     def start_actor(self, actor: Actor, incarnation: int) -> None:
@@ -332,7 +380,7 @@ class JobState:
         if not actor.live:
             return
         actor.live = False
-        self.drop_requests_and_reservations(actor.peer)
+        self.drop_possessions(actor.peer)
         self.ended[actor.peer] = EndedProcess(self.publish_membership_update(), cause, kind)
         self.emit(ProcessLost(actor.peer, cause))
         is_clean = kind in ("left", "succeeded")
@@ -343,16 +391,30 @@ class JobState:
         self.lost[actor.peer] = self.publish_membership_update()
         self.emit(MayStillRun(actor.peer))
 
-    def drop_requests_and_reservations(self, peer: str) -> None:
-        """Forget the waiting requests and the reservations of a process that has ended."""
+    def drop_possessions(self, peer: str) -> None:
+        """End the waiting requests, reservations and temporary roles of an ended process."""
         self.waiting_requests = [
             waiting for waiting in self.waiting_requests if waiting.call.client != peer
         ]
-        self.reservations = {
-            key: reservation
-            for key, reservation in self.reservations.items()
-            if reservation.owner != peer
-        }
+        for key, reservation in list(self.reservations.items()):
+            if reservation.owner == peer:
+                self.end_reservation(key)
+        for role in self.list_temporary_roles():
+            if role.owner == peer:
+                role.lost_owner = get_actor_name(peer)
+                self.has_freed_anything = True
+
+    def end_reservation(self, key: str) -> None:
+        """Give up the bundles of a reservation. `reconcile.py` removes the roles in them."""
+        reservation = self.reservations.pop(key)
+        self.has_freed_anything = True
+        if reservation.is_of_cluster:
+            return
+        reservation.bundles = [Bundle(bundle.amounts) for bundle in reservation.bundles]
+        self.released_reservations[key] = reservation
+        if len(self.released_reservations) > _MAX_RELEASED_RESERVATIONS:
+            del self.released_reservations[next(iter(self.released_reservations))]
+        self.wake_queries(make_reservation_topic(key))
 
     # -- the end of a log entry ---------------------------------------------------------------
 
@@ -373,6 +435,7 @@ class JobState:
 
         effects = self.effects
         self.effects = []
+        self.has_freed_anything = False
         self._changed_actors = {}
         self._have_hosts_changed = False
         return effects
@@ -403,8 +466,11 @@ class JobState:
 
     def _trim_exit_history(self) -> None:
         """Forget the oldest ended processes and removed actors, so that the state stays bounded."""
+        histories = (self.ended, self.lost, self.removed, self.removed_roles)
+        if max(len(history) for history in histories) <= _EXIT_HISTORY_LENGTH:
+            return
         limit = _EXIT_HISTORY_LENGTH + sum(len(role.actors) for role in self.roles.values())
-        for history in (self.ended, self.lost, self.removed):
+        for history in histories:
             while len(history) > limit:
                 oldest = next(iter(history))
                 del history[oldest]

@@ -16,10 +16,13 @@ from runtime.control.membership import (
     host_loss,
     job_end,
     last_saves,
+    pending,
     queries,
     reservations,
     restart,
     servers,
+    temporary_roles,
+    user_reservations,
 )
 from runtime.control.membership import messages as requests
 from runtime.control.membership.events import JobBegun
@@ -62,15 +65,13 @@ class Membership(StateMachine):
             answer = queries.answer_query(job, request)
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
 
-        reservation_count = len(job.reservations)
         answer = self._apply_request(request, call)
         # These two requests may have to wait for room, so their functions answer by themselves.
         if not isinstance(request, requests.AddRoles | requests.ReserveBundles):
             # The answer goes first, since a process gets none once it is fenced.
             job.effects.insert(0, Reply(call, answer))
 
-        has_more_room = len(job.reservations) < reservation_count
-        if has_more_room or self._needs_reconciling(request, call):
+        if job.has_freed_anything or self._needs_reconciling(request, call):
             reconcile(job)
         return job.take_effects()
 
@@ -114,7 +115,7 @@ class Membership(StateMachine):
         """Return the earliest deadline of the job, of its roles and of its stop."""
         job = self._job
         deadlines = [job.deadline, *(role.deadline for role in job.roles.values())]
-        deadlines.append(job.early_ends_deadline)
+        deadlines += [job.early_ends_deadline, pending.get_notice_deadline(job)]
         if job.draining is not None:
             deadlines.append(job.draining.deadline)
         return min((deadline for deadline in deadlines if deadline is not None), default=None)
@@ -189,6 +190,10 @@ class Membership(StateMachine):
             # Requests of users.
             case requests.AddRoles():
                 admission.add_roles(job, request, call)
+            case requests.AddTemporaryRole():
+                return temporary_roles.add_role(job, request, call.client)
+            case requests.KillWorkers():
+                return temporary_roles.kill_workers(job, request.role)
             case requests.RemoveRole():
                 return self._remove_role(request, call)
             case requests.RestartRoles():
@@ -202,6 +207,10 @@ class Membership(StateMachine):
                 job_end.stop_on_request(job, request)
             case requests.ReserveBundles():
                 reservations.reserve_bundles(job, request, call)
+            case requests.AddReservation():
+                return user_reservations.add_reservation(job, request, call.client)
+            case requests.OfferAmounts():
+                user_reservations.offer_amounts(job, request)
             case requests.AssignBundles():
                 return reservations.assign_bundles(job, request)
             case requests.VacateBundles():
@@ -222,6 +231,8 @@ class Membership(StateMachine):
         match request:
             case requests.JoinJob() | requests.OfferPort() | requests.ReportHang():
                 return False
+            case requests.AddTemporaryRole() | requests.AddReservation():
+                return False  # These have placed themselves, and make room for nothing.
             case requests.ReportServerState():
                 return request.is_ready
             case requests.ReportServing():
@@ -296,9 +307,13 @@ class Membership(StateMachine):
     def _remove_role(self, request: requests.RemoveRole, call: CallId) -> bool:
         """Begin to remove a role. Return whether the caller is one of its workers."""
         job = self._job
-        (role,) = self._select_roles(request.role)
+        if temporary_roles.was_removed(job, request.role):
+            return False  # A temporary role may end by itself at any time.
+        role = job.find_temporary_role(request.role) or self._select_roles(request.role)[0]
+        cause = request.cause or "its role was removed"
         if job.stage == "running" or job.draining is not None:
-            restart.remove_role(job, role, "its role is removed", request.grace_s)
+            remove = restart.remove_role if role.temporary is None else temporary_roles.remove_role
+            remove(job, role, cause, request.grace_s, kill=request.kill)
         return any(actor.peer == call.client for actor in role.actors)
 
     def _restart_roles(self, request: requests.RestartRoles) -> None:

@@ -264,9 +264,9 @@ def test_no_gpu_is_ever_given_out_more_than_whole(seed):
             for device in member["devices"]:
                 held[member["node"], device] += role_shares[member["role"]]
         for reservation in status["reservations"]:
-            for node in reservation["nodes"]:
-                for device in node["devices"]:
-                    held[node["node"], device] += reservation["gpus_per_bundle"]
+            for bundle in reservation["bundles"]:
+                (device,) = bundle["devices"]
+                held[bundle["node"], device] += bundle["amounts"]["accelerator"]
         assert max(held.values(), default=0) <= 1, (step, held)
         granted += bool(held)
     assert granted

@@ -1,0 +1,177 @@
+"""Add, find and describe temporary roles, which exist at once and are removed when they end.
+
+`control/membership/temporary_roles.py` is the master's side.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+
+from msgspec.structs import asdict
+
+from runtime.api.builder import JobBuilder
+from runtime.api.reservations import check_alias, convert_amounts
+from runtime.api.roles import build_add_request, build_job
+from runtime.base.checks import check_int
+from runtime.calls import context
+from runtime.calls.actor import RoleActor
+from runtime.control.client import ControlClient
+from runtime.control.membership.messages import (
+    AddTemporaryRole,
+    DescribeRole,
+    FindRole,
+    GetExitCause,
+    KillWorkers,
+    ListTemporaryRoles,
+    TemporaryRoleState,
+    TemporaryRoleSummary,
+)
+from runtime.control.membership.records import ACCELERATOR, TemporaryOptions
+from runtime.control.public import ask_sync, run_with_client
+from runtime.errors import MisuseError
+from runtime.job import JobSpec, build_actor_infos
+
+
+@dataclass(frozen=True)
+class TemporaryRole:
+    """A temporary role, as it was when the master answered. `workers` take calls.
+
+    `state` is "pending", "placed", "restarting" or "removed", and `cause` says why it was removed.
+    `hosts`, `devices` and `bundles` are by rank. `is_new` says that this call has added the role.
+    """
+
+    name: str
+    state: TemporaryRoleState
+    hosts: list[str]
+    alias: str | None
+    namespace: str
+    note: bytes = field(repr=False)
+    devices: list[list[str]]
+    reservation: str | None
+    bundles: list[int | None]
+    restarts: int
+    cause: str
+    is_new: bool
+    workers: list[RoleActor] = field(repr=False, compare=False)
+
+
+def add_temporary_role(
+    role: JobBuilder | JobSpec,
+    *,
+    owned: bool = True,
+    alias: str | None = None,
+    namespace: str = "",
+    exist_ok: bool = False,
+    note: bytes = b"",
+    always_restart: bool = False,
+    needs: Mapping[str, float] | None = None,
+    reservation: str | None = None,
+    bundle: int | None = None,
+    host: str | None = None,
+    soft_host: bool = False,
+) -> TemporaryRole:
+    """Add one simple role without waiting for room. Calls to its workers wait until they run.
+
+    The role is removed when its workers are gone for good and, if it is `owned`, when this process
+    ends. Its name gets a number, as in "judge.7", and is never used again.
+
+    - `alias` is any text by which `find_role` finds it in `namespace`. One that is taken raises
+      `NameTakenError` or, with `exist_ok`, returns the role that has it. `note` is kept with it.
+    - `needs` are the amounts of each worker, as `{"accelerator": 0.5, "licence": 1}`.
+    - `reservation` is the key of a reservation to run in, and `bundle` the index of its bundle.
+    - `host` names the host to run on. With `soft_host`, another will do if it has no room.
+    - `always_restart` lets exit code 0 count as a failure, to which the restart policy applies.
+    """
+    check_alias(alias, namespace)
+    _check_place(reservation, bundle, host)
+    if not isinstance(note, bytes):
+        raise MisuseError(f"note={note!r:.60}: give bytes")
+    addition = build_add_request(_build_single_role_job(role))
+    (description,) = addition.roles
+    amounts = convert_amounts("needs", {} if needs is None else needs)
+    if description.accelerator:
+        amounts.setdefault(ACCELERATOR, description.accelerator)
+    description.reservation = reservation or ""
+
+    options = TemporaryOptions(
+        alias=alias,
+        namespace=namespace,
+        note=note,
+        always_restart=bool(always_restart),
+        needs=amounts,
+        bundle=None if bundle is None else check_int("bundle", bundle, 0),
+        host=host,
+        soft_host=bool(soft_host),
+    )
+    request = AddTemporaryRole(description, addition.program, options, bool(owned), bool(exist_ok))
+    return _add_workers(run_with_client(partial(_add_role, request), "asyncio.to_thread"))
+
+
+def find_role(alias: str, namespace: str = "") -> TemporaryRole | None:
+    """Return the temporary role that has this alias, or None."""
+    summary = ask_sync(FindRole(alias, namespace))
+    return None if summary is None else _add_workers(summary)
+
+
+def describe_role(name: str) -> TemporaryRole:
+    """Return the temporary role `name`, also after its removal. Raise `MisuseError` if unknown."""
+    return _add_workers(ask_sync(DescribeRole(name)))
+
+
+def list_roles() -> list[TemporaryRole]:
+    """Return the temporary roles that are not removed, the oldest first."""
+    return [_add_workers(summary) for summary in ask_sync(ListTemporaryRoles())]
+
+
+def kill_workers(name: str) -> None:
+    """Kill the workers of a temporary role, and wait until they are dead.
+
+    This counts as their failure, so they restart if the role's policy allows it.
+    """
+    run_with_client(partial(_kill_workers, name), "asyncio.to_thread")
+
+
+def _check_place(reservation: str | None, bundle: int | None, host: str | None) -> None:
+    if reservation is not None and not (isinstance(reservation, str) and reservation):
+        raise MisuseError(f"reservation={reservation!r:.60}: give the `key` of a reservation")
+    if host is not None and not isinstance(host, str):
+        raise MisuseError(f"host={host!r:.60}: give the `name` of a host")
+    if bundle is not None and reservation is None:
+        raise MisuseError(f"bundle={bundle!r}: give it together with reservation=")
+    if host is not None and reservation is not None:
+        raise MisuseError("give either host= or reservation=, since a bundle has its own host")
+
+
+def _build_single_role_job(role: JobBuilder | JobSpec) -> JobSpec:
+    """Return the job of a role that can be temporary, as one that does not wait for that role."""
+    job = build_job(role)
+    if len(job.roles) != 1:
+        raise MisuseError(f"add_temporary_role takes one role, not {', '.join(job.roles)}")
+    (spec,) = job.roles.values()
+    if spec.kind != "simple" or spec.per_group != 1 or spec.is_server:
+        raise MisuseError(
+            f"{spec.name} cannot be temporary, since it has .train(), .per_group() or .ready(); "
+            "use add_roles"
+        )
+    return replace(job, roles={spec.name: replace(spec, driver=False)})
+
+
+def _add_workers(summary: TemporaryRoleSummary) -> TemporaryRole:
+    """Add handles on its workers to the master's description of a role."""
+    endpoint = context.get_current().endpoint
+    infos = build_actor_infos(summary.name, summary.hosts, None)
+    return TemporaryRole(**asdict(summary), workers=[RoleActor(info, endpoint) for info in infos])
+
+
+async def _add_role(request: AddTemporaryRole, client: ControlClient) -> TemporaryRoleSummary:
+    summary = await client.ask(request)
+    client.remember_roles({summary.name: summary.hosts})
+    return summary
+
+
+async def _kill_workers(name: str, client: ControlClient) -> None:
+    for peer in await client.ask(KillWorkers(name)):
+        await client.ask(GetExitCause(peer))
+    await client.refresh(with_temporary_roles=False)

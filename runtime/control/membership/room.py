@@ -1,0 +1,139 @@
+"""Count what is free on each host and in each bundle, for temporary roles and reservations.
+
+*Amounts* map names to numbers. "accelerator" counts devices, and may be a fraction. "cpu" is
+counted, but nothing waits for it. Any other name is an amount that a host offers, such as licences.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Mapping
+from dataclasses import dataclass
+from math import isfinite
+
+from runtime.control.membership import placement
+from runtime.control.membership.records import ACCELERATOR, CPU, Amounts, Bundle, JobNode
+from runtime.control.membership.state import JobState
+from runtime.errors import MisuseError
+from runtime.plan.devices import SHARE_TOLERANCE, list_device_shares, take_devices
+
+_DIGITS = 6
+"""Sums are rounded to this many digits, so that three thirds leave nothing."""
+
+
+@dataclass
+class Room:
+    """What is free on one host, or in one bundle."""
+
+    devices: dict[str, float]
+    """The free share of each device."""
+    amounts: Amounts
+    """The other amounts. That of CPUs may be negative."""
+
+    @classmethod
+    def of_empty_host(cls, node: JobNode) -> Room:
+        """Return all that a host offers."""
+        return cls(dict.fromkeys(node.devices, 1.0), dict(node.amounts))
+
+    @classmethod
+    def of_empty_bundle(cls, bundle: Bundle) -> Room:
+        """Return all that a bundle holds. One that is not placed has no devices yet."""
+        amounts = dict(bundle.amounts)
+        accelerator = amounts.pop(ACCELERATOR, 0.0)
+        return cls(dict(list_device_shares(accelerator, bundle.devices)), amounts)
+
+    def copy(self) -> Room:
+        """Return a room in which a placement can be tried out."""
+        return Room(dict(self.devices), dict(self.amounts))
+
+    def has_cpus_for(self, needs: Amounts) -> bool:
+        """Return whether the CPUs of `needs` are free."""
+        return needs.get(CPU, 0.0) <= max(0.0, self.amounts.get(CPU, 0.0)) + SHARE_TOLERANCE
+
+    def can_hold(self, needs: Amounts) -> bool:
+        """Return whether `take` would succeed."""
+        return self.copy().take(needs) is not None
+
+    def take(self, needs: Amounts) -> list[str] | None:
+        """Take `needs` out of the room, and return the devices.
+
+        Return None, and take nothing, if too little is free.
+        """
+        for name, amount in needs.items():
+            is_missing = amount > self.amounts.get(name, 0.0) + SHARE_TOLERANCE
+            if is_missing and name not in (ACCELERATOR, CPU):
+                return None
+        remaining = dict(self.devices)
+        devices = take_devices(needs.get(ACCELERATOR, 0.0), remaining, Counter(), set())
+        if devices is not None:
+            self.subtract(needs, devices)
+        return devices
+
+    def subtract(self, needs: Amounts, devices: list[str]) -> None:
+        """Count out what somebody holds already."""
+        for device, share in list_device_shares(needs.get(ACCELERATOR, 0.0), devices):
+            self.devices[device] -= share
+        for name, amount in needs.items():
+            if name != ACCELERATOR:
+                self.amounts[name] = self.amounts.get(name, 0.0) - amount
+
+    def give_back(self, needs: Amounts, devices: list[str]) -> None:
+        """Undo a `take` that has returned these devices."""
+        for device, share in list_device_shares(needs.get(ACCELERATOR, 0.0), devices):
+            self.devices[device] += share
+        for name, amount in needs.items():
+            if name != ACCELERATOR:
+                self.amounts[name] += amount
+
+    def sum_up(self) -> Amounts:
+        """Return the amounts, including that of devices, without those of which nothing is left."""
+        amounts = {ACCELERATOR: sum(self.devices.values()), **self.amounts}
+        rounded = {name: round(float(amount), _DIGITS) for name, amount in amounts.items()}
+        return {name: amount for name, amount in rounded.items() if amount > 0}
+
+
+class FreeRoom:
+    """What is free in the whole job. Whoever places something takes it out of these rooms."""
+
+    def __init__(self, job: JobState) -> None:
+        self.hosts = {number: Room.of_empty_host(node) for number, node in enumerate(job.nodes)}
+        """The room of each node, including those that cannot be used."""
+        self.bundles: dict[tuple[str, int], Room] = {}
+        """By a reservation's key and a bundle's index, the room of each bundle that is placed."""
+        self.worker_counts = defaultdict[int, int](int)
+        """How many workers each node has."""
+        self.usable_nodes = placement.find_usable_nodes(job)
+
+        for key, reservation in job.reservations.items():
+            for index, bundle in enumerate(reservation.bundles):
+                if bundle.node is not None:
+                    self.hosts[bundle.node].subtract(bundle.amounts, bundle.devices)
+                    self.bundles[key, index] = Room.of_empty_bundle(bundle)
+        self._subtract_workers(job)
+
+    def _subtract_workers(self, job: JobState) -> None:
+        for role in job.roles.values():
+            if role.is_external:
+                continue
+            needs = role.temporary.needs if role.temporary else {ACCELERATOR: role.accelerator}
+            is_covered = role.reservation in job.reservations
+            for actor in role.actors:
+                if job.is_unplaced(actor):
+                    continue
+                self.worker_counts[actor.node] += 1
+                if not is_covered:
+                    self.hosts[actor.node].subtract(needs, actor.devices)
+                elif actor.bundle is not None:
+                    self.bundles[role.reservation, actor.bundle].subtract(needs, actor.devices)
+
+
+def check_amounts(what: str, amounts: Mapping[str, float]) -> None:
+    """Raise `MisuseError` unless all amounts are finite, and 0 or more."""
+    for name, amount in amounts.items():
+        if not isfinite(amount) or amount < 0:
+            raise MisuseError(f"{what}: {name} = {amount:g}; write a number that is 0 or more")
+
+
+def format_amounts(amounts: Amounts) -> str:
+    """Return amounts as a text such as "accelerator = 0.5, cpu = 1"."""
+    return ", ".join(f"{name} = {amount:.3g}" for name, amount in amounts.items()) or "nothing"

@@ -1,0 +1,208 @@
+"""Keep the reservations that users make with `runtime.reserve`, and the amounts that hosts offer.
+
+Such a reservation exists at once. It is *pending* until all its bundles fit, and holds nothing
+meanwhile. Bundles whose host is lost are placed again in the same way. Temporary roles run within
+the bundles. `reservations.py` has the other kind, that of a `VirtualCluster`.
+"""
+
+from __future__ import annotations
+
+from runtime.base.phrases import fold_names
+from runtime.control.membership import strategies
+from runtime.control.membership.messages import (
+    AddReservation,
+    HostSummary,
+    OfferAmounts,
+    ReservationSummary,
+    WaitForReservation,
+)
+from runtime.control.membership.records import ACCELERATOR, Bundle, Reservation
+from runtime.control.membership.room import FreeRoom, Room, check_amounts
+from runtime.control.membership.state import JobState, make_reservation_topic
+from runtime.control.state_machine import Later
+from runtime.errors import Closed, MisuseError, NameTakenError, join_names
+from runtime.plan.devices import SHARE_TOLERANCE
+
+_MAX_NAMES = 8
+_MAX_DEVICES_PER_HOST = 1024
+
+
+def add_reservation(job: JobState, request: AddReservation, caller: str) -> ReservationSummary:
+    """Record a reservation, and place it if it fits now."""
+    _check_request(job, request)
+    reservation = Reservation(
+        name=f"the reservation {request.alias or request.key}",
+        owner=caller if request.owned else "",
+        bundles=[Bundle(amounts) for amounts in request.bundles],
+        strategy=request.strategy,
+        alias=request.alias,
+        namespace=request.namespace,
+        pending_since=job.now,
+    )
+    job.reservations[request.key] = reservation
+    try_to_place(job, request.key, FreeRoom(job))
+    return summarize_reservation(job, request.key)
+
+
+def _check_request(job: JobState, request: AddReservation) -> None:
+    if job.stage != "running":
+        raise Closed(f"the job is {job.stage}: nothing is reserved")
+    if not request.bundles:
+        raise MisuseError("a reservation needs a bundle; write, for example, [{'accelerator': 1}]")
+    for index, amounts in enumerate(request.bundles):
+        check_amounts(f"bundle {index}", amounts)
+        if not any(amounts.values()):
+            raise MisuseError(f"bundle {index} is empty; write, for example, {{'accelerator': 1}}")
+        if amounts.get(ACCELERATOR, 0) > _MAX_DEVICES_PER_HOST:
+            raise MisuseError(
+                f"bundle {index} has more devices than any host; a bundle has one host"
+            )
+    if request.key in job.reservations or request.key in job.released_reservations:
+        raise MisuseError(f"there is a reservation {request.key} already")
+    if request.alias is not None and find_reservation(job, request.alias, request.namespace):
+        raise NameTakenError(
+            f"a reservation in the namespace {request.namespace!r} has the alias "
+            f"{request.alias!r} already; release it, or choose another alias"
+        )
+
+
+def give_up_lost_bundles(job: JobState, node: int) -> None:
+    """Make the bundles on a lost node pending again."""
+    for reservation in job.reservations.values():
+        if reservation.is_of_cluster:
+            continue
+        for bundle in reservation.bundles:
+            if bundle.node == node:
+                bundle.node = None
+                bundle.devices = []
+                reservation.pending_since = job.now
+
+
+def try_to_place(job: JobState, key: str, free: FreeRoom) -> None:
+    """Place all bundles of a pending reservation that have no host, or none of them."""
+    reservation = job.reservations[key]
+    rooms = {node: free.hosts[node] for node in free.usable_nodes}
+    places = strategies.place_bundles(reservation, rooms)
+    if places is None:
+        return
+    for index, (node, devices) in places.items():
+        bundle = reservation.bundles[index]
+        bundle.node = node
+        bundle.devices = devices
+        free.hosts[node].subtract(bundle.amounts, devices)
+        free.bundles[key, index] = Room.of_empty_bundle(bundle)
+    reservation.pending_since = None
+    job.wake_queries(make_reservation_topic(key))
+
+
+# -- what hosts offer ---------------------------------------------------------------------------
+
+
+def offer_amounts(job: JobState, request: OfferAmounts) -> None:
+    """Set some totals of a host. Raise `MisuseError` if more than that is in use."""
+    numbers = {node.name: number for number, node in enumerate(job.nodes) if node.state == "up"}
+    if request.host not in numbers:
+        known = join_names(list(numbers), _MAX_NAMES)
+        raise MisuseError(f"the job has no host {request.host!r}; it has {known}")
+    check_amounts(f"host {request.host}", request.amounts)
+    node = job.nodes[numbers[request.host]]
+    free = FreeRoom(job).hosts[numbers[request.host]]
+
+    amounts = dict(request.amounts)
+    devices = _resize_device_list(node.devices, amounts.pop(ACCELERATOR, len(node.devices)))
+    busy = [name for name, share in free.devices.items() if share < 1 - SHARE_TOLERANCE]
+    dropped = [f"device {name}" for name in busy if name not in devices]
+    if dropped:
+        names = fold_names(dropped, _MAX_NAMES)
+        raise MisuseError(f"host {node.name} cannot give up what is in use: {names}")
+    # What is held must fit into the new totals, as it would have had to when it was taken.
+    held = {name: total - free.amounts[name] for name, total in node.amounts.items()}
+    if not Room({}, node.amounts | amounts).can_hold(held):
+        raise MisuseError(f"host {node.name} cannot offer less than is in use")
+    node.devices = devices
+    node.amounts |= amounts
+
+
+def _resize_device_list(devices: list[str], count: float) -> list[str]:
+    """Return the first `count` devices. If there are fewer, pretend more, with unused numbers."""
+    if count != int(count) or count > _MAX_DEVICES_PER_HOST:
+        raise MisuseError(
+            f"accelerator = {count:g}: a host offers a whole number of devices, "
+            f"up to {_MAX_DEVICES_PER_HOST}"
+        )
+    pretended = [str(number) for number in range(int(count)) if str(number) not in devices]
+    return (devices + pretended)[: int(count)]
+
+
+# -- queries ------------------------------------------------------------------------------------
+
+
+def list_hosts(job: JobState) -> list[HostSummary]:
+    """Describe each host that has had work to offer, with its total and free amounts."""
+    free = FreeRoom(job)
+    return [
+        HostSummary(
+            node=number,
+            name=node.name,
+            ip=node.ip,
+            is_up=node.state == "up",
+            total=Room.of_empty_host(node).sum_up(),
+            free=free.hosts[number].sum_up() if node.state == "up" else {},
+        )
+        for number, node in enumerate(job.nodes)
+        if not node.spare
+    ]
+
+
+def find_reservation(job: JobState, alias: str, namespace: str) -> ReservationSummary | None:
+    """Describe the reservation that has an alias, if there is one."""
+    for key, reservation in job.reservations.items():
+        if (reservation.alias, reservation.namespace) == (alias, namespace):
+            return summarize_reservation(job, key)
+    return None
+
+
+def list_reservations(job: JobState) -> list[ReservationSummary]:
+    """Describe the users' reservations, including those that were released."""
+    keys = [key for key, reservation in job.reservations.items() if not reservation.is_of_cluster]
+    return [summarize_reservation(job, key) for key in [*job.released_reservations, *keys]]
+
+
+def get_reservation(job: JobState, key: str) -> Reservation:
+    """Return a user's reservation, even if it was released. Raise `MisuseError` if unknown."""
+    reservation = job.reservations.get(key) or job.released_reservations.get(key)
+    if reservation is None or reservation.is_of_cluster:
+        raise MisuseError(f"the job has no reservation with the key {key!r}")
+    return reservation
+
+
+def summarize_reservation(job: JobState, key: str) -> ReservationSummary:
+    """Describe a user's reservation."""
+    reservation = get_reservation(job, key)
+    assert reservation.strategy is not None
+    bundles = reservation.bundles
+    summary = ReservationSummary(
+        key=key,
+        alias=reservation.alias,
+        namespace=reservation.namespace,
+        strategy=reservation.strategy,
+        state="pending" if reservation.is_pending else "placed",
+        bundles=[bundle.amounts for bundle in bundles],
+        hosts=["" if bundle.node is None else job.nodes[bundle.node].name for bundle in bundles],
+        devices=[bundle.devices for bundle in bundles],
+    )
+    if key not in job.reservations:
+        summary.state = "released"
+    return summary
+
+
+def wait_for_reservation(job: JobState, query: WaitForReservation) -> ReservationSummary | Later:
+    """Describe a reservation once it is placed. Raise `Closed` if it was released."""
+    summary = summarize_reservation(job, query.key)
+    name = get_reservation(job, query.key).name
+    if summary.state == "released":
+        raise Closed(f"{name} was released")
+    if summary.state == "pending":
+        why = f"waiting for room for {name}"
+        return Later(make_reservation_topic(query.key), why, query.describe_wait())
+    return summary

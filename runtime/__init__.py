@@ -20,6 +20,15 @@ if TYPE_CHECKING:
     from runtime import job_toml as job_toml
     from runtime.api.builder import DLJobBuilder as DLJobBuilder
     from runtime.api.builder import JobBuilder as JobBuilder
+    from runtime.api.reservations import describe_reservation as describe_reservation
+    from runtime.api.reservations import find_reservation as find_reservation
+    from runtime.api.reservations import list_hosts as list_hosts
+    from runtime.api.reservations import list_reservations as list_reservations
+    from runtime.api.reservations import offer_amounts as offer_amounts
+    from runtime.api.reservations import release_reservation as release_reservation
+    from runtime.api.reservations import reserve as reserve
+    from runtime.api.reservations import wait_for_reservation as wait_for_reservation
+    from runtime.api.reservations import wait_for_reservation_async as wait_for_reservation_async
     from runtime.api.roles import add_roles as add_roles
     from runtime.api.roles import add_roles_async as add_roles_async
     from runtime.api.roles import remove_role as remove_role
@@ -30,6 +39,12 @@ if TYPE_CHECKING:
     from runtime.api.run import attach_async as attach_async
     from runtime.api.run import start as start
     from runtime.api.run import start_async as start_async
+    from runtime.api.temporary_roles import TemporaryRole as TemporaryRole
+    from runtime.api.temporary_roles import add_temporary_role as add_temporary_role
+    from runtime.api.temporary_roles import describe_role as describe_role
+    from runtime.api.temporary_roles import find_role as find_role
+    from runtime.api.temporary_roles import kill_workers as kill_workers
+    from runtime.api.temporary_roles import list_roles as list_roles
     from runtime.calls.actor import RoleActor as RoleActor
     from runtime.calls.batch import Whole as Whole
     from runtime.calls.future import Future as Future
@@ -105,6 +120,7 @@ if TYPE_CHECKING:
     from runtime.errors import Full as Full
     from runtime.errors import LeaseLost as LeaseLost
     from runtime.errors import MisuseError as MisuseError
+    from runtime.errors import NameTakenError as NameTakenError
     from runtime.errors import NotExposedError as NotExposedError
     from runtime.errors import PeerLostError as PeerLostError
     from runtime.errors import QuorumLost as QuorumLost
@@ -147,8 +163,27 @@ _EXPORTS = LazyExports(
     __name__,
     {
         "runtime.api.builder": ["DLJobBuilder", "JobBuilder"],
+        "runtime.api.reservations": [
+            "describe_reservation",
+            "find_reservation",
+            "list_hosts",
+            "list_reservations",
+            "offer_amounts",
+            "release_reservation",
+            "reserve",
+            "wait_for_reservation",
+            "wait_for_reservation_async",
+        ],
         "runtime.api.roles": ["add_roles", "add_roles_async", "remove_role", "remove_role_async"],
         "runtime.api.run": ["JobHandle", "Run", "attach", "attach_async", "start", "start_async"],
+        "runtime.api.temporary_roles": [
+            "TemporaryRole",
+            "add_temporary_role",
+            "describe_role",
+            "find_role",
+            "kill_workers",
+            "list_roles",
+        ],
         "runtime.calls.actor": ["RoleActor"],
         "runtime.calls.batch": ["Whole"],
         "runtime.calls.future": ["Future"],
@@ -239,6 +274,7 @@ _EXPORTS = LazyExports(
             "Full",
             "LeaseLost",
             "MisuseError",
+            "NameTakenError",
             "NotExposedError",
             "PeerLostError",
             "QuorumLost",

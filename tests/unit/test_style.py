@@ -113,6 +113,7 @@ WIDE = {
     "dataset.__init__",
     "virtual.__init__",
     "group.__init__",
+    "temporary_roles.add_temporary_role",
 }
 """Public calls whose many keywords users know from other systems."""
 

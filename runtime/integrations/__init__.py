@@ -4,5 +4,11 @@
     lightning.py     A callback and a `CheckpointIO` for Lightning.
     vllm.py          A plug-in through which vLLM's workers receive the trainer's weights.
 
+These serve the first two:
+
+    lightning_checkpoints.py  Stores Lightning's checkpoints with `CheckpointManager`.
+    stop_signal.py            Notices SIGTERM while a training loop runs.
+    training.py               Tells the job of steps, phases and checkpoints.
+
 Nothing else in the runtime imports this package, so none of these libraries is a dependency.
 """

@@ -1,0 +1,261 @@
+"""Connect Lightning's `Trainer` to the job that runs it.
+
+Lightning ends its loops with a `SIGTERMException` at places from which it can resume, and then
+calls `on_exception`. The callback keeps that way out. It only replaces how the ranks decide on it.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import signal
+from typing import Any
+
+import torch
+from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.utilities.exceptions import SIGTERMException
+
+from runtime.errors import MisuseError
+from runtime.integrations.lightning_checkpoints import RuntimeCheckpointIO, refuse_sharded_strategy
+from runtime.integrations.stop_signal import StopSignalListener, is_main_thread
+from runtime.integrations.training import (
+    EVALUATION,
+    SAVING,
+    CurrentPhase,
+    report_checkpoint,
+    report_progress,
+)
+from runtime.worker.signals import STOPPED_EXIT_CODE
+
+__all__ = ["RuntimeCheckpointIO", "RuntimeLightningCallback"]
+
+log = logging.getLogger(__name__)
+
+
+class RuntimeLightningCallback(Callback):  # type: ignore[misc]
+    """Reports steps and metrics to the job, and saves and stops on SIGTERM.
+
+    When any rank is asked to stop, all ranks finish their optimizer step, or break off their
+    validation, and save `last.ckpt` in the folder of the trainer's `ModelCheckpoint`. Then
+    `trainer.fit()` raises `SystemExit(143)`. Resume with `ckpt_path="last"`. This also works under
+    plain python and torchrun.
+
+    Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
+    """
+
+    def __init__(self, *, phase_timeout: float | None = None) -> None:
+        self._phase = CurrentPhase(phase_timeout)
+        self._stop_signal = StopSignalListener()
+        self._handler_before_lightning: Any = None
+        self._is_training = False
+        self._is_stopping = False
+        self._step_before_batch = 0
+        self._has_just_stepped = False
+        """True after a batch that has ended an optimizer step, so that no gradients are pending."""
+        self._common_batches_left = 0
+        """How many more batches of the present validation all ranks have."""
+        self._reported_metrics: dict[str, Any] = {}
+
+    # -- the beginning and the end ------------------------------------------------------------
+
+    def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        if isinstance(trainer.strategy.checkpoint_io, RuntimeCheckpointIO):
+            refuse_sharded_strategy(trainer.strategy)
+        if stage == "fit":
+            _choose_model_checkpoint(trainer)
+            self._handler_before_lightning = signal.getsignal(signal.SIGTERM)
+
+    def on_sanity_check_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._remove_lightnings_handler()
+
+    def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._remove_lightnings_handler()
+        self._stop_signal.watch()
+        self._is_training = True
+        self._is_stopping = False
+        self._has_just_stepped = False
+        report_progress(trainer.global_step)
+
+    def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        self._leave_loops()
+
+    def on_exception(
+        self, trainer: Trainer, pl_module: LightningModule, exception: BaseException
+    ) -> None:
+        try:
+            if self._is_stopping and isinstance(exception, SIGTERMException):
+                self._save_last_checkpoint(trainer)
+                # Lightning gives no code, and with 0 the program would seem to have finished.
+                exception.code = STOPPED_EXIT_CODE
+        finally:
+            self._leave_loops()
+
+    def _remove_lightnings_handler(self) -> None:
+        """Give SIGTERM back to the handler that it had before `fit`.
+
+        Lightning's handler starts a broadcast in the middle of whatever the rank is doing. Unless
+        all ranks are signalled in the same place, they then wait in different collectives.
+        """
+        if is_main_thread():
+            signal.signal(signal.SIGTERM, self._handler_before_lightning or signal.SIG_DFL)
+
+    def _leave_loops(self) -> None:
+        self._is_training = False
+        self._is_stopping = False
+        self._reported_metrics = {}
+        self._phase.end()
+        self._stop_signal.unwatch()
+
+    # -- training -----------------------------------------------------------------------------
+
+    def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        self._phase.end()
+        self._step_before_batch = trainer.global_step
+
+    def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        self._has_just_stepped = trainer.global_step != self._step_before_batch
+        if not self._has_just_stepped:
+            return
+        report_progress(trainer.global_step)
+        # Reading a metric waits for the GPU, so do it only as often as the loggers.
+        interval = trainer.log_every_n_steps
+        if interval and trainer.global_step % interval == 0:
+            self._report_metrics(trainer)
+        if self._agree_to_stop(trainer):
+            # Lightning now raises, once the other callbacks and the module are done with the batch.
+            trainer._signal_connector.received_sigterm = True
+
+    def _agree_to_stop(self, trainer: Trainer) -> bool:
+        """Return whether to stop here. All ranks call this together, and get the same answer."""
+        has_arrived = self._stop_signal.has_arrived
+        self._is_stopping = trainer.strategy.reduce_boolean_decision(has_arrived, all=False)
+        return self._is_stopping
+
+    def _report_metrics(self, trainer: Trainer) -> None:
+        """Report what has been logged since the last time. Lightning also keeps older values."""
+        metrics = dict(trainer.callback_metrics)
+        new_metrics = {
+            name: value
+            for name, value in metrics.items()
+            if value is not self._reported_metrics.get(name)
+        }
+        self._reported_metrics = metrics
+        report_progress(trainer.global_step, new_metrics)
+
+    # -- evaluating ---------------------------------------------------------------------------
+
+    def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if self._is_stopping:
+            # The validation would come before the save, and could use up the time that is left.
+            raise SIGTERMException
+        self._phase.begin(EVALUATION)
+        self._common_batches_left = 0
+        if self._is_training and self._has_just_stepped:
+            self._common_batches_left = _count_common_validation_batches(trainer)
+
+    def on_validation_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        if self._common_batches_left == 0:
+            return
+        self._common_batches_left -= 1
+        if self._agree_to_stop(trainer):
+            raise SIGTERMException
+
+    def on_validation_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if not trainer.sanity_checking:
+            self._report_metrics(trainer)
+        self._phase.end()
+
+    def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._phase.begin(EVALUATION)
+
+    def on_test_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._report_metrics(trainer)
+
+    def on_predict_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        self._phase.begin(EVALUATION)
+
+    # -- saving -------------------------------------------------------------------------------
+
+    def on_save_checkpoint(
+        self, trainer: Trainer, pl_module: LightningModule, checkpoint: dict[str, Any]
+    ) -> None:
+        # No event follows a save, so the next batch ends this phase. After `fit` there is none.
+        if self._is_training:
+            self._phase.begin(SAVING)
+
+    def _save_last_checkpoint(self, trainer: Trainer) -> None:
+        """Save where `ckpt_path="last"` looks, and return when that is written."""
+        self._phase.begin(SAVING)
+        model_checkpoint = _choose_model_checkpoint(trainer)
+        path = _locate_last_checkpoint(trainer, model_checkpoint)
+        # This goes into the checkpoint, so that the resumed run uses the same name again.
+        model_checkpoint.last_model_path = path
+        if trainer.is_global_zero and os.path.islink(path):
+            os.unlink(path)  # With `save_last="link"`, it leads to one of the best checkpoints.
+        trainer.strategy.barrier()
+
+        _rewind_counters_after_epoch(trainer)
+        trainer.save_checkpoint(path, weights_only=False)
+        trainer.strategy.checkpoint_io.teardown()  # This waits for a save in the background.
+        if trainer.is_global_zero:
+            report_checkpoint(trainer.global_step, path)
+            log.warning("stopped at step %d, and saved %s", trainer.global_step, path)
+        # No rank may end before that: a launcher would end the others with it.
+        trainer.strategy.barrier()
+
+
+def _choose_model_checkpoint(trainer: Trainer) -> ModelCheckpoint:
+    """Return the callback in whose folder a stop saves: the first that has `save_last`, if any."""
+    candidates = [each for each in trainer.callbacks if isinstance(each, ModelCheckpoint)]
+    if not candidates:
+        raise MisuseError(
+            "RuntimeLightningCallback saves into the folder of a ModelCheckpoint, and this trainer "
+            "has none: add ModelCheckpoint('checkpoints', save_top_k=0), which saves nothing else, "
+            "and leave out enable_checkpointing=False"
+        )
+    return next((each for each in candidates if each.save_last), candidates[0])
+
+
+def _locate_last_checkpoint(trainer: Trainer, model_checkpoint: ModelCheckpoint) -> str:
+    """Return the path of this run's `last.ckpt`. Beside another run's, that is `last-v1.ckpt`."""
+    name = model_checkpoint.CHECKPOINT_NAME_LAST
+    path: str = model_checkpoint.format_checkpoint_name({}, name)
+    version = model_checkpoint.STARTING_VERSION
+    while model_checkpoint.file_exists(path, trainer) and path != model_checkpoint.last_model_path:
+        path = model_checkpoint.format_checkpoint_name({}, name, ver=version)
+        version += 1
+    return path
+
+
+def _rewind_counters_after_epoch(trainer: Trainer) -> None:
+    """After a completed epoch, set Lightning's counters as they were at its last batch's end.
+
+    Otherwise Lightning would resume without the loader's position or, with `max_steps`, add one
+    more batch to that epoch. From the end of a last batch it goes on rightly.
+    """
+    epochs = trainer.fit_loop.epoch_progress
+    batches = trainer.fit_loop.epoch_loop.batch_progress
+    is_epoch_completed = epochs.current.completed == epochs.current.started
+    # Lightning knows that a batch was the last one only by their number.
+    has_had_all_batches = batches.current.completed >= trainer.num_training_batches
+    if not (is_epoch_completed and has_had_all_batches):
+        return
+    batches.is_last_batch = True
+    for counter in (epochs.current, epochs.total):
+        counter.processed -= 1
+        counter.completed -= 1
+    for counter in (batches.current, batches.total):
+        counter.completed -= 1
+
+
+def _count_common_validation_batches(trainer: Trainer) -> int:
+    """Return how many validation batches every rank has, or 0 if that is unknown.
+
+    The ranks may have different numbers of them, and can meet only in those that all have.
+    """
+    batches = sum(trainer.num_val_batches)
+    known_batches = 0 if math.isinf(batches) else batches
+    own_count = torch.tensor(known_batches, device=trainer.strategy.root_device)
+    return int(trainer.strategy.all_gather(own_count).min())

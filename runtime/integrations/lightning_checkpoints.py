@@ -1,0 +1,141 @@
+"""Store Lightning's checkpoints with `CheckpointManager`.
+
+Lightning names each checkpoint by a path, looks whether that exists, and removes it when it is no
+longer among the best. So each path becomes a folder of its own, which holds one step.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+from lightning.pytorch.plugins.io import TorchCheckpointIO
+from lightning.pytorch.strategies import (
+    DeepSpeedStrategy,
+    FSDPStrategy,
+    ModelParallelStrategy,
+    Strategy,
+)
+
+from runtime.checkpoint.manager import CheckpointManager
+from runtime.errors import MisuseError
+from runtime.integrations.training import find_caller
+
+_Path = str | os.PathLike[str]
+
+
+class RuntimeCheckpointIO(TorchCheckpointIO):  # type: ignore[misc]
+    """Writes Lightning's checkpoints in the background, with checksums and without pickle.
+
+    Give it to `Trainer(plugins=[...])`. A path such as `last.ckpt` becomes a folder, which
+    `ckpt_path=` and `peer-runtime ckpt` read. A path that is a file already stays a file of torch.
+    A save that fails in the background raises at the next save, or at the end of `fit`.
+
+    Raises `MisuseError` for a URL as the path, and under a strategy that shards the model.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._executor: ThreadPoolExecutor | None = None
+        """Waits for the last save, and then removes what that has made obsolete."""
+        self._background_work: list[Future[None]] = []
+
+    def save_checkpoint(
+        self, checkpoint: dict[str, Any], path: _Path, storage_options: Any = None
+    ) -> None:
+        """Copy the checkpoint into shared memory and return. Lightning calls this in rank 0."""
+        refuse_sharded_strategy(find_caller(Strategy))
+        _refuse_url(path)
+        if storage_options is not None:
+            raise MisuseError("RuntimeCheckpointIO has no storage_options: leave them out")
+        self.teardown()
+
+        if os.path.islink(path):
+            os.unlink(path)  # With `save_last="link"`, it leads to one of the best checkpoints.
+        # The strategy "ddp_spawn" also passes bare weights to its parent process in this way.
+        if os.path.isfile(path) or "global_step" not in checkpoint:
+            super().save_checkpoint(checkpoint, path)
+            return
+
+        step = checkpoint["global_step"]
+        manager = CheckpointManager(path, keep_last_n=None)
+        manager.save(checkpoint, step, alone=True)
+        # ModelCheckpoint takes a name for free as long as nothing has it.
+        os.makedirs(path, exist_ok=True)
+        self._executor = ThreadPoolExecutor(1, "runtime-lightning-checkpoints")
+        self._background_work = [self._executor.submit(_finish_save, manager, step)]
+
+    def load_checkpoint(self, path: _Path, *args: Any, **options: Any) -> dict[str, Any]:
+        """Read a checkpoint, with its tensors on the CPU."""
+        self.teardown()
+        if not os.path.isdir(path):
+            from_file: dict[str, Any] = super().load_checkpoint(path, *args, **options)
+            return from_file
+        manager = CheckpointManager(os.path.realpath(path))
+        if not manager.list_checkpoints_sync():
+            raise FileNotFoundError(
+                f"{path} holds no whole checkpoint, as when its first save was cut off: "
+                "remove the folder, or name another checkpoint"
+            )
+        checkpoint: dict[str, Any] = manager.restore()
+        return checkpoint
+
+    def remove_checkpoint(self, path: _Path) -> None:
+        """Remove a checkpoint, but only once the save that replaces it is durable."""
+        if self._executor is None:
+            _remove(path)
+            return
+        save = self._background_work[0]
+        self._background_work.append(self._executor.submit(_remove_after_save, save, path))
+
+    def teardown(self) -> None:
+        """Wait for the work in the background, and raise what has gone wrong there."""
+        if self._executor is None:
+            return
+        self._executor.shutdown()
+        self._executor = None
+        finished_work = self._background_work
+        self._background_work = []
+        for work in finished_work:
+            work.result()
+
+
+def refuse_sharded_strategy(strategy: Strategy | None) -> None:
+    """Raise `MisuseError` for a strategy that reads its checkpoints without a `CheckpointIO`."""
+    if isinstance(strategy, FSDPStrategy | ModelParallelStrategy | DeepSpeedStrategy):
+        raise MisuseError(
+            f"{type(strategy).__name__} reads checkpoints only in its own format, so it could not "
+            "resume from those of RuntimeCheckpointIO: leave out that plug-in"
+        )
+
+
+def _refuse_url(path: _Path) -> None:
+    if "://" in os.fspath(path):
+        raise MisuseError(
+            f"RuntimeCheckpointIO writes to folders, not to {path}: give ModelCheckpoint a folder, "
+            "or leave out the plug-in"
+        )
+
+
+def _finish_save(manager: CheckpointManager, step: int) -> None:
+    """Wait until `step` is durable, and then remove what the path held before."""
+    manager.wait_sync()
+    # `keep_last_n=1` would keep a higher step of an earlier run too, and `restore` would take it.
+    for other_step in manager.list_checkpoints_sync():
+        if other_step != step:
+            manager.delete_sync(other_step)
+
+
+def _remove_after_save(save: Future[None], path: _Path) -> None:
+    if save.exception() is None:
+        _remove(path)
+
+
+def _remove(path: _Path) -> None:
+    if os.path.isdir(path) and not os.path.islink(path):
+        shutil.rmtree(path)
+    else:
+        Path(path).unlink(missing_ok=True)

@@ -1,0 +1,67 @@
+"""Notice a request to stop while a library's training loop runs, in a job or outside of one."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from types import FrameType
+from typing import Any
+
+from runtime.integrations.training import find_worker
+from runtime.worker.signals import StopRequest
+
+
+class StopSignalListener:
+    """Turns SIGTERM into a flag, from `watch` until `unwatch`.
+
+    In a worker that is `should_stop`. Any other process gets a handler of ours, and so does a
+    worker whose program has set its own. The handler that was there before is still called.
+    """
+
+    def __init__(self) -> None:
+        self._has_arrived = False
+        self._previous_handler: Any = None
+        self._has_fork_hook = False
+
+    @property
+    def has_arrived(self) -> bool:
+        """Return whether this process has been asked to stop. Other ranks may not know it yet."""
+        worker = find_worker()
+        return self._has_arrived or (worker is not None and worker.should_stop)
+
+    def watch(self) -> None:
+        """Keep SIGTERM from ending this process."""
+        self.unwatch()
+        self._has_arrived = False
+        worker = find_worker()
+        if worker is not None:
+            # The first read tells the worker that its program ends by itself.
+            _ = worker.should_stop
+
+        handler = signal.getsignal(signal.SIGTERM)
+        is_handled_by_worker = isinstance(getattr(handler, "__self__", None), StopRequest)
+        if is_handled_by_worker or not is_main_thread():
+            return
+        # None stands for a handler that C code has set, which Python cannot put back.
+        self._previous_handler = signal.SIG_DFL if handler is None else handler
+        signal.signal(signal.SIGTERM, self._handle_signal)
+        if not self._has_fork_hook:
+            # A pool of processes ends its members with SIGTERM, so they must not inherit this.
+            os.register_at_fork(after_in_child=self.unwatch)
+            self._has_fork_hook = True
+
+    def unwatch(self) -> None:
+        """Put the earlier handler back, unless the program has set another one meanwhile."""
+        if signal.getsignal(signal.SIGTERM) == self._handle_signal and is_main_thread():
+            signal.signal(signal.SIGTERM, self._previous_handler)
+
+    def _handle_signal(self, signal_number: int, frame: FrameType | None) -> None:
+        self._has_arrived = True
+        if callable(self._previous_handler):
+            self._previous_handler(signal_number, frame)
+
+
+def is_main_thread() -> bool:
+    """Return whether this is the only thread that Python allows to set signal handlers."""
+    return threading.current_thread() is threading.main_thread()

@@ -1,0 +1,100 @@
+"""Tell the job what a library's training loop is doing. Outside of a job, nothing is told.
+
+The callbacks for transformers and for Lightning share this.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+from collections.abc import Mapping
+from contextlib import ExitStack
+from typing import Any
+
+from runtime.base.checks import check_seconds
+from runtime.checkpoint.latest import notify_checkpoint
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.worker.identity import Worker, current_worker
+
+log = logging.getLogger(__name__)
+
+EVALUATION = "evaluation"
+SAVING = "saving"
+
+_RESERVED_METRIC_NAMES = ("self", "step")
+"""The names of the other arguments of `Worker.report`."""
+
+
+class CurrentPhase:
+    """The one phase that a training loop is in, if any.
+
+    A callback learns of a phase's beginning and of its end in different calls, so it cannot use a
+    `with` block.
+    """
+
+    def __init__(self, timeout: float | None) -> None:
+        self._timeout_s = check_seconds("phase_timeout", timeout, above_0=True)
+        self._name: str | None = None
+        self._open_block = ExitStack()
+
+    def begin(self, name: str) -> None:
+        """End the present phase and begin `name`. If that is the present one, it goes on."""
+        if name == self._name:
+            return
+        self.end()
+        self._name = name
+        worker = find_worker()
+        if worker is not None:
+            self._open_block.enter_context(worker.phase(name, self._timeout_s))
+
+    def end(self) -> None:
+        """End the present phase, if there is one."""
+        self._name = None
+        self._open_block.close()
+
+
+def find_worker() -> Worker | None:
+    """Return the worker that this process is, or None under plain python or torchrun."""
+    try:
+        return current_worker()
+    except MisuseError:
+        return None
+
+
+def report_progress(step: int, metrics: Mapping[Any, Any] | None = None) -> None:
+    """Report a step and its metrics. The worker leaves out values that are no single numbers."""
+    worker = find_worker()
+    if worker is None:
+        return
+    named_metrics = {
+        name: value
+        for name, value in (metrics or {}).items()
+        if isinstance(name, str) and name not in _RESERVED_METRIC_NAMES
+    }
+    worker.report(step, **named_metrics)
+
+
+def report_checkpoint(step: int, path: str) -> None:
+    """Tell the job of a whole checkpoint, for `latest_checkpoint()` and the last screen."""
+    if find_worker() is None:
+        return
+    try:
+        notify_checkpoint(step, path)
+    except RuntimeFault as error:
+        # The checkpoint is there all the same, and the training needs no master.
+        log.warning("%s is saved, but the job could not be told so: %s", path, error)
+
+
+def find_caller(kind: type) -> Any:
+    """Return the innermost object of this class whose method has led here, or None.
+
+    The libraries do not tell all of their plug-ins which object they belong to.
+    """
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_varnames[:1] == ("self",):
+            caller = frame.f_locals.get("self")
+            if isinstance(caller, kind):
+                return caller
+        frame = frame.f_back
+    return None

@@ -1,0 +1,239 @@
+"""Connect the `Trainer` of transformers, and so TRL's trainers, to the job that runs it.
+
+Trainer keeps writing and reading its own checkpoints. After each optimizer step it calls
+`on_step_end`, and then logs, evaluates and saves, in this order, as `control` says.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import re
+import zipfile
+from pathlib import Path
+from typing import Any
+
+import torch
+from accelerate.utils import reduce
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
+
+from runtime.errors import MisuseError
+from runtime.integrations.stop_signal import StopSignalListener
+from runtime.integrations.training import (
+    EVALUATION,
+    SAVING,
+    CurrentPhase,
+    find_caller,
+    report_checkpoint,
+    report_progress,
+)
+from runtime.worker.signals import STOPPED_EXIT_CODE
+
+__all__ = ["RuntimeTrainerCallback", "find_last_checkpoint"]
+
+log = logging.getLogger(__name__)
+
+_FINISHING = "finishing"
+"""The phase after the last step, in which Trainer may load its best model."""
+
+_CHECKPOINT_NAME = re.compile(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)")
+
+
+class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
+    """Reports steps and metrics to the job, and saves and stops on SIGTERM. List it last.
+
+    When any rank is asked to stop, all ranks finish their optimizer step, or break off their
+    evaluation, and save a checkpoint. Then `trainer.train()` raises `SystemExit(143)`. This also
+    works under plain python and torchrun.
+
+    Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
+    """
+
+    def __init__(self, *, phase_timeout: float | None = None) -> None:
+        self._phase = CurrentPhase(phase_timeout)
+        self._stop_signal = StopSignalListener()
+        self._may_stop = False
+        """True between two optimizer steps of a training that is not at its end."""
+        self._resumable_step = 0
+        """The step from which a new start would go on."""
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        if getattr(args, "enable_jit_checkpoint", False):
+            raise MisuseError(
+                "RuntimeTrainerCallback and enable_jit_checkpoint=True would both save on SIGTERM: "
+                "leave out enable_jit_checkpoint"
+            )
+        self._resumable_step = state.global_step
+        self._allow_stop(state, control)
+        # A search is not resumed from a checkpoint, so SIGTERM keeps ending it at once.
+        if not state.is_hyper_param_search:
+            self._stop_signal.watch()
+        report_progress(state.global_step)
+        if args.eval_on_start:
+            self._phase.begin(EVALUATION)
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._may_stop = False
+        self._phase.end()
+
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        report_progress(state.global_step)
+        self._allow_stop(state, control)
+        if self._agree_to_stop(args):
+            # An evaluation would come before the save, and could use up the time that is left.
+            control.should_evaluate = False
+            control.should_save = True
+            args.save_only_model = False
+        self._begin_next_phase(control)
+
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._allow_stop(state, control)
+        self._begin_next_phase(control)
+
+    def on_log(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **event: Any
+    ) -> None:
+        report_progress(state.global_step, event.get("logs"))
+
+    def on_prediction_step(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._phase.begin(EVALUATION)
+        # Trainer gathers the results of each batch, so all ranks come here equally often.
+        if self._agree_to_stop(args):
+            self._save_now_and_exit(args, state)
+
+    def on_evaluate(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        if control.should_training_stop:  # Early stopping decides in this event.
+            self._may_stop = False
+        if args.save_strategy == "best" and _is_within_training():
+            # Trainer decides only after this call whether it saves.
+            self._phase.begin(SAVING)
+        else:
+            self._begin_next_phase(control)
+
+    def on_predict(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._begin_next_phase(control)
+
+    def on_save(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        # The ranks meet in any case: the checkpoint is whole only when all have written.
+        is_asked_to_stop = _is_true_in_any_rank(self._stop_signal.has_arrived, args)
+        if not args.save_only_model:
+            self._resumable_step = state.global_step
+        if state.is_world_process_zero and not state.is_hyper_param_search:
+            name = f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
+            report_checkpoint(state.global_step, os.path.abspath(Path(args.output_dir, name)))
+        if is_asked_to_stop and self._may_stop:
+            self._save_now_and_exit(args, state)
+        self._begin_next_phase(control)
+
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._leave_training()
+
+    def _allow_stop(self, state: TrainerState, control: TrainerControl) -> None:
+        """Allow a stop from here on, unless the training is over or is a trial of a search."""
+        # A training that is over returns as usual. If it were resumed, it would do one more step.
+        self._may_stop = not control.should_training_stop and not state.is_hyper_param_search
+
+    def _agree_to_stop(self, args: TrainingArguments) -> bool:
+        """Return whether to stop here. All ranks call this together, and get the same answer."""
+        return self._may_stop and _is_true_in_any_rank(self._stop_signal.has_arrived, args)
+
+    def _begin_next_phase(self, control: TrainerControl) -> None:
+        """Declare what Trainer does next, since it has no event for the beginning of that."""
+        if control.should_evaluate:
+            self._phase.begin(EVALUATION)
+        elif control.should_save:
+            self._phase.begin(SAVING)
+        elif control.should_training_stop and _is_within_training():
+            self._phase.begin(_FINISHING)
+        else:
+            self._phase.end()
+
+    def _save_now_and_exit(self, args: TrainingArguments, state: TrainerState) -> None:
+        """Save this step unless that is done, and end the program."""
+        if state.global_step != self._resumable_step:
+            # `control` cannot break off an evaluation, so this saves as Trainer itself would.
+            trainer = find_caller(Trainer)
+            self._phase.begin(SAVING)
+            args.save_only_model = False
+            trainer._save_checkpoint(trainer.model_wrapped, trial=None)
+            trainer.callback_handler.on_save(args, state, trainer.control)
+
+        if state.is_world_process_zero:
+            log.warning("stopped at step %d of %d", state.global_step, state.max_steps)
+        # No rank may end before rank 0 has told the job: a launcher would end the others with it.
+        _is_true_in_any_rank(True, args)
+        self._leave_training()
+        # With `control.should_training_stop`, `train()` would return as if it had finished. Before
+        # that it would load the best model, and with `save_total_limit=1` delete this checkpoint.
+        raise SystemExit(STOPPED_EXIT_CODE)
+
+    def _leave_training(self) -> None:
+        self._may_stop = False
+        self._phase.end()
+        self._stop_signal.unwatch()
+
+
+def find_last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
+    """Return the last whole checkpoint in Trainer's `output_dir`, for `resume_from_checkpoint`.
+
+    Return None if there is none, as at the first start. A checkpoint that a killed process has
+    left half written is passed over with a warning.
+    """
+    folders_by_step = {}
+    for folder in Path(output_dir).glob(f"{PREFIX_CHECKPOINT_DIR}-*"):
+        match = _CHECKPOINT_NAME.fullmatch(folder.name)
+        if match and folder.is_dir():
+            folders_by_step[int(match[1])] = folder
+
+    for step in sorted(folders_by_step, reverse=True):
+        folder = folders_by_step[step]
+        if _is_whole(folder):
+            return str(folder)
+        log.warning("%s was not written to its end, so it is passed over", folder)
+    return None
+
+
+def _is_whole(checkpoint: Path) -> bool:
+    """Return whether the files that Trainer writes last are whole."""
+    # Rank 0 writes this after the weights and the optimizer.
+    try:
+        json.loads((checkpoint / TRAINER_STATE_NAME).read_bytes())
+    except (FileNotFoundError, ValueError):
+        return False
+    # Each other rank ends with its random generators, and rank 0 does not wait for that.
+    return all(zipfile.is_zipfile(path) for path in checkpoint.glob("rng_state*.pth"))
+
+
+def _is_true_in_any_rank(flag: bool, args: TrainingArguments) -> bool:
+    """Wait for all ranks, and return whether any of them has given True."""
+    if args.world_size == 1:
+        return flag
+    votes = reduce(torch.tensor(int(flag), device=args.device), reduction="sum")
+    return bool(votes.item())
+
+
+def _is_within_training() -> bool:
+    """Return whether `train()` has caused the present event. `evaluate()` also works alone."""
+    trainer = find_caller(Trainer)
+    return trainer is not None and bool(trainer.is_in_train)

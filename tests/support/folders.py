@@ -7,7 +7,14 @@ import pytest
 TESTS = Path(__file__).resolve().parents[1]
 
 # The folders whose tests start real processes, with the seconds after which such a test has hung.
-TIMEOUTS = {"smoke": 180, "integration": 240, "hosts": 240, "examples": 480, "gpu": 480}
+TIMEOUTS = {
+    "smoke": 180,
+    "integration": 240,
+    "hosts": 240,
+    "examples": 480,
+    "gpu": 480,
+    "libraries": 480,
+}
 
 
 def find_folder(test: pytest.Item) -> str | None:

@@ -1,0 +1,102 @@
+"""Stop Lightning at each kind of moment, by a signal to one rank, and resume it."""
+
+import signal
+
+import lightning
+import pytest
+import tiny
+from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.strategies import ModelParallelStrategy
+from torch.distributed.fsdp import fully_shard
+from with_lightning import Regression, fit, make_trainer
+
+import runtime
+from runtime.integrations.lightning import RuntimeCheckpointIO, RuntimeLightningCallback
+
+
+class SignalAt(lightning.Callback):
+    """Signals the last rank in one event of one step."""
+
+    def __init__(self, event, step):
+        def signal_at_step(trainer, *_):
+            if trainer.global_step == step:
+                tiny.signal_last_rank()
+
+        setattr(self, event, signal_at_step)
+
+
+class ValidationLosses(lightning.Callback):
+    def __init__(self):
+        self.by_step = {}
+
+    def on_validation_end(self, trainer, module):
+        if not trainer.sanity_checking:
+            self.by_step[trainer.global_step] = trainer.callback_metrics["val_loss"].item()
+
+
+class ShardedRegression(Regression):
+    def configure_model(self):
+        fully_shard(self.layer, mesh=self.device_mesh["data_parallel"])
+
+
+def make_stoppable_trainer(folder, *callbacks, save_last=True, **options):
+    saving = ModelCheckpoint(folder, monitor="val_loss", save_top_k=2, save_last=save_last)
+    return make_trainer(callbacks=[*callbacks, saving, RuntimeLightningCallback()], **options)
+
+
+def stop(trainer, module=None):
+    with pytest.raises(SystemExit) as stopped:
+        fit(trainer, module, ckpt_path="last")
+    assert stopped.value.code == 143
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    return trainer.global_step
+
+
+def check_resume(name, event, step, saved_step, **options):
+    expected_losses = ValidationLosses()
+    expected = fit(make_stoppable_trainer(f"{name}-whole", expected_losses, **options))
+    assert stop(make_stoppable_trainer(name, SignalAt(event, step), **options)) == saved_step, name
+
+    losses = ValidationLosses()
+    resumed = fit(make_stoppable_trainer(name, losses, **options), ckpt_path="last")
+    assert tiny.hash_weights(resumed) == tiny.hash_weights(expected), name
+    # No validation may be made of a part of its batches, and none of a later step may be missing.
+    assert losses.by_step.items() <= expected_losses.by_step.items(), name
+    later_steps = {each for each in expected_losses.by_step if each > saved_step}
+    assert later_steps <= losses.by_step.keys(), name
+
+
+def check_stops():
+    limits = {"epochs": {}, "steps": {"max_epochs": -1, "max_steps": 8}}
+    for name, limit in limits.items():
+        check_resume(f"{name}-accumulating", "on_train_batch_start", 3, saved_step=4, **limit)
+        check_resume(f"{name}-epoch-end", "on_train_batch_start", 2, saved_step=3, **limit)
+        check_resume(f"{name}-validating", "on_validation_batch_start", 3, saved_step=3, **limit)
+        check_resume(f"{name}-saving", "on_save_checkpoint", 3, saved_step=4, **limit)
+        no_validation = limit | {"limit_val_batches": 0, "save_last": False}
+        check_resume(f"{name}-no-validation", "on_train_batch_start", 2, 3, **no_validation)
+    check_resume("last-step", "on_train_batch_start", 8, saved_step=9)
+    check_resume("within-epoch", "on_validation_batch_start", 2, 2, val_check_interval=2)
+    # This validation comes between two batches of one step, whose gradients no checkpoint holds.
+    check_resume("within-step", "on_validation_batch_start", 1, 2, val_check_interval=3)
+    ours = {"plugins": [RuntimeCheckpointIO()], "save_last": "link"}
+    check_resume("our-format", "on_train_batch_start", 4, saved_step=5, **ours)
+
+    with pytest.raises(runtime.MisuseError, match="add ModelCheckpoint"):
+        fit(make_trainer(callbacks=[RuntimeLightningCallback()], enable_checkpointing=False))
+
+
+def check_sharded_model():
+    def make(folder, *callbacks, **options):
+        strategy = ModelParallelStrategy(data_parallel_size=2, tensor_parallel_size=1)
+        # Under FSDP2, each rank must do each forward pass.
+        options |= {"strategy": strategy, "limit_val_batches": 3}
+        return make_stoppable_trainer(folder, *callbacks, **options)
+
+    expected = fit(make("sharded-whole"), ShardedRegression())
+    assert stop(make("sharded", SignalAt("on_train_batch_start", 3)), ShardedRegression()) == 4
+    resumed = fit(make("sharded"), ShardedRegression(), ckpt_path="last")
+    assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
+
+    with pytest.raises(runtime.MisuseError, match="ModelParallelStrategy reads checkpoints only"):
+        fit(make("sharded-ours", plugins=[RuntimeCheckpointIO()]), ShardedRegression())

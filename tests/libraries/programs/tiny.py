@@ -1,0 +1,61 @@
+"""What the programs share: a tiny random model, its tokenizer, some text, and a few helpers."""
+
+import hashlib
+import os
+import signal
+
+import torch
+from tokenizers import Tokenizer, models, pre_tokenizers
+from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast
+
+RANK = int(os.environ.get("RANK", "0"))
+WORDS = ["<end>", "plus", "is", *map(str, range(13))]
+
+
+def make_tokenizer(**options):
+    words = Tokenizer(models.WordLevel({word: n for n, word in enumerate(WORDS)}, "<end>"))
+    words.pre_tokenizer = pre_tokenizers.Whitespace()
+    return PreTrainedTokenizerFast(
+        tokenizer_object=words, eos_token="<end>", pad_token="<end>", **options
+    )
+
+
+def make_model(dropout=0.1):
+    """Return the same model each time. With dropout, a resume must restore the generators too."""
+    torch.manual_seed(0)
+    config = GPT2Config(
+        vocab_size=len(WORDS),
+        n_layer=1,
+        n_head=2,
+        n_embd=16,
+        n_positions=256,
+        bos_token_id=0,
+        eos_token_id=0,
+        resid_pdrop=dropout,
+        embd_pdrop=dropout,
+        attn_pdrop=dropout,
+    )
+    return GPT2LMHeadModel(config)
+
+
+def make_texts(count):
+    return [f"{n % 7} plus {n % 5} is {n % 7 + n % 5}" for n in range(count)]
+
+
+def make_rows(count):
+    tokens = make_tokenizer()(make_texts(count), return_tensors="pt").input_ids
+    return [{"input_ids": row, "labels": row} for row in tokens]
+
+
+def hash_weights(model):
+    digest = hashlib.sha256()
+    for parameter in model.parameters():
+        whole = parameter.full_tensor() if hasattr(parameter, "full_tensor") else parameter
+        digest.update(whole.detach().cpu().numpy().tobytes())
+    return digest.hexdigest()[:16]
+
+
+def signal_last_rank():
+    """Send SIGTERM to this process if it is the last rank. The others hear nothing of it."""
+    if int(os.environ.get("WORLD_SIZE", "1")) == RANK + 1:
+        signal.raise_signal(signal.SIGTERM)

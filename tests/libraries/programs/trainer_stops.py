@@ -1,0 +1,112 @@
+"""Stop Trainer at each kind of moment, by a signal to one rank, and resume it."""
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+import tiny
+import torch.distributed as dist
+from torch.distributed.tensor import DTensor
+from transformers import TrainerCallback
+from with_transformers import make_grpo_trainer, make_trainer
+
+import runtime
+from runtime.integrations.transformers import RuntimeTrainerCallback, find_last_checkpoint
+
+EACH_SECOND_STEP = {
+    "eval_strategy": "steps",
+    "eval_steps": 2,
+    "save_strategy": "steps",
+    "save_steps": 2,
+}
+ONLY_THE_BEST = EACH_SECOND_STEP | {"load_best_model_at_end": True, "save_total_limit": 1}
+
+
+class SignalAt(TrainerCallback):
+    """Signals the last rank in one event of one step."""
+
+    def __init__(self, event, step):
+        def signal_at_step(args, state, control, **_):
+            if state.global_step == step:
+                tiny.signal_last_rank()
+
+        setattr(self, event, signal_at_step)
+
+
+def train(trainer, *callbacks):
+    for callback in (*callbacks, RuntimeTrainerCallback()):
+        trainer.add_callback(callback)
+    trainer.train(resume_from_checkpoint=find_last_checkpoint(trainer.args.output_dir))
+    return tiny.hash_weights(trainer.model)
+
+
+def stop(trainer, event, step):
+    """Train until the signal, and return the name of the checkpoint that a new start finds."""
+    with pytest.raises(SystemExit) as stopped:
+        train(trainer, SignalAt(event, step))
+    assert stopped.value.code == 143
+    assert signal.getsignal(signal.SIGTERM) is signal.SIG_DFL
+    found = find_last_checkpoint(trainer.args.output_dir)
+    return found and Path(found).name
+
+
+def check_resume(name, event, step, saved_step, make=make_trainer, **settings):
+    expected = train(make(f"{name}-whole", **settings))
+    assert stop(make(name, **settings), event, step) == f"checkpoint-{saved_step}", name
+    assert train(make(name, **settings)) == expected, name
+
+
+def check_stops():
+    check_resume("accumulating", "on_substep_end", 1, saved_step=2)
+    check_resume("epoch-end", "on_step_begin", 2, saved_step=3)
+    check_resume("evaluating", "on_prediction_step", 4, saved_step=4, **ONLY_THE_BEST)
+    check_resume("saving", "on_save", 4, saved_step=4, **EACH_SECOND_STEP)
+    check_resume("best", "on_step_begin", 4, saved_step=5, **ONLY_THE_BEST)
+    check_resume("model-only", "on_save", 2, saved_step=2, save_only_model=True, **EACH_SECOND_STEP)
+    check_resume("grpo", "on_step_begin", 1, saved_step=2, make=make_grpo_trainer)
+
+    # The evaluation that is due at the step of the stop is left out.
+    save_if_best = {"save_strategy": "best", "metric_for_best_model": "loss"}
+    trainer = make_trainer("due", **EACH_SECOND_STEP | save_if_best)
+    assert stop(trainer, "on_step_begin", 1) == "checkpoint-2"
+    assert not any("eval_loss" in line for line in trainer.state.log_history)
+
+    # Before the first step there is nothing to save.
+    assert stop(make_trainer("start", eval_on_start=True), "on_prediction_step", 0) is None
+
+    # A training that reaches its last step is finished, and returns.
+    trainer = make_trainer("end", **EACH_SECOND_STEP)
+    train(trainer, SignalAt("on_step_begin", 6))
+    assert trainer.state.global_step == 7
+
+    with pytest.raises(runtime.MisuseError, match="leave out enable_jit_checkpoint"):
+        train(make_trainer("twice", enable_jit_checkpoint=True))
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+    dist.barrier()
+    if tiny.RANK == 0:
+        check_half_written_checkpoints(Path("end"))
+
+
+def check_half_written_checkpoints(folder):
+    assert find_last_checkpoint("never-made") is None
+    (folder / "checkpoint-notes").mkdir()
+    (folder / "checkpoint-10").mkdir()
+    assert find_last_checkpoint(folder) == str(folder / "checkpoint-7")
+    os.truncate(folder / "checkpoint-7" / "trainer_state.json", 100)
+    assert find_last_checkpoint(folder) == str(folder / "checkpoint-6")
+    os.truncate(folder / "checkpoint-6" / "rng_state_1.pth", 100)
+    assert find_last_checkpoint(folder) == str(folder / "checkpoint-4")
+
+
+def check_stops_with_fsdp():
+    """Stop and resume a sharded model. Trainer shards only on GPUs."""
+    settings = EACH_SECOND_STEP | {"fsdp": True, "fsdp_config": {"version": 2}, "save_steps": 100}
+    trainer = make_trainer("whole", **settings)
+    expected = train(trainer)
+    assert all(isinstance(each, DTensor) for each in trainer.model.parameters())
+
+    assert stop(make_trainer("out", **settings), "on_step_begin", 0) == "checkpoint-1"
+    assert stop(make_trainer("out", **settings), "on_prediction_step", 4) == "checkpoint-4"
+    assert train(make_trainer("out", **settings)) == expected

@@ -1,0 +1,103 @@
+"""transformers, accelerate, TRL and Lightning, with the real libraries on a tiny model.
+
+The imports cost more than the training, so each launch runs several tasks (`programs/main.py`).
+"""
+
+import json
+import signal
+from pathlib import Path
+
+import pytest
+
+from tests.support.gpus import export_standin
+
+MAIN = Path(__file__).parent / "programs" / "main.py"
+SETTINGS = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+EXPORT_SETTINGS = "".join(f"export {name}={value}\n" for name, value in SETTINGS.items())
+TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+LAUNCH_TIMEOUT_S = 400
+
+EACH_LIBRARY = "unchanged.train_with_each"
+TRL = "preempted_trl.train"
+LIGHTNING = "preempted_lightning.train"
+
+
+def take_result(folder, task):
+    path = folder / task / "result.json"
+    result = json.loads(path.read_text())
+    path.unlink()
+    return result
+
+
+def wait_for_phase(job, shell, phase):
+    """Wait until `status` shows both ranks in this phase, and return what it says of rank 0."""
+    job.wait_for_text(f"paused in {phase}", count=2, timeout=LAUNCH_TIMEOUT_S)
+    workers = []
+
+    def is_shown():
+        places = f"HOME={job.home} XDG_RUNTIME_DIR={job.runtime_dir}"
+        status = json.loads(shell(f"{places} peer-runtime status --json"))
+        workers[:] = status["roles"]["default"]
+        return [worker["phase"] for worker in workers] == [phase] * 2
+
+    job.wait_until(is_shown, f"status showed the phase {phase}")
+    return workers[0]
+
+
+def preempt_last_task(launch, shell, folder, tasks, step):
+    """Launch the tasks, and stop the job in an evaluation. Return the metrics that it showed."""
+    request = folder / tasks[-1] / "pause"
+    request.parent.mkdir()
+    request.touch()
+    job = launch("-n", "2", MAIN, *tasks, env=SETTINGS)
+    shown = wait_for_phase(job, shell, "evaluation")
+    assert shown["step"] == step
+    job.signal(signal.SIGTERM)
+    wait_for_phase(job, shell, "saving")
+    request.unlink()
+
+    assert job.wait(LAUNCH_TIMEOUT_S) == 143, job.describe()
+    assert f"committed step {step} in" in job.err, job.describe()
+    assert "Traceback" not in job.err, job.describe()
+    assert not (folder / tasks[-1] / "result.json").exists(), "the program went on"
+    return shown["metrics"]
+
+
+def run(shell, launcher, *tasks):
+    shell(f"{EXPORT_SETTINGS}{launcher} {MAIN} {' '.join(tasks)}", timeout=LAUNCH_TIMEOUT_S)
+
+
+@pytest.mark.timeout(900)
+def test_the_weights_are_those_of_torchrun_also_after_a_preemption(launch, shell, tmp_path):
+    run(shell, TORCHRUN, EACH_LIBRARY)
+    expected = take_result(tmp_path, EACH_LIBRARY)
+    assert len(set(expected.values())) == 5
+
+    metrics = preempt_last_task(launch, shell, tmp_path, [TRL], step=4)
+    assert metrics["loss"] > 0
+    assert not {"sample", "histogram", "nothing", "step"} & metrics.keys()
+
+    metrics = preempt_last_task(launch, shell, tmp_path, [TRL, LIGHTNING], step=6)
+    assert take_result(tmp_path, TRL) == {"steps": [5, 6, 7], "weights": expected["sft"]}
+    saved_files = {path.name for path in (tmp_path / TRL / "adapter").glob("*.safetensors")}
+    assert saved_files == {"adapter_model.safetensors"}
+    assert metrics["val_loss"] > 0
+
+    run(shell, "peer-runtime launch -n 2", LIGHTNING, EACH_LIBRARY)
+    resumed = take_result(tmp_path, LIGHTNING)
+    assert resumed == {"steps": [7, 8, 9], "weights": expected["lightning"]}
+    assert take_result(tmp_path, EACH_LIBRARY) == expected
+
+
+def test_a_signal_to_one_rank_at_any_moment_loses_no_step(shell):
+    lightning_tasks = ["lightning_stops.check_stops", "lightning_stops.check_sharded_model"]
+    run(shell, TORCHRUN, "trainer_stops.check_stops", *lightning_tasks)
+
+
+def test_trainer_stops_and_resumes_with_fsdp_on_gpus(shell):
+    launcher = f"{export_standin(2)}{TORCHRUN}"
+    run(shell, launcher, "trainer_stops.check_stops_with_fsdp")
+
+
+def test_lightning_keeps_its_checkpoints_in_our_format(shell):
+    run(shell, "python", "lightning_checkpoints.check_checkpoints")

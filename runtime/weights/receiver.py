@@ -206,6 +206,19 @@ class WeightReceiver:
                 self._updating_thread = None
 
 
+class DelegateReceiver(WeightReceiver):
+    """The receiver of a child process that holds a worker's model, and has attached to the job.
+
+    `publish(wait=...)` counts its updates for the worker `on_behalf_of`, if that names one.
+    """
+
+    def __init__(
+        self, name: str, load: WeightLoader, replica: Iterable[str], on_behalf_of: str
+    ) -> None:
+        super().__init__(name, load=load, replica=replica)
+        self._state.options = self._state.options._replace(on_behalf_of=on_behalf_of)
+
+
 def _check_destination(tensors: Weights | None, load: WeightLoader | None) -> None:
     if (tensors is None) == (load is None):
         raise MisuseError(

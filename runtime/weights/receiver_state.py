@@ -30,6 +30,7 @@ class ReceiverOptions(NamedTuple):
     load: WeightLoader | None
     verify: bool
     share: bool
+    on_behalf_of: str = ""
 
 
 class ReceiverIdentity(NamedTuple):

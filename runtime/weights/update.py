@@ -85,6 +85,7 @@ class ReplicaUpdate:
             min_version=self._min_version,
             stall_timeout_s=self._waiter.stall_timeout_s,
             failed_publication=self._failed_publication,
+            on_behalf_of=self._state.options.on_behalf_of,
         )
         try:
             return self._waiter.ask_master(request, self._waiter.seconds_left)

@@ -101,13 +101,17 @@ class DeliveryProgress:
         return [worker for role in roles for worker in self._roster.roles.get(role, [])]
 
     def _find_outcome(self, worker: str) -> ReplicaDelivery | None:
-        replica = self._weights.find_replica(worker)
+        replica = self._weights.find_receiving_replica(worker)
         if replica is None:
             failure = self._find_absence(worker) or self._senders_failure
             return ReplicaDelivery((worker,), failure=failure) if failure else None
         if replica.name not in self._outcome_by_replica:
             self._outcome_by_replica[replica.name] = self._judge_replica(replica)
-        return self._outcome_by_replica[replica.name]
+        outcome = self._outcome_by_replica[replica.name]
+        if outcome is not None and worker in self._weights.delegates:
+            # The sender knows the worker that it waits for, and not the processes of its engine.
+            return ReplicaDelivery((worker,), outcome.received_bytes, outcome.failure)
+        return outcome
 
     def _judge_replica(self, replica: ReplicaRecord) -> ReplicaDelivery | None:
         if replica.publication >= self._delivery.set_number:

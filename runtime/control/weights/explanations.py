@@ -168,7 +168,7 @@ def _explain_receivers(weights: Weights, roster: Roster, workers: list[str]) -> 
     idle = []
     updating = []
     for worker in workers:
-        replica = weights.find_replica(worker)
+        replica = weights.find_receiving_replica(worker)
         if replica is None:
             idle.append(worker)
         elif replica.name in weights.attempts or replica.name in weights.needs:

@@ -158,6 +158,8 @@ class BeginUpdate(_UpdateStep[UpdateOrder | None], tag="begin"):
 
     A rank that has sent `ReportPinned` waits no longer than this for the other ranks, either.
     """
+    on_behalf_of: str = ""
+    """The worker whose model this process holds, if that is another worker than itself."""
 
 
 AttemptOutcome = Literal["ok", "retry", "refused"]

@@ -132,6 +132,8 @@ class Weights(Payload):
     publications: Publications = field(default_factory=Publications)
     replicas: dict[str, ReplicaRecord] = field(default_factory=dict)
     replica_by_worker: dict[str, str] = field(default_factory=dict)
+    delegates: dict[str, str] = field(default_factory=dict)
+    """For each worker whose model lies in other processes, one of those that receive it."""
     needs: dict[str, Need] = field(default_factory=dict)
     """By replica, what those that wait for an order need. The longest wait comes first."""
     attempts: dict[str, AttemptRecord] = field(default_factory=dict)
@@ -150,3 +152,7 @@ class Weights(Payload):
         """Return the replica to which a worker belongs, if a receiver has named one."""
         name = self.replica_by_worker.get(worker)
         return None if name is None else self.replicas[name]
+
+    def find_receiving_replica(self, worker: str) -> ReplicaRecord | None:
+        """Return the replica that receives for a worker: its own, or that of its delegate."""
+        return self.find_replica(self.delegates.get(worker, worker))

@@ -56,6 +56,7 @@ def handle_arrival(
     effects += attempts.fail_attempt(weights, replica, restart)
     weights.deaths.pop(worker, None)
     weights.dropouts.pop(worker, None)
+    _record_delegate(weights, worker, request.on_behalf_of)
     replica.receivers[worker] = None
     replica.stall_timeout_s = request.stall_timeout_s
     held = 0 if request.held_version is None else request.held
@@ -78,6 +79,18 @@ def handle_arrival(
     elif is_first:
         effects += fail_if_rank_is_gone(weights, roster, replica)
     return effects
+
+
+def _record_delegate(weights: Weights, worker: str, on_behalf_of: str) -> None:
+    """Record for whom `worker` receives. An earlier process of its name may have served another."""
+    weights.delegates = {
+        owner: delegate
+        for owner, delegate in weights.delegates.items()
+        if worker not in (owner, delegate)
+    }
+    if on_behalf_of:
+        weights.delegates[on_behalf_of] = worker
+        weights.deaths.pop(on_behalf_of, None)
 
 
 def _record_need(weights: Weights, replica: ReplicaRecord) -> None:

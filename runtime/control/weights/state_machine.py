@@ -67,6 +67,7 @@ class WeightUpdates(StateMachine):
             deliveries.remove_waits(weights, peer)
             weights.publications.remove_sender(worker)
             weights.dropouts.pop(worker, None)
+            weights.delegates.pop(worker, None)
             if weights.publications.senders:
                 weights.deaths[worker] = reason
             else:

@@ -132,3 +132,22 @@ def test_a_sender_does_not_wait_for_a_version_that_stays_incomplete(rig: Rig, en
 def test_an_unknown_role_is_refused(rig: Rig) -> None:
     with pytest.raises(MisuseError, match="role 'rolout', but the job has rollout, trainer"):
         raise rig.wait_for_delivery(role="rolout").answer
+
+
+def test_an_update_counts_for_the_worker_on_whose_behalf_it_was_made() -> None:
+    rig = Rig(trainer=1, rollout=1, driver=2)
+    engine = rig.roles["driver"]
+    rig.publish(0)
+    waiting = rig.wait_for_delivery()
+    rig.update(*engine, on_behalf_of="rollout-0")
+    assert waiting.answer == [ReplicaDelivery(("rollout-0",), 20)]
+
+    rig.publish(1)
+    waiting = rig.wait_for_delivery()
+    assert "rollout-0 to call update()" in rig.explain(waiting).why
+    rig.restart(*engine)
+    assert "has ended (SIGKILL)" in get_failure(waiting)
+
+    # The processes of another engine have taken over the names.
+    rig.update(*engine, on_behalf_of="trainer-0")
+    assert rig.wait_for_delivery().answer == WAITING

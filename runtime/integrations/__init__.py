@@ -2,7 +2,7 @@
 
     transformers.py  A callback for the `Trainer` of transformers, and for TRL's trainers.
     lightning.py     A callback and a `CheckpointIO` for Lightning.
-    vllm.py          A plug-in through which vLLM's workers receive the trainer's weights.
+    vllm/            A plug-in through which vLLM's workers receive the trainer's weights.
 
 These serve the first two:
 

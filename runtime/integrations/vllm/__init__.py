@@ -1,0 +1,33 @@
+"""Let vLLM's workers receive the weights that a `WeightSender` publishes.
+
+In the process that has the engine, or the URL of its server:
+
+    receiver.py         `VllmWeightReceiver`, which leads the engine through an update.
+    engines.py          One interface to `LLM`, `AsyncLLM` and `vllm serve`.
+    messages.py         What the receiver asks of vLLM's workers, and what they report.
+
+In each of vLLM's worker processes:
+
+    plugin.py           The entry point that vLLM calls in all its processes.
+    names.py            The names under which vLLM knows the plug-in.
+    worker_link.py      Attaches the process to the job, and answers the receiver's requests.
+    rank_weights.py     Fetches a version with a `WeightReceiver`, and knows if the model is whole.
+    transfer_engine.py  The `WeightTransferEngine` through which vLLM starts that.
+    layerwise.py        Gives the tensors to vLLM's loader, and finds parameters that it has missed.
+
+Only `plugin.py` and the last two import vLLM.
+"""
+
+from typing import TYPE_CHECKING
+
+from runtime.base.exports import LazyExports
+
+# vLLM imports this package in all its processes, also where nobody uses the plug-in.
+_exports = LazyExports(__name__, {"runtime.integrations.vllm.receiver": ["VllmWeightReceiver"]})
+__all__ = ["VllmWeightReceiver"]
+__dir__ = _exports.list_names
+
+if TYPE_CHECKING:
+    from runtime.integrations.vllm.receiver import VllmWeightReceiver
+else:
+    __getattr__ = _exports.find

@@ -1,0 +1,158 @@
+"""Give vLLM's `LLM`, its `AsyncLLM` and a `vllm serve` one blocking interface."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import urllib.error
+import urllib.request
+from collections.abc import Coroutine, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from http import HTTPStatus
+from http.client import HTTPException
+from typing import Any, Literal, Protocol
+
+from runtime.errors import MisuseError, PeerLostError, RuntimeFault
+from runtime.integrations.vllm.names import WORKER_METHOD
+
+PauseMode = Literal["wait", "keep", "abort"]
+"""What vLLM does with the requests that are running when it is paused."""
+
+
+class EngineControl(Protocol):
+    """The steps of an update that differ between the kinds of engine."""
+
+    def ask_ranks(self, request: str) -> list[str]:
+        """Send a request to all of the engine's workers, and return their answers."""
+
+    def pause(self, mode: PauseMode) -> AbstractContextManager[None]:
+        """Stop generation for a `with` block, and drop what was cached under the old weights."""
+
+    def set_version_label(self, label: str) -> None:
+        """Set the version that vLLM itself reports, as in `get_weight_version`."""
+
+
+class LlmControl:
+    """Controls an `LLM`, which generates only while its owner is in `generate`."""
+
+    def __init__(self, llm: Any) -> None:
+        self._llm = llm
+
+    def ask_ranks(self, request: str) -> list[str]:
+        """Send a request to all of the engine's workers, and return their answers."""
+        return list(self._llm.collective_rpc(WORKER_METHOD, args=(request,)))
+
+    @contextmanager
+    def pause(self, mode: PauseMode) -> Iterator[None]:
+        """Drop what was cached under the old weights. No request may be running."""
+        if self._llm.llm_engine.has_unfinished_requests():
+            raise MisuseError("the LLM has unfinished requests: wait for them before update()")
+        if not self._llm.reset_prefix_cache(reset_running_requests=True, reset_connector=True):
+            raise RuntimeFault("vLLM could not reset its prefix cache, so it was not updated")
+        self._llm.llm_engine.reset_encoder_cache()
+        yield
+
+    def set_version_label(self, label: str) -> None:
+        """Set the version that vLLM itself reports."""
+        self._llm.update_weight_version(label)
+
+
+class AsyncLlmControl:
+    """Controls an `AsyncLLM` from another thread than that of its event loop."""
+
+    def __init__(self, llm: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._llm = llm
+        self._loop = loop
+
+    def ask_ranks(self, request: str) -> list[str]:
+        """Send a request to all of the engine's workers, and return their answers."""
+        answers = list(self._run(self._llm.collective_rpc(WORKER_METHOD, args=(request,))))
+        parallel_config = self._llm.vllm_config.parallel_config
+        _check_all_have_answered(answers, parallel_config.world_size_across_dp)
+        return answers
+
+    @contextmanager
+    def pause(self, mode: PauseMode) -> Iterator[None]:
+        """Pause the engine for a `with` block. One that was paused or asleep stays so."""
+        was_paused = self._run(self._llm.is_paused())
+        try:
+            self._run(self._llm.pause_generation(mode=_choose_mode(mode, was_paused)))
+            yield
+        finally:
+            if not was_paused:
+                self._run(self._llm.resume_generation())
+
+    def set_version_label(self, label: str) -> None:
+        """Set the version that vLLM itself reports."""
+        self._run(self._llm.update_weight_version(label))
+
+    def _run(self, work: Coroutine[Any, Any, Any]) -> Any:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result()
+
+
+class ServerControl:
+    """Controls a `vllm serve` through the routes that it has in its development mode."""
+
+    def __init__(self, url: str) -> None:
+        self._url = url.rstrip("/")
+        # The server is part of the job, so a proxy for the internet does not apply.
+        self._opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+    def ask_ranks(self, request: str) -> list[str]:
+        """Send a request to all of the engine's workers, and return their answers."""
+        body = {"method": WORKER_METHOD, "args": [request]}
+        answers = list(self._request("/collective_rpc", body)["results"])
+        _check_all_have_answered(answers, self._request("/get_world_size")["world_size"])
+        return answers
+
+    @contextmanager
+    def pause(self, mode: PauseMode) -> Iterator[None]:
+        """Pause the server for a `with` block. One that was paused or asleep stays so."""
+        was_paused = self._request("/is_paused")["is_paused"]
+        try:
+            self._request(f"/pause?mode={_choose_mode(mode, was_paused)}&clear_cache=true", {})
+            yield
+        finally:
+            if not was_paused:
+                self._request("/resume", {})
+
+    def set_version_label(self, label: str) -> None:
+        """Set the version that vLLM itself reports."""
+        self._request("/update_weight_version", {"new_version": label})
+
+    def _request(self, path: str, body: dict[str, Any] | None = None) -> Any:
+        """POST `body`, or GET without one, and return the decoded answer."""
+        data = None if body is None else json.dumps(body).encode()
+        url = self._url + path
+        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
+        try:
+            with self._opener.open(request) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            with error:
+                raise _explain_status(url, error) from None
+        except (OSError, HTTPException) as error:
+            raise PeerLostError(f"vLLM does not answer at {url}: {error}") from None
+
+
+def _check_all_have_answered(answers: list[str], rank_count: int) -> None:
+    """Refuse several data-parallel engines, of which vLLM returns only the first one's answers."""
+    if len(answers) < rank_count:
+        raise MisuseError(
+            "an engine with data_parallel_size above 1 cannot be updated: give the role several "
+            "workers, each with an engine of its own"
+        )
+
+
+def _choose_mode(mode: PauseMode, was_paused: bool) -> PauseMode:
+    """Return how to pause. Requests that the user has frozen must neither run on nor be aborted."""
+    return "keep" if was_paused else mode
+
+
+def _explain_status(url: str, error: urllib.error.HTTPError) -> RuntimeFault:
+    if error.code == HTTPStatus.NOT_FOUND:
+        return MisuseError(
+            f"{url} does not exist: give the server's URL without a path, and start it with "
+            'env = { VLLM_SERVER_DEV_MODE = "1" }'
+        )
+    return RuntimeFault(f"{url} has answered {error.code}: {error.read().decode(errors='replace')}")

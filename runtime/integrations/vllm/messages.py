@@ -1,0 +1,44 @@
+"""Declare what a `VllmWeightReceiver` asks of vLLM's workers, and what each of them reports."""
+
+from __future__ import annotations
+
+from runtime.base.messages import Message, Payload
+from runtime.control.messages import EncodedError
+
+
+class AttachRank(Message, tag="attach"):
+    """Has a rank attach to the job, unless it is a peer of that already."""
+
+    job_id: str
+    caller_pid: int
+    """The process of the receiver. vLLM may run a rank in that very process."""
+
+
+class UpdateRank(Message, tag="update"):
+    """Has a rank fetch the newest version, together with the other ranks of its engine."""
+
+    name: str
+    replica: tuple[str, ...]
+    """The names that the engine's ranks have in the job."""
+    min_version: int | None
+    timeout: float | None
+
+
+class InvalidateRank(Message, tag="invalidate"):
+    """Keeps a rank from generating until its next update, since another rank's has failed."""
+
+
+RankRequest = AttachRank | UpdateRank | InvalidateRank
+
+
+class RankReport(Payload):
+    """A rank's answer to any request."""
+
+    worker: str = ""
+    """The rank's name in the job."""
+    version: int | None = None
+    is_whole: bool = True
+    """False if the rank's weights are half written or discarded."""
+    ignored_names: tuple[str, ...] = ()
+    """The published tensors that the rank has not read. They are reported only once."""
+    error: EncodedError | None = None

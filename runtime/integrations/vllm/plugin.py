@@ -1,0 +1,33 @@
+"""Register the plug-in with vLLM, which calls `register` in each of its processes.
+
+That happens wherever both packages are installed, so this module imports as little as it can.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from runtime.integrations.vllm.names import BACKEND, WORKER_METHOD
+
+
+def register() -> None:
+    """Add the weight-transfer engine and the workers' method. A second call does nothing."""
+    try:
+        from vllm.distributed.weight_transfer import WeightTransferEngineFactory
+        from vllm.v1.worker.worker_base import WorkerBase
+    except ImportError:
+        return  # This vLLM is too old for the plug-in, and must start all the same.
+
+    if hasattr(WorkerBase, WORKER_METHOD):
+        return
+    setattr(WorkerBase, WORKER_METHOD, answer_request)
+    WeightTransferEngineFactory.register_engine(
+        BACKEND, "runtime.integrations.vllm.transfer_engine", "PeerRuntimeTransferEngine"
+    )
+
+
+def answer_request(worker: Any, request: str) -> str:
+    """Answer a request in one of vLLM's workers. Both are JSON: `vllm serve` passes only text."""
+    from runtime.integrations.vllm.worker_link import provide_link
+
+    return provide_link(worker).answer(request)

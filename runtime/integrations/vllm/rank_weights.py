@@ -1,0 +1,167 @@
+"""Fetch the weights of one rank of an engine, and know whether its model may be used."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import torch
+from torch.overrides import TorchFunctionMode
+
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.weights.receiver import DelegateReceiver
+
+NamedTensors = list[tuple[str, torch.Tensor]]
+
+
+class ModelLoader(Protocol):
+    """Replaces all weights of an engine's model, batch by batch."""
+
+    def begin(self) -> None:
+        """Prepare for a first batch, and drop what an unfinished load has left."""
+
+    def load(self, batch: NamedTensors) -> None:
+        """Load whole tensors that have the trainer's names."""
+
+    def finish(self) -> None:
+        """Make the model ready for use. Raise `MisuseError` if a parameter has not been loaded."""
+
+
+@dataclass
+class UpdateArguments:
+    """The arguments of a `WeightReceiver` and of its `update`."""
+
+    name: str
+    replica: tuple[str, ...]
+    on_behalf_of: str
+    min_version: int | None
+    timeout: float | None
+
+
+class RankWeights:
+    """The weights of one rank. They start as those of the model's files, which have no version."""
+
+    def __init__(self, loader: ModelLoader) -> None:
+        self.version: int | None = None
+        self._loader = loader
+        self._damage: str | None = None
+        """Why the weights must not be used, or None while they are whole."""
+        self._receiver: DelegateReceiver | None = None
+        self._receiver_key: tuple[str, tuple[str, ...]] | None = None
+        self._loaded_names: set[str] = set()
+        """The tensors that the running attempt has loaded."""
+        self._ignored_names: list[str] = []
+        self._has_loaded_once = False
+
+    @property
+    def is_whole(self) -> bool:
+        """Return whether all weights belong to one version, or all to the model's files."""
+        return self._damage is None
+
+    def check_whole(self) -> None:
+        """Raise `RuntimeFault` if the model must not be used."""
+        if self._damage is not None:
+            raise RuntimeFault(
+                f"vLLM must not generate, since its weights are not whole: {self._damage}. "
+                "Let update() succeed before the next request"
+            )
+
+    def take_ignored_names(self) -> tuple[str, ...]:
+        """Return the tensors that the first update has not read. Later calls return none."""
+        names = tuple(self._ignored_names)
+        self._ignored_names = []
+        return names
+
+    def update(self, arguments: UpdateArguments) -> None:
+        """Load the newest version, unless the replica has it."""
+        receiver = self._provide_receiver(arguments)
+        try:
+            version = receiver.update(arguments.min_version, arguments.timeout)
+            if self._loaded_names:
+                self._loader.finish()
+                self._has_loaded_once = True
+                self._damage = None
+            elif version != self.version:
+                raise MisuseError(f"the weights {arguments.name!r} have no tensors")
+            self.version = version
+        except BaseException as error:
+            if self._loaded_names:
+                self._ignored_names = []
+                self.invalidate(f"an update has failed half-way ({error})")
+            raise
+        finally:
+            self._loaded_names = set()
+
+    def invalidate(self, reason: str) -> None:
+        """Forbid the use of the weights, and have the next update fetch them in any case."""
+        self._damage = self._damage or reason
+        self.version = None
+        self.close()
+
+    def close(self) -> None:
+        """Stop receiving. A later update starts anew."""
+        if self._receiver is not None:
+            self._receiver.close()
+            self._receiver = None
+
+    def _provide_receiver(self, arguments: UpdateArguments) -> DelegateReceiver:
+        key = (arguments.name, tuple(arguments.replica))
+        if key != self._receiver_key:
+            self.close()
+            self._receiver_key = key
+            self._has_loaded_once = False
+        if self._receiver is None:
+            self._receiver = DelegateReceiver(
+                arguments.name, self._load_batch, arguments.replica, arguments.on_behalf_of
+            )
+        return self._receiver
+
+    def _load_batch(self, batch: NamedTensors) -> None:
+        names = {name for name, _ in batch}
+        # When a sender fails, the receiver starts over, perhaps with another version.
+        is_new_attempt = not self._loaded_names or not self._loaded_names.isdisjoint(names)
+        if is_new_attempt:
+            self._loaded_names = names
+            self._ignored_names = []
+            self._loader.begin()
+        self._loaded_names |= names
+
+        if self._has_loaded_once:
+            self._loader.load(batch)
+        else:
+            self._ignored_names += find_unread_tensors(batch, self._loader.load)
+
+
+def find_unread_tensors(batch: NamedTensors, load: Callable[[NamedTensors], None]) -> list[str]:
+    """Call `load`, and return the names of the tensors that it has not touched.
+
+    vLLM skips some tensors without a word, and names those that it has loaded in its own way.
+    """
+    with _ArgumentRecorder({id(tensor) for _, tensor in batch}) as recorder:
+        load(batch)
+    # Tied tensors share their memory, and it is enough that one of them is read.
+    read_addresses = {tensor.data_ptr() for _, tensor in batch if id(tensor) in recorder.seen_ids}
+    return [name for name, tensor in batch if tensor.data_ptr() not in read_addresses]
+
+
+class _ArgumentRecorder(TorchFunctionMode):
+    """Records which of some tensors, given by their ids, are passed to any function of torch."""
+
+    def __init__(self, watched_ids: Collection[int]) -> None:
+        super().__init__()
+        self._watched_ids = watched_ids
+        self.seen_ids: set[int] = set()
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: object,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+    ) -> Any:
+        kwargs = kwargs or {}
+        for argument in (*args, *kwargs.values()):
+            values = argument if isinstance(argument, list | tuple) else [argument]
+            self.seen_ids.update(id(value) for value in values if id(value) in self._watched_ids)
+        return func(*args, **kwargs)

@@ -1,0 +1,177 @@
+"""Define `VllmWeightReceiver`, which brings a vLLM engine to the trainer's newest weights."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import os
+import threading
+from typing import Any, get_args
+
+import msgspec
+
+from runtime.base import waits
+from runtime.base.checks import check_int, check_seconds
+from runtime.calls import context
+from runtime.control.messages import decode_error
+from runtime.control.public import ask_sync
+from runtime.control.weights.messages import GetNewestVersion, describe_update_wait
+from runtime.errors import MisuseError, join_names
+from runtime.integrations.vllm.engines import (
+    AsyncLlmControl,
+    EngineControl,
+    LlmControl,
+    PauseMode,
+    ServerControl,
+)
+from runtime.integrations.vllm.messages import (
+    AttachRank,
+    InvalidateRank,
+    RankReport,
+    RankRequest,
+    UpdateRank,
+)
+from runtime.weights.source import check_weights_name
+
+logger = logging.getLogger(__name__)
+
+_MAX_NAMES_IN_WARNING = 5
+_NO_VERSION_LABEL = "invalid"
+
+
+class VllmWeightReceiver:
+    """Has a vLLM engine fetch the weights that `WeightSender(name, ...)` publishes.
+
+    `engine` is an `LLM`, an `AsyncLLM`, or the URL of a `vllm serve`. It must have been started
+    with `weight_transfer_config={"backend": "peer_runtime"}`. Its workers fetch the tensors
+    themselves, as one replica.
+
+    `pause_mode` says what becomes of the requests that run when an update begins. With "wait" they
+    finish first. With "keep" they go on under the new weights, and with "abort" they end early.
+    """
+
+    def __init__(self, name: str, engine: Any, *, pause_mode: PauseMode = "wait") -> None:
+        check_weights_name(name)
+        _check_engine(engine)
+        if pause_mode not in get_args(PauseMode):
+            raise MisuseError(f'pause_mode={pause_mode!r}: give "wait", "keep" or "abort"')
+        context.get_current()  # This raises outside of a job.
+        self.name = name
+        self._engine = engine
+        self._pause_mode = pause_mode
+        self._version: int | None = None
+        self._update_lock = threading.Lock()
+
+    @property
+    def version(self) -> int | None:
+        """Return the version that the engine had after the last update.
+
+        It is None before the first, and after one that has failed half-way. It does not notice that
+        the engine has slept or was restarted since, but `update` does.
+        """
+        return self._version
+
+    @property
+    def newest(self) -> int | None:
+        """Ask for the version that was published last, or None. This does not pause the engine."""
+        return ask_sync(GetNewestVersion(self.name))
+
+    def update(self, min_version: int | None = None, timeout: float | None = None) -> int:
+        """Pause the engine, load the newest version if it lacks that, and return its version.
+
+        The arguments and errors are those of `WeightReceiver.update`. The prefix cache is emptied.
+        If this fails half-way, the engine ends at its next request rather than answer from mixed
+        weights, unless another update has succeeded by then.
+        """
+        if _is_async_llm(self._engine):
+            raise MisuseError("an AsyncLLM needs its event loop: use `await update_async()`")
+        return self._update(self._choose_control(None), min_version, timeout)
+
+    async def update_async(
+        self, min_version: int | None = None, timeout: float | None = None
+    ) -> int:
+        """Do what `update` does on another thread. If the task is cancelled, the update goes on."""
+        control = self._choose_control(asyncio.get_running_loop())
+        return await asyncio.to_thread(self._update, control, min_version, timeout)
+
+    def __repr__(self) -> str:
+        return f"<VllmWeightReceiver {self.name!r}, version {self._version}>"
+
+    def _choose_control(self, loop: asyncio.AbstractEventLoop | None) -> EngineControl:
+        if isinstance(self._engine, str):
+            return ServerControl(self._engine)
+        if loop is not None and _is_async_llm(self._engine):
+            return AsyncLlmControl(self._engine, loop)
+        return LlmControl(self._engine)
+
+    def _update(
+        self, control: EngineControl, min_version: int | None, timeout: float | None
+    ) -> int:
+        if min_version is not None:
+            min_version = check_int("min_version", min_version, -(2**63))
+        timeout = check_seconds("timeout", timeout)
+
+        with self._update_lock:
+            # This is asked each time, since a server may have been restarted meanwhile.
+            ranks = _ask_ranks(control, AttachRank(context.get_identity().job_id, os.getpid()))
+            _raise_first_error(ranks)
+            replica = tuple(rank.worker for rank in ranks)
+
+            with control.pause(self._pause_mode):
+                reports = self._load(control, UpdateRank(self.name, replica, min_version, timeout))
+        _raise_first_error(reports)
+        self._warn_of_ignored_tensors(reports)
+        version = reports[0].version
+        assert version is not None
+        return version
+
+    def _load(self, control: EngineControl, request: UpdateRank) -> list[RankReport]:
+        """Have the ranks of the paused engine update, and record what they have afterwards."""
+        self._version = None
+        with waits.Wait(lambda: [describe_update_wait(self.name, request.replica)]):
+            reports = _ask_ranks(control, request)
+
+        is_whole = all(report.is_whole for report in reports)
+        if not is_whole or len({report.version for report in reports}) > 1:
+            _ask_ranks(control, InvalidateRank())
+            control.set_version_label(_NO_VERSION_LABEL)
+        elif reports[0].version is not None:
+            self._version = reports[0].version
+            control.set_version_label(str(self._version))
+        return reports
+
+    def _warn_of_ignored_tensors(self, reports: list[RankReport]) -> None:
+        # A rank rightly ignores the layers and experts of other ranks.
+        ignored = set.intersection(*(set(report.ignored_names) for report in reports))
+        if ignored:
+            logger.warning(
+                "vLLM has ignored these tensors of the weights %r, so its answers may not be the "
+                "trainer's: %s",
+                self.name,
+                join_names(sorted(ignored), _MAX_NAMES_IN_WARNING),
+            )
+
+
+def _ask_ranks(control: EngineControl, request: RankRequest) -> list[RankReport]:
+    answers = control.ask_ranks(msgspec.json.encode(request).decode())
+    return [msgspec.json.decode(answer, type=RankReport) for answer in answers]
+
+
+def _raise_first_error(reports: list[RankReport]) -> None:
+    for report in reports:
+        if report.error is not None:
+            raise decode_error(report.error)
+
+
+def _is_async_llm(engine: Any) -> bool:
+    return inspect.iscoroutinefunction(getattr(engine, "collective_rpc", None))
+
+
+def _check_engine(engine: Any) -> None:
+    is_url = isinstance(engine, str) and engine.startswith(("http://", "https://"))
+    if not is_url and not hasattr(engine, "collective_rpc"):
+        raise MisuseError(
+            f"{engine!r:.80} is no engine of vLLM: give an LLM, an AsyncLLM, or the URL of a "
+            "`vllm serve`, as runtime.server_url() returns it"
+        )

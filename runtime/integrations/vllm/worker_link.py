@@ -1,0 +1,177 @@
+"""Attach one of vLLM's worker processes to the job, and answer the requests of the receiver."""
+
+from __future__ import annotations
+
+import logging
+import os
+from dataclasses import asdict
+from typing import Any
+
+import msgspec
+
+from runtime.api.run import attach
+from runtime.calls import context
+from runtime.control.messages import encode_error
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.integrations.vllm.messages import (
+    AttachRank,
+    InvalidateRank,
+    RankReport,
+    RankRequest,
+    UpdateRank,
+)
+from runtime.integrations.vllm.names import BACKEND
+from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments
+from runtime.job import format_actor_name
+
+logger = logging.getLogger(__name__)
+
+_SLEEP_LEVEL_THAT_DISCARDS_WEIGHTS = 2
+
+
+def provide_link(worker: Any) -> WorkerLink:
+    """Return the link of one of vLLM's workers. It is created at the first request."""
+    if not hasattr(worker, "peer_runtime_link"):
+        worker.peer_runtime_link = WorkerLink(worker)
+    link: WorkerLink = worker.peer_runtime_link
+    return link
+
+
+class WorkerLink:
+    """Connects one of vLLM's workers to the job."""
+
+    def __init__(self, worker: Any) -> None:
+        self._worker = worker
+        self._guard: WorkerGuard | None = None
+        self._is_in_callers_process = False
+        self._owner = ""
+        """The worker of the job that has started this process, or "" if none has."""
+
+    def answer(self, request: str) -> str:
+        """Carry out a request, and return the report.
+
+        An error is part of the report. After an exception, vLLM would not read the answers of the
+        later ranks, and would take them for the answers to its next request.
+        """
+        report = RankReport()
+        try:
+            self._carry_out(msgspec.json.decode(request, type=RankRequest), report)
+        except RuntimeFault as error:
+            report.error = encode_error(error)
+        except Exception as error:
+            logger.exception("vLLM could not load the weights")
+            description = f"vLLM could not load the weights: {type(error).__name__}: {error}"
+            report.error = encode_error(RuntimeFault(description))
+
+        if self._guard is not None:
+            report.version = self._weights.version
+            report.is_whole = self._weights.is_whole
+            report.ignored_names = self._weights.take_ignored_names()
+        return msgspec.json.encode(report).decode()
+
+    @property
+    def _weights(self) -> RankWeights:
+        weights: RankWeights = self._worker.weight_transfer_engine.weights
+        return weights
+
+    def _carry_out(self, request: RankRequest, report: RankReport) -> None:
+        if self._guard is None:
+            _check_engine_config(self._worker.vllm_config)
+            self._guard = WorkerGuard(self._worker, self._weights)
+
+        match request:
+            case AttachRank():
+                self._attach(request)
+                report.worker = context.get_identity().info.name
+            case UpdateRank():
+                self._guard.check_awake()
+                self._update(request)
+            case InvalidateRank():
+                self._weights.invalidate("the update has failed in another rank")
+
+    def _attach(self, request: AttachRank) -> None:
+        """Make this process a peer of the job, unless it is one."""
+        if context.get_installed() is not None:
+            self._is_in_callers_process = request.caller_pid == os.getpid()
+            return
+
+        # A process that was forked from a worker's script would count as that worker.
+        context.set_unclaimed_spec(None)
+        attach(request.job_id)
+        context.get_current()  # This raises the reason if the job has not accepted the process.
+        if os.environ.get("RUNTIME_JOB_ID") == request.job_id:
+            self._owner = os.environ.get("RUNTIME_ACTOR", "")
+
+    def _update(self, request: UpdateRank) -> None:
+        """Take vLLM's three steps of an update, so that it also does what it needs around them."""
+        replica = self._choose_replica(request)
+        arguments = UpdateArguments(
+            request.name, replica, self._owner, request.min_version, request.timeout
+        )
+        self._worker.start_weight_update()
+        self._worker.update_weights(asdict(arguments))  # An error here ends vLLM's update too.
+        self._worker.finish_weight_update()
+
+    def _choose_replica(self, request: UpdateRank) -> tuple[str, ...]:
+        """Return the names of all ranks of the engine."""
+        parallel_config = self._worker.vllm_config.parallel_config
+        if self._is_in_callers_process and parallel_config.world_size > 1:
+            # With `external_launcher`, each worker of the role runs one rank and sees only that.
+            worker = context.get_identity().info
+            return tuple(format_actor_name(worker.role, rank) for rank in range(worker.world_size))
+        return request.replica
+
+
+class WorkerGuard:
+    """Keeps one of vLLM's workers from running a model whose weights are not whole.
+
+    It wraps methods of the worker. A hook on the model would not do, since CUDA graphs bypass that.
+    """
+
+    def __init__(self, worker: Any, weights: RankWeights) -> None:
+        self._weights = weights
+        self._is_asleep = _is_suspended(worker)
+        self._vllm_execute_model = worker.execute_model
+        self._vllm_sleep = worker.sleep
+        self._vllm_wake_up = worker.wake_up
+        worker.execute_model = self._execute_model
+        worker.sleep = self._sleep
+        worker.wake_up = self._wake_up
+
+    def check_awake(self) -> None:
+        """Raise `MisuseError` while the model has no memory to which an update could write."""
+        if self._is_asleep:
+            raise MisuseError('vLLM is asleep: call wake_up(tags=["weights"]) before update()')
+
+    def _execute_model(self, *args: Any, **kwargs: Any) -> Any:
+        self._weights.check_whole()
+        return self._vllm_execute_model(*args, **kwargs)
+
+    def _sleep(self, level: int = 1) -> None:
+        self._vllm_sleep(level)
+        self._is_asleep = True
+        if level == _SLEEP_LEVEL_THAT_DISCARDS_WEIGHTS:
+            self._weights.invalidate(f"sleep(level={level}) has discarded them")
+
+    def _wake_up(self, tags: list[str] | None = None) -> None:
+        self._vllm_wake_up(tags)
+        if not tags or "weights" in tags:
+            self._is_asleep = False
+
+
+def _is_suspended(worker: Any) -> bool:
+    """Return whether a worker is asleep, for one that has not been watched so far."""
+    if not worker.vllm_config.model_config.enable_sleep_mode:
+        return False
+    return bool(worker.sleep_mode_backend.state() == "SUSPENDED")
+
+
+def _check_engine_config(config: Any) -> None:
+    """Raise `MisuseError` for an engine that the plug-in cannot update."""
+    transfer_config = config.weight_transfer_config
+    if transfer_config is None or transfer_config.backend != BACKEND:
+        choice = f'{{"backend": "{BACKEND}"}}'
+        raise MisuseError(
+            f"vLLM was started without the plug-in: pass weight_transfer_config={choice} to the "
+            f"engine, or --weight-transfer-config '{choice}' to `vllm serve`"
+        )

@@ -1,0 +1,364 @@
+"""Check on real vLLM that an engine's answers are the trainer's after each update.
+
+No test starts this, since vLLM is no dependency. Run it where vLLM and this package are installed:
+
+    python tests/by_hand/vllm_weights.py llm
+    python tests/by_hand/vllm_weights.py async --tiny --tensor-parallel-size 2
+    python tests/by_hand/vllm_weights.py server
+
+It prints a line for each check, and exits with 0 if all hold.
+"""
+
+import argparse
+import asyncio
+import json
+import shlex
+import tempfile
+import time
+import urllib.request
+import uuid
+
+import runtime
+from runtime.integrations.vllm import VllmWeightReceiver
+
+PROMPT = list(range(10, 150))
+"""It is longer than a block of the prefix cache, so a stale block would change the answer."""
+NEW_TOKENS = 6
+TOLERANCE = 2e-3
+SAMPLING = {"temperature": 0, "max_tokens": NEW_TOKENS, "logprobs": 0, "ignore_eos": True}
+
+
+class Trainer:
+    """Changes every weight of a model, publishes it, and says what the model answers."""
+
+    def __init__(self):
+        import torch
+        from transformers import AutoModelForCausalLM
+
+        torch.set_grad_enabled(False)
+        model = get_engine_options()["model"]
+        self.model = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
+        self.senders = {"policy": runtime.WeightSender("policy", self.model)}
+
+    @runtime.rpc
+    def step(self, version, wait=None):
+        import torch
+
+        for parameter in self.model.parameters():
+            parameter += 0.05 * (parameter.abs().mean() + 0.01) * torch.randn_like(parameter)
+        return self.senders["policy"].publish(version, wait=wait)
+
+    @runtime.rpc
+    def publish_variant(self, name):
+        """Publish a state dict that differs from the model's in the way that `name` says."""
+        tensors = self.model.state_dict()
+        if name == "without-v":
+            del tensors["model.layers.1.self_attn.v_proj.weight"]
+        elif name == "without-norm":
+            del tensors["model.norm.weight"]
+        elif name == "without-head":
+            del tensors["lm_head.weight"]
+        elif name == "untied":
+            tensors["lm_head.weight"] = tensors["lm_head.weight"] + 1
+        elif name == "extra-bias":
+            tensors["model.norm.bias"] = tensors["model.norm.weight"].clone()
+        self.senders[name] = runtime.WeightSender(name, tensors)
+        self.senders[name].publish(0)
+
+    @runtime.rpc
+    def answer(self):
+        """Return the greedy tokens after the prompt, and their log-probabilities."""
+        import torch
+
+        tokens = []
+        logprobs = []
+        cache = None
+        for _ in range(NEW_TOKENS):
+            unseen = torch.tensor([tokens[-1:] or PROMPT])
+            output = self.model(unseen, past_key_values=cache, logits_to_keep=1)
+            cache = output.past_key_values
+            best = output.logits[0, -1].log_softmax(-1).max(-1)
+            tokens.append(best.indices.item())
+            logprobs.append(best.values.item())
+        return tokens, logprobs
+
+
+class LlmRollout:
+    """Holds an `LLM`."""
+
+    def __init__(self):
+        from vllm import LLM
+
+        self.llm = LLM(**get_engine_options())
+
+    @runtime.rpc
+    def update(self, name, **arguments):
+        return VllmWeightReceiver(name, self.llm).update(**arguments)
+
+    @runtime.rpc
+    def answer(self):
+        from vllm import SamplingParams
+
+        (output,) = self.llm.generate([PROMPT], SamplingParams(**SAMPLING), use_tqdm=False)
+        return read_answer(output)
+
+    @runtime.rpc
+    def control(self, method, **arguments):
+        return getattr(self.llm, method)(**arguments)
+
+
+class AsyncRollout:
+    """Holds an `AsyncLLM`."""
+
+    def __init__(self):
+        from vllm import AsyncEngineArgs
+        from vllm.v1.engine.async_llm import AsyncLLM
+
+        self.llm = AsyncLLM.from_engine_args(AsyncEngineArgs(**get_engine_options()))
+
+    @runtime.rpc
+    async def update(self, name, **arguments):
+        return await VllmWeightReceiver(name, self.llm).update_async(**arguments)
+
+    @runtime.rpc
+    async def answer(self):
+        *_, output = [output async for output in self._generate(SAMPLING)]
+        return read_answer(output)
+
+    @runtime.rpc
+    async def control(self, method, **arguments):
+        return await getattr(self.llm, method)(**arguments)
+
+    @runtime.rpc
+    async def update_during_request(self, pause_mode):
+        """Return the versions under which a long request has run while the engine was updated."""
+        outputs = self._generate(SAMPLING | {"max_tokens": 200})
+        await anext(outputs)
+        receiver = VllmWeightReceiver("policy", self.llm, pause_mode=pause_mode)
+        update = asyncio.create_task(receiver.update_async())
+        *_, output = [output async for output in outputs]
+        await update
+        return [span.version for span in output.outputs[0].weight_versions]
+
+    def _generate(self, sampling):
+        from vllm import SamplingParams
+
+        prompt = {"prompt_token_ids": PROMPT}
+        return self.llm.generate(prompt, SamplingParams(**sampling), uuid.uuid4().hex)
+
+
+class ServerRollout:
+    """Is the client of a `vllm serve`."""
+
+    def __init__(self):
+        self.url = runtime.server_url("vllm")
+
+    @runtime.rpc
+    def update(self, name, **arguments):
+        return VllmWeightReceiver(name, self.url).update(**arguments)
+
+    @runtime.rpc
+    def answer(self):
+        body = {"prompt": PROMPT, "return_token_ids": True, **SAMPLING}
+        (choice,) = json.loads(self._request("/v1/completions", body))["choices"]
+        return choice["token_ids"], choice["logprobs"]["token_logprobs"]
+
+    @runtime.rpc
+    def control(self, method, level=None, tags=()):
+        if method == "get_weight_version":
+            return json.loads(self._request("/weight_info"))["weight_version"]
+        query = f"level={level}" if level else "&".join(f"tags={tag}" for tag in tags)
+        return self._request(f"/{method}?{query}", {})
+
+    def _request(self, path, body=None):
+        data = None if body is None else json.dumps(body).encode()
+        request = urllib.request.Request(
+            self.url + path, data, {"Content-Type": "application/json"}
+        )
+        with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
+            return response.read()
+
+
+def get_engine_options():
+    return runtime.current_worker().job_info.user_config
+
+
+def read_answer(output):
+    completion = output.outputs[0]
+    tokens = list(completion.token_ids)
+    return tokens, [top[t].logprob for t, top in zip(tokens, completion.logprobs, strict=True)]
+
+
+class Checks:
+    """Drives the trainer and the engine, and asserts what each step must give."""
+
+    def __init__(self, run):
+        self.trainer = run.group("trainer")[0]
+        self.rollout = run.group("rollout")[0]
+
+    def train(self, version):
+        self.trainer.call("step", version).result()
+
+    def update(self, name="policy", **arguments):
+        return self.rollout.call("update", name, **arguments).result()
+
+    def control(self, method, **arguments):
+        return self.rollout.call("control", method, **arguments).result()
+
+    def measure_difference(self):
+        """Return whether the greedy tokens agree, and the largest gap of a log-probability."""
+        tokens, logprobs = self.rollout.call("answer").result()
+        expected_tokens, expected_logprobs = self.trainer.call("answer").result()
+        gaps = [abs(a - b) for a, b in zip(logprobs, expected_logprobs, strict=True)]
+        return tokens == expected_tokens, max(gaps)
+
+    def expect_same_answer(self, situation):
+        has_same_tokens, gap = self.measure_difference()
+        print(f"CHECK {situation}: same tokens {has_same_tokens}, gap {gap:.1e}")
+        assert has_same_tokens
+        assert gap < TOLERANCE
+
+    def expect_error(self, situation, call, text=""):
+        error = call.exception()
+        print(f"CHECK {situation}: {error!s:.300}")
+        assert error is not None
+        assert text in str(error)
+
+    def check_updates(self):
+        self.expect_same_answer("the model's files")
+        early_update = self.rollout.call("update", "policy", timeout=0.5)
+        self.expect_error("nothing is published", early_update, "timed out")
+        self.train(1)
+        _, gap = self.measure_difference()
+        print(f"CHECK before the update: gap {gap:.1e}")
+        assert gap > 5 * TOLERANCE
+        assert self.update() == 1
+        assert self.control("get_weight_version") == "1"
+        self.expect_same_answer("version 1")
+
+        self.train(1)
+        assert self.update() == 1
+        self.expect_same_answer("version 1, published again")
+        assert self.update() == 1
+        self.expect_same_answer("nothing new")
+
+    def check_delivery(self, role):
+        publish = self.trainer.call("step", 2, wait=role)
+        assert self.update(min_version=2) == 2
+        print(f"CHECK publish(wait={role!r}): {publish.result(60)}")
+        self.expect_same_answer("version 2")
+
+    def check_running_requests(self):
+        for version, pause_mode, expected in [(3, "wait", ["2"]), (4, "keep", ["3", "4"])]:
+            self.train(version)
+            versions = self.rollout.call("update_during_request", pause_mode).result()
+            print(f"CHECK a request under pause_mode={pause_mode!r} has the versions {versions}")
+            assert versions == expected
+            self.expect_same_answer(f"version {version}")
+
+    def check_sleep(self):
+        self.control("sleep", level=2)
+        self.expect_error("asleep", self.rollout.call("update", "policy"), "asleep")
+        self.control("wake_up", tags=["weights"])
+        self.update()
+        self.control("wake_up", tags=["kv_cache"])
+        self.expect_same_answer("after a deep sleep")
+
+    def check_unfit_weights(self):
+        refusals = {"without-v": "qkv_proj", "without-norm": "model.norm", "untied": "ties"}
+        for name, text in refusals.items():
+            self.trainer.call("publish_variant", name).result()
+            self.expect_error(name, self.rollout.call("update", name), text)
+        for version, name in enumerate(["without-head", "extra-bias"], start=5):
+            self.train(version)
+            self.trainer.call("publish_variant", name).result()
+            self.update(name)
+            self.expect_same_answer(name)
+
+    def check_mixed_weights_are_not_used(self):
+        self.expect_error("half-way", self.rollout.call("update", "without-v"))
+        self.expect_error("a request after that", self.rollout.call("answer"))
+
+    def check_restarted_server(self):
+        while self.rollout.call("update", "policy").exception() is not None:
+            time.sleep(1)
+        self.expect_same_answer("the restarted server")
+
+
+def save_tiny_model(folder):
+    """Save a random model with biases, tied embeddings, and heads that two ranks can share."""
+    from transformers import AutoTokenizer, Qwen2Config, Qwen2ForCausalLM
+
+    tokenizer = AutoTokenizer.from_pretrained("HuggingFaceTB/SmolLM2-135M-Instruct")
+    config = Qwen2Config(
+        vocab_size=len(tokenizer) + 1,  # vLLM pads this.
+        hidden_size=256,
+        intermediate_size=512,
+        num_hidden_layers=2,
+        num_attention_heads=4,
+        num_key_value_heads=2,
+        tie_word_embeddings=True,
+        initializer_range=0.1,
+    )
+    Qwen2ForCausalLM(config).save_pretrained(folder)
+    tokenizer.save_pretrained(folder)
+
+
+def build_job(kind, model, tensor_parallel_size):
+    options = {
+        "model": model,
+        "dtype": "float32",
+        "max_model_len": 512,
+        "enforce_eager": True,
+        "enable_prefix_caching": True,
+        "tensor_parallel_size": tensor_parallel_size,
+        "weight_transfer_config": {"backend": "peer_runtime"},
+    }
+    rollout = {"llm": LlmRollout, "async": AsyncRollout, "server": ServerRollout}[kind]
+    builder = runtime.JobBuilder().config(options)
+    builder = builder.role("trainer").run(Trainer).not_driver().wait_for()
+    builder = builder.role("rollout").run(rollout).not_driver()
+    if kind == "server":
+        server = builder.role("vllm").run(build_server_command(options))
+        builder = server.ready("/health").env({"VLLM_SERVER_DEV_MODE": "1"})
+    return builder.build()
+
+
+def build_server_command(options):
+    words = ["vllm", "serve", options["model"], "--host", "$RUNTIME_IP", "--port", "$RUNTIME_PORT"]
+    for name, value in options.items():
+        if name != "model":
+            words.append("--" + name.replace("_", "-"))
+        if name != "model" and value is not True:
+            words.append(value if isinstance(value, str) else json.dumps(value))
+    return shlex.join(words)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("kind", choices=["llm", "async", "server"])
+    parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
+    parser.add_argument("--tiny", action="store_true", help="use a small random model")
+    parser.add_argument("--tensor-parallel-size", type=int, default=1)
+    arguments = parser.parse_args()
+
+    with tempfile.TemporaryDirectory() as folder:
+        if arguments.tiny:
+            save_tiny_model(folder)
+        model = folder if arguments.tiny else arguments.model
+        with runtime.start(build_job(arguments.kind, model, arguments.tensor_parallel_size)) as run:
+            checks = Checks(run)
+            checks.check_updates()
+            checks.check_delivery("vllm" if arguments.kind == "server" else "rollout")
+            if arguments.kind == "async":
+                checks.check_running_requests()
+            checks.check_sleep()
+            checks.check_unfit_weights()
+            checks.check_mixed_weights_are_not_used()
+            if arguments.kind == "server":
+                checks.check_restarted_server()
+    print("CHECK all hold")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,149 @@
+"""The plug-in for vLLM, with real senders and with ranks in child processes that imitate vLLM's."""
+
+import pytest
+
+TRAINER = """
+import torch
+import runtime
+
+
+class Trainer:
+    def __init__(self):
+        self.tensors = {"weight": torch.zeros(4), "unused": torch.zeros(4)}
+        self.policy = runtime.WeightSender("policy", self.tensors)
+        self.poisoned = runtime.WeightSender("poisoned", {"poison": torch.zeros(4)})
+        self.poisoned.publish(0)
+
+    @runtime.rpc
+    def publish(self, version, value, wait=None):
+        self.tensors["weight"].fill_(value)
+        return str(self.policy.publish(version, wait=wait))
+"""
+ROLLOUT = """
+import asyncio
+from functools import partial
+
+import pytest
+
+import runtime
+from runtime.errors import MisuseError, RuntimeFault, Timeout
+from runtime.integrations.vllm import VllmWeightReceiver
+from tests.support.vllm_standin import AsyncLlm, InProcessLlm, Llm, Worker, serve_http
+
+
+def check_updates(llm, publish):
+    receiver = VllmWeightReceiver("policy", llm)
+    with pytest.raises(Timeout):
+        receiver.update(timeout=0.1)
+    assert (receiver.version, generate(llm)) == (None, [-1, -1])
+
+    delivery = publish(1, 10, wait="rollout")
+    assert receiver.update(min_version=1) == 1
+    print("delivery", delivery.result())
+    assert (receiver.version, llm.label, generate(llm)) == (1, "1", [10, 10])
+    assert llm.events == ["reset", "reset"]
+
+    publish(1, 11).result()
+    assert (receiver.newest, receiver.update(), generate(llm)) == (1, 1, [11, 11])
+    with pytest.raises(Timeout):
+        receiver.update(min_version=2, timeout=0.1)
+    assert (receiver.version, generate(llm)) == (1, [11, 11])
+
+
+def check_sleep(llm):
+    receiver = VllmWeightReceiver("policy", llm)
+    llm.collective_rpc("sleep", [2])
+    with pytest.raises(MisuseError, match="asleep"):
+        receiver.update()
+    llm.collective_rpc("wake_up", [["weights"]])
+    assert all("sleep(level=2) has discarded them" in answer for answer in generate(llm))
+    assert (receiver.update(), generate(llm)) == (1, [11, 11])
+
+
+def check_failure_in_one_rank(llm):
+    receiver = VllmWeightReceiver("poisoned", llm)
+    with pytest.raises(RuntimeFault, match="MemoryError: no room"):
+        receiver.update()
+    assert (receiver.version, llm.label) == (None, "invalid")
+    assert all("must not generate" in answer for answer in generate(llm))
+    assert (VllmWeightReceiver("policy", llm).update(), generate(llm)) == (1, [11, 11])
+
+
+def check_async_engine(llm, publish):
+    engine = AsyncLlm(llm, rank_count=2)
+    receiver = VllmWeightReceiver("policy", engine)
+    with pytest.raises(MisuseError, match="update_async"):
+        receiver.update()
+    publish(2, 20).result()
+    llm.events.clear()
+    assert (asyncio.run(receiver.update_async()), generate(llm)) == (2, [20, 20])
+    engine.paused = True
+    asyncio.run(receiver.update_async())
+    assert llm.events == ["pause wait", "resume", "pause keep"]
+
+    data_parallel = VllmWeightReceiver("policy", AsyncLlm(llm, rank_count=4))
+    with pytest.raises(MisuseError, match="data_parallel_size"):
+        asyncio.run(data_parallel.update_async())
+
+
+def check_server(llm, publish):
+    url = serve_http(llm)
+    publish(3, 30).result()
+    llm.events.clear()
+    assert VllmWeightReceiver("policy", url, pause_mode="abort").update() == 3
+    assert (llm.label, generate(llm)) == ("3", [30, 30])
+    assert llm.events == ["/pause?mode=abort&clear_cache=true", "/resume"]
+    with pytest.raises(MisuseError, match="VLLM_SERVER_DEV_MODE"):
+        VllmWeightReceiver("policy", url + "/v1").update()
+
+
+def check_other_engines(old_llm):
+    for process in old_llm.processes:
+        process.kill()
+        process.join()
+    for llm in (Llm("fork"), InProcessLlm(Worker(0, 1))):
+        assert (VllmWeightReceiver("policy", llm).update(), generate(llm)) == (3, [30])
+
+    with pytest.raises(MisuseError, match="weight_transfer_config="):
+        VllmWeightReceiver("policy", InProcessLlm(Worker(0, 1, backend="nccl"))).update()
+    with pytest.raises(MisuseError, match="is no engine of vLLM"):
+        VllmWeightReceiver("policy", "vllm")
+
+
+def generate(llm):
+    return llm.collective_rpc("execute_model")
+
+
+if __name__ == "__main__":
+    llm = Llm("fork", "spawn")
+    publish = partial(runtime.RoleGroup("trainer")[0].call, "publish")
+    check_updates(llm, publish)
+    check_sleep(llm)
+    check_failure_in_one_rank(llm)
+    check_async_engine(llm, publish)
+    check_server(llm, publish)
+    check_other_engines(llm)
+"""
+
+
+@pytest.mark.timeout(180)
+def test_an_engine_answers_from_one_whole_version_or_not_at_all(write, launch):
+    write("trainer.py", TRAINER)
+    write("rollout.py", ROLLOUT)
+    write(
+        "job.toml",
+        """
+        [roles.trainer]
+        entry = "trainer:Trainer"
+        driver = false
+        [roles.rollout]
+        entry = "rollout.py"
+        restart = { max = 0 }
+        """,
+    )
+    job = launch("--job", "job.toml")
+    assert job.wait(timeout=170) == 0, job.describe()
+    (delivery,) = [line for line in job.out.splitlines() if "delivery" in line]
+    assert "rollout-0" in delivery
+    assert "vLLM has ignored these tensors of the weights 'policy'" in job.err
+    job.assert_nothing_left()

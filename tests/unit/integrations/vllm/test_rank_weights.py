@@ -1,0 +1,87 @@
+"""Check how a rank gives batches to its engine's loader, when attempts fail and are repeated."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from runtime.errors import MisuseError, RuntimeFault, Timeout
+from runtime.integrations.vllm import rank_weights
+from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments, find_unread_tensors
+
+ARGUMENTS = UpdateArguments("policy", ("rollout-0",), "", None, None)
+
+
+class RecordingLoader:
+    def __init__(self) -> None:
+        self.steps: list[str] = []
+
+    def begin(self) -> None:
+        self.steps.append("begin")
+
+    def load(self, batch) -> None:
+        self.steps += [name for name, _ in batch]
+
+    def finish(self) -> None:
+        self.steps.append("finish")
+
+
+def script_receiver(monkeypatch, names: str, outcome: int | Exception) -> None:
+    """Make the next receiver deliver a batch for each of `names`, and then end with `outcome`."""
+
+    class ScriptedReceiver:
+        def __init__(self, name, load, *_) -> None:
+            self._load = load
+
+        def update(self, min_version, timeout) -> int:
+            for name in names:
+                self._load([(name, torch.zeros(1))])
+            if isinstance(outcome, Exception):
+                raise outcome
+            return outcome
+
+        def close(self) -> None:
+            pass
+
+    monkeypatch.setattr(rank_weights, "DelegateReceiver", ScriptedReceiver)
+
+
+def test_a_repeated_attempt_does_not_build_on_the_failed_one(monkeypatch) -> None:
+    loader = RecordingLoader()
+    weights = RankWeights(loader)
+    script_receiver(monkeypatch, "ababc", 7)
+    weights.update(ARGUMENTS)
+    assert loader.steps == ["begin", "a", "b", "begin", "a", "b", "c", "finish"]
+    assert (weights.version, weights.is_whole) == (7, True)
+
+
+def test_half_written_weights_are_refused_until_an_update_succeeds(monkeypatch) -> None:
+    weights = RankWeights(RecordingLoader())
+    script_receiver(monkeypatch, "a", Timeout("the sender is gone"))
+    with pytest.raises(Timeout):
+        weights.update(ARGUMENTS)
+    with pytest.raises(RuntimeFault, match=r"failed half-way \(the sender is gone\)"):
+        weights.check_whole()
+
+    script_receiver(monkeypatch, "ab", 8)
+    weights.update(ARGUMENTS)
+    assert (weights.version, weights.is_whole) == (8, True)
+
+
+def test_a_version_without_tensors_is_not_taken_for_loaded(monkeypatch) -> None:
+    weights = RankWeights(RecordingLoader())
+    script_receiver(monkeypatch, "", 1)
+    with pytest.raises(MisuseError, match="no tensors"):
+        weights.update(ARGUMENTS)
+    assert weights.version is None
+
+
+def test_a_tensor_counts_as_read_if_the_loader_touches_it_or_one_that_it_is_tied_to() -> None:
+    tensors = {name: torch.ones(2) for name in ("embedding", "q", "k", "bias")}
+    tensors["head"] = tensors["embedding"].view(2)
+
+    def load(batch) -> None:
+        torch.empty(1).copy_(tensors["embedding"].narrow(0, 0, 1))
+        torch.cat([tensors["q"], tensors["k"]])
+
+    assert find_unread_tensors(list(tensors.items()), load) == ["bias"]

@@ -24,12 +24,14 @@ ALL_TITLES = (*PROCESS_TITLES[:-1], *PROGRESS_TITLES[1:], "cause")
 
 _GIB = 2**30
 _MAX_AWAITED_RANGES = 2
+_MIN_SHOWN_HELD_BYTES = 2**20
 
 
 def format_worker_cells(worker: WorkerStatus) -> dict[str, str]:
     """Return a worker's cells by the titles of their columns. What is not known is empty."""
     metrics = [f"{name}={_format_metric(value)}" for name, value in worker.metrics.items()]
     gpu = [_format_percent(worker.gpu_percent), _format_bytes(worker.gpu_memory_bytes)]
+    held_bytes = worker.held_bytes or 0
     phase = worker.phase
     if phase and worker.phase_s is not None:
         phase += f" ({format_duration(worker.phase_s)})"
@@ -41,7 +43,7 @@ def format_worker_cells(worker: WorkerStatus) -> dict[str, str]:
         "restarts": str(worker.restart_count or ""),
         "cpu": _format_percent(worker.cpu_percent),
         "memory": _format_bytes(worker.memory_bytes),
-        "held": _format_bytes(worker.held_bytes or None),
+        "held": format_size(held_bytes) if held_bytes >= _MIN_SHOWN_HELD_BYTES else "",
         "gpu": ", ".join(filter(None, gpu)),
         "step": "" if worker.step is None else str(worker.step),
         "age": "" if worker.step_age_s is None else format_duration(worker.step_age_s),

@@ -46,3 +46,7 @@ def test_batches_are_pinned_ahead_on_the_ranks_gpu(run):
 
 def test_a_broadcast_goes_from_the_gpu_straight_into_shared_memory(run):
     run("straight.py", ranks=1)
+
+
+def test_put_takes_gpu_tensors_as_they_are_at_that_moment(run):
+    run("futures.py", ranks=2)

@@ -3,6 +3,7 @@
 The workers only count collectives. Real ones are in `tests/integration/test_lockstep.py`.
 """
 
+import functools
 import threading
 
 import pytest
@@ -125,3 +126,28 @@ def test_only_ranks_of_the_same_process_group_are_compared():
     counts[1]["tp0"] = 2
     assert find_ranks_ahead(counts, failed=[0]) == [1]
     assert find_ranks_ahead(counts, failed=[1]) == []
+
+
+def test_a_rank_whose_future_argument_has_failed_holds_its_later_async_steps(ranks):
+    begun = {rank: [] for rank in ALL}
+    counts = {rank: {"world": 0} for rank in ALL}
+
+    async def step(rank, name):
+        begun[rank].append(name)
+        counts[rank] = {"world": counts[rank]["world"] + 1}
+
+    for rank in ALL:
+        step_gate = StepGate(lambda _, rank=rank: counts[rank])
+        gated = step_gate.wrap("step", functools.partial(step, rank))
+        ranks.export(rank, {"step": gated, **step_gate.list_control_methods()})
+    ranks.caller.lockstep.reset(ALL)
+
+    [(_, failed)] = ranks.caller.send("divide", [CallPart([1], [0], {})])
+    parts = [CallPart([0], [failed], {}), CallPart([1, 2, 3], ["first"], {})]
+    first = ranks.caller.send("step", parts)
+    second = send(ranks, "second")
+    refusal = second[0].exception(PATIENCE_S)
+    for future in [*second, *(future for _, future in first)]:
+        future.exception(PATIENCE_S)
+    assert isinstance(refusal, WorkerFailureError)
+    assert begun[0] == []

@@ -17,6 +17,7 @@ from runtime.calls.references import arguments
 from runtime.calls.references.borrowed import BorrowedFuture
 from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.calls.references.ledger import Reference
+from runtime.errors import MisuseError
 from runtime.wire import carried
 
 T = TypeVar("T")
@@ -30,8 +31,13 @@ def put(value: T) -> EncodedFuture[T]:
 
     The value stays in this process until nobody refers to the future, and goes from here directly
     to whoever reads it. Each read gives a copy of its own. Raises `MisuseError` for a value that
-    cannot be sent.
+    cannot be sent, and outside of a job.
     """
+    if context.get_installed() is None and context.get_identity() is None:
+        raise MisuseError(
+            "runtime.put() needs a running job: call it in a worker, in the block of "
+            "runtime.start(job), or after the first WorkerGroup has been made"
+        )
     future: EncodedFuture[T] = create_pending("the value of runtime.put()")
     future.store(value, wait_for_gpu=not is_in_event_loop())
     return future

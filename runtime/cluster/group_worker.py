@@ -23,6 +23,7 @@ from runtime.base.messages import decode, encode
 from runtime.calls import user_loop
 from runtime.calls.method import peer_loop_rpc, runtime_rpc
 from runtime.calls.proxy import export_rpc_method
+from runtime.calls.references.arguments import fetch_values
 from runtime.cluster import compression, distributed, messages
 from runtime.cluster.hosted_object import HostedObject
 from runtime.cluster.messages import GroupSettings, GroupSetup, InspectAnswer, WorkerSetup
@@ -88,6 +89,7 @@ class GroupWorker:
     @runtime_rpc(messages.CREATE_METHOD)
     def create(self, args: Any, kwargs: Any) -> list[str]:
         """Run the constructor, export the object's methods, and return their names."""
+        args, kwargs = fetch_values(list(args), kwargs)
         own_gpu = gpu.get_selected()
         user_loop.restore_on_main_thread()
         with _warn_of_variables_set_after_cuda_start():

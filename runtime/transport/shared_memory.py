@@ -78,6 +78,7 @@ class SharedMemoryPool:
         self._free_segments: list[SharedSegment] = []
         self._returned_segments: deque[SharedSegment] = deque()
         """The segments that have become unused, and are not in `_free_segments` yet."""
+        self._used_segments: set[SharedSegment] = set()
         self._closed = False
         self._loop: asyncio.AbstractEventLoop | None = None
         self._idle_check_is_scheduled = False
@@ -126,6 +127,7 @@ class SharedMemoryPool:
             segment = self._create_segment_beyond_arena(size)
         if segment is None:
             return None
+        self._used_segments.add(segment)
         return SegmentWriter(segment)
 
     def free_idle_periodically(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -221,6 +223,7 @@ class SharedMemoryPool:
 
         The garbage collector may call this on any thread, even one that holds the pool's lock.
         """
+        self._used_segments.discard(segment)
         segment.idle_since = time.monotonic()
         self._returned_segments.append(segment)
         if self._loop is not None and not self._idle_check_is_scheduled:
@@ -257,6 +260,11 @@ class SharedMemoryPool:
             if segment.is_in_arena:
                 self._account.refund(segment.size)
         return bool(self._free_segments)
+
+    def _retire_used_segments(self) -> None:
+        """Never use again the segments that are in use now, since a forked child may read them."""
+        for segment in self._used_segments.copy():
+            segment.reusable = False
 
     def _disown_after_fork(self) -> None:
         """Close the pool in a forked child without freeing its segments, which are the parent's."""
@@ -371,6 +379,8 @@ def _before_fork() -> None:
     # The child goes on reading the senders' pages, and never releases them.
     for segment in _received_segments.copy().values():
         segment.reusable = False
+    for pool in _live_pools:
+        pool._retire_used_segments()
 
 
 def _after_fork_in_child() -> None:

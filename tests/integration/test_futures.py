@@ -32,8 +32,11 @@ import runtime
 
 
 class Stage:
+    def __init__(self, factor):
+        self.number = factor * runtime.current_worker().actor_info.rank
+
     def generate(self, size):
-        return runtime.put([runtime.current_worker().actor_info.rank] * size)
+        return runtime.put([self.number] * size)
 
     def add_up(self, batch):
         return sum(batch)
@@ -43,7 +46,9 @@ class Stage:
 
 
 if __name__ == "__main__":
-    group = runtime.WorkerGroup(runtime.VirtualCluster([2], use_gpus=False), Stage)
+    cluster = runtime.VirtualCluster([2], use_gpus=False)
+    cluster.get_placement_groups()  # This starts the job.
+    group = runtime.WorkerGroup(cluster, runtime.WorkerBuilder(Stage, runtime.put(1)))
     batches = group.run_all_workers_single_data_async("generate", runtime.put(3))
     assert group.run_all_workers_multiple_data("add_up", batches[::-1]) == [3, 0]
     sums = group.run_all_workers_multiple_data_async("add_up", batches)

@@ -4,7 +4,6 @@
 """
 
 import os
-import pickle
 import re
 import resource
 import signal
@@ -49,6 +48,10 @@ class Hand:
     @runtime.rpc
     def run(self, name, *args):
         return globals()[name](*args)
+
+    @runtime.rpc
+    def load_weights(self, weights, version):
+        return runtime.put(weights["extra"].result() + version)
 
     @runtime.rpc
     def make(self, key):
@@ -228,12 +231,12 @@ def check_uses():
     hands = runtime.RoleGroup("hand")
     check_that_a_large_value_bypasses_the_driver(hands)
     check_that_a_returned_owner_stays(queue, hands)
+    check_broadcast(hands)
+    check_that_a_forked_child_reads_what_its_parent_has_dropped()
     check_why(hands)
     assert hands[0].call("run", "count_descriptors_of_many_values").result() <= 128 + 8
     with pytest.raises(runtime.MisuseError, match=r"use its result\(\)"):
         runtime.kv.put("key", runtime.put(1))
-    with pytest.raises(TypeError, match=r"use its result\(\)"):
-        pickle.dumps(runtime.put(1))
     wait_until_nothing_is_held(hands)
 
 
@@ -266,6 +269,27 @@ def check_that_a_returned_owner_stays(queue, hands):
     assert hands[-1].call("run", "add_up_and_overwrite", future).result() == MIB
     del future
     wait_until(has_producer_exited, "the producer stays for nobody")
+
+
+def check_broadcast(hands):
+    """Pass futures both ways through the worker that relays a broadcast on another host."""
+    weights = {"layer": np.zeros(2 * MIB, np.uint8), "extra": runtime.put(1)}
+    results = hands.broadcast(weights, version=hands[0].call("run", "put_ones", 1))
+    assert [future.result().item() for future in results.result()] == [2] * len(hands)
+
+
+def check_that_a_forked_child_reads_what_its_parent_has_dropped():
+    future = put_ones(MIB)
+    read_end, write_end = os.pipe()
+    child = os.fork()
+    if not child:
+        os.read(read_end, 1)
+        os._exit(0 if future.result().all() else 1)
+    del future
+    overwriting = runtime.put(np.zeros(MIB, np.uint8))
+    os.write(write_end, b"!")
+    assert os.waitpid(child, 0)[1] == 0
+    assert not overwriting.result().any()
 
 
 def check_why(hands):

@@ -91,8 +91,9 @@ class Ledger:
         self._borrowed: dict[str, Register] = {}
         """The registration of each future that this process has borrowed."""
         self._unconfirmed: dict[int, Register] = {}
-        self._due_receipts: dict[SendReceipt, set[int]] = {}
-        """The receipts that are not sent yet, and the registrations that each waits for."""
+        self._due_receipts: dict[SendReceipt, int] = {}
+        """The receipts that are not sent yet, and for how many registrations each waits."""
+        self._receipts_by_registration: defaultdict[int, list[SendReceipt]] = defaultdict(list)
 
     @property
     def is_needed(self) -> bool:
@@ -164,10 +165,12 @@ class Ledger:
             for reference in references
             if reference.id in self._borrowed
         }
-        awaited = {number for number in registrations if number in self._unconfirmed}
+        awaited = self._unconfirmed.keys() & registrations
         receipt = SendReceipt(link, number)
+        for registration in awaited:
+            self._receipts_by_registration[registration].append(receipt)
         if awaited:
-            self._due_receipts[receipt] = awaited
+            self._due_receipts[receipt] = len(awaited)
         else:
             effects.append(receipt)
         return effects
@@ -191,9 +194,9 @@ class Ledger:
     def confirm(self, registration: int) -> list[Effect]:
         """Record that an owner has answered a `Register`, or is lost."""
         effects = self._let_go(self._unconfirmed.pop(registration).future_ids)
-        for receipt, awaited in list(self._due_receipts.items()):
-            awaited.discard(registration)
-            if not awaited:
+        for receipt in self._receipts_by_registration.pop(registration, ()):
+            self._due_receipts[receipt] -= 1
+            if not self._due_receipts[receipt]:
                 del self._due_receipts[receipt]
                 effects.append(receipt)
         return effects

@@ -250,3 +250,8 @@ async def test_a_pinned_pickle_keeps_its_value(job: World, monkeypatch: pytest.M
     assert not sharing._pinned_futures
     pickled = pickle.dumps(sharing.Pinnable(sharing.put(2)))
     assert await pickle.loads(pickled) == 2
+
+
+def test_put_outside_of_a_job_says_where_it_works() -> None:
+    with pytest.raises(MisuseError, match="needs a running job"):
+        sharing.put(1)

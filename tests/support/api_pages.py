@@ -198,6 +198,8 @@ def _write_overview():
         "Times are in seconds. Where a function has an `…_async` variant, its entry says so.",
         "## By topic",
         "\n".join(["| page | import from |", "| --- | --- |", *topic_rows]),
+        "The names in `runtime.integrations` are explained in [With transformers, TRL and "
+        "Lightning](transformers.md) and [With vLLM](vllm.md).",
         "## Coming from other systems",
         f"[These names](api/{other_systems.page}.md) let code from other systems run with few "
         "changes. Each entry says what new code uses instead.",

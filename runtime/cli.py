@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from runtime.base import ray_path
 from runtime.base.checks import parse_size
 from runtime.base.version import VERSION
 from runtime.check import flags as check_flags
@@ -77,6 +78,7 @@ def _build_parser() -> argparse.ArgumentParser:
     _add_check_command(subparsers)
     _add_ckpt_command(subparsers)
     _add_coordinator_command(subparsers)
+    _add_ray_path_command(subparsers)
     return parser
 
 
@@ -207,6 +209,16 @@ def _add_list_command(subparsers: _Subparsers) -> None:
     summary = "jobs that run, and those that ended lately"
     parser = _add_command(subparsers, "list", commands.list_jobs, summary)
     _add_json_switch(parser)
+
+
+def _add_ray_path_command(subparsers: _Subparsers) -> None:
+    summary = "print the folder of our `ray`, for PYTHONPATH"
+    _add_command(subparsers, "ray-path", _print_ray_path, summary)
+
+
+def _print_ray_path(arguments: argparse.Namespace) -> int:
+    sys.stdout.write(f"{ray_path.FOLDER}\n")
+    return 0
 
 
 def _add_join_command(subparsers: _Subparsers) -> None:

@@ -121,6 +121,8 @@ def _launch(
     if options.help:
         _print(format_help(command=_get_command_name()))
         return 0
+    if options.as_ray:
+        options = _announce_and_add_ray_job(options)
     facts = gather_facts(options)
     # Creating the launcher checks the settings file, which a dry run must do, too.
     launcher = Launcher(
@@ -148,6 +150,15 @@ def _launch(
         # `asyncio.run` would wait for threads at its end, and one may be stuck on a hanging disk.
         loop = stack.enter_context(closing(asyncio.new_event_loop()))
         return loop.run_until_complete(run_in_terminal(launcher, on_begun))
+
+
+def _announce_and_add_ray_job(options: LaunchOptions) -> LaunchOptions:
+    """Say that the program gets our `ray`, and return `options` with the job that runs it."""
+    from runtime.base import ray_path
+    from runtime.launcher.ray_job import add_ray_job_to_options
+
+    sys.stderr.write(ray_path.ANNOUNCEMENT)
+    return add_ray_job_to_options(options)
 
 
 def _explain_idle_launcher(options: LaunchOptions, facts: Facts) -> None:

@@ -15,6 +15,7 @@ from runtime.launcher.options import PER_ROLE_FLAGS, LaunchOptions, parse_option
 
 _OPTIONS_WITHOUT_KEYWORD = (
     "help",
+    "as_ray",
     "dashboard",
     "dry_run",
     "json",

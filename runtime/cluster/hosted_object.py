@@ -1,4 +1,7 @@
-"""Run calls on the user's object in a group's worker, and keep track of those that are running."""
+"""Run calls on the user's object, and keep track of those that are running.
+
+The object belongs to a group's worker, or to an actor of a program that is written for Ray.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,13 @@ import inspect
 import threading
 import time
 import traceback
-from collections.abc import AsyncIterator, Callable, Iterator
+import types
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
 from contextlib import aclosing, closing, contextmanager
 from typing import Any, NamedTuple
 
+from runtime.base.executors import DaemonExecutor
+from runtime.base.threads import ElasticThreadPool
 from runtime.calls import user_loop
 from runtime.calls.handler_context import current_handler
 from runtime.calls.method import copy_rpc_options
@@ -48,13 +54,49 @@ class RunningCall(NamedTuple):
         return []
 
 
+class SharedLimit:
+    """One bound for the calls of all methods of an object, which then run side by side.
+
+    Sync methods run on threads if `uses_threads` is true, and else on the user loop.
+    """
+
+    def __init__(self, max_running: int, *, uses_threads: bool) -> None:
+        self.slots = asyncio.Semaphore(max_running)
+        self._executor = None
+        if uses_threads:
+            self._executor = DaemonExecutor(ElasticThreadPool("methods", limit=max_running).submit)
+
+    async def run(self, function: Callable[[], Any]) -> Any:
+        """Call a sync function, on a thread or right here on the user loop."""
+        if self._executor is None:
+            return function()
+        context = contextvars.copy_context()
+        return await asyncio.wrap_future(self._executor.submit(context.run, function))
+
+
 class HostedObject:
     """The user's object, and the handlers that call its methods."""
 
-    def __init__(self, instance: Any, *, reports_memory: bool) -> None:
-        """Take over an object that the main thread has just constructed."""
+    def __init__(
+        self,
+        instance: Any,
+        *,
+        reports_memory: bool = False,
+        limit: SharedLimit | None = None,
+        added_methods: Mapping[str, Callable[..., Any]] | None = None,
+        on_error: Callable[[str, BaseException], None] | None = None,
+    ) -> None:
+        """Take over an object that has just been constructed.
+
+        Without a `limit`, sync methods run one at a time on the main thread. `added_methods` are
+        functions that are called as if they were methods of the object. `on_error` gets the name
+        and the error of each method that fails, and may raise another error in its place.
+        """
         self._instance = instance
         self._reports_memory = reports_memory
+        self._limit = limit
+        self._added_methods = added_methods or {}
+        self._on_error = on_error
         self._running_calls: dict[object, RunningCall] = {}
         self._context_variables: dict[contextvars.ContextVar[Any], Any] = {}
         """The context variables as the constructor, or the last sync method, has left them."""
@@ -79,7 +121,11 @@ class HostedObject:
         """
         method = self._get_method(name)
         undecorated = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
+        is_generator = inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method)
         handler: Callable[..., Any]
+        if self._limit is not None:
+            handler = self._iterate_within_limit if is_generator else self._call_within_limit
+            return functools.partial(handler, self._limit, name)
         if inspect.isgeneratorfunction(method):
             handler = self._iterate_generator
         elif inspect.isasyncgenfunction(method):
@@ -109,6 +155,8 @@ class HostedObject:
     def _get_method(self, name: str) -> Any:
         if self._instance is None:
             raise Closed(f"{name}() was called while its worker was shutting down")
+        if name in self._added_methods:
+            return types.MethodType(self._added_methods[name], self._instance)
         method = getattr(self._instance, name)
         if callable(method) and not inspect.isroutine(method):  # It is a model, for example.
             return method.__call__
@@ -154,7 +202,7 @@ class HostedObject:
 
     async def _iterate_async_generator(
         self, name: str, /, *args: Any, **kwargs: Any
-    ) -> AsyncIterator[Any]:
+    ) -> AsyncGenerator[Any, None]:
         """Yield the items of an async generator method, as `_iterate_generator` does."""
         self._restore_context_variables()
         async with aclosing(self._get_method(name)(*args, **kwargs)) as items:
@@ -163,6 +211,41 @@ class HostedObject:
                     item = await anext(items, _END_OF_STREAM)
                 if item is _END_OF_STREAM:
                     return
+                yield item
+
+    # -- the two kinds of handler of an object with a `SharedLimit` ---------------------------
+
+    async def _call_within_limit(
+        self, limit: SharedLimit, name: str, /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Call a sync or async method as soon as a slot is free."""
+
+        def call() -> Any:
+            with self._track_call(name):
+                return self._get_method(name)(*args, **kwargs)
+
+        async with limit.slots:
+            self._restore_context_variables()
+            result = await limit.run(call)
+            if not inspect.iscoroutine(result):
+                return result
+            with self._track_call(name):
+                return await result
+
+    async def _iterate_within_limit(
+        self, limit: SharedLimit, name: str, /, *args: Any, **kwargs: Any
+    ) -> AsyncIterator[Any]:
+        """Yield the items of a sync or async generator method, which holds a slot to its end."""
+        async with limit.slots:
+            if inspect.isasyncgenfunction(self._get_method(name)):
+                async with aclosing(self._iterate_async_generator(name, *args, **kwargs)) as items:
+                    async for item in items:
+                        yield item
+                return
+            # This is not closed here, since a thread may still be in it after a cancellation.
+            generator = self._iterate_generator(name, *args, **kwargs)
+            make_item = functools.partial(next, generator, _END_OF_STREAM)
+            while (item := await limit.run(make_item)) is not _END_OF_STREAM:
                 yield item
 
     # -- around each call ---------------------------------------------------------------------
@@ -187,6 +270,10 @@ class HostedObject:
         self._running_calls[key] = RunningCall(time.monotonic(), name, thread_id, is_stream)
         try:
             yield
+        except BaseException as error:
+            if self._on_error is not None:
+                self._on_error(name, error)
+            raise
         finally:
             del self._running_calls[key]
             if self._reports_memory and not is_stream:

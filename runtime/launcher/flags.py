@@ -136,6 +136,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             many=True,
         ),
         Flag("--no-python", "the program is an executable, not a Python script"),
+        Flag("--as-ray", "the program is written for Ray: run it once, with our `ray`"),
         Flag("--python", "the interpreter of the workers (this one)", "PATH", parse_path),
         Flag("--workdir", "the directory that workers start in (this one)", "DIR", parse_path),
     ),

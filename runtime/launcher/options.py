@@ -44,6 +44,7 @@ class LaunchOptions:
     entry: Entry | None = None
     job_file: str | None = None
     overrides: tuple[Override, ...] = ()
+    as_ray: bool = False
     nnodes: tuple[int, int] | None = None
     nproc_per_node: int | Literal["gpu", "cpu", "auto"] | None = None
     total: int | None = None
@@ -342,7 +343,7 @@ def _read_flags_from_environment(
             settled_fields |= alternatives
     if program:
         settled_fields |= {"entry_text", "job_file"}
-    if "job_file" in values:
+    if "job_file" in values or "as_ray" in values:
         settled_fields |= set(PER_ROLE_FLAGS)
 
     uses: list[_FlagUse] = []
@@ -480,6 +481,12 @@ def _find_conflicting_flags(values: Mapping[str, Any]) -> list[str]:
             "--set: changes a job file, so it goes with --job; "
             "a script's own arguments go after its name"
         )
+    if values.get("as_ray"):
+        problems += [
+            f"{flag}: cannot be used with --as-ray, which runs one program that starts its actors"
+            for name, flag in (PER_ROLE_FLAGS | {"job_file": "--job"}).items()
+            if name in values and name != "max_restarts"
+        ]
     if "include" in values and "exclude" in values:
         problems.append("--include and --exclude: one of them, not both")
 

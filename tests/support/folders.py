@@ -9,6 +9,7 @@ TESTS = Path(__file__).resolve().parents[1]
 # The folders whose tests start real processes, with the seconds after which such a test has hung.
 TIMEOUTS = {
     "smoke": 180,
+    "as_ray": 240,
     "integration": 240,
     "hosts": 240,
     "examples": 480,

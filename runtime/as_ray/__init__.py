@@ -1,0 +1,15 @@
+"""Run programs that are written for Ray core, on this runtime.
+
+The folder `import-path` holds a package `ray` that only names what is defined here. It stands first
+on the import path of one job (`base/ray_path.py`), and is never installed.
+
+An actor is a temporary role of one worker, and an `ObjectRef` wraps a future. Begin with
+`actor_class.py`, and follow `.remote()` to `actor_role.py` and `actor_worker.py`.
+
+    starting and ending   session, runtime_context
+    values                object_ref, values
+    making an actor       decorator, actor_class, options, runtime_env, placement, actor_role
+    in its process        actor_worker, creation
+    calling an actor      actor_handle, signatures
+    errors                exceptions, failures, refusals
+"""

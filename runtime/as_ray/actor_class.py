@@ -1,0 +1,92 @@
+"""Define `ActorClass`, which `@ray.remote` makes of a user's class."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any, Generic, NoReturn, TypeVar
+
+from runtime.as_ray import signatures
+from runtime.as_ray.actor_handle import ActorHandle, ActorOutline
+from runtime.as_ray.actor_role import start_actor
+from runtime.as_ray.creation import ConstructorCall
+from runtime.as_ray.options import ACTOR_OPTIONS, check_options
+from runtime.as_ray.refusals import refuse
+
+T = TypeVar("T")
+
+
+class ActorClass(Generic[T]):
+    """A class whose instances are actors. It also shows the attributes of the user's class."""
+
+    def __init__(self, user_class: type[T], options: Mapping[str, Any]) -> None:
+        # Nothing is read from the class yet. While it is unpickled, it may still lack its methods.
+        self.__ray_actor_class__ = user_class
+        self._default_options = dict(options)
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> ActorHandle[T]:
+        """Start an actor, and return its handle at once. Calls wait until it is constructed."""
+        user_class = self.__ray_actor_class__
+        options = self._default_options
+        if options.get("get_if_exists") and "name" not in options:
+            raise ValueError("get_if_exists=True needs the option `name`")
+        signatures.outline_constructor(user_class).check(user_class.__name__, args, kwargs)
+        outline = outline_actor(
+            user_class, options.get("max_concurrency"), options.get("max_task_retries", 0)
+        )
+        return start_actor(ConstructorCall(user_class, args, kwargs), outline, options)
+
+    def options(self, **given: Any) -> ActorClass[T]:
+        """Return the same class, with these options in place of the decorator's."""
+        options = check_options(given, ACTOR_OPTIONS, "an actor")
+        return make_actor_class(self.__ray_actor_class__, self._default_options | options)
+
+    def bind(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """Refuse to build a graph of calls."""
+        refuse(f"{self.__ray_actor_class__.__name__}.bind()", "start the actor with .remote()")
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        name = self.__ray_actor_class__.__name__
+        raise TypeError(f"an actor class cannot be instantiated directly: write {name}.remote()")
+
+    def __mro_entries__(self, bases: object) -> NoReturn:
+        name = self.__ray_actor_class__.__name__
+        raise TypeError(
+            f"the actor class {name} cannot be a base class: inherit from a class without "
+            "@ray.remote, and decorate the subclass"
+        )
+
+    def __getattr__(self, name: str) -> Any:
+        if _is_special_name(name):
+            raise AttributeError(name)
+        return getattr(self.__ray_actor_class__, name)
+
+    def __dir__(self) -> list[str]:
+        user_names = [name for name in dir(self.__ray_actor_class__) if not _is_special_name(name)]
+        return sorted(name for name in {*super().__dir__(), *user_names} if hasattr(self, name))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return make_actor_class, (self.__ray_actor_class__, self._default_options)
+
+
+def make_actor_class(user_class: type[T], options: Mapping[str, Any]) -> ActorClass[T]:
+    """Wrap `user_class` with checked `options`."""
+    return _make_named_subclass(user_class.__name__, user_class.__module__)(user_class, options)
+
+
+@functools.cache
+def _make_named_subclass(class_name: str, module: str) -> type[ActorClass[Any]]:
+    """Return a type that is named as in Ray, since programs read the user's class from the name."""
+    return type(f"ActorClass({class_name})", (ActorClass,), {"__module__": module})
+
+
+def outline_actor(cls: type, max_concurrency: int | None, max_task_retries: int) -> ActorOutline:
+    """Describe an actor of `cls` for those who call it."""
+    keeps_order = max_concurrency in (None, 1) and not signatures.has_async_methods(cls)
+    methods = signatures.outline_methods(cls)
+    return ActorOutline(cls.__name__, methods, keeps_order, max_task_retries)
+
+
+def _is_special_name(name: str) -> bool:
+    """Return whether `name` is Python's own. Pickle and `copy` must not find the user's."""
+    return name.startswith("__") and name.endswith("__")

@@ -1,0 +1,242 @@
+"""Call actors through their handles, find them by name, and kill them.
+
+An actor is a role of one worker. Its handle holds a *life token*, which is a future without a
+value: when no process refers to that any more, the actor's maker removes the role.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import pickle
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import partial
+from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
+
+from runtime.api import temporary_roles
+from runtime.api.roles import remove_role
+from runtime.as_ray import options, session
+from runtime.as_ray.exceptions import ActorDiedError
+from runtime.as_ray.object_ref import ObjectRef, make_failed_reference, unwrap_arguments
+from runtime.as_ray.refusals import refuse
+from runtime.as_ray.signatures import MethodOutline
+from runtime.base.futures import SafeFuture
+from runtime.calls import sharing
+from runtime.calls.actor import RoleActor
+from runtime.calls.future import Future
+from runtime.calls.outgoing import CallOptions
+from runtime.errors import MisuseError, PeerLostError, suggest_name
+from runtime.job import ActorInfo
+
+T = TypeVar("T")
+
+
+class ActorOutline(NamedTuple):
+    """What any process has to know of an actor to call it."""
+
+    class_name: str
+    methods: Mapping[str, MethodOutline]
+    keeps_order: bool
+    """True if the actor runs one call at a time, so that a caller's calls must keep their order."""
+    max_task_retries: int
+    """How often a call is sent again after the actor's process has died. -1 means no limit."""
+
+
+class ActorId(NamedTuple):
+    """The identity of an actor. A job never uses the name of a role twice."""
+
+    job_id: str
+    role: str
+
+    def binary(self) -> bytes:
+        """Return the id as 16 bytes."""
+        return hashlib.blake2b(f"{self.job_id}/{self.role}".encode(), digest_size=16).digest()
+
+    def hex(self) -> str:
+        """Return the id as 32 hexadecimal digits."""
+        return self.binary().hex()
+
+
+class ActorHandle(Generic[T]):
+    """The handle of an actor. Its attributes are the actor's methods: `handle.step.remote()`."""
+
+    # The names of this class have Ray's prefix, so that they hide no method of the user's.
+
+    def __init__(
+        self, job_id: str, info: ActorInfo, outline: ActorOutline, life_token: Future[None] | None
+    ) -> None:
+        """Create a handle. One without a `life_token` does not keep its actor alive."""
+        self._actor_id = ActorId(job_id, info.role)
+        self._ray_info = replace(info, spec=None)  # The spec is large, and handles travel.
+        self._ray_outline = outline
+        self._ray_life_token = life_token
+
+    @property
+    def _method_shells(self) -> dict[str, ActorMethod]:
+        """Return all methods by name."""
+        return {name: ActorMethod(self, name) for name in self._ray_outline.methods}
+
+    def __getattr__(self, name: str) -> ActorMethod:
+        outline = vars(self).get("_ray_outline")
+        if outline is None:
+            raise AttributeError(name)
+        if name not in outline.methods:
+            suggestion = "" if name.startswith("_") else suggest_name(name, outline.methods)
+            raise AttributeError(
+                f"the actor class {outline.class_name} has no method {name!r}{suggestion}"
+            )
+        return ActorMethod(self, name)
+
+    def __dir__(self) -> list[str]:
+        return sorted({*super().__dir__(), *self._ray_outline.methods})
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, ActorHandle) and other._actor_id == self._actor_id
+
+    def __hash__(self) -> int:
+        return hash(self._actor_id)
+
+    def __repr__(self) -> str:
+        return f"Actor({self._ray_outline.class_name}, {self._actor_id.hex()})"
+
+    def __copy__(self) -> ActorHandle[T]:
+        return self
+
+    def __deepcopy__(self, memo: object) -> ActorHandle[T]:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        token = self._ray_life_token
+        sendable_token = None if token is None else sharing.Pinnable(token)
+        arguments = (self._actor_id.job_id, self._ray_info, self._ray_outline, sendable_token)
+        return ActorHandle, arguments
+
+
+class ActorMethod:
+    """One method of one actor."""
+
+    def __init__(
+        self, handle: ActorHandle[Any], name: str, num_returns: int | str | None = None
+    ) -> None:
+        self._handle = handle
+        self._method_name = name
+        self._num_returns = num_returns
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Call the method without waiting, and return a reference to its result.
+
+        Raise `TypeError` for arguments that do not fit the method, or that cannot be pickled.
+        """
+        name = self._method_name
+        outline = self._handle._ray_outline.methods[name]
+        outline.signature.check(name, args, kwargs)
+        if outline.is_generator or self._num_returns not in (None, 1):
+            refuse(f"{name}() with several results", "return a list")
+        return call_method(self._handle, name, args, kwargs)
+
+    def options(self, **given: Any) -> ActorMethod:
+        """Return this method with the option `num_returns`."""
+        checked = options.check_options(given, options.METHOD_OPTIONS, "a method")
+        return ActorMethod(self._handle, self._method_name, checked.get("num_returns"))
+
+    def bind(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """Refuse to build a graph of calls."""
+        refuse(f"{self._method_name}.bind()", "pass the result of .remote() to the next call")
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        name = self._method_name
+        raise TypeError(f"an actor's method cannot be called directly: write {name}.remote()")
+
+
+def connect(handle: ActorHandle[Any]) -> RoleActor | None:
+    """Return the worker behind `handle`, or None if it has belonged to an earlier job."""
+    current = session.ensure_started()
+    if current.job_id != handle._actor_id.job_id:
+        return None
+    outline = handle._ray_outline
+    retries = sys.maxsize if outline.max_task_retries == -1 else outline.max_task_retries
+    call_options = CallOptions(
+        raw=True,
+        blocks=False,
+        keeps_order=outline.keeps_order,
+        retry=retries,
+        idempotent=retries > 0,
+    )
+    return RoleActor(handle._ray_info, current.endpoint, call_options)
+
+
+def call_method(
+    handle: ActorHandle[Any], name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> ObjectRef[Any]:
+    """Call a method that has one result. The actor lives at least until it has answered."""
+    worker = connect(handle)
+    if worker is None:
+        return make_failed_reference(ActorDiedError(f"{handle!r} has ended with its job"))
+    args, kwargs = unwrap_arguments(args, kwargs)
+    try:
+        future = worker.call(name, *args, **kwargs)
+    except MisuseError as error:
+        raise TypeError(f"{name}(): {error}") from error
+    future.add_done_callback(partial(_end_call, handle))
+    return ObjectRef(future)
+
+
+def _end_call(handle: ActorHandle[Any], future: Future[Any]) -> None:
+    """Keep the runtime from warning of a call that was lost with its actor, as after `ray.kill`.
+
+    Until this has run, the callback holds `handle`, and so keeps the actor alive.
+    """
+    if not future.cancelled() and isinstance(SafeFuture.exception(future), PeerLostError):
+        future.exception()  # Unlike the method of the base class, this marks the error as read.
+
+
+def kill(actor: ActorHandle[Any], *, no_restart: bool = True) -> None:
+    """Kill an actor at once. Its open calls fail, and its name is free when this returns.
+
+    With `no_restart=False` only its process is killed, and `max_restarts` decides what follows.
+    """
+    if not isinstance(actor, ActorHandle):
+        raise ValueError(f"ray.kill() takes an actor's handle, not {actor!r:.80}")
+    current = session.ensure_started()
+    job_id, role = actor._actor_id
+    if current.job_id != job_id:
+        return
+    if no_restart:
+        remove_role(role, kill=True, cause="it was killed by ray.kill()")
+        current.owned_roles.discard(role)
+    else:
+        temporary_roles.kill_workers(role)
+
+
+def get_actor(name: str, namespace: str | None = None) -> ActorHandle[Any]:
+    """Return a handle of the actor that has this name, or raise `ValueError` if none has.
+
+    The handle does not keep the actor alive.
+    """
+    options.check_text("name", name)
+    current = session.ensure_started()
+    if namespace is not None:
+        options.check_text("namespace", namespace)
+    role = temporary_roles.find_role(name, namespace or current.settings.namespace)
+    if role is None:
+        raise ValueError(
+            f"Failed to look up actor with name {name!r}: no living actor has it in the namespace "
+            f"{namespace or current.settings.namespace!r}"
+        )
+    return make_handle_of_named_actor(role)
+
+
+def make_handle_of_named_actor(role: temporary_roles.TemporaryRole) -> ActorHandle[Any]:
+    """Return a handle of the actor in `role`, whose maker has stored its outline with the name."""
+    job_id = session.ensure_started().job_id
+    return ActorHandle(job_id, role.workers[0].info, pickle.loads(role.note), None)
+
+
+def list_named_actors(all_namespaces: bool = False) -> list[Any]:
+    """Return the names in this namespace, or else a dict of name and namespace for every actor."""
+    own_namespace = session.ensure_started().settings.namespace
+    named_roles = [role for role in temporary_roles.list_roles() if role.alias is not None]
+    if all_namespaces:
+        return [{"name": role.alias, "namespace": role.namespace} for role in named_roles]
+    return [role.alias for role in named_roles if role.namespace == own_namespace]

@@ -1,0 +1,167 @@
+"""Start an actor: describe its role, add that to the job, and remove it with the last handle."""
+
+from __future__ import annotations
+
+import os
+import pickle
+import re
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from runtime.api.temporary_roles import add_temporary_role
+from runtime.as_ray import creation, placement, session
+from runtime.as_ray.actor_handle import (
+    ActorHandle,
+    ActorOutline,
+    call_method,
+    make_handle_of_named_actor,
+)
+from runtime.as_ray.session import ProgramSettings, RaySession
+from runtime.as_ray.signatures import READY_METHOD
+from runtime.calls import peer_loop, sharing
+from runtime.control.membership.messages import RemoveRole
+from runtime.control.public import get_client
+from runtime.errors import NameTakenError, RuntimeFault
+from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.job.validation import ENV_NAME, RUNTIME_IDENTITY_ENV
+from runtime.plan.devices import MASK_VARIABLE
+
+_WORKER_MODULE = "runtime.as_ray.actor_worker"
+_KEEP_MASK_VARIABLE = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"
+_MAX_ROLE_NAME_LENGTH = 50
+"""This leaves room for the number that the master appends."""
+
+
+class ActorSetup(NamedTuple):
+    """What the process of an actor gets as its job's config."""
+
+    settings: ProgramSettings
+    constructor_call: creation.StoredConstructorCall
+    max_concurrency: int | None
+    max_task_retries: int
+
+
+def start_actor(
+    call: creation.ConstructorCall, outline: ActorOutline, options: Mapping[str, Any]
+) -> ActorHandle[Any]:
+    """Start an actor with checked `options`, and return its handle without waiting for it."""
+    current = session.ensure_started()
+    runtime_env = current.settings.runtime_env.merge(options.get("runtime_env"))
+    settings = current.settings._replace(runtime_env=runtime_env)
+    place = placement.choose_place(options)
+    role_spec = _build_role(outline.class_name, options, settings, place.needs)
+
+    is_detached = options.get("lifetime") == "detached"
+    stored_call, kept_call = creation.store(call, is_detached=is_detached)
+    setup = ActorSetup(
+        settings, stored_call, options.get("max_concurrency"), outline.max_task_retries
+    )
+    name = options.get("name")
+    try:
+        role = add_temporary_role(
+            JobSpec(role_spec.name, {role_spec.name: role_spec}, config=setup),
+            owned=not is_detached,
+            alias=name,
+            namespace=options.get("namespace", settings.namespace),
+            exist_ok=bool(options.get("get_if_exists")),
+            note=b"" if name is None else pickle.dumps(outline),
+            always_restart=True,
+            **place._asdict(),
+        )
+    except NameTakenError:
+        raise ValueError(
+            f"the name {name!r} is already taken by another actor: find that with "
+            "ray.get_actor(), or give get_if_exists=True"
+        ) from None
+    if not role.is_new:
+        return make_handle_of_named_actor(role)
+
+    info = role.workers[0].info
+    if is_detached:
+        return ActorHandle(current.job_id, info, outline, None)
+
+    current.owned_roles.add(role.name)
+    life_token = sharing.put(None)
+    if options.get("max_restarts"):
+        sharing.on_release(life_token, partial(_end_actor, current, role.name, kept_call))
+    else:
+        sharing.on_release(life_token, partial(_end_actor, current, role.name, None))
+        _keep_until_constructed(kept_call, ActorHandle(current.job_id, info, outline, None))
+    return ActorHandle(current.job_id, info, outline, life_token)
+
+
+def _keep_until_constructed(kept_call: object, handle: ActorHandle[Any]) -> None:
+    """Hold the arguments of an actor that never restarts only until it has used them."""
+    ready = call_method(handle, READY_METHOD, (), {})
+    ready._future.add_done_callback(lambda _: kept_call)
+
+
+def _end_actor(owner: RaySession, role: str, kept_call: object) -> None:
+    """Ask an actor to end, since its last handle is gone. This runs on the peer loop.
+
+    Until then, the callback holds `kept_call` for the actor's restarts.
+    """
+
+    async def remove_role() -> None:
+        with suppress(RuntimeFault):  # The job is ending.
+            await get_client().ask(RemoveRole(role))
+        owner.owned_roles.discard(role)
+
+    peer_loop.submit(remove_role(), owner.endpoint.mailbox.loop)
+
+
+def _build_role(
+    class_name: str,
+    options: Mapping[str, Any],
+    settings: ProgramSettings,
+    needs: Mapping[str, float],
+) -> RoleSpec:
+    """Describe the role of an actor, whose entry is `ActorWorker`."""
+    variables = {**settings.changed_variables, **settings.runtime_env.env_vars}
+    keeps_mask = _is_switched_on(variables.get(_KEEP_MASK_VARIABLE, os.getenv(_KEEP_MASK_VARIABLE)))
+    if needs.get("accelerator") and not keeps_mask:
+        variables.pop(MASK_VARIABLE, None)
+    if not settings.has_thread_count:
+        # Otherwise each of many actors would start a thread for each core.
+        variables.setdefault("OMP_NUM_THREADS", str(max(1, int(needs.get("cpu", 0)))))
+
+    max_restarts = options.get("max_restarts", 0)
+    restart = Restart("never", 0)
+    if max_restarts:
+        restart = Restart("one", sys.maxsize if max_restarts == -1 else max_restarts)
+
+    # A pickled class has no source to look at, so the maker's imports decide what is preloaded.
+    preload = ("torch",) if "torch" in sys.modules else ()
+    return RoleSpec(
+        _make_role_name(class_name, options.get("name")),
+        "simple",
+        Entry("object", f"{_WORKER_MODULE}:ActorWorker"),
+        driver=False,
+        # Some programs pass on all of `os.environ`, with the variables that identify the maker.
+        env={
+            name: value
+            for name, value in variables.items()
+            if ENV_NAME.fullmatch(name) and name not in RUNTIME_IDENTITY_ENV
+        },
+        restart=restart,
+        python=settings.runtime_env.py_executable,
+        preload=(*preload, _WORKER_MODULE),
+        auto_visible_device=not keeps_mask,
+        rank_variables=False,
+    )
+
+
+def _is_switched_on(value: str | None) -> bool:
+    return value is not None and value.lower() not in ("", "0", "false")
+
+
+def _make_role_name(class_name: str, actor_name: str | None) -> str:
+    """Return the name under which `status`, `why` and the logs show an actor."""
+    text = class_name if actor_name is None else f"{class_name}.{actor_name}"
+    allowed_text = re.sub(r"[^A-Za-z0-9_.]+", "_", text)
+    if not re.match(r"[A-Za-z_]", allowed_text):
+        allowed_text = f"_{allowed_text}"
+    return allowed_text[:_MAX_ROLE_NAME_LENGTH]

@@ -1,0 +1,133 @@
+"""Be the entry of an actor's process: construct the user's object, and export its methods.
+
+An actor is one of three kinds:
+
+    plain     Its constructor and its methods run on the main thread, one at a time.
+    threaded  It has `max_concurrency`. Its methods run on that many threads.
+    async     It has an `async def`. Its constructor and all methods run on the user loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import inspect
+import os
+import sys
+from contextlib import suppress
+from typing import Any
+
+from runtime.api.roles import remove_role
+from runtime.as_ray import failures, session, signatures, values
+from runtime.as_ray.actor_class import outline_actor
+from runtime.as_ray.actor_handle import ActorHandle
+from runtime.as_ray.actor_role import ActorSetup
+from runtime.as_ray.creation import ConstructorCall
+from runtime.as_ray.object_ref import ObjectRef
+from runtime.base import futures, program
+from runtime.calls import user_loop
+from runtime.cluster.hosted_object import HostedObject, SharedLimit
+from runtime.job.validation import ENV_NAME
+from runtime.worker import finalization
+from runtime.worker.identity import current_worker
+
+_DEFAULT_ASYNC_CONCURRENCY = 1000
+_EXIT_TIMEOUT_S = 5.0
+"""How long an actor that calls `sys.exit` has for its last answers and its exit handlers."""
+_POLL_INTERVAL_S = 0.005
+
+
+class ActorWorker:
+    """The object in the process of each actor, which builds and hosts the user's object."""
+
+    def __init__(self) -> None:
+        worker = current_worker()
+        self._info = worker.actor_info
+        self._setup: ActorSetup = worker.job_info.user_config
+        self._session = session.begin_in_actor(self._setup.settings, self._info.role)
+        self._class_name = self._info.role
+        self._hosted_object: HostedObject | None = None
+
+    def setup(self) -> None:
+        """Construct the user's object. If that fails, end the actor for good, with the reason."""
+        # A role takes only those variables that a shell can name.
+        for name, value in self._setup.settings.runtime_env.env_vars.items():
+            if not ENV_NAME.fullmatch(name):
+                os.environ[name] = value
+        try:
+            self._construct_and_export(self._setup.constructor_call.load())
+        except Exception as error:
+            text = failures.format_traceback(f"{self._class_name}.__init__", error)
+            sys.stderr.write(text)
+            sys.stderr.flush()
+            remove_role(self._info.role, kill=True, cause=f"its constructor has failed: {text}")
+            raise
+
+    def teardown(self) -> None:
+        """Free the user's object, after its last handle is gone."""
+        if self._hosted_object is not None:
+            self._hosted_object.close()
+
+    def _construct_and_export(self, call: ConstructorCall) -> None:
+        cls = call.cls
+        self._class_name = cls.__name__
+        max_concurrency = self._setup.max_concurrency
+        outline = outline_actor(cls, max_concurrency, self._setup.max_task_retries)
+        self._session.own_handle = ActorHandle(self._session.job_id, self._info, outline, None)
+
+        args = list(map(_resolve_argument, call.args))
+        kwargs = {name: _resolve_argument(value) for name, value in call.kwargs.items()}
+        limit = None
+        if signatures.has_async_methods(cls):
+            limit = SharedLimit(max_concurrency or _DEFAULT_ASYNC_CONCURRENCY, uses_threads=False)
+            instance = futures.run(_construct_on_loop(cls, args, kwargs), user_loop.get())
+        else:
+            if max_concurrency is not None and max_concurrency > 1:
+                limit = SharedLimit(max_concurrency, uses_threads=True)
+            user_loop.restore_on_main_thread()
+            instance = cls(*args, **kwargs)
+
+        self._hosted_object = HostedObject(
+            instance,
+            limit=limit,
+            added_methods=signatures.BUILTIN_METHODS,
+            on_error=self._handle_method_error,
+        )
+        for name in outline.methods:
+            self._session.endpoint.export(name, self._hosted_object.make_handler(name))
+
+    def _handle_method_error(self, method: str, error: BaseException) -> None:
+        """Wrap the error of a method for its caller. `sys.exit` ends the process instead."""
+        if isinstance(error, SystemExit):
+            self._exit(program.convert_error_to_exit_code(error))
+        if not isinstance(error, asyncio.CancelledError | GeneratorExit):
+            raise failures.UserCodeFailure(f"{self._class_name}.{method}", error) from None
+
+    def _exit(self, exit_code: int) -> None:
+        """End the process from any thread, once the answers of earlier calls have left."""
+        endpoint = self._session.endpoint
+
+        async def wait_until_sent() -> None:
+            await asyncio.sleep(_POLL_INTERVAL_S)  # Answers may still lie in the mailbox.
+            while endpoint.statistics().unsent_bytes:  # noqa: ASYNC110 - no event tells this
+                await asyncio.sleep(_POLL_INTERVAL_S)
+
+        with finalization.exit_after_timeout("sys.exit()", _EXIT_TIMEOUT_S, exit_code):
+            with suppress(RuntimeError):  # The peer loop has been closed.
+                futures.run(wait_until_sent(), endpoint.mailbox.loop)
+            atexit._run_exitfuncs()
+            finalization.exit_now(exit_code)
+
+
+def _resolve_argument(argument: Any) -> Any:
+    """Return the value of a reference that is a direct argument, and any other argument as is."""
+    return values.get(argument) if isinstance(argument, ObjectRef) else argument
+
+
+async def _construct_on_loop(cls: Any, args: list[Any], kwargs: dict[str, Any]) -> Any:
+    """Construct the object of an async actor, whose `__init__` may be an `async def` itself."""
+    if not inspect.iscoroutinefunction(cls.__init__):
+        return cls(*args, **kwargs)
+    instance = cls.__new__(cls)
+    await instance.__init__(*args, **kwargs)
+    return instance

@@ -1,0 +1,26 @@
+"""Provide `@ray.remote`."""
+
+from __future__ import annotations
+
+import inspect
+from functools import partial
+from typing import Any
+
+from runtime.as_ray.actor_class import make_actor_class
+from runtime.as_ray.options import ACTOR_OPTIONS, check_options
+from runtime.as_ray.refusals import refuse
+
+
+def remote(function_or_class: Any = None, /, **options: Any) -> Any:
+    """Make an actor class of a class, or a task of a function.
+
+    Write `@ray.remote`, or with options `@ray.remote(num_gpus=1)`.
+    """
+    if function_or_class is None:
+        return partial(remote, **options)
+    if inspect.isclass(function_or_class):
+        checked = check_options(options, ACTOR_OPTIONS, "an actor")
+        return make_actor_class(function_or_class, checked)
+    if callable(function_or_class):
+        refuse("a remote function", "make it a method of an actor")
+    raise TypeError(f"@ray.remote takes a function or a class, not {function_or_class!r:.60}")

@@ -1,0 +1,46 @@
+"""Stand in for the package `ray`. This is a part of peer-runtime, and not Ray.
+
+The modules of this package only name what `runtime.as_ray` defines.
+"""
+
+from ray import actor, cloudpickle, exceptions, types, util
+from runtime.as_ray import refusals
+from runtime.as_ray.actor_handle import get_actor, kill
+from runtime.as_ray.decorator import remote
+from runtime.as_ray.object_ref import ObjectRef
+from runtime.as_ray.runtime_context import get_gpu_ids, get_runtime_context
+from runtime.as_ray.session import init, is_initialized, shutdown
+from runtime.as_ray.values import cancel, get, put, wait
+from runtime.base import ray_path
+
+__version__ = "2.60.0"
+"""The version of Ray whose behaviour this package follows."""
+
+__all__ = [
+    "ObjectRef",
+    "actor",
+    "cancel",
+    "cloudpickle",
+    "exceptions",
+    "get",
+    "get_actor",
+    "get_gpu_ids",
+    "get_runtime_context",
+    "init",
+    "is_initialized",
+    "kill",
+    "put",
+    "remote",
+    "shutdown",
+    "timeline",
+    "types",
+    "util",
+    "wait",
+]
+
+timeline = refusals.make_refusing_function(
+    "ray.timeline()", "see what the job does with `peer-runtime dashboard`, `why` and `stack`"
+)
+__getattr__ = refusals.make_missing_attribute_hook(__name__)
+
+ray_path.announce_outside_of_jobs()

@@ -1,0 +1,129 @@
+"""Define `ObjectRef`, which wraps a future of the runtime.
+
+It differs from the future in two ways. Giving up a wait never cancels the call, and its errors are
+those of `ray.exceptions`.
+"""
+
+from __future__ import annotations
+
+import concurrent.futures
+from abc import ABC, abstractmethod
+from collections.abc import Generator, Mapping, Sequence
+from typing import Any, Generic, TypeVar
+
+from runtime.as_ray import failures
+from runtime.as_ray.exceptions import RaySystemError, TaskCancelledError
+from runtime.base.threads import ElasticThreadPool
+from runtime.calls import sharing
+from runtime.calls.future import Future
+from runtime.errors import MisuseError
+
+T = TypeVar("T")
+
+_decoding_threads = ElasticThreadPool("ray-futures", limit=32)
+"""The threads that settle the results of `ObjectRef.future`, and so run their callbacks."""
+
+
+class Waitable(ABC):
+    """What `ray.wait` and `ray.cancel` take: a reference, or a stream of references."""
+
+    __slots__ = ()
+
+    @abstractmethod
+    def _get_future(self) -> Future[Any]:
+        """Return a future that is done when `ray.wait` is to count this as ready."""
+
+    @abstractmethod
+    def _cancel(self, *, force: bool) -> None:
+        """Give up the work behind this, unless it has ended."""
+
+
+class ObjectRef(Waitable, Generic[T]):
+    """A reference to the result of a call, or to a value of `ray.put`."""
+
+    __slots__ = ("__weakref__", "_future")
+
+    def __init__(self, future: Future[T]) -> None:
+        self._future = future
+
+    def hex(self) -> str:
+        """Return the id of the value, which is the same in every process."""
+        return self._future.id
+
+    def binary(self) -> bytes:
+        """Return the id as bytes."""
+        return bytes.fromhex(self.hex())
+
+    def future(self) -> concurrent.futures.Future[T]:
+        """Return a standard future of the value. Cancelling that leaves the call running."""
+        standard_future: concurrent.futures.Future[T] = concurrent.futures.Future()
+
+        def settle() -> None:
+            if not standard_future.set_running_or_notify_cancel():
+                return
+            try:
+                standard_future.set_result(self._read())
+            except BaseException as error:  # noqa: BLE001 - whoever waits for the future raises it
+                standard_future.set_exception(error)
+
+        # Decoding and the user's callbacks may block, which the peer loop must not.
+        self._future.add_done_callback(lambda _: _decoding_threads.submit(settle))
+        return standard_future
+
+    def __await__(self) -> Generator[Any, None, T]:
+        if not self._future.done():
+            yield from sharing.shield(self._future).__await__()
+        return self._read()
+
+    def __eq__(self, other: object) -> bool:
+        # A process has one object for each future, even if that has left and come back.
+        return isinstance(other, ObjectRef) and other._future is self._future
+
+    def __hash__(self) -> int:
+        return hash(self._future)
+
+    def __repr__(self) -> str:
+        return f"ObjectRef({self.hex()})"
+
+    def __deepcopy__(self, memo: object) -> ObjectRef[T]:
+        return self
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return ObjectRef, (sharing.Pinnable(self._future),)
+
+    def _get_future(self) -> Future[T]:
+        return self._future
+
+    def _cancel(self, *, force: bool) -> None:
+        sharing.cancel_at_owner(self._future)
+
+    def _read(self) -> T:
+        """Return a private copy of the value, or raise the error. The future must be done."""
+        if self._future.cancelled():
+            raise TaskCancelledError
+        error = self._future.exception()
+        if error is not None:
+            raise failures.translate(error, self.hex())
+        try:
+            return self._future.result()
+        except MisuseError as unreadable:  # Its class cannot be imported here, for example.
+            raise RaySystemError(str(unreadable)) from unreadable
+
+
+def unwrap_arguments(
+    args: Sequence[Any], kwargs: Mapping[str, Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """Replace each direct `ObjectRef` by its future, which the callee then gets as its value."""
+    return list(map(_unwrap, args)), {name: _unwrap(value) for name, value in kwargs.items()}
+
+
+def _unwrap(argument: Any) -> Any:
+    return argument._future if type(argument) is ObjectRef else argument
+
+
+def make_failed_reference(error: Exception) -> ObjectRef[Any]:
+    """Return a reference for which `ray.get` raises `error`."""
+    future = sharing.create_pending("a call that could not be made")
+    future.settle(error=error)
+    future.exception()  # Nobody needs a warning if it stays unread.
+    return ObjectRef(future)

@@ -1,0 +1,89 @@
+"""Tell code which job, host and actor it runs in, and which GPUs it has."""
+
+from __future__ import annotations
+
+import functools
+from typing import Any
+
+from runtime.api.temporary_roles import TemporaryRole, describe_role
+from runtime.as_ray import session
+from runtime.as_ray.actor_handle import ActorHandle, ActorId
+from runtime.as_ray.session import RaySession
+from runtime.worker.identity import current_worker
+
+
+class RuntimeContext:
+    """The answers of `ray.get_runtime_context()`."""
+
+    def __init__(self, current: RaySession) -> None:
+        self._session = current
+
+    def get_job_id(self) -> str:
+        """Return the id of the job, which the commands of `peer-runtime` take."""
+        return self._session.job_id
+
+    def get_actor_id(self) -> str | None:
+        """Return the id of this actor, or None outside of an actor."""
+        role = self._session.own_role
+        return None if role is None else ActorId(self._session.job_id, role).hex()
+
+    def get_actor_name(self) -> str | None:
+        """Return the name of this actor, "" if it has none, or None outside of an actor."""
+        role = self._session.own_role
+        return None if role is None else _describe_own_role(role).alias or ""
+
+    def get_accelerator_ids(self) -> dict[str, list[str]]:
+        """Return the GPUs of this actor or task under the key "GPU", as texts."""
+        role = self._session.own_role
+        return {"GPU": [] if role is None else list(_describe_own_role(role).devices[0])}
+
+    @property
+    def namespace(self) -> str:
+        """Return the namespace in which this process names and finds actors."""
+        return self._session.settings.namespace
+
+    @property
+    def runtime_env(self) -> dict[str, Any]:
+        """Return the `runtime_env` that this process passes on to its actors and tasks."""
+        return self._session.settings.runtime_env.to_dict()
+
+    @property
+    def gcs_address(self) -> str:
+        """Return the address for `ray.init` in another program, which is the job's id."""
+        return self._session.job_id
+
+    @property
+    def current_actor(self) -> ActorHandle[Any]:
+        """Return the handle of this actor. Raise `RuntimeError` outside of an actor."""
+        handle: ActorHandle[Any] | None = self._session.own_handle
+        if handle is None:
+            raise RuntimeError("current_actor is only available in an actor")
+        return handle
+
+    @property
+    def was_current_actor_reconstructed(self) -> bool:
+        """Return whether this actor has been restarted."""
+        return self._session.own_role is not None and current_worker().actor_info.restart_count > 0
+
+
+def get_runtime_context() -> RuntimeContext:
+    """Return the context of this process."""
+    return RuntimeContext(session.ensure_started())
+
+
+def get_gpu_ids() -> list[int] | list[str]:
+    """Return the GPUs of this actor or task.
+
+    As in Ray they are numbers, but texts if the program was started with CUDA_VISIBLE_DEVICES.
+    """
+    devices = get_runtime_context().get_accelerator_ids()["GPU"]
+    has_device_mask = session.ensure_started().settings.has_device_mask
+    if has_device_mask or not all(map(str.isdecimal, devices)):
+        return devices
+    return list(map(int, devices))
+
+
+@functools.cache
+def _describe_own_role(role: str) -> TemporaryRole:
+    """Ask the master once. A role's name and devices stay the same while its process lives."""
+    return describe_role(role)

@@ -1,0 +1,246 @@
+"""Provide `ray.init` and `ray.shutdown`, and keep what this process knows of its program.
+
+A *session* lasts from `init` to `shutdown`. It starts a job, or joins one. The process of an actor
+has a session from its start, with the settings of the process that has made the actor.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+import uuid
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from typing import Any, NamedTuple, Self
+
+from runtime.as_ray import options
+from runtime.as_ray.refusals import refuse
+from runtime.as_ray.runtime_env import RuntimeEnv
+from runtime.base import ray_path
+from runtime.calls import context
+from runtime.errors import MisuseError, RuntimeFault
+from runtime.plan import by_value
+from runtime.plan.devices import MASK_VARIABLE
+
+_OPTIONS_WITHOUT_EFFECT = ("include_dashboard", "object_store_memory", "logging_level")
+_ADDRESSES_OF_NO_JOB = (None, "", "local")
+
+
+class ProgramSettings(NamedTuple):
+    """What the actors and tasks of a process inherit from it."""
+
+    namespace: str
+    runtime_env: RuntimeEnv
+    changed_variables: Mapping[str, str]
+    """The variables that the program has set between the start of its job and `init`."""
+    has_device_mask: bool
+    """True if the program had CUDA_VISIBLE_DEVICES at its `init`."""
+    has_thread_count: bool
+    """True if the program had OMP_NUM_THREADS at its `init`."""
+
+
+class RaySession:
+    """The part that this process has in a job. `init` returns it, and `with` shuts it down."""
+
+    dashboard_url = None
+
+    def __init__(
+        self, settings: ProgramSettings, cleanup: ExitStack, own_role: str | None = None
+    ) -> None:
+        self.settings = settings
+        self.own_role = own_role
+        """In an actor, the name of its role."""
+        self.cleanup = cleanup
+        """What `shutdown` does. The callback that is added last runs first."""
+        self.endpoint = context.get_current().endpoint
+        self.job_id: str = context.get_identity().job_id
+        self.owned_roles: set[str] = set()
+        """The roles of the actors that this process has made, and that end with it."""
+        self.own_handle: Any = None
+        """In an actor, its `ActorHandle`, once its class is known."""
+        self._pid = os.getpid()
+
+    @property
+    def address_info(self) -> dict[str, str]:
+        """Return the address by which another program joins the job."""
+        return {"address": self.job_id, "gcs_address": self.job_id}
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *raised: object) -> None:
+        shutdown()
+
+    def close(self) -> None:
+        """End what the session has made. A forked child leaves that to its parent."""
+        if os.getpid() == self._pid:
+            self.cleanup.close()
+
+
+_lock = threading.RLock()
+"""Held while a session begins or ends."""
+_current: RaySession | None = None
+
+
+def is_initialized() -> bool:
+    """Return whether this process has a session."""
+    return _current is not None
+
+
+def ensure_started() -> RaySession:
+    """Return the session of this process, and start one if there is none."""
+    return _current or init(ignore_reinit_error=True)
+
+
+def begin_in_actor(settings: ProgramSettings, role: str) -> RaySession:
+    """Give the process of an actor its session, which lasts as long as the process."""
+    global _current
+    ray_path.activate()
+    by_value.enable()
+    _current = RaySession(settings, ExitStack(), role)
+    return _current
+
+
+def init(
+    address: str | None = None,
+    *,
+    namespace: str | None = None,
+    runtime_env: Mapping[str, Any] | None = None,
+    ignore_reinit_error: bool = False,
+    log_to_driver: bool = True,
+    **host_options: Any,
+) -> RaySession:
+    """Join the job that this process runs in or that `address` names, or else start one.
+
+    `address` defaults to RAY_ADDRESS. "auto" never starts a job, but raises `ConnectionError`.
+    `num_cpus`, `num_gpus` and `resources` say what this host offers.
+    """
+    global _current
+    amounts = _read_amounts(host_options)
+    if namespace is not None:
+        options.check_text("namespace", namespace)
+    with _lock:
+        if _current is not None:
+            if ignore_reinit_error:
+                return _current
+            raise RuntimeError(
+                "ray.init() was called twice: call ray.shutdown() first, or give "
+                "ignore_reinit_error=True"
+            )
+        settings = ProgramSettings(
+            namespace=namespace or os.environ.get("RAY_NAMESPACE") or str(uuid.uuid4()),
+            runtime_env=RuntimeEnv().merge(runtime_env),
+            changed_variables=_find_changed_variables(),
+            has_device_mask=MASK_VARIABLE in os.environ,
+            has_thread_count="OMP_NUM_THREADS" in os.environ,
+        )
+        with ExitStack() as cleanup:
+            has_started_job = _enter_job(address, log_to_driver, cleanup)
+            by_value.enable(program=True)
+            if amounts:
+                _offer_amounts(amounts)
+            session = RaySession(settings, cleanup.pop_all())
+        session.cleanup.callback(_kill_actors, session, of_whole_job=has_started_job)
+        _current = session
+        # Exit handlers run in reverse order, and the job's own would wait for open calls.
+        atexit.unregister(shutdown)
+        atexit.register(shutdown)
+        return session
+
+
+def shutdown() -> None:
+    """End the job if `init` has started it. In any other job, end what this process has made.
+
+    In an actor or a task this does nothing.
+    """
+    global _current
+    with _lock:
+        session = _current
+        if session is not None and session.own_role is None:
+            _current = None
+            session.close()
+
+
+def _read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
+    """Return the amounts among the options of `init`, by the runtime's names. Refuse the rest."""
+    amounts: dict[str, float] = {}
+    for name, value in host_options.items():
+        if value is None or name in _OPTIONS_WITHOUT_EFFECT or name.startswith("_"):
+            continue
+        if name == "resources":
+            options.check_resources(name, value)
+            amounts.update(value)
+        elif name in ("num_cpus", "num_gpus"):
+            options.check_amount(name, value)
+            amounts["cpu" if name == "num_cpus" else "accelerator"] = value
+        else:
+            refuse(f"ray.init({name}=...)", "leave it out")
+    return amounts
+
+
+def _find_changed_variables() -> dict[str, str]:
+    """Return the variables that this process has set since a job has started it, if one has."""
+    spec = context.get_identity()
+    if spec is None:
+        return {}
+    return {name: value for name, value in os.environ.items() if spec.env.get(name) != value}
+
+
+def _enter_job(address: str | None, prints_output: bool, cleanup: ExitStack) -> bool:
+    """Make this process a member of a job until `cleanup`. Return whether that job is new."""
+    from runtime.api import implicit_job  # The processes of actors never need the launcher.
+
+    if address is None or address == "auto":
+        address = os.environ.get("RAY_ADDRESS") or address
+    if address is not None and "://" in address:
+        refuse(f"Ray Client ({address})", "run the program on a host of the job")
+    if context.get_identity() is not None:
+        return False
+
+    # A child process of a job's member has the variable, but is no member yet.
+    enclosing_job = os.environ.get("RUNTIME_JOB_ID")
+    if enclosing_job:
+        _attach(enclosing_job, cleanup)
+        return False
+    if address in _ADDRESSES_OF_NO_JOB:
+        cleanup.enter_context(implicit_job.use(None, {"output": prints_output}))
+        return True
+    if address == "auto":
+        raise ConnectionError(
+            "ray.init(address='auto'): this program runs in no job, and RAY_ADDRESS names none. "
+            "Start it with `peer-runtime launch --as-ray`, or leave the address out"
+        )
+    _attach(address, cleanup)
+    return False
+
+
+def _attach(job_id: str | None, cleanup: ExitStack) -> None:
+    """Join a job that runs, until `cleanup`. Raise `ConnectionError` if there is no such job."""
+    from runtime.api import run
+
+    try:
+        cleanup.enter_context(run.attach(job_id))
+        context.get_current()
+    except MisuseError as error:
+        raise ConnectionError(
+            f"ray.init() cannot join {job_id!r}: {error}. An address is the id of a job of "
+            "peer-runtime, as `peer-runtime list` shows it"
+        ) from None
+
+
+def _offer_amounts(amounts: Mapping[str, float]) -> None:
+    from runtime.api.reservations import offer_amounts
+
+    offer_amounts(amounts)
+
+
+def _kill_actors(session: RaySession, *, of_whole_job: bool) -> None:
+    """Kill the actors that this process owns, or all. None gets time to finish its calls."""
+    from runtime.api.roles import remove_role
+    from runtime.api.temporary_roles import list_roles
+
+    with suppress(RuntimeFault):  # The job has ended by itself.
+        names = [role.name for role in list_roles()] if of_whole_job else list(session.owned_roles)
+        for name in names:
+            remove_role(name, kill=True, wait=False, cause="ray.shutdown() was called")

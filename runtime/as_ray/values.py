@@ -1,0 +1,143 @@
+"""Provide `ray.put`, `ray.get`, `ray.wait` and `ray.cancel`."""
+
+from __future__ import annotations
+
+import concurrent.futures
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from runtime.as_ray import session
+from runtime.as_ray.exceptions import GetTimeoutError
+from runtime.as_ray.object_ref import ObjectRef, Waitable
+from runtime.as_ray.refusals import refuse
+from runtime.base import futures
+from runtime.calls import sharing
+from runtime.errors import MisuseError, Timeout
+
+T = TypeVar("T")
+WaitableT = TypeVar("WaitableT", bound=Waitable)
+
+
+def put(value: T, *, _owner: object = None, _tensor_transport: object = None) -> ObjectRef[T]:
+    """Copy `value`, and return a reference to the copy. It is lost when this process ends."""
+    if _owner is not None:
+        refuse("ray.put(_owner=...)", "call ray.put in the actor that is to own the value")
+    if _tensor_transport is not None:
+        refuse("ray.put(_tensor_transport=...)", "leave it out, and tensors travel by the CPU")
+    if isinstance(value, ObjectRef):
+        raise TypeError("ray.put() takes no ObjectRef: pass that on as it is, or put it in a list")
+    session.ensure_started()
+    try:
+        return ObjectRef(sharing.put(value))
+    except MisuseError as error:
+        raise TypeError(f"ray.put(): {error}") from error
+
+
+def get(object_refs: Any, *, timeout: float | None = None, **unsupported: Any) -> Any:
+    """Wait for the value of a reference, or for those of a list, and return private copies.
+
+    Raise the first failure without waiting for the other values. After `timeout` seconds raise
+    `GetTimeoutError`; the calls go on.
+    """
+    for name in unsupported:
+        refuse(f"ray.get({name}=...)", "leave it out")
+    _check_timeout(timeout)
+    if isinstance(object_refs, ObjectRef):
+        _wait_for_one(object_refs, timeout)
+        return object_refs._read()
+    if isinstance(object_refs, Waitable):  # A stream is read by iterating over it.
+        return object_refs
+
+    is_list = isinstance(object_refs, list)
+    if not is_list or not all(isinstance(each, ObjectRef) for each in object_refs):
+        raise ValueError(f"ray.get() takes an ObjectRef or a list of them, not {object_refs!r:.80}")
+    _wait_for_all_or_failure(object_refs, timeout)
+    return [reference._read() for reference in object_refs]
+
+
+def _wait_for_one(reference: ObjectRef[Any], timeout: float | None) -> None:
+    try:
+        with suppress(concurrent.futures.CancelledError):
+            reference._future.exception(timeout)
+    except Timeout as error:
+        raise GetTimeoutError(error.reason) from None
+
+
+def _wait_for_all_or_failure(refs: list[ObjectRef[Any]], timeout: float | None) -> None:
+    """Wait until all values are there. As soon as one of them has failed, raise its error."""
+    awaited = [reference._future for reference in refs]
+    has_ended = futures.wait_for_all(awaited, timeout, or_until=_has_failed)
+    for reference in refs:
+        if reference._future.done() and _has_failed(reference._future):
+            reference._read()
+    if not has_ended:
+        missing = sum(not future.done() for future in awaited)
+        raise GetTimeoutError(f"{missing} of {len(refs)} values did not come within {timeout:g} s")
+
+
+def _has_failed(future: futures.SafeFuture[Any]) -> bool:
+    return future.cancelled() or future.exception() is not None
+
+
+def wait(
+    ray_waitables: list[WaitableT],
+    *,
+    num_returns: int = 1,
+    timeout: float | None = None,
+    fetch_local: bool = True,
+) -> tuple[list[WaitableT], list[WaitableT]]:
+    """Wait until `num_returns` references are ready, or for `timeout` seconds.
+
+    Return at most that many ready ones, and the rest, both in the order of the input. A failed call
+    is ready, too. `fetch_local` has no effect: a value that is ready has been fetched.
+    """
+    _check_wait_arguments(ray_waitables, num_returns)
+    _check_timeout(timeout)
+    awaited = [waitable._get_future() for waitable in ray_waitables]
+    done = {future for future in awaited if future.done()}
+
+    def count_and_check(future: Any) -> bool:
+        done.add(future)
+        return len(done) >= num_returns
+
+    if len(done) < num_returns:
+        pending = [future for future in awaited if future not in done]
+        futures.wait_for_all(pending, timeout, or_until=count_and_check)
+
+    ready: list[WaitableT] = []
+    rest: list[WaitableT] = []
+    for waitable, future in zip(ray_waitables, awaited, strict=True):
+        if len(ready) < num_returns and future.done():
+            ready.append(waitable)
+        else:
+            rest.append(waitable)
+    return ready, rest
+
+
+def _check_wait_arguments(waitables: Sequence[object], num_returns: int) -> None:
+    if not isinstance(waitables, list) or not all(isinstance(each, Waitable) for each in waitables):
+        raise TypeError(f"ray.wait() takes a list of ObjectRefs, not {waitables!r:.80}")
+    if len(set(waitables)) != len(waitables):
+        raise ValueError("ray.wait() takes each reference only once")
+    if waitables and not 1 <= num_returns <= len(waitables):
+        raise ValueError(
+            f"ray.wait(num_returns={num_returns}): allowed are 1 to {len(waitables)}, which is the "
+            "number of references"
+        )
+
+
+def _check_timeout(timeout: float | None) -> None:
+    if timeout is not None and timeout < 0:
+        raise ValueError(f"timeout={timeout!r}: give seconds from 0 on, or None for no limit")
+
+
+def cancel(ray_waitable: Waitable, *, force: bool = False, recursive: bool = True) -> None:
+    """Give up a call, so that `ray.get` raises `TaskCancelledError`. One that has ended stays.
+
+    A call that waits never runs, an async method is cancelled, and a task is interrupted. A plain
+    method that has begun runs to its end. The calls that it has made itself go on.
+    """
+    if not isinstance(ray_waitable, Waitable):
+        raise TypeError(f"ray.cancel() takes an ObjectRef, not {ray_waitable!r:.80}")
+    ray_waitable._cancel(force=force)

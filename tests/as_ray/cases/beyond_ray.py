@@ -1,0 +1,63 @@
+"""Promises of our `ray` that Ray 2.60 does not keep."""
+
+import time
+
+import pytest
+import ray
+from failures import Fragile, OverBudget
+from kit import count_attempt, is_name_free, wait_for_exit
+from lifetime import Keeper
+from ray.exceptions import ActorDiedError, TaskCancelledError
+
+
+def test_a_restart_after_a_kill_still_has_the_references_among_its_arguments():
+    actor = Fragile.options(max_restarts=1, max_task_retries=-1).remote(ray.put(7))
+    pid = ray.get(actor.pid.remote())
+    assert ray.get(actor.add.remote()) == 8
+    ray.kill(actor, no_restart=False)
+    wait_for_exit(pid)
+    assert ray.get(actor.add.remote()) == 8
+
+
+def test_a_failed_constructor_frees_its_name_and_is_not_run_again(tmp_path):
+    @ray.remote(max_restarts=2, name="doomed")
+    class Doomed:
+        def __init__(self, path):
+            raise OverBudget(count_attempt(path), 0)
+
+    actor = Doomed.remote(tmp_path / "n")
+    with pytest.raises(ActorDiedError, match="in __init__"):
+        ray.get(actor.__ray_ready__.remote())
+    assert is_name_free("doomed")
+    assert count_attempt(tmp_path / "n") == 2
+
+
+def test_a_cancelled_call_that_waits_never_runs(gate):
+    keeper = Keeper.remote()
+    inside = gate("inside")
+    go = gate("go")
+    ran = gate("ran")
+    keeper.stay.remote(inside, go)
+    waiting = keeper.stay.remote(ran, go)
+    inside.wait()
+    ray.cancel(waiting)
+    time.sleep(0.3)  # The cancellation has time to arrive.
+    go.open()
+    with pytest.raises(TaskCancelledError):
+        ray.get(waiting)
+    ray.get(keeper.pid.remote())
+    assert not ran.is_open()
+
+
+def test_an_error_whose_constructor_does_not_take_its_args_keeps_its_class():
+    class Refused(Exception):
+        def __init__(self, *, status):
+            super().__init__(f"status {status}")
+            self.status = status
+
+    def fail(self):
+        raise Refused(status=429)
+
+    with pytest.raises(Refused, match="status 429") as caught:
+        ray.get(Fragile.remote().__ray_call__.remote(fail))
+    assert caught.value.cause.status == 429

@@ -1,0 +1,73 @@
+"""What a `runtime_env` gives to an actor."""
+
+import os
+import sys
+
+import pytest
+import ray
+
+INIT = {
+    "num_gpus": 2,
+    "resources": {"licence": 3},
+    "runtime_env": {
+        "env_vars": {"OF_JOB": "job", "LAYER": "job"},
+        "working_dir": None,
+        "py_executable": None,
+    },
+}
+
+
+@ray.remote
+class Probe:
+    def __init__(self):
+        self.at_start = dict(os.environ)
+
+    def env(self, *names):
+        return [self.at_start.get(name) for name in names]
+
+    def run(self, function):
+        return function()
+
+
+def with_vars(**variables):
+    return {"env_vars": variables}
+
+
+def test_env_vars_of_job_actor_and_child_are_merged():
+    def ask_child():
+        child = Probe.options(runtime_env=with_vars(LAYER="child")).remote()
+        return ray.get(child.env.remote("OF_JOB", "OF_ACTOR", "LAYER"))
+
+    probe = Probe.options(runtime_env=with_vars(OF_ACTOR="actor", LAYER="actor")).remote()
+    assert ray.get(probe.env.remote("OF_JOB", "OF_ACTOR", "LAYER")) == ["job", "actor", "actor"]
+    assert ray.get(probe.run.remote(ask_child)) == ["job", "actor", "child"]
+    assert "OF_ACTOR" not in os.environ
+
+
+def test_env_vars_are_there_before_the_interpreter_starts():
+    probe = Probe.options(runtime_env=with_vars(PYTHONHASHSEED="0")).remote()
+    assert ray.get(probe.run.remote(lambda: sys.flags.hash_randomization)) == 0
+
+
+def test_an_actor_has_the_rank_variables_that_it_is_given_and_no_others():
+    names = "RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE", "MASTER_ADDR", "MASTER_PORT"
+    probe = Probe.options(runtime_env=with_vars(RANK="5", WORLD_SIZE="8")).remote()
+    assert ray.get(probe.env.remote(*names)) == ["5", "8", None, None, None, None]
+
+
+def test_an_actor_that_gets_all_variables_of_its_maker_stays_itself():
+    def make_child():
+        variables = {**os.environ, "PYTHONPATH": os.path.dirname(__file__), "odd.name": "kept"}
+        child = Probe.options(runtime_env=with_vars(**variables)).remote()
+        own_id, ray_file = ray.get(child.run.remote(tell_id_and_file))
+        return own_id == child._actor_id.hex(), ray_file, ray.get(child.env.remote("odd.name"))
+
+    def tell_id_and_file():
+        return ray.get_runtime_context().get_actor_id(), ray.__file__
+
+    assert ray.get(Probe.remote().run.remote(make_child)) == (True, ray.__file__, ["kept"])
+
+
+def test_env_vars_must_be_texts():
+    with pytest.raises(TypeError):
+        Probe.options(runtime_env=with_vars(RANK=0)).remote()

@@ -1,0 +1,107 @@
+"""Starting and ending."""
+
+import functools
+import os
+
+import pytest
+import ray
+from kit import run_program, start, wait_for_exit
+
+INIT = None
+
+
+@pytest.fixture(autouse=True)
+def ended():
+    yield
+    ray.shutdown()
+
+
+@ray.remote
+class Process:
+    def pid(self):
+        return os.getpid()
+
+
+def test_shutdown_ends_actors_and_a_new_init_begins_afresh():
+    assert not ray.is_initialized()
+    start(num_cpus=1, resources={"first": 1})
+    assert ray.is_initialized()
+    with pytest.raises(RuntimeError):
+        start()
+    start(ignore_reinit_error=True)
+    actor = Process.remote()
+    pid = ray.get(actor.pid.remote())
+    ray.shutdown()
+    ray.shutdown()
+    assert not ray.is_initialized()
+    wait_for_exit(pid)
+    start(num_cpus=2)
+    again = Process.remote()
+    assert ray.get(again.pid.remote()) != pid
+
+
+def test_first_use_starts_by_itself(monkeypatch):
+    monkeypatch.setattr(ray, "init", functools.partial(ray.init, include_dashboard=False))
+    actor = Process.remote()
+    assert ray.is_initialized()
+    assert ray.get(actor.pid.remote()) != os.getpid()
+
+
+def test_address_auto_raises_connection_error_when_nothing_runs():
+    with pytest.raises(ConnectionError):
+        ray.init(address="auto", include_dashboard=False)
+    assert not ray.is_initialized()
+
+
+def test_a_script_without_main_guard_keeps_its_exit_code_and_leaves_no_actor(tmp_path):
+    done = run_program(
+        tmp_path,
+        """
+        import os, sys, ray
+        print("top level runs")
+        FACTOR = 7
+
+        @ray.remote
+        class Scaler:
+            def scale(self, x):
+                return os.getpid(), x * FACTOR
+
+        ray.init(num_cpus=1, include_dashboard=False)
+        scaler = Scaler.remote()
+        print("got", *ray.get(scaler.scale.remote(6)))
+        sys.exit(3)
+        """,
+    )
+    assert done.returncode == 3, done.stderr
+    assert done.stdout.count("top level runs") == 1
+    [(_, pid, value)] = [
+        line.split() for line in done.stdout.splitlines() if line.startswith("got ")
+    ]
+    assert value == "42"
+    wait_for_exit(int(pid))
+
+
+def test_another_program_joins_by_address_and_its_shutdown_ends_nothing(tmp_path):
+    start(namespace="shared")
+
+    @ray.remote
+    class Board:
+        def pin(self, boxed):
+            self.note = ray.get(boxed[0])
+
+        def read(self):
+            return self.note
+
+    board = Board.options(name="board").remote()
+    done = run_program(
+        tmp_path,
+        """
+        import sys, ray
+        ray.init(address=sys.argv[1], namespace="shared")
+        ray.get(ray.get_actor("board").pin.remote([ray.put("from outside")]))
+        ray.shutdown()
+        """,
+        ray.get_runtime_context().gcs_address,
+    )
+    assert done.returncode == 0, done.stderr
+    assert ray.get(board.read.remote()) == "from outside"

@@ -1,0 +1,68 @@
+"""What our `ray` does not have is refused at the call, with advice. Ray itself has all of this."""
+
+import importlib.util
+
+import pytest
+import ray
+
+REFUSAL = "is not supported by peer-runtime's `ray`.*: "
+
+
+@ray.remote
+class Idle:
+    def rest(self):
+        return "rested"
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({"concurrency_groups": {"io": 2}}, "max_concurrency"),
+        ({"memory": 2**30}, "leave it out"),
+        ({"num_gpu": 1}, "did you mean num_gpus"),
+        ({"runtime_env": {"pip": ["emoji"]}}, "install the packages"),
+        ({"runtime_env": {"working_dir": "."}}, "--sync"),
+        ({"runtime_env": {"image_uri": "x"}}, "env_vars and py_executable"),
+    ],
+)
+def test_other_options_of_actors_are_refused(options, advice):
+    with pytest.raises(ValueError, match=f"{REFUSAL}.*{advice}"):
+        Idle.options(**options).remote()
+
+
+def test_a_profiler_in_a_decorator_is_refused_only_when_the_actor_starts():
+    profiled = ray.remote(runtime_env={"nsight": "default"})(Idle.__ray_actor_class__)
+    with pytest.raises(ValueError, match=f"{REFUSAL}.*py_executable"):
+        profiled.remote()
+    assert ray.get(profiled.options(runtime_env={"nsight": None}).remote().rest.remote())
+
+
+def test_other_functions_are_refused():
+    actor = Idle.remote()
+    attempts = [
+        ray.timeline,
+        Idle.bind,
+        actor.rest.bind,
+        lambda: actor.rest.options(concurrency_group="io"),
+        lambda: ray.put(1, _tensor_transport="nixl"),
+        lambda: ray.init(ignore_reinit_error=True, labels={"a": "b"}),
+    ]
+    for attempt in attempts:
+        with pytest.raises(ValueError, match=REFUSAL):
+            attempt()
+
+
+def test_the_libraries_of_ray_do_not_exist():
+    for name in ("data", "serve", "train", "tune", "dag", "air"):
+        assert importlib.util.find_spec(f"ray.{name}") is None
+        with pytest.raises(AttributeError, match="peer-runtime's `ray`"):
+            getattr(ray, name)
+
+
+def test_addresses_of_ray_are_refused_without_a_connection():
+    ray.shutdown()
+    with pytest.raises(ValueError, match=f"{REFUSAL}run the program on a host"):
+        ray.init("ray://localhost:10001")
+    with pytest.raises(ConnectionError, match="An address is the id of a job"):
+        ray.init("localhost:6379")
+    assert not ray.is_initialized()

@@ -1,0 +1,25 @@
+"""Run the files of `cases/`, which test the rules that Ray's programs rely on.
+
+They import `ray`, so each runs in a pytest of its own, with a home that shows no other job. The
+files `unsupported.py` and `beyond_ray.py` are about our `ray` alone. The others hold for Ray, too.
+"""
+
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+CASES = Path(__file__).parent / "cases"
+PYTEST_OPTIONS = "-q -c /dev/null --noconftest -p plugin -p no:cacheprovider"
+HELPERS = {"kit", "plugin"}
+NAMES = sorted({path.stem for path in CASES.glob("*.py")} - HELPERS)
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_the_cases_pass(name: str, shell: Callable[..., str]) -> None:
+    output = shell(f"""
+        export PYTHONPATH=$(peer-runtime ray-path):{CASES}:$PYTHONPATH PYTHONDONTWRITEBYTECODE=1
+        export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
+        python -m pytest {PYTEST_OPTIONS} {CASES}/{name}.py
+    """)
+    assert output.startswith("runtime: `ray` is not Ray here, but peer-runtime "), output

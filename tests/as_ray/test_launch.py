@@ -1,0 +1,96 @@
+"""`launch --as-ray` and `ray-path` give our `ray` to one job, and to nothing else."""
+
+import os
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+from tests.support.job import ROOT, Job
+
+ANNOUNCEMENT = "runtime: `ray` is not Ray here, but peer-runtime "
+
+PROGRAM = """
+    import os, subprocess, sys, time
+    import ray
+
+    CHILD = "import ray; ray.init(); print(ray.get(ray.get_actor('clock', 'home').tell.remote()))"
+
+    @ray.remote
+    class Clock:
+        def tell(self):
+            return os.environ["SET_BEFORE_INIT"]
+
+        def run_child(self):
+            return subprocess.check_output([sys.executable, "-c", CHILD], text=True).strip()
+
+        def hang(self):
+            time.sleep(600)
+
+    print("rank", os.environ.get("RANK"), "arguments", sys.argv[1:])
+    os.environ["SET_BEFORE_INIT"] = "noon"
+    ray.init(address="auto", namespace="home")
+    clock = Clock.options(name="clock", lifetime="detached").remote()
+    parent = Clock.options(runtime_env={"env_vars": {"PYTHONPATH": os.environ["PYTHONPATH"]}})
+    print("the child was told", ray.get(parent.remote().run_child.remote()))
+
+    owned = Clock.options(name="owned").remote()
+    ray.shutdown()
+    ray.init(namespace="home")
+    print("left after shutdown", ray.util.list_named_actors())
+
+    busy = Clock.remote()
+    busy.hang.remote()
+    print("done")
+"""
+
+
+def test_a_program_runs_once_with_our_ray_although_another_is_installed(
+    launch: Callable[..., Job], write: Callable[[str, str], Path], tmp_path: Path
+) -> None:
+    write("installed/ray/__init__.py", "raise ImportError('this is the other ray')")
+    write("program.py", PROGRAM)
+    python_path = f"{tmp_path / 'installed'}{os.pathsep}{ROOT}"
+    job = launch("--as-ray", "program.py", "--lr", "3", env={"PYTHONPATH": python_path})
+
+    assert job.wait() == 0, job.describe()
+    assert job.err.startswith(ANNOUNCEMENT), job.describe()
+    assert job.err.count(ANNOUNCEMENT) == 1, job.describe()
+    assert [line.partition("] ")[2] for line in job.out.splitlines()] == [
+        "rank None arguments ['--lr', '3']",
+        "the child was told noon",
+        "left after shutdown ['clock']",
+        "done",
+    ], job.describe()
+    job.assert_nothing_left()
+
+
+def test_a_shell_script_gets_our_ray_and_its_exit_code_is_the_jobs(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "program.py",
+        """
+        import sys, ray
+
+        @ray.remote
+        class Judge:
+            def decide(self):
+                return 3
+
+        sys.exit(ray.get(Judge.remote().decide.remote()))
+        """,
+    )
+    write("run.sh", f"{sys.executable} program.py")
+    job = launch("--as-ray", "--no-python", "bash", "run.sh")
+    assert job.wait() == 3, job.describe()
+    job.assert_nothing_left()
+
+
+def test_only_the_path_gives_our_ray_and_several_workers_are_refused(
+    shell: Callable[..., str],
+) -> None:
+    assert shell("ls $(peer-runtime ray-path)").split() == ["ray"]
+    found = shell("python -c \"import importlib.util as u; print(u.find_spec('ray'))\"")
+    assert "import-path" not in found
+    refusal = shell("peer-runtime launch --as-ray --nproc-per-node 2 program.py", code=2)
+    assert "--nproc-per-node: cannot be used with --as-ray" in refusal

@@ -23,11 +23,14 @@ ROLLOUT = """
 import asyncio
 from functools import partial
 
+import msgspec
 import pytest
 
 import runtime
 from runtime.errors import MisuseError, RuntimeFault, Timeout
 from runtime.integrations.vllm import VllmWeightReceiver
+from runtime.integrations.vllm.messages import RecordPause
+from runtime.integrations.vllm.names import WORKER_METHOD
 from tests.support.vllm_standin import AsyncLlm, InProcessLlm, Llm, Worker, serve_http
 
 
@@ -80,6 +83,11 @@ def check_async_engine(llm, publish):
     engine.paused = True
     asyncio.run(receiver.update_async())
     assert llm.events == ["pause wait", "resume", "pause keep"]
+
+    # A receiver that has died has left the engine paused.
+    llm.collective_rpc(WORKER_METHOD, [msgspec.json.encode(RecordPause(is_paused=True))])
+    asyncio.run(receiver.update_async())
+    assert llm.events[3:] == ["pause wait", "resume"]
 
     data_parallel = VllmWeightReceiver("policy", AsyncLlm(llm, rank_count=4))
     with pytest.raises(MisuseError, match="data_parallel_size"):

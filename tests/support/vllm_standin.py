@@ -138,7 +138,7 @@ class AsyncLlm:
     async def is_paused(self):
         return self.paused
 
-    async def pause_generation(self, mode):
+    async def pause_generation(self, mode, clear_cache):
         self.llm.events.append(f"pause {mode}")
 
     async def resume_generation(self):

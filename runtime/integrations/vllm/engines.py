@@ -6,8 +6,7 @@ import asyncio
 import json
 import urllib.error
 import urllib.request
-from collections.abc import Coroutine, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Coroutine
 from http import HTTPStatus
 from http.client import HTTPException
 from typing import Any, Literal, Protocol
@@ -25,8 +24,14 @@ class EngineControl(Protocol):
     def ask_ranks(self, request: str) -> list[str]:
         """Send a request to all of the engine's workers, and return their answers."""
 
-    def pause(self, mode: PauseMode) -> AbstractContextManager[None]:
-        """Stop generation for a `with` block, and drop what was cached under the old weights."""
+    def is_paused(self) -> bool:
+        """Return whether the engine is paused, as it also is while any part of it is asleep."""
+
+    def pause(self, mode: PauseMode) -> None:
+        """Stop generation, and drop what was cached under the old weights."""
+
+    def resume(self) -> None:
+        """Let generation go on."""
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports, as in `get_weight_version`."""
@@ -42,15 +47,20 @@ class LlmControl:
         """Send a request to all of the engine's workers, and return their answers."""
         return list(self._llm.collective_rpc(WORKER_METHOD, args=(request,)))
 
-    @contextmanager
-    def pause(self, mode: PauseMode) -> Iterator[None]:
+    def is_paused(self) -> bool:
+        """Return False, since `resume` could not disturb a sleeping `LLM` anyway."""
+        return False
+
+    def pause(self, mode: PauseMode) -> None:
         """Drop what was cached under the old weights. No request may be running."""
         if self._llm.llm_engine.has_unfinished_requests():
             raise MisuseError("the LLM has unfinished requests: wait for them before update()")
         if not self._llm.reset_prefix_cache(reset_running_requests=True, reset_connector=True):
             raise RuntimeFault("vLLM could not reset its prefix cache, so it was not updated")
         self._llm.llm_engine.reset_encoder_cache()
-        yield
+
+    def resume(self) -> None:
+        """Do nothing, since `pause` has stopped nothing."""
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports."""
@@ -71,16 +81,17 @@ class AsyncLlmControl:
         _check_all_have_answered(answers, parallel_config.world_size_across_dp)
         return answers
 
-    @contextmanager
-    def pause(self, mode: PauseMode) -> Iterator[None]:
-        """Pause the engine for a `with` block. One that was paused or asleep stays so."""
-        was_paused = self._run(self._llm.is_paused())
-        try:
-            self._run(self._llm.pause_generation(mode=_choose_mode(mode, was_paused)))
-            yield
-        finally:
-            if not was_paused:
-                self._run(self._llm.resume_generation())
+    def is_paused(self) -> bool:
+        """Return whether the engine is paused or asleep."""
+        return bool(self._run(self._llm.is_paused()))
+
+    def pause(self, mode: PauseMode) -> None:
+        """Stop generation, and drop what was cached under the old weights."""
+        self._run(self._llm.pause_generation(mode=mode, clear_cache=True))
+
+    def resume(self) -> None:
+        """Let generation go on."""
+        self._run(self._llm.resume_generation())
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports."""
@@ -105,16 +116,17 @@ class ServerControl:
         _check_all_have_answered(answers, self._request("/get_world_size")["world_size"])
         return answers
 
-    @contextmanager
-    def pause(self, mode: PauseMode) -> Iterator[None]:
-        """Pause the server for a `with` block. One that was paused or asleep stays so."""
-        was_paused = self._request("/is_paused")["is_paused"]
-        try:
-            self._request(f"/pause?mode={_choose_mode(mode, was_paused)}&clear_cache=true", {})
-            yield
-        finally:
-            if not was_paused:
-                self._request("/resume", {})
+    def is_paused(self) -> bool:
+        """Return whether the server is paused or asleep."""
+        return bool(self._request("/is_paused")["is_paused"])
+
+    def pause(self, mode: PauseMode) -> None:
+        """Stop generation, and drop what was cached under the old weights."""
+        self._request(f"/pause?mode={mode}&clear_cache=true", {})
+
+    def resume(self) -> None:
+        """Let generation go on."""
+        self._request("/resume", {})
 
     def set_version_label(self, label: str) -> None:
         """Set the version that vLLM itself reports."""
@@ -142,11 +154,6 @@ def _check_all_have_answered(answers: list[str], rank_count: int) -> None:
             "an engine with data_parallel_size above 1 cannot be updated: give the role several "
             "workers, each with an engine of its own"
         )
-
-
-def _choose_mode(mode: PauseMode, was_paused: bool) -> PauseMode:
-    """Return how to pause. Requests that the user has frozen must neither run on nor be aborted."""
-    return "keep" if was_paused else mode
 
 
 def _explain_status(url: str, error: urllib.error.HTTPError) -> RuntimeFault:

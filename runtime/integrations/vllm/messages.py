@@ -28,7 +28,13 @@ class InvalidateRank(Message, tag="invalidate"):
     """Keeps a rank from generating until its next update, since another rank's has failed."""
 
 
-RankRequest = AttachRank | UpdateRank | InvalidateRank
+class RecordPause(Message, tag="record pause"):
+    """Has a rank remember whether a receiver has paused the engine, since that receiver may die."""
+
+    is_paused: bool
+
+
+RankRequest = AttachRank | UpdateRank | InvalidateRank | RecordPause
 
 
 class RankReport(Payload):
@@ -39,6 +45,8 @@ class RankReport(Payload):
     version: int | None = None
     is_whole: bool = True
     """False if the rank's weights are half written or discarded."""
+    is_paused_by_receiver: bool = False
+    """What the last `RecordPause` has said."""
     ignored_names: tuple[str, ...] = ()
     """The published tensors that the rank has not read. They are reported only once."""
     error: EncodedError | None = None

@@ -7,6 +7,8 @@ import inspect
 import logging
 import os
 import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any, get_args
 
 import msgspec
@@ -30,6 +32,7 @@ from runtime.integrations.vllm.messages import (
     InvalidateRank,
     RankReport,
     RankRequest,
+    RecordPause,
     UpdateRank,
 )
 from runtime.weights.source import check_weights_name
@@ -118,13 +121,32 @@ class VllmWeightReceiver:
             _raise_first_error(ranks)
             replica = tuple(rank.worker for rank in ranks)
 
-            with control.pause(self._pause_mode):
+            with self._pause(control, ranks[0].is_paused_by_receiver):
                 reports = self._load(control, UpdateRank(self.name, replica, min_version, timeout))
         _raise_first_error(reports)
         self._warn_of_ignored_tensors(reports)
         version = reports[0].version
         assert version is not None
         return version
+
+    @contextmanager
+    def _pause(self, control: EngineControl, is_paused_by_receiver: bool) -> Iterator[None]:
+        """Pause the engine for a `with` block. One that the user has paused stays so.
+
+        `is_paused_by_receiver` is true if an earlier receiver has died in the midst of an update.
+        """
+        if control.is_paused() and not is_paused_by_receiver:
+            control.pause("keep")  # This empties the caches, and leaves frozen requests alone.
+            yield
+            return
+
+        _ask_ranks(control, RecordPause(is_paused=True))
+        try:
+            control.pause(self._pause_mode)
+            yield
+        finally:
+            control.resume()
+            _ask_ranks(control, RecordPause(is_paused=False))
 
     def _load(self, control: EngineControl, request: UpdateRank) -> list[RankReport]:
         """Have the ranks of the paused engine update, and record what they have afterwards."""

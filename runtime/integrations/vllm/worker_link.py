@@ -18,6 +18,7 @@ from runtime.integrations.vllm.messages import (
     InvalidateRank,
     RankReport,
     RankRequest,
+    RecordPause,
     UpdateRank,
 )
 from runtime.integrations.vllm.names import BACKEND
@@ -44,6 +45,7 @@ class WorkerLink:
         self._worker = worker
         self._guard: WorkerGuard | None = None
         self._is_in_callers_process = False
+        self._is_paused_by_receiver = False
         self._owner = ""
         """The worker of the job that has started this process, or "" if none has."""
 
@@ -53,7 +55,7 @@ class WorkerLink:
         An error is part of the report. After an exception, vLLM would not read the answers of the
         later ranks, and would take them for the answers to its next request.
         """
-        report = RankReport()
+        report = RankReport(is_paused_by_receiver=self._is_paused_by_receiver)
         try:
             self._carry_out(msgspec.json.decode(request, type=RankRequest), report)
         except RuntimeFault as error:
@@ -88,6 +90,8 @@ class WorkerLink:
                 self._update(request)
             case InvalidateRank():
                 self._weights.invalidate("the update has failed in another rank")
+            case RecordPause():
+                self._is_paused_by_receiver = request.is_paused
 
     def _attach(self, request: AttachRank) -> None:
         """Make this process a peer of the job, unless it is one."""
@@ -97,8 +101,15 @@ class WorkerLink:
 
         # A process that was forked from a worker's script would count as that worker.
         context.set_unclaimed_spec(None)
-        attach(request.job_id)
-        context.get_current()  # This raises the reason if the job has not accepted the process.
+        try:
+            attach(request.job_id)
+            context.get_current()  # This raises the reason if the job has not accepted the process.
+        except MisuseError as error:
+            raise MisuseError(
+                "vLLM's processes cannot attach to the job. Under torchrun, srun or mpirun they "
+                'never can: create the LLM with distributed_executor_backend="external_launcher", '
+                f"or start the job with peer-runtime launch ({error})"
+            ) from None
         if os.environ.get("RUNTIME_JOB_ID") == request.job_id:
             self._owner = os.environ.get("RUNTIME_ACTOR", "")
 

@@ -37,7 +37,7 @@ from runtime.calls.references.arguments import (
     AsyncArgumentFetcher,
     fetch_values,
 )
-from runtime.calls.stream_producer import END_OF_STREAM
+from runtime.calls.stream_producer import END_OF_STREAM, KEEPS_TURN
 from runtime.errors import ArgumentError, Closed, MisuseError, RuntimeFault, WireError
 from runtime.wire import codec
 from runtime.wire.carried import find_carried
@@ -573,10 +573,26 @@ class HandlerExecutor:
         current_handler.set(call)
         # This is done for each item of a generator, since any thread of a pool may make the next.
         self._prepare_thread(call)
-        if call.stream is not None:
-            invoke = partial(self._invoke_handler, call)
-            return call.stream.produce_next(invoke, partial(self._encode_result, call))
-        return self._encode_result(call, self._invoke_handler(call))
+        if call.stream is None:
+            return self._encode_result(call, self._invoke_handler(call))
+        invoke = partial(self._invoke_handler, call)
+        produce_next = partial(call.stream.produce_next, invoke, partial(self._encode_result, call))
+        if getattr(call.method.function, KEEPS_TURN, False):
+            self._produce_all_items(call, produce_next)
+            return END_OF_STREAM
+        return produce_next()
+
+    def _produce_all_items(self, call: IncomingCall, produce_next: Callable[[], Any]) -> None:
+        """Run a sync generator until it ends, or until its call is closed."""
+        try:
+            while call.state != CLOSED:
+                item = produce_next()
+                if item is END_OF_STREAM:
+                    return
+                self._mailbox.post(call.stream.put, item)
+        finally:
+            if call.stream.generator is not None:
+                call.stream.generator.close()
 
     def _on_thread_done(self, call: IncomingCall, value: Any, error: BaseException | None) -> None:
         """Handle the outcome of `_run_on_thread`: answer the call, or go on with its stream."""

@@ -11,9 +11,11 @@ import pytest
 
 from runtime.calls import stream_consumer
 from runtime.calls.endpoint import Endpoint
+from runtime.calls.group import RoleGroup
 from runtime.calls.handler_context import get_current_call
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.stream_consumer import CallStream, StreamBuffer
+from runtime.calls.stream_producer import KEEPS_TURN
 from runtime.calls.stream_producer import MAX_UNFETCHED_BYTES as ITEM_BYTES
 from runtime.calls.stream_producer import MAX_UNFETCHED_ITEMS as ITEMS
 from runtime.calls.submit import PreparedCall
@@ -27,7 +29,8 @@ from runtime.errors import (
 )
 from runtime.wire import codec
 from tests.sim.network import NetworkSettings
-from tests.unit.calls.support import InlineRunner, echo, settle, until, world
+from tests.unit.calls.support import InlineRunner, World, echo, settle, until, world
+from tests.unit.calls.workers import worker
 
 MOST = 3 * ITEMS
 """The most items that are made while nobody takes any, at both ends and in between."""
@@ -451,3 +454,23 @@ async def test_many_streams_share_one_process() -> None:
             async with asyncio.timeout(10):
                 await sink.ended.wait()
             assert sink.items == list(range(rank, rank + 50))
+
+
+async def test_a_generator_that_keeps_its_turn_ends_unread_before_the_next_call(job: World) -> None:
+    made: list[int] = []
+
+    def numbers() -> Iterator[int]:
+        for number in range(2 * MOST):
+            made.append(number)
+            yield number
+        raise KeyError("at the end")
+
+    setattr(numbers, KEEPS_TURN, True)
+    worker(job, 0).export("numbers", numbers)
+    actor = RoleGroup("w")[0]
+    stream = actor.stream("numbers")
+    await actor.call("plain", 1)
+    assert len(made) == 2 * MOST
+    assert [await anext(stream) for _ in made] == made
+    with pytest.raises(KeyError, match="at the end"):
+        await anext(stream)

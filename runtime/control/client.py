@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from runtime.base.aio import Backoff, Service
 from runtime.base.messages import Payload, Request, decode_answer, encode
-from runtime.calls.directory import PeerAddress
+from runtime.calls.directory import PeerAddress, get_actor_name
 from runtime.control.broadcasts import RecordBroadcast
 from runtime.control.directory import ListNames
 from runtime.control.membership.messages import (
@@ -345,9 +345,20 @@ class ControlClient(Service):
         if peer in self._exit_causes:
             return self._exit_causes[peer]
         try:
-            return await self.ask(GetExitCause(peer), _EXIT_CAUSE_TIMEOUT_S)
+            cause = await self.ask(GetExitCause(peer), _EXIT_CAUSE_TIMEOUT_S)
         except RuntimeFault:
             return None
+        if cause is not None:
+            # The update about a temporary role comes later, and a retry should not wait for it.
+            self._record_exit(peer, cause)
+        return cause
+
+    def _record_exit(self, peer: str, cause: str) -> None:
+        """Remember that a process has ended, and forget its address."""
+        self._exit_causes[peer] = cause
+        name = get_actor_name(peer)
+        if name in self._addresses and self._addresses[name].peer == peer:
+            del self._addresses[name]
 
     # -- membership updates -----------------------------------------------------------------------
 
@@ -391,9 +402,6 @@ class ControlClient(Service):
             if peer != self._peer:
                 self._endpoint.fence(peer)
         for peer, cause in update.ended.items():
-            self._exit_causes[peer] = cause
-            name, _, _incarnation = peer.rpartition(".")
-            if name in self._addresses and self._addresses[name].peer == peer:
-                del self._addresses[name]
+            self._record_exit(peer, cause)
             if peer != self._peer:
                 self._endpoint.mark_dead(peer, cause)

@@ -67,7 +67,14 @@ class Family:
         members: list[proctable.ProcessInfo] = []
         own_mark = _read_family_mark(os.getpid())
         # We adopt all orphans, so each member is our child or the child of another member.
-        pending = [(pid, False) for pid in proctable.list_children(os.getpid())]
+        # Most of our children are other workers. Their marks are quicker to read than their states.
+        known_pids = {pid for pid, _ in self._known_members}
+        possible_marks = (self._family_mark, own_mark, None)
+        pending = [
+            (pid, False)
+            for pid in proctable.list_children(os.getpid())
+            if pid in known_pids or _read_family_mark(pid) in possible_marks
+        ]
         while pending:
             pid, has_member_as_parent = pending.pop()
             info = proctable.read_process(pid)

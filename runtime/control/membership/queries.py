@@ -176,7 +176,7 @@ def _build_membership_update(job: JobState, query: requests.GetUpdate) -> Member
     Starts are left out. Every process listens, so they would make a job's start quadratic.
     """
     since = query.since
-    if query.wait and since >= job.version:
+    if query.wait and since >= job.announced_version:
         return Later(MEMBERSHIP_UPDATE_TOPIC, "waiting for news of the job")
     causes = {}
     exit_kinds = {}

@@ -41,6 +41,7 @@ def reconcile(job: JobState) -> None:
     else:
         pending.give_up(job)
     early_ends.announce_early_ends(job)
+    job.announce_gathered_news()
 
 
 def _settle_temporary_roles(job: JobState, held_back: set[str]) -> None:
@@ -76,7 +77,7 @@ def _forget_removed_roles(job: JobState) -> None:
         if role.removing and not role.has_processes:
             job.place_role_actors(role, [], role.removal_cause)
             del job.roles[role.name]
-            job.record_role_removal(role.name)
+            job.record_role_removal(role)
             is_program_needed = any(other.added == role.added for other in job.roles.values())
             if not is_program_needed:
                 job.programs.pop(role.added, None)

@@ -37,6 +37,10 @@ from runtime.plan.job_setup import JobSettings
 _EXIT_HISTORY_LENGTH = 8192
 """How many ended processes, and removed actors, are remembered beyond the size of the job."""
 _MAX_RELEASED_RESERVATIONS = 1024
+_NEWS_DELAY_S = 1.0
+"""How long the news of temporary roles is gathered. Each announcement wakes every process and
+rewrites the job's record, which would make many starts or ends take quadratic time.
+"""
 
 STAGE_TOPIC = "stage"
 """The topic that wakes waiting queries when the job's stage or draining changes, or a host is
@@ -137,6 +141,10 @@ class JobState:
     restarts: int = 0
     version: int = 0
     """The number of membership updates: ends of processes, and changes of where actors are."""
+    announced_version: int = 0
+    """The version up to which the processes that wait for an update get one."""
+    news_deadline: float | None = None
+    """When the gathered news of temporary roles is announced."""
     ended: dict[str, EndedProcess] = field(default_factory=dict)
     """The processes that have ended, oldest first."""
     lost: dict[str, int] = field(default_factory=dict)
@@ -241,9 +249,12 @@ class JobState:
         """Note that an actor's state may have changed."""
         self._changed_actors[actor.name] = actor
 
-    def mark_hosts_changed(self) -> None:
-        """Note that hosts or placement have changed, so that the job record is rewritten."""
-        self._have_hosts_changed = True
+    def mark_hosts_changed(self, role: Role | None = None) -> None:
+        """Note that hosts, or the places of a `role`, have changed, so that the job record is
+        rewritten.
+        """
+        if not self._put_off_news_of(role):
+            self._have_hosts_changed = True
 
     def mark_stage_changed(self) -> None:
         """Wake the queries that wait for the job's end or for its drivers."""
@@ -268,11 +279,34 @@ class JobState:
         for node in range(len(self.nodes)):
             self.wake_agent(node)
 
-    def publish_membership_update(self) -> int:
-        """Announce a membership update to every process, and return its version."""
+    def publish_membership_update(self, role: Role | None = None) -> int:
+        """Announce a membership update, perhaps of a `role`, and return its version."""
         self.version += 1
-        self.effects.append(Changed(MEMBERSHIP_UPDATE_TOPIC))
+        if not self._put_off_news_of(role):
+            self._announce_version()
         return self.version
+
+    def announce_gathered_news(self) -> None:
+        """Announce what has become of temporary roles, if that is due or the job has ended."""
+        if self.news_deadline is None:
+            return
+        if self.now >= self.news_deadline or self.stage == "ended":
+            self.news_deadline = None
+            self._announce_version()
+            self.mark_hosts_changed()
+
+    def _put_off_news_of(self, role: Role | None) -> bool:
+        """Leave a temporary role's news to `announce_gathered_news`. Return False for others."""
+        if role is None or role.temporary is None:
+            return False
+        if self.news_deadline is None:
+            self.news_deadline = self.now + _NEWS_DELAY_S
+        return True
+
+    def _announce_version(self) -> None:
+        if self.announced_version < self.version:
+            self.announced_version = self.version
+            self.wake_queries(MEMBERSHIP_UPDATE_TOPIC)
 
     # -- changing -----------------------------------------------------------------------------
 
@@ -304,12 +338,12 @@ class JobState:
             self.mark_actor_changed(actor)
         if role.temporary is None:
             role.version = self.publish_membership_update()
-        self.mark_hosts_changed()
+        self.mark_hosts_changed(role)
 
-    def record_role_removal(self, name: str) -> None:
+    def record_role_removal(self, role: Role) -> None:
         """Tell every process that a role is no longer part of the job."""
-        self.removed_roles.pop(name, None)  # The newest removal comes last.
-        self.removed_roles[name] = self.publish_membership_update()
+        self.removed_roles.pop(role.name, None)  # The newest removal comes last.
+        self.removed_roles[role.name] = self.publish_membership_update(role)
 
     def set_incarnation(self, actor: Actor, incarnation: int) -> None:
         """Give an actor the identity of a new process."""
@@ -343,7 +377,7 @@ class JobState:
         started_here = self.nodes[actor.node].started
         if actor.name not in started_here:
             started_here[actor.name] = incarnation
-            self.mark_hosts_changed()
+            self.mark_hosts_changed(self.roles[actor.role])
 
     def ask_to_stop(
         self,
@@ -381,7 +415,8 @@ class JobState:
             return
         actor.live = False
         self.drop_possessions(actor.peer)
-        self.ended[actor.peer] = EndedProcess(self.publish_membership_update(), cause, kind)
+        version = self.publish_membership_update(self.roles[actor.role])
+        self.ended[actor.peer] = EndedProcess(version, cause, kind)
         self.emit(ProcessLost(actor.peer, cause))
         is_clean = kind in ("left", "succeeded")
         self.emit(RankExited(actor.role, actor.rank, cause, is_clean))

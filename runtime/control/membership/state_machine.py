@@ -115,7 +115,7 @@ class Membership(StateMachine):
         """Return the earliest deadline of the job, of its roles and of its stop."""
         job = self._job
         deadlines = [job.deadline, *(role.deadline for role in job.roles.values())]
-        deadlines += [job.early_ends_deadline, pending.get_notice_deadline(job)]
+        deadlines += [job.early_ends_deadline, job.news_deadline, pending.get_notice_deadline(job)]
         if job.draining is not None:
             deadlines.append(job.draining.deadline)
         return min((deadline for deadline in deadlines if deadline is not None), default=None)

@@ -159,7 +159,7 @@ def try_to_move(job: JobState, role: Role, free: FreeRoom) -> None:
         actor.host = job.nodes[place.node].name
         actor.devices = place.devices
         actor.bundle = place.bundle
-    job.mark_hosts_changed()
+    job.mark_hosts_changed(role)
 
 
 def _take_places(
@@ -252,7 +252,7 @@ def remove_role(
     del job.pending_roles[role.name]
     del job.programs[role.added]
     job.removed.update(dict.fromkeys(actor_names, cause))
-    job.record_role_removal(role.name)
+    job.record_role_removal(role)
 
 
 def kill_workers(job: JobState, name: str) -> list[str]:

@@ -496,7 +496,8 @@ class Supervisor(aio.Service):
         was_killed = death.killed and not was_stopped
         self._send_event(ExitedEvent(death.name, death.cause, was_killed))
         logger.info("%s has ended: %s", death.name, death.cause)
-        if not death.exit_code:
+        # Only a failure needs its last lines, and a job may kill thousands of workers on purpose.
+        if not death.exit_code or (was_stopped and death.killed):
             self._captures.pop((death.name, death.incarnation), None)
         self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
 

@@ -145,7 +145,7 @@ def _check_place(reservation: str | None, bundle: int | None, host: str | None) 
 
 
 def _build_single_role_job(role: JobBuilder | JobSpec) -> JobSpec:
-    """Return the job of a role that can be temporary, as one that does not wait for that role."""
+    """Return the job of a role, which is no driver. Raise unless the role can be temporary."""
     job = build_job(role)
     if len(job.roles) != 1:
         raise MisuseError(f"add_temporary_role takes one role, not {', '.join(job.roles)}")

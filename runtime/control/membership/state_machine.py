@@ -65,13 +65,15 @@ class Membership(StateMachine):
             answer = queries.answer_query(job, request)
             return [answer if isinstance(answer, Later) else Reply(call, answer)]
 
+        earlier_stage = job.stage
         answer = self._apply_request(request, call)
         # These two requests may have to wait for room, so their functions answer by themselves.
         if not isinstance(request, requests.AddRoles | requests.ReserveBundles):
             # The answer goes first, since a process gets none once it is fenced.
             job.effects.insert(0, Reply(call, answer))
 
-        if job.has_freed_anything or self._needs_reconciling(request, call):
+        has_consequences = job.has_freed_anything or job.stage != earlier_stage
+        if has_consequences or self._needs_reconciling(request, call):
             reconcile(job)
         return job.take_effects()
 

@@ -148,6 +148,13 @@ class Device:
 if os.environ["RANK"] == "2":
     cluster = runtime.VirtualCluster([2, 1], name="mine")
     cluster.get_placement_groups()
+    gpu = {"accelerator": 1}
+    apart = runtime.reserve([gpu, gpu], strategy="strict_spread")
+    waiting = runtime.add_temporary_role(
+        runtime.JobBuilder().role("waiting").run(Device).total(2),
+        alias="w", needs=gpu, reservation=apart.key,
+    )
+    places_later = [worker.call("where") for worker in waiting.workers]
     pathlib.Path("reserved").touch()
     while not os.path.exists("moved"):
         time.sleep(0.05)
@@ -161,6 +168,10 @@ if os.environ["RANK"] == "2":
     ).match("mine holds 3")
     places = runtime.WorkerGroup(cluster, Device).run_all_workers_single_data("where")
     assert places == [("host1", "0"), ("host1", "1"), ("host2", "0")]
+
+    assert runtime.find_role("w").state == "pending"
+    cluster.shutdown()
+    assert [place.result() for place in places_later] == [("host1", "0"), ("host2", "0")]
 """
 
 

@@ -84,12 +84,17 @@ def restore_path() -> None:
 
 
 def main(spec_fd: int) -> None:
-    """Run a worker that was started by exec, and so has its session and standard streams."""
+    """Run a worker that was started by exec, and so has its session and standard streams.
+
+    A wrapper such as `uv run` may have set variables on the way, and may stay as its parent.
+    """
     restore_path()
     spec = read_spec(spec_fd)
-    if not spawn.die_with_parent(spec.agent_pid):
+    is_below_wrapper = os.getsid(0) != os.getpid()
+    parent = os.getppid() if is_below_wrapper else spec.agent_pid
+    if not spawn.die_with_parent(parent) or proctable.is_gone(spec.agent_pid):
         os._exit(1)
-    exit_quickly(run_worker(spec))
+    exit_quickly(run_worker(spec._replace(env=spec.env | dict(os.environ))))
 
 
 def exit_quickly(code: int) -> NoReturn:

@@ -26,9 +26,11 @@ def mark_as_family_head() -> None:
     """Give this process a mark that its descendants inherit, so that the agent can find them all.
     If the system refuses that, they are recognised by their session.
     """
+    # The agent has started the session's leader: this process, or a wrapper around it.
+    head = os.getsid(0)
     with suppress(OSError, ValueError):
         _, hard = resource.getrlimit(_RLIMIT_LOCKS)
-        resource.setrlimit(_RLIMIT_LOCKS, (_compute_family_mark(os.getpid()), hard))
+        resource.setrlimit(_RLIMIT_LOCKS, (_compute_family_mark(head), hard))
 
 
 def _compute_family_mark(pid: int) -> int:

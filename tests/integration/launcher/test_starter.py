@@ -116,6 +116,34 @@ async def test_a_zygote_serves_again_and_again_with_what_it_has_imported(
     assert len(zygotes) == 1
 
 
+async def test_a_zygote_ends_when_it_has_been_idle_and_is_replaced(
+    starter: Starter, tmp_path: Path
+) -> None:
+    for _ in range(2):
+        group = Group(tmp_path, 1, "describe")
+        pids = await starter.fork(group.workers)
+        (zygote_pid,) = starter.zygote_pids
+        group.watch(pids)
+        starter.end_idle_zygotes(pids, idle_s=0)
+        await group.ends(pids)
+        starter.end_idle_zygotes([], idle_s=3600)
+        assert starter.zygote_pids == [zygote_pid]
+        starter.end_idle_zygotes([], idle_s=0)
+        await until(lambda pid=zygote_pid: proctable.read_process(pid) is None, 20)
+        group.printed()
+
+
+async def test_the_python_may_be_a_command_line(starter: Starter, tmp_path: Path) -> None:
+    group = Group(tmp_path, 1, "describe")
+    # `timeout` stays as the parent of the worker, as `uv run` does.
+    command = f"timeout 600 env 'CAME=through env' {sys.executable}"
+    pids = await starter.exec(command, group.workers)
+    group.watch(pids)
+    (fact,) = await group.ends(pids)
+    assert (fact["env"]["CAME"], [fact["ppid"]]) == ("through env", pids)
+    group.printed()
+
+
 async def test_a_zygote_that_was_started_before_is_used_if_it_fits(
     starter: Starter, tmp_path: Path
 ) -> None:

@@ -25,6 +25,7 @@ from runtime.control.membership.messages import (
     GetExitCause,
     KillWorkers,
     ListTemporaryRoles,
+    ReleaseNeeds,
     TemporaryRoleState,
     TemporaryRoleSummary,
 )
@@ -131,6 +132,14 @@ def kill_workers(name: str) -> None:
     This counts as their failure, so they restart if the role's policy allows it.
     """
     run_with_client(partial(_kill_workers, name), "asyncio.to_thread")
+
+
+def release_needs(name: str) -> None:
+    """Give back what a temporary role holds, and its place in a reservation. The role lives on.
+
+    Its processes still see their devices, so they must have stopped using them.
+    """
+    ask_sync(ReleaseNeeds(name))
 
 
 def _check_place(reservation: str | None, bundle: int | None, host: str | None) -> None:

@@ -86,6 +86,7 @@ class BusyJob(Job):
             ),
             (3, messages.RemoveRole(name, kill=random.random() < 0.7)),
             (2, messages.KillWorkers(name)),
+            (1, messages.ReleaseNeeds(name)),
             (1, messages.ReleaseReservation(key)),
             (3, messages.ResolveActor(f"{name}-0")),
             (2, messages.WaitForReservation(key)),

@@ -460,6 +460,12 @@ class KillWorkers(_MembershipRequest[list[str]], tag="kill workers"):
     role: str
 
 
+class ReleaseNeeds(_MembershipRequest[None], tag="release needs"):
+    """Take back all that a temporary role holds. The role lives on."""
+
+    role: str
+
+
 class RemoveRole(_MembershipRequest[bool], tag="remove"):
     """Stop the workers of a role and forget it. The answer is whether the caller is one of them."""
 
@@ -752,6 +758,7 @@ MembershipChange = (
     | AddRoles
     | AddTemporaryRole
     | KillWorkers
+    | ReleaseNeeds
     | RemoveRole
     | RestartRoles
     | HoldJob

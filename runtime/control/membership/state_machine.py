@@ -196,6 +196,8 @@ class Membership(StateMachine):
                 return temporary_roles.add_role(job, request, call.client)
             case requests.KillWorkers():
                 return temporary_roles.kill_workers(job, request.role)
+            case requests.ReleaseNeeds():
+                temporary_roles.release_needs(job, request.role)
             case requests.RemoveRole():
                 return self._remove_role(request, call)
             case requests.RestartRoles():

@@ -212,6 +212,20 @@ def _iter_candidate_rooms(
             yield free.hosts[number], number, None
 
 
+def release_needs(job: JobState, name: str) -> None:
+    """Let a role go on without its amounts, its devices and its place in a reservation."""
+    summarize_role(job, name)  # This refuses a name that is unknown.
+    role = job.find_temporary_role(name)
+    if role is None:
+        return
+    role.temporary = replace(_get_options(role), needs={}, bundle=None)
+    role.accelerator = 0.0
+    role.reservation = ""
+    for actor in role.actors:
+        actor.devices = []
+        actor.bundle = None
+
+
 # -- ending -------------------------------------------------------------------------------------
 
 

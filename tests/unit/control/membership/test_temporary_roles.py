@@ -8,6 +8,7 @@ from runtime.control.membership.messages import (
     AddTemporaryRole,
     KillWorkers,
     OfferAmounts,
+    ReleaseNeeds,
     ReleaseReservation,
     RemoveRole,
     ReserveBundles,
@@ -168,6 +169,17 @@ def test_a_worker_of_a_lost_host_waits_for_room_unless_it_is_bound_to_that_host(
         add(rig, host="h1")
     assert ops(rig.joins("h2", devices=["7"])) == ["start"]
     assert rig.where().endswith("a.1-0@h2:7")
+
+
+def test_a_role_that_gives_back_its_needs_lives_on_without_its_reservation():
+    rig = job_on(1)
+    reserve(rig, "k", [GPU])
+    add(rig, needs=GPU, reservation="k")
+    add(rig, needs=GPU, reservation="k")
+    send(rig, ReleaseNeeds("a.1"))
+    assert [describe(rig, name)["devices"] for name in ("a.1", "a.2")] == [[[]], [["0"]]]
+    send(rig, ReleaseReservation("k"))
+    assert [role["name"] for role in rig.ask("temporary roles")] == ["a.1"]
 
 
 def test_what_is_pending_ends_with_the_job():

@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from runtime.api.temporary_roles import find_role as find_role
     from runtime.api.temporary_roles import kill_workers as kill_workers
     from runtime.api.temporary_roles import list_roles as list_roles
+    from runtime.api.temporary_roles import release_needs as release_needs
     from runtime.calls.actor import RoleActor as RoleActor
     from runtime.calls.batch import Whole as Whole
     from runtime.calls.future import Future as Future
@@ -183,6 +184,7 @@ _EXPORTS = LazyExports(
             "find_role",
             "kill_workers",
             "list_roles",
+            "release_needs",
         ],
         "runtime.calls.actor": ["RoleActor"],
         "runtime.calls.batch": ["Whole"],

@@ -1,4 +1,4 @@
-"""Shows that a worker was killed before the tracebacks that this causes in the other workers.
+"""Names a killed worker on the console, above the tracebacks that its death causes in others.
 
 The others lose their connections to it while the kernel is still ending its process, so their
 tracebacks reach the launcher first. The output therefore pauses for a moment at a traceback, and
@@ -15,7 +15,7 @@ from runtime.launcher.session import LaunchEvent
 _TRACEBACK_HEADING = b"Traceback (most recent call last)"
 _PAUSE_S = 0.5
 _MAX_KILL_AGE_S = 60.0
-"""A later traceback is not put down to the kill."""
+"""A later traceback is not blamed on the kill."""
 _MAX_HELD_BYTES = 1024 * 1024
 
 

@@ -70,7 +70,7 @@ class Console:
             self._bars.update(open_rows)
             self._backlog_changed.notify()
 
-    def hide_bars(self, hidden: bool) -> None:
+    def set_bars_hidden(self, hidden: bool) -> None:
         """Take the progress bars off the screen, or let them come back."""
         with self._backlog_changed:
             self._are_bars_hidden = hidden

@@ -73,7 +73,8 @@ def read_job_with_overrides(text: str, source: str, overrides: Sequence[Override
     except ConfigError:
         if not overrides:
             raise
-    # `source` also gives the job its default name, so only a failure may use another one.
+    # Fail once more, with a message that mentions `--set`. The first call could not have this
+    # label, since `source` also gives the job its default name.
     return parse_job_table(document, [], f"{source} with --set")
 
 
@@ -96,7 +97,7 @@ def _apply_override(document: dict[str, Any], override: Override, source: str) -
 def _check_new_key(
     document: dict[str, Any], table: dict[str, Any], override: Override, depth: int, source: str
 ) -> None:
-    """Refuse the part `depth` of a key, which `table` lacks, if it is probably a mistake."""
+    """Refuse `override.path[depth]`, a name that `table` lacks, if it is probably a mistake."""
     path = override.path
     name = path[depth]
     if override.is_forced:
@@ -122,13 +123,13 @@ def _parse_value(override: Override, old_value: object) -> object:
     path = override.path
     text = override.text
     is_global_variable = path[0] == "global_env" and len(path) == 2
-    is_role_variable = path[0] == "roles" and path[2:-1] == ("env",)
+    is_role_variable = path[0] == "roles" and len(path) == 4 and path[2] == "env"
     if is_global_variable or is_role_variable:
-        return text
+        return text  # An environment variable is always a string.
     if override.is_forced or old_value is None:
         return _guess_value(text)
     try:
-        return _parse_like(text, old_value)
+        return _parse_with_type_of(text, old_value)
     except ValueError as error:
         if path[0] != "config":
             # Some keys of a job take several types, and `job_toml.py` knows which.
@@ -139,7 +140,7 @@ def _parse_value(override: Override, old_value: object) -> object:
         ) from None
 
 
-def _parse_like(text: str, example: object) -> object:
+def _parse_with_type_of(text: str, example: object) -> object:
     """Parse `text` as a value of the type of `example`. Raise `ValueError`."""
     if isinstance(example, str):
         return _remove_quotes(text)
@@ -183,7 +184,7 @@ def _parse_list(text: str, example: list[object]) -> list[object]:
     if len({type(item) for item in example}) != 1:
         return [_guess_value(word) for word in words]
     try:
-        return [_parse_like(word, example[0]) for word in words]
+        return [_parse_with_type_of(word, example[0]) for word in words]
     except ValueError as error:
         raise ValueError(f"must be a list, and each item {error}") from None
 

@@ -58,7 +58,7 @@ async def run_in_terminal(
     """Run the job, write all its output, and return its exit code. Call it on the main thread.
 
     `on_begun` is called once, when the job has begun. It returns a message for the user.
-    Raise `KeyboardInterrupt` in place of returning its exit code if Ctrl-C has stopped the job.
+    If Ctrl-C has stopped the job, raise `KeyboardInterrupt` instead of returning.
     """
     terminal = _Terminal(launcher, on_begun)
     code = await terminal.run()
@@ -187,7 +187,7 @@ class _Terminal:
         if not self._launcher.options.terminal_streams:
             self._suspend()
             return
-        self._console.hide_bars(True)
+        self._console.set_bars_hidden(True)
         asyncio.get_running_loop().call_later(_ERASE_BARS_S, self._suspend)
 
     def _suspend(self) -> None:
@@ -195,7 +195,7 @@ class _Terminal:
         self._launcher.suspend()
         os.kill(os.getpid(), signal.SIGSTOP)
         self._launcher.resume()
-        self._console.hide_bars(False)
+        self._console.set_bars_hidden(False)
         if self._launcher.options.terminal_streams:
             self._handle_resize()  # Meanwhile only the shell was told of a new size.
 

@@ -33,6 +33,7 @@ _C_STACK_PREFIXES = (b"Current thread's C stack trace", b'  Binary file "')
 _RESET_STYLE = b"\x1b[0m"
 _MAX_CARRIED_STYLES = 8
 _STYLE = re.compile(rb"\x1b\[[0-9;:]*m")
+"""Matches an escape sequence that sets a colour, or another style such as bold."""
 _STYLE_THAT_RESETS = re.compile(rb"\x1b\[0*m")
 _STYLE_LEFT_ON_AT_LINE_END = re.compile(rb"\x1b\[(?!0*m)[0-9;:]*m[^\x1b\n]*+(?!\x1b\[)")
 _SCREEN_COMMAND = re.compile(rb"\x1b(?:\[[0-?]*[ -/]*[@-ln-~]|[78DEMc])")
@@ -116,7 +117,7 @@ class OpenRowSampler:
 
     def take_bars(self, now: float) -> bytes:
         """Return the state of the progress bars as lines, if it is time and they have changed."""
-        bars = self._screen.list_bars_without_lines()
+        bars = self._screen.list_bars_of_frame()
         if not bars or bars == self._last_bars:
             self._bars_due_at = math.inf
             return b""
@@ -128,7 +129,7 @@ class OpenRowSampler:
         return b"\n".join(bars) + b"\n"
 
     def restart_delays(self) -> None:
-        """Take note that the screen has had no open rows, so that the next ones are new."""
+        """Make the next open rows wait their whole delay. Call it when the screen has none."""
         self._text = b""
         self._bars_due_at = math.inf
 

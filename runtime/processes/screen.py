@@ -30,11 +30,12 @@ TICK_INTERVAL_S = 0.1
 _MOVE_UP_MEMORY_TICKS = 20
 """For so long after a move up, the program is expected to move up again."""
 _MAX_OPEN_ROWS = 200
-"""No terminal is higher, so no program returns further."""
+"""No terminal has more rows, so no program moves up further than this."""
 _MAX_SHOWN_ROW_BYTES = 64 * 1024
+"""A longer row is not shown until it is finished."""
 
-_MAX_RETURNS_IN_TEXT = 8
-_MAX_TICKS_IN_TEXT = 2
+_MAX_CARRIAGE_RETURNS_IN_DATA = 8
+_MAX_TICKS_IN_DATA = 2
 """A line that begins as plain text may be data, such as a model's sample, of which nothing must be
 dropped. It is taken for a bar only if it exceeds both limits: it has many carriage returns, and it
 takes its time.
@@ -44,16 +45,20 @@ _ESCAPE_SEQUENCE = re.compile(
     rb"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b\n]*(?:\x07|\x1b\\)|[ -/]*[0-~])"
 )
 _INCOMPLETE_SEQUENCE = re.compile(rb"\x1b(?:\[[0-?]*)?\Z")
+"""Matches an escape sequence whose rest will come with the next read."""
 _MAX_SEQUENCE_BYTES = 64
 _CONTROL = re.compile(
     rb"""
       # Many states of a bar, which the next state replaces.
       \r (?P<old_states> (?: [^\r\n\x1b\x08]++ \r (?= [^\r\n\x1b\x08] ) ){%d,}+ )
+      # A carriage return that does not end a line.
     | \r (?!\n)
+      # Backspaces.
     | \x08 \x08*
+      # A command that moves the cursor or erases, or one that shows (h) or hides (l) the cursor.
     | \x1b \[ (?: (?P<count> \d{0,4} ) (?P<command> [ABDEFGJK] ) | \?25 (?P<cursor> [hl] ) )
     """
-    % _MAX_RETURNS_IN_TEXT,
+    % _MAX_CARRIAGE_RETURNS_IN_DATA,
     re.VERBOSE,
 )
 
@@ -80,8 +85,8 @@ class _EditableRow:
         """Remember the text that is about to be replaced, unless the row is a bar."""
         began_as_text = bool(self.replaced_texts) or not self.is_redrawn
         is_bar = (
-            len(self.replaced_texts) >= _MAX_RETURNS_IN_TEXT
-            and self.tick_count > _MAX_TICKS_IN_TEXT
+            len(self.replaced_texts) >= _MAX_CARRIAGE_RETURNS_IN_DATA
+            and self.tick_count > _MAX_TICKS_IN_DATA
         )
         if began_as_text and not is_bar:
             self.replaced_texts.append(bytes(self.text))
@@ -136,7 +141,7 @@ class Screen:
         return self._ticks_since_move_up < _MOVE_UP_MEMORY_TICKS
 
     @property
-    def has_left_rows(self) -> bool:
+    def is_cursor_below_rows(self) -> bool:
         """Return whether the cursor is in an empty row below all open rows, as after a bar."""
         is_in_last_row = 0 < self._cursor == len(self._rows) - 1
         return is_in_last_row and self._rows[-1].is_blank() and not self._draws_frames
@@ -145,11 +150,14 @@ class Screen:
     def _draws_frames(self) -> bool:
         return self._is_cursor_hidden or self._has_returned_to_finished_row
 
+    def _is_bar(self, row: _EditableRow) -> bool:
+        """Return whether the program redraws this row, or is about to."""
+        return row.is_redrawn or self._has_returned or self._draws_frames
+
     def get_unfinished_text(self) -> bytes:
         """Return the only open row if it is plain text, such as a prompt, and else b""."""
         row = self._rows[0]
-        is_bar = row.is_redrawn or self._has_returned or self._draws_frames
-        if is_bar or len(self._rows) > 1 or len(row.text) > _MAX_SHOWN_ROW_BYTES:
+        if self._is_bar(row) or len(self._rows) > 1 or len(row.text) > _MAX_SHOWN_ROW_BYTES:
             return b""
         return bytes(row.text)
 
@@ -163,8 +171,8 @@ class Screen:
             return []
         return [bytes(row.text.rstrip()) for row in rows[filled[0] : filled[-1] + 1]]
 
-    def list_bars_without_lines(self) -> list[bytes]:
-        """Return `list_bars` without the lines that rich has just printed above its frame."""
+    def list_bars_of_frame(self) -> list[bytes]:
+        """Return the bars, but not the ordinary lines that rich has just printed above them."""
         bars = self.list_bars()
         if self._draws_frames and self._last_frame_height:
             return bars[-self._last_frame_height :]
@@ -218,20 +226,22 @@ class Screen:
         self._top_visited_row = self._cursor
         return self._take_finished()
 
-    def finish_left_rows(self) -> bytes:
-        """Return the rows above the cursor without waiting for a tick, unless the program is in the
-        middle of a redraw. Call this when it has gone on to print elsewhere.
+    def finish_passed_rows(self) -> bytes:
+        """Finish the rows above the cursor without waiting for a tick, and return them.
+
+        Call this when the program has gone on to print elsewhere. In the middle of a redraw, it
+        finishes nothing.
         """
-        if self.has_left_rows:
+        if self.is_cursor_below_rows:
             self._finish_rows_above_cursor()
         return self._take_finished()
 
     def end(self) -> bytes:
-        """Return all open rows. Plain text that had no line feed at its end gets none."""
+        """Finish and return all open rows. Plain text without a line feed gets none."""
         self._write_text(self._incomplete_sequence)
         self._incomplete_sequence = b""
         last_row = self._rows[self._cursor]
-        is_bar = last_row.is_redrawn or self._has_returned or self._draws_frames
+        is_bar = self._is_bar(last_row)
         self._finish_rows_above_cursor()
         if len(self._rows) == 1 and not is_bar:
             self._finished.append(last_row.format())
@@ -248,7 +258,7 @@ class Screen:
         position = 0
         while (line_end := data.find(b"\n", position)) >= 0:
             self._write_text(data[position:line_end])
-            self._feed_line()
+            self._apply_line_feed()
             position = line_end + 1
             if len(self._rows) == 1 and not self._draws_frames:
                 position = self._finish_plain_lines(data, position)
@@ -293,7 +303,8 @@ class Screen:
         self._has_returned = False
         self._begins_frame = False
 
-    def _feed_line(self) -> None:
+    def _apply_line_feed(self) -> None:
+        """Move down a row. Plain text is finished by that, and a redrawn row stays open."""
         row = self._rows[self._cursor]
         is_plain_text = bool(row.text) and not row.is_redrawn
         if is_plain_text and self._has_returned:
@@ -321,15 +332,15 @@ class Screen:
     def _apply_command(self, command: bytes, count: int) -> None:
         """Carry out an escape sequence that moves the cursor or erases."""
         match command:
-            case b"A" | b"F":
+            case b"A" | b"F":  # Up.
                 self._move_up(max(1, count))
-            case b"B" | b"E":
+            case b"B" | b"E":  # Down.
                 self._move_down(min(max(1, count), _MAX_OPEN_ROWS))
-            case b"D":
+            case b"D":  # Left.
                 self._delete_characters(max(1, count))
-            case b"G" if count <= 1:
+            case b"G" if count <= 1:  # To the first column.
                 self._return_to_row_start()
-            case b"K" if count:
+            case b"K" if count:  # Erase the row up to the cursor, or all of it.
                 if not self._rows[self._cursor].text and self._cursor == len(self._rows) - 1:
                     # rich means to erase its last frame, but somebody else has printed a line
                     # after that. Erasing the rows above would lose the line.
@@ -337,8 +348,8 @@ class Screen:
                 self._return_to_row_start()
                 self._erase_row()
             case b"K" if self._is_at_row_start and not self._rows[self._cursor].is_blank():
-                self._erase_row()
-            case b"J" if not count:
+                self._erase_row()  # The command erases from the cursor to the row's end.
+            case b"J" if not count:  # Erase from the cursor to the screen's end.
                 del self._rows[self._cursor + 1 :]
                 self._apply_command(b"K", 0)
 
@@ -374,10 +385,10 @@ class Screen:
         row.is_redrawn = True
 
     def _move_up(self, count: int) -> None:
-        finished_count = min(count - self._cursor, _MAX_OPEN_ROWS - len(self._rows))
-        if finished_count > 0:
+        missing_count = min(count - self._cursor, _MAX_OPEN_ROWS - len(self._rows))
+        if missing_count > 0:
             # The program returns to rows that have been handed out. New ones take their place.
-            self._rows[:0] = [_EditableRow(is_redrawn=True) for _ in range(finished_count)]
+            self._rows[:0] = [_EditableRow(is_redrawn=True) for _ in range(missing_count)]
             self._has_returned_to_finished_row = True
         self._ticks_since_move_up = 0
         self._cursor = max(0, self._cursor - count)

@@ -22,7 +22,8 @@ StreamName = Literal["stdout", "stderr"]
 
 _READ_CHUNK_BYTES = 256 * 1024
 _MAX_READS_PER_CHUNK = 64
-_STORE_OPEN_ROWS_INTERVAL_S = 1.0
+_FILE_UPDATE_INTERVAL_S = 1.0
+"""How often the open rows are written to the log folder, where `logs -f` finds them."""
 _NESTED_BAR_WAIT_S = 0.03
 
 
@@ -47,7 +48,7 @@ class OpenRows(NamedTuple):
 
 
 class ConsoleSink(Protocol):
-    """The way to the launcher's console."""
+    """Takes the output that is to appear on the launcher's console."""
 
     async def send_output(self, stream: StreamName, lines: bytes) -> None:
         """Send whole, prefixed lines, and return when there is room for more."""
@@ -77,14 +78,14 @@ class StreamCopier:
         self._tail = OutputTail()
         self._file: BufferedLogFile | None = None
         self._write_lock = asyncio.Lock()
-        """It keeps the lines in order when `other_stream` has some of them written."""
+        """Keeps the lines in order, since the task of `other_stream` writes some of them."""
 
         # What has been written of the open rows so far.
         self._text_in_file = b""
         self._text_on_console = b""
         self._rows_on_terminal: list[bytes] = []
         self._bars_in_file: list[bytes] = []
-        self._next_store_at = 0.0
+        self._next_file_update_at = 0.0
 
         self.other_stream: StreamCopier | None = None
         """The copier of the same worker's other stream."""
@@ -138,7 +139,7 @@ class StreamCopier:
     async def _handle_output(self, data: bytes) -> None:
         self.output_at = monotonic()
         if self.other_stream is not None:
-            await self.other_stream._write_ended_bars()
+            await self.other_stream._write_finished_bars()
         if self._is_terminal:
             *answered_parts, data = data.split(PROMPT_ANSWERED)
             for part in answered_parts:
@@ -146,9 +147,9 @@ class StreamCopier:
                 await self._end_answered_prompt()
         await self._write_finished(self._screen.feed(data))
 
-    async def _write_ended_bars(self) -> None:
-        """Write the bars that have just ended, ahead of the other stream's next line."""
-        if not self._screen.has_left_rows:
+    async def _write_finished_bars(self) -> None:
+        """Write the bars that have just finished, ahead of the other stream's next line."""
+        if not self._screen.is_cursor_below_rows:
             return
         if self._screen.has_moved_up_lately:
             # On its way to a nested bar, tqdm prints the same line feed as at a bar's end.
@@ -156,7 +157,7 @@ class StreamCopier:
             await asyncio.sleep(_NESTED_BAR_WAIT_S)
             if self.output_at != last_output_at:
                 return
-        await self._write_finished(self._screen.finish_left_rows())
+        await self._write_finished(self._screen.finish_passed_rows())
 
     async def _end_answered_prompt(self) -> None:
         """Finish a prompt in the log file only. The terminal has it already, with the answer."""
@@ -172,8 +173,8 @@ class StreamCopier:
         await self._write_finished(self._screen.tick())
         self._update_terminal()
         async with self._write_lock:
-            if now >= self._next_store_at:
-                self._next_store_at = now + _STORE_OPEN_ROWS_INTERVAL_S
+            if now >= self._next_file_update_at:
+                self._next_file_update_at = now + _FILE_UPDATE_INTERVAL_S
                 self._update_bars_file()
                 await self._write_to_file(self._screen.get_unfinished_text(), is_open=True)
 
@@ -190,6 +191,7 @@ class StreamCopier:
             async with self._write_lock:
                 self._tail.feed(lines)
                 await self._write_to_file(lines)
+                # At the stream's end, the console may have this very text from a sample.
                 if lines != self._text_on_console:
                     await self._write_to_console(lines, is_last=is_last)
                 self._text_on_console = b""
@@ -203,8 +205,10 @@ class StreamCopier:
         """
         if self._file is None or not text:
             return
-        is_continuation = text.startswith(self._text_in_file)
-        new_text = text.removeprefix(self._text_in_file) if is_continuation else b"\n" + text
+        if text.startswith(self._text_in_file):
+            new_text = text.removeprefix(self._text_in_file)
+        else:
+            new_text = b"\n" + text  # The unfinished line in the file has been drawn over.
         self._text_in_file = text if is_open else b""
         if new_text:
             await self._file.write(self._clean_for_file(new_text))
@@ -222,7 +226,7 @@ class StreamCopier:
         rows = [text] if text else self._screen.list_bars()
         if rows == self._rows_on_terminal:
             return
-        open_rows = OpenRows(self._stream, self._formatter.format_rows(rows), bool(text))
+        open_rows = OpenRows(self._stream, self._formatter.format_rows(rows), is_prompt=bool(text))
         if self._console.offer_open_rows(open_rows):
             self._rows_on_terminal = rows
 

@@ -93,7 +93,7 @@ def test_nested_bars_stay_open_even_if_ticks_come_between_them() -> None:
     assert (finished, screen.list_bars()) == (b"", [b"epoch 0", b"step 4"])
 
     assert screen.feed(b"\n\r      " + UP + b"\repoch 1\n") == b""
-    assert screen.finish_left_rows() == b"epoch 1\n"
+    assert screen.finish_passed_rows() == b"epoch 1\n"
 
 
 def test_a_closed_bar_is_finished_after_a_whole_tick() -> None:
@@ -108,7 +108,7 @@ def test_frames_of_rich_stay_open_and_lines_above_them_are_finished() -> None:
     screen = Screen()
     assert screen.feed(HIDE_CURSOR + b"a 1\nb 1") + wait(screen, 50) == b""
     assert screen.feed(erase_frame + b"note\na 2\nb 2") == b""
-    assert screen.list_bars_without_lines() == [b"a 2", b"b 2"]
+    assert screen.list_bars_of_frame() == [b"a 2", b"b 2"]
     assert screen.feed(erase_frame + b"a 3\nb 3") == b"note\n"
     assert screen.list_bars() == [b"a 3", b"b 3"]
 

@@ -94,7 +94,8 @@ class ActorWorker:
             on_error=self._handle_method_error,
         )
         for name in outline.methods:
-            self._session.endpoint.export(name, self._hosted_object.make_handler(name))
+            handler = self._hosted_object.make_handler(name, unwraps=False)
+            self._session.endpoint.export(name, handler)
 
     def _handle_method_error(self, method: str, error: BaseException) -> None:
         """Wrap the error of a method for its caller. `sys.exit` ends the process instead."""

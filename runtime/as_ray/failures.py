@@ -26,7 +26,8 @@ class UserCodeFailure(Exception):
     """
 
     def __init__(self, function_name: str, error: BaseException) -> None:
-        super().__init__(f"{function_name}() raised {type(error).__name__}")
+        summary = traceback.format_exception_only(error)[0].partition("\n")[0]
+        super().__init__(f"{function_name}() raised {summary}")
         self.function_name = function_name
         self.traceback_text = format_traceback(function_name, error)
         if isinstance(error, exceptions.RayTaskError):  # It comes from a nested call.

@@ -198,10 +198,9 @@ def _enter_job(address: str | None, prints_output: bool, cleanup: ExitStack) -> 
     if context.get_identity() is not None:
         return False
 
-    # A child process of a job's member has the variable, but is no member yet.
-    enclosing_job = os.environ.get("RUNTIME_JOB_ID")
-    if enclosing_job:
-        _attach(enclosing_job, cleanup)
+    # A child process of a worker has its variables, but is no member of the job yet.
+    if "RUNTIME_ACTOR" in os.environ:
+        _attach(os.environ["RUNTIME_JOB_ID"], cleanup)
         return False
     if address in _ADDRESSES_OF_NO_JOB:
         cleanup.enter_context(implicit_job.use(None, {"output": prints_output}))

@@ -16,7 +16,7 @@ FOLDER = os.path.join(_PACKAGE_FOLDER, "as_ray", "import-path")
 """The folder that holds the package `ray` and nothing else."""
 
 JOB_VARIABLE = "RUNTIME_PROVIDES_RAY"
-"""The variable that marks the workers of a job that was launched with `--as-ray`."""
+"""The variable that marks the workers which get our `ray` from their job, and their children."""
 
 ANNOUNCEMENT = f"runtime: `ray` is not Ray here, but peer-runtime {VERSION} in its place\n"
 
@@ -33,9 +33,10 @@ def activate() -> None:
     other_folders = [folder for folder in sys.path if folder != FOLDER]
     sys.path[:] = [FOLDER, *other_folders]
     os.environ["PYTHONPATH"] = prepend_to_python_path(os.environ.get("PYTHONPATH"))
+    os.environ[JOB_VARIABLE] = "1"
 
 
 def announce_outside_of_jobs() -> None:
-    """Print the `ANNOUNCEMENT`, unless this process belongs to a job, which has printed it."""
-    if "RUNTIME_JOB_ID" not in os.environ and sys.stderr is not None:
+    """Print the `ANNOUNCEMENT`, unless whoever has started this process's job has printed it."""
+    if JOB_VARIABLE not in os.environ and sys.stderr is not None:
         sys.stderr.write(ANNOUNCEMENT)

@@ -113,14 +113,17 @@ class HostedObject:
                 names.append(name)
         return names
 
-    def make_handler(self, name: str) -> Callable[..., Any]:
+    def make_handler(self, name: str, *, unwraps: bool = True) -> Callable[..., Any]:
         """Make a handler of the same kind as the method `name`: sync, async or a generator.
 
         It looks the name up at each call and keeps nothing, so the user may replace or delete a
-        callable attribute such as a model.
+        callable attribute such as a model. With `unwraps`, an `async def` under a sync decorator
+        counts as async.
         """
         method = self._get_method(name)
-        undecorated = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
+        undecorated = method
+        if unwraps:
+            undecorated = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
         is_generator = inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method)
         handler: Callable[..., Any]
         if self._limit is not None:

@@ -52,7 +52,7 @@ def test_a_program_runs_once_with_our_ray_although_another_is_installed(
     python_path = f"{tmp_path / 'installed'}{os.pathsep}{ROOT}"
     job = launch("--as-ray", "program.py", "--lr", "3", env={"PYTHONPATH": python_path})
 
-    assert job.wait() == 0, job.describe()
+    assert job.wait(120) == 0, job.describe()
     assert job.err.startswith(ANNOUNCEMENT), job.describe()
     assert job.err.count(ANNOUNCEMENT) == 1, job.describe()
     assert [line.partition("] ")[2] for line in job.out.splitlines()] == [
@@ -82,7 +82,7 @@ def test_a_shell_script_gets_our_ray_and_its_exit_code_is_the_jobs(
     )
     write("run.sh", f"{sys.executable} program.py")
     job = launch("--as-ray", "--no-python", "bash", "run.sh")
-    assert job.wait() == 3, job.describe()
+    assert job.wait(120) == 3, job.describe()
     job.assert_nothing_left()
 
 
@@ -94,3 +94,30 @@ def test_only_the_path_gives_our_ray_and_several_workers_are_refused(
     assert "import-path" not in found
     refusal = shell("peer-runtime launch --as-ray --nproc-per-node 2 program.py", code=2)
     assert "--nproc-per-node: cannot be used with --as-ray" in refusal
+
+
+def test_the_program_runs_once_and_its_actors_use_all_hosts(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "program.py",
+        """
+        import os, ray
+
+        @ray.remote(num_gpus=1)
+        class Holder:
+            def __init__(self, weights):
+                self.weights = weights
+
+            def tell(self):
+                return os.environ["RUNTIME_HOST"], len(self.weights)
+
+        weights = ray.put(bytes(2**20))
+        holders = [Holder.remote(weights) for _ in range(2)]
+        print(sorted(ray.get([holder.tell.remote() for holder in holders])))
+        """,
+    )
+    hosts = {"PRETENDED_HOSTS": "a:1,b:1"}
+    job = launch("--as-ray", "program.py", program="tests.support.several", env=hosts)
+    assert job.wait(120) == 0, job.describe()
+    assert job.out.count("[('a', 1048576), ('b', 1048576)]") == 1, job.describe()

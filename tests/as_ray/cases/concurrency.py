@@ -2,6 +2,7 @@
 
 import asyncio
 import concurrent.futures
+import functools
 import threading
 
 import pytest
@@ -198,3 +199,20 @@ def test_a_plain_method_may_run_a_loop_of_its_own(plain):
         return await ray.put("awaited")
 
     assert ray.get(plain.__ray_call__.remote(lambda _: asyncio.run(main()))) == "awaited"
+
+
+def test_an_async_def_under_a_plain_decorator_is_a_plain_method():
+    def run_to_the_end(method):
+        @functools.wraps(method)
+        def wrapper(self):
+            return asyncio.run(method(self))
+
+        return wrapper
+
+    @ray.remote
+    class Wrapped:
+        @run_to_the_end
+        async def is_on_main_thread(self):
+            return threading.current_thread() is threading.main_thread()
+
+    assert ray.get(Wrapped.remote().is_on_main_thread.remote())

@@ -71,3 +71,11 @@ def test_an_actor_that_gets_all_variables_of_its_maker_stays_itself():
 def test_env_vars_must_be_texts():
     with pytest.raises(TypeError):
         Probe.options(runtime_env=with_vars(RANK=0)).remote()
+
+
+def test_py_executable_starts_the_actor(tmp_path):
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nexport CAME_THROUGH=wrapper\nexec "{sys.executable}" "$@"\n')
+    python.chmod(0o755)
+    probe = Probe.options(runtime_env={"py_executable": str(python)}).remote()
+    assert ray.get(probe.env.remote("CAME_THROUGH", "OF_JOB")) == ["wrapper", "job"]

@@ -71,6 +71,8 @@ class ActorHandle(Generic[T]):
         self._ray_info = replace(info, spec=None)  # The spec is large, and handles travel.
         self._ray_outline = outline
         self._ray_life_token = life_token
+        self._ray_connection: tuple[session.RaySession, RoleActor] | None = None
+        """The session in which the actor was last called, and its worker in that session."""
 
     @property
     def _method_shells(self) -> dict[str, ActorMethod]:
@@ -152,8 +154,12 @@ class ActorMethod:
 def connect(handle: ActorHandle[Any]) -> RoleActor | None:
     """Return the worker behind `handle`, or None if it has belonged to an earlier job."""
     current = session.ensure_started()
+    connection = handle._ray_connection
+    if connection is not None and connection[0] is current:
+        return connection[1]
     if current.job_id != handle._actor_id.job_id:
         return None
+
     outline = handle._ray_outline
     retries = sys.maxsize if outline.max_task_retries == -1 else outline.max_task_retries
     call_options = CallOptions(
@@ -163,7 +169,9 @@ def connect(handle: ActorHandle[Any]) -> RoleActor | None:
         retry=retries,
         idempotent=retries > 0,
     )
-    return RoleActor(handle._ray_info, current.endpoint, call_options)
+    worker = RoleActor(handle._ray_info, current.endpoint, call_options)
+    handle._ray_connection = (current, worker)
+    return worker
 
 
 def call_method(

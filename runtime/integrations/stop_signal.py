@@ -9,35 +9,39 @@ from types import FrameType
 from typing import Any
 
 from runtime.integrations.training import find_worker
+from runtime.worker.identity import Worker
 from runtime.worker.signals import StopRequest
 
 
 class StopSignalListener:
     """Turns SIGTERM into a flag, from `watch` until `unwatch`.
 
-    In a worker that is `should_stop`. Any other process gets a handler of ours, and so does a
-    worker whose program has set its own. The handler that was there before is still called.
+    A worker has such a flag already, `should_stop`, and keeps it after `unwatch`. Any other
+    process gets a signal handler, and so does a worker whose program has set a handler of its own.
+    The handler that was there before is still called.
     """
 
     def __init__(self) -> None:
         self._has_arrived = False
+        self._watched_worker: Worker | None = None
+        """Set only while watching, since a read of its `should_stop` changes what SIGTERM does."""
         self._previous_handler: Any = None
         self._has_fork_hook = False
 
     @property
     def has_arrived(self) -> bool:
         """Return whether this process has been asked to stop. Other ranks may not know it yet."""
-        worker = find_worker()
+        worker = self._watched_worker
         return self._has_arrived or (worker is not None and worker.should_stop)
 
     def watch(self) -> None:
         """Keep SIGTERM from ending this process."""
         self.unwatch()
         self._has_arrived = False
-        worker = find_worker()
-        if worker is not None:
+        self._watched_worker = find_worker()
+        if self._watched_worker is not None:
             # The first read tells the worker that its program ends by itself.
-            _ = worker.should_stop
+            _ = self._watched_worker.should_stop
 
         handler = signal.getsignal(signal.SIGTERM)
         is_handled_by_worker = isinstance(getattr(handler, "__self__", None), StopRequest)
@@ -53,6 +57,7 @@ class StopSignalListener:
 
     def unwatch(self) -> None:
         """Put the earlier handler back, unless the program has set another one meanwhile."""
+        self._watched_worker = None
         if signal.getsignal(signal.SIGTERM) == self._handle_signal and is_main_thread():
             signal.signal(signal.SIGTERM, self._previous_handler)
 

@@ -1,4 +1,4 @@
-"""`StopSignalListener` in a process that is no worker."""
+"""What `StopSignalListener` does to the handling of SIGTERM."""
 
 import signal
 from concurrent.futures import ThreadPoolExecutor
@@ -29,6 +29,27 @@ def test_the_programs_own_handler_is_called_and_put_back(own_handler_calls):
 
     stop_signal.unwatch()
     assert signal.getsignal(signal.SIGTERM) is own_handler
+
+
+def test_a_listener_that_does_not_watch_leaves_sigterm_fatal_in_a_worker(monkeypatch):
+    class Worker:
+        read_count = 0
+
+        @property
+        def should_stop(self):
+            self.read_count += 1
+            return True
+
+    worker = Worker()
+    monkeypatch.setattr("runtime.integrations.stop_signal.find_worker", lambda: worker)
+    stop_signal = StopSignalListener()
+    # After one read, SIGTERM would no longer end a trial of a hyperparameter search.
+    assert not stop_signal.has_arrived
+    assert worker.read_count == 0
+
+    stop_signal.watch()
+    assert stop_signal.has_arrived
+    stop_signal.unwatch()
 
 
 def test_a_handler_that_was_set_meanwhile_stays(own_handler_calls):

@@ -52,9 +52,7 @@ class ServerPorts:
         self._ports: dict[str, _AssignedPort] = {}
 
     def assign(self, name: str) -> int:
-        """Return the port for the next process of a server, or raise
-        `ResourceInsufficientError`.
-        """
+        """Return the port for a server's next process. Raise `ResourceInsufficientError`."""
         last = self._ports.get(name)
         # Closed connections block a port for a minute, unless the server sets `SO_REUSEADDR`.
         # Nearly all do. One that has failed to start on such a port may be the exception.
@@ -88,9 +86,10 @@ class ServerPorts:
 
 
 class ServerOutlets(NamedTuple):
-    """Where the findings about a server go."""
+    """The callbacks through which a `ServerWatch` reports and acts."""
 
     ask: Ask
+    """Sends a request to the master."""
     warn: Callable[[str], None]
     kill: Callable[[str, str], object]
     """Kills the server, and reports that as its failure with this cause and this evidence."""

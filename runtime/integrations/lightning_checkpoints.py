@@ -42,6 +42,7 @@ class RuntimeCheckpointIO(TorchCheckpointIO):  # type: ignore[misc]
         self._executor: ThreadPoolExecutor | None = None
         """Waits for the last save, and then removes what that has made obsolete."""
         self._background_work: list[Future[None]] = []
+        """The last save, followed by the removals that wait for it."""
 
     def save_checkpoint(
         self, checkpoint: dict[str, Any], path: _Path, storage_options: Any = None
@@ -51,11 +52,12 @@ class RuntimeCheckpointIO(TorchCheckpointIO):  # type: ignore[misc]
         _refuse_url(path)
         if storage_options is not None:
             raise MisuseError("RuntimeCheckpointIO has no storage_options: leave them out")
-        self.teardown()
+        self._wait_for_background_work()
 
         if os.path.islink(path):
             os.unlink(path)  # With `save_last="link"`, it leads to one of the best checkpoints.
-        # The strategy "ddp_spawn" also passes bare weights to its parent process in this way.
+        # A file stays a file. What has no step is no checkpoint: the strategy "ddp_spawn" saves
+        # bare weights here, to pass them to its parent process.
         if os.path.isfile(path) or "global_step" not in checkpoint:
             super().save_checkpoint(checkpoint, path)
             return
@@ -63,14 +65,14 @@ class RuntimeCheckpointIO(TorchCheckpointIO):  # type: ignore[misc]
         step = checkpoint["global_step"]
         manager = CheckpointManager(path, keep_last_n=None)
         manager.save(checkpoint, step, alone=True)
-        # ModelCheckpoint takes a name for free as long as nothing has it.
+        # The path must exist at once, or ModelCheckpoint could give its name to another save.
         os.makedirs(path, exist_ok=True)
         self._executor = ThreadPoolExecutor(1, "runtime-lightning-checkpoints")
         self._background_work = [self._executor.submit(_finish_save, manager, step)]
 
     def load_checkpoint(self, path: _Path, *args: Any, **options: Any) -> dict[str, Any]:
         """Read a checkpoint, with its tensors on the CPU."""
-        self.teardown()
+        self._wait_for_background_work()
         if not os.path.isdir(path):
             from_file: dict[str, Any] = super().load_checkpoint(path, *args, **options)
             return from_file
@@ -92,6 +94,10 @@ class RuntimeCheckpointIO(TorchCheckpointIO):  # type: ignore[misc]
         self._background_work.append(self._executor.submit(_remove_after_save, save, path))
 
     def teardown(self) -> None:
+        """Return when the last save is durable, or raise its error."""
+        self._wait_for_background_work()
+
+    def _wait_for_background_work(self) -> None:
         """Wait for the work in the background, and raise what has gone wrong there."""
         if self._executor is None:
             return

@@ -57,8 +57,8 @@ def release_clients(job: JobState) -> None:
             continue
         urls_by_server = _collect_urls(job, role)
         for server, old_urls in role.server_urls.items():
-            new_urls = urls_by_server.get(server, [])
-            if not set(new_urls) <= set(old_urls):
+            new_urls = set(urls_by_server.get(server, [])) - set(old_urls)
+            if new_urls:
                 _handle_new_urls(job, role, server)
         role.server_urls = urls_by_server
 

@@ -30,13 +30,14 @@ class LayerwiseLoader:
         self._model = model
         self._model_config = model_config
         self._first_name_by_tied_name = _find_tied_embeddings(model)
+        """A tied weight has several names. The first of them stands for the weight."""
         self._tied_tensors: dict[str, tuple[str, torch.Tensor]] = {}
         """The first tensor that has arrived for each tied weight, and the name that it had."""
 
     def begin(self) -> None:
         """Prepare all layers for loading, also those that an unfinished load has left open."""
         self._tied_tensors = {}
-        for layer in self._list_open_layers().values():
+        for layer in self._find_open_layers().values():
             layerwise.get_layerwise_info(layer).loaded_weights.clear()
             layerwise.initialize_online_processing(layer)
         layerwise.initialize_layerwise_reload(self._model)
@@ -52,7 +53,7 @@ class LayerwiseLoader:
         self._tied_tensors = {}
         unloaded = {
             name: layer
-            for name, layer in self._list_open_layers().items()
+            for name, layer in self._find_open_layers().items()
             if self._lacks_weights(layer)
         }
         missing = [name for name in unloaded if not self._is_tied_to_loaded_layer(name, unloaded)]
@@ -68,7 +69,7 @@ class LayerwiseLoader:
             # The layer may compute with a repacked copy of the weight, as it does on the CPU.
             tied_layer.quant_method.process_weights_after_loading(tied_layer)
 
-    def _list_open_layers(self) -> dict[str, Any]:
+    def _find_open_layers(self) -> dict[str, Any]:
         """Return the layers that still wait for tensors, by name."""
         return {
             name: layer
@@ -94,6 +95,7 @@ class LayerwiseLoader:
         return bool(loaded_count < wanted_count)
 
     def _is_tied_to_loaded_layer(self, layer_name: str, unloaded: dict[str, Any]) -> bool:
+        """Return whether a layer shares its weight with one that has been loaded."""
         first_name = self._first_name_by_tied_name.get(f"{layer_name}.weight")
         return any(
             other_first_name == first_name and name.removesuffix(".weight") not in unloaded

@@ -27,7 +27,10 @@ def register() -> None:
 
 
 def answer_request(worker: Any, request: str) -> str:
-    """Answer a request in one of vLLM's workers. Both are JSON: `vllm serve` passes only text."""
-    from runtime.integrations.vllm.worker_link import provide_link
+    """Answer a request in one of vLLM's workers.
 
-    return provide_link(worker).answer(request)
+    The request and the answer are JSON, since `vllm serve` passes only text.
+    """
+    from runtime.integrations.vllm.worker_link import get_or_create_link
+
+    return get_or_create_link(worker).answer(request)

@@ -45,7 +45,7 @@ class RankWeights:
     def __init__(self, loader: ModelLoader) -> None:
         self.version: int | None = None
         self._loader = loader
-        self._damage: str | None = None
+        self._why_unusable: str | None = None
         """Why the weights must not be used, or None while they are whole."""
         self._receiver: DelegateReceiver | None = None
         self._receiver_key: tuple[str, tuple[str, ...]] | None = None
@@ -53,35 +53,36 @@ class RankWeights:
         """The tensors that the running attempt has loaded."""
         self._ignored_names: list[str] = []
         self._has_loaded_once = False
+        """Only the first load looks for ignored tensors, since that slows it down."""
 
     @property
     def is_whole(self) -> bool:
         """Return whether all weights belong to one version, or all to the model's files."""
-        return self._damage is None
+        return self._why_unusable is None
 
     def check_whole(self) -> None:
         """Raise `RuntimeFault` if the model must not be used."""
-        if self._damage is not None:
+        if self._why_unusable is not None:
             raise RuntimeFault(
-                f"vLLM must not generate, since its weights are not whole: {self._damage}. "
+                f"vLLM must not generate, since its weights are not whole: {self._why_unusable}. "
                 "Let update() succeed before the next request"
             )
 
     def take_ignored_names(self) -> tuple[str, ...]:
-        """Return the tensors that the first update has not read. Later calls return none."""
+        """Return the tensors that the first update has ignored. Later calls return none."""
         names = tuple(self._ignored_names)
         self._ignored_names = []
         return names
 
     def update(self, arguments: UpdateArguments) -> None:
         """Load the newest version, unless the replica has it."""
-        receiver = self._provide_receiver(arguments)
+        receiver = self._get_or_create_receiver(arguments)
         try:
             version = receiver.update(arguments.min_version, arguments.timeout)
             if self._loaded_names:
                 self._loader.finish()
                 self._has_loaded_once = True
-                self._damage = None
+                self._why_unusable = None
             elif version != self.version:
                 raise MisuseError(f"the weights {arguments.name!r} have no tensors")
             self.version = version
@@ -95,7 +96,7 @@ class RankWeights:
 
     def invalidate(self, reason: str) -> None:
         """Forbid the use of the weights, and have the next update fetch them in any case."""
-        self._damage = self._damage or reason
+        self._why_unusable = self._why_unusable or reason
         self.version = None
         self.close()
 
@@ -105,7 +106,7 @@ class RankWeights:
             self._receiver.close()
             self._receiver = None
 
-    def _provide_receiver(self, arguments: UpdateArguments) -> DelegateReceiver:
+    def _get_or_create_receiver(self, arguments: UpdateArguments) -> DelegateReceiver:
         key = (arguments.name, tuple(arguments.replica))
         if key != self._receiver_key:
             self.close()
@@ -118,6 +119,7 @@ class RankWeights:
         return self._receiver
 
     def _load_batch(self, batch: NamedTensors) -> None:
+        """Pass a batch from the receiver on to the loader, which an attempt's first one resets."""
         names = {name for name, _ in batch}
         # When a sender fails, the receiver starts over, perhaps with another version.
         is_new_attempt = not self._loaded_names or not self._loaded_names.isdisjoint(names)
@@ -130,10 +132,10 @@ class RankWeights:
         if self._has_loaded_once:
             self._loader.load(batch)
         else:
-            self._ignored_names += find_unread_tensors(batch, self._loader.load)
+            self._ignored_names += find_ignored_tensors(batch, self._loader.load)
 
 
-def find_unread_tensors(batch: NamedTensors, load: Callable[[NamedTensors], None]) -> list[str]:
+def find_ignored_tensors(batch: NamedTensors, load: Callable[[NamedTensors], None]) -> list[str]:
     """Call `load`, and return the names of the tensors that it has not touched.
 
     vLLM skips some tensors without a word, and names those that it has loaded in its own way.

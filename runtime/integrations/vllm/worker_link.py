@@ -30,7 +30,7 @@ logger = logging.getLogger(__name__)
 _SLEEP_LEVEL_THAT_DISCARDS_WEIGHTS = 2
 
 
-def provide_link(worker: Any) -> WorkerLink:
+def get_or_create_link(worker: Any) -> WorkerLink:
     """Return the link of one of vLLM's workers. It is created at the first request."""
     if not hasattr(worker, "peer_runtime_link"):
         worker.peer_runtime_link = WorkerLink(worker)
@@ -44,9 +44,9 @@ class WorkerLink:
     def __init__(self, worker: Any) -> None:
         self._worker = worker
         self._guard: WorkerGuard | None = None
-        self._is_in_callers_process = False
+        self._is_in_receivers_process = False
         self._is_paused_by_receiver = False
-        self._owner = ""
+        self._on_behalf_of = ""
         """The worker of the job that has started this process, or "" if none has."""
 
     def answer(self, request: str) -> str:
@@ -96,7 +96,7 @@ class WorkerLink:
     def _attach(self, request: AttachRank) -> None:
         """Make this process a peer of the job, unless it is one."""
         if context.get_installed() is not None:
-            self._is_in_callers_process = request.caller_pid == os.getpid()
+            self._is_in_receivers_process = request.caller_pid == os.getpid()
             return
 
         # A process that was forked from a worker's script would count as that worker.
@@ -111,13 +111,13 @@ class WorkerLink:
                 f"or start the job with peer-runtime launch ({error})"
             ) from None
         if os.environ.get("RUNTIME_JOB_ID") == request.job_id:
-            self._owner = os.environ.get("RUNTIME_ACTOR", "")
+            self._on_behalf_of = os.environ.get("RUNTIME_ACTOR", "")
 
     def _update(self, request: UpdateRank) -> None:
-        """Take vLLM's three steps of an update, so that it also does what it needs around them."""
+        """Update through vLLM's own three methods, which do its bookkeeping around the load."""
         replica = self._choose_replica(request)
         arguments = UpdateArguments(
-            request.name, replica, self._owner, request.min_version, request.timeout
+            request.name, replica, self._on_behalf_of, request.min_version, request.timeout
         )
         self._worker.start_weight_update()
         self._worker.update_weights(asdict(arguments))  # An error here ends vLLM's update too.
@@ -126,10 +126,10 @@ class WorkerLink:
     def _choose_replica(self, request: UpdateRank) -> tuple[str, ...]:
         """Return the names of all ranks of the engine."""
         parallel_config = self._worker.vllm_config.parallel_config
-        if self._is_in_callers_process and parallel_config.world_size > 1:
+        if self._is_in_receivers_process and parallel_config.world_size > 1:
             # With `external_launcher`, each worker of the role runs one rank and sees only that.
-            worker = context.get_identity().info
-            return tuple(format_actor_name(worker.role, rank) for rank in range(worker.world_size))
+            info = context.get_identity().info
+            return tuple(format_actor_name(info.role, rank) for rank in range(info.world_size))
         return request.replica
 
 
@@ -141,7 +141,7 @@ class WorkerGuard:
 
     def __init__(self, worker: Any, weights: RankWeights) -> None:
         self._weights = weights
-        self._is_asleep = _is_suspended(worker)
+        self._is_asleep = _was_asleep_before_guard(worker)
         self._vllm_execute_model = worker.execute_model
         self._vllm_sleep = worker.sleep
         self._vllm_wake_up = worker.wake_up
@@ -170,8 +170,8 @@ class WorkerGuard:
             self._is_asleep = False
 
 
-def _is_suspended(worker: Any) -> bool:
-    """Return whether a worker is asleep, for one that has not been watched so far."""
+def _was_asleep_before_guard(worker: Any) -> bool:
+    """Ask vLLM whether a worker is asleep. A `WorkerGuard` sees only the later calls of `sleep`."""
     if not worker.vllm_config.model_config.enable_sleep_mode:
         return False
     return bool(worker.sleep_mode_backend.state() == "SUSPENDED")

@@ -7,7 +7,11 @@ import torch
 
 from runtime.errors import MisuseError, RuntimeFault, Timeout
 from runtime.integrations.vllm import rank_weights
-from runtime.integrations.vllm.rank_weights import RankWeights, UpdateArguments, find_unread_tensors
+from runtime.integrations.vllm.rank_weights import (
+    RankWeights,
+    UpdateArguments,
+    find_ignored_tensors,
+)
 
 ARGUMENTS = UpdateArguments("policy", ("rollout-0",), "", None, None)
 
@@ -84,4 +88,4 @@ def test_a_tensor_counts_as_read_if_the_loader_touches_it_or_one_that_it_is_tied
         torch.empty(1).copy_(tensors["embedding"].narrow(0, 0, 1))
         torch.cat([tensors["q"], tensors["k"]])
 
-    assert find_unread_tensors(list(tensors.items()), load) == ["bias"]
+    assert find_ignored_tensors(list(tensors.items()), load) == ["bias"]

@@ -72,10 +72,11 @@ class Worker:
 
     @property
     def should_stop(self) -> bool:
-        """Return whether this worker has been asked to stop, by SIGTERM or SIGUSR1.
+        """Return whether this worker has been asked to stop.
 
-        A worker that reads this, or `stop_event`, is expected to end by itself. A worker that
-        never does gets `SystemExit(143)` instead.
+        Ctrl-C and `peer-runtime stop` do that, and so do SIGTERM, SIGUSR1 and SIGUSR2 to the
+        launcher, and SIGTERM and SIGUSR1 to the worker. A worker that reads this, or `stop_event`,
+        is expected to end by itself. A worker that never does gets `SystemExit(143)` instead.
         """
         self._stop_request.mark_watched()
         return self._stop_request.is_requested

@@ -11,5 +11,9 @@ An actor is a temporary role of one worker, and an `ObjectRef` wraps a future. B
     making an actor       decorator, actor_class, options, runtime_env, placement, actor_role
     in its process        actor_worker, creation
     calling an actor      actor_handle, signatures
+    several results       results, attempts, method_streams
+    tasks                 remote_function, task_scheduler, cpu_budget, task_workers, task_runner
+    hosts and bundles     hosts, placement_groups
+    helpers of Ray        shared_queue, actor_pool, introspection, metrics
     errors                exceptions, failures, refusals
 """

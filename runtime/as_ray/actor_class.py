@@ -6,7 +6,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any, Generic, NoReturn, TypeVar
 
-from runtime.as_ray import signatures
+from runtime.as_ray import placement, signatures
 from runtime.as_ray.actor_handle import ActorHandle, ActorOutline
 from runtime.as_ray.actor_role import start_actor
 from runtime.as_ray.creation import ConstructorCall
@@ -34,7 +34,8 @@ class ActorClass(Generic[T]):
         outline = outline_actor(
             user_class, options.get("max_concurrency"), options.get("max_task_retries", 0)
         )
-        return start_actor(ConstructorCall(user_class, args, kwargs), outline, options)
+        place = placement.choose_actor_place(options)
+        return start_actor(ConstructorCall(user_class, args, kwargs), outline, options, place)
 
     def options(self, **given: Any) -> ActorClass[T]:
         """Return the same class, with these options in place of the decorator's."""

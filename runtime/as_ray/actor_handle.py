@@ -9,6 +9,7 @@ from __future__ import annotations
 import hashlib
 import pickle
 import sys
+import uuid
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
@@ -17,9 +18,11 @@ from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 from runtime.api import temporary_roles
 from runtime.api.roles import remove_role
 from runtime.as_ray import options, session
-from runtime.as_ray.exceptions import ActorDiedError
+from runtime.as_ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError
+from runtime.as_ray.method_streams import SPLIT_METHOD, MethodStream
 from runtime.as_ray.object_ref import ObjectRef, make_failed_reference, unwrap_arguments
 from runtime.as_ray.refusals import refuse
+from runtime.as_ray.results import CallResults, create_results
 from runtime.as_ray.signatures import MethodOutline
 from runtime.base.futures import SafeFuture
 from runtime.calls import sharing
@@ -27,7 +30,7 @@ from runtime.calls.actor import RoleActor
 from runtime.calls.future import Future
 from runtime.calls.outgoing import CallOptions
 from runtime.errors import MisuseError, PeerLostError, suggest_name
-from runtime.job import ActorInfo
+from runtime.job import ActorInfo, build_actor_infos
 
 T = TypeVar("T")
 
@@ -41,6 +44,8 @@ class ActorOutline(NamedTuple):
     """True if the actor runs one call at a time, so that a caller's calls must keep their order."""
     max_task_retries: int
     """How often a call is sent again after the actor's process has died. -1 means no limit."""
+    unschedulable_reason: str | None = None
+    """Why the actor could not be given a place, if it could not."""
 
 
 class ActorId(NamedTuple):
@@ -133,9 +138,18 @@ class ActorMethod:
         name = self._method_name
         outline = self._handle._ray_outline.methods[name]
         outline.signature.check(name, args, kwargs)
-        if outline.is_generator or self._num_returns not in (None, 1):
-            refuse(f"{name}() with several results", "return a list")
-        return call_method(self._handle, name, args, kwargs)
+        if not outline.is_generator and self._num_returns in (None, 1):
+            return call_method(self._handle, name, args, kwargs)
+
+        session.ensure_started()
+        results = create_results(name, self._num_returns, is_generator=outline.is_generator)
+        references = results.hand_out()
+        if outline.is_generator:
+            _start_stream(self._handle, name, args, kwargs, results)
+        else:
+            split_args = (name, self._num_returns, *args)
+            _start_stream(self._handle, SPLIT_METHOD, split_args, kwargs, results)
+        return references
 
     def options(self, **given: Any) -> ActorMethod:
         """Return this method with the option `num_returns`."""
@@ -152,7 +166,7 @@ class ActorMethod:
 
 
 def connect(handle: ActorHandle[Any]) -> RoleActor | None:
-    """Return the worker behind `handle`, or None if it has belonged to an earlier job."""
+    """Return the worker behind `handle`, or None if it is no actor of the current job."""
     current = session.ensure_started()
     connection = handle._ray_connection
     if connection is not None and connection[0] is current:
@@ -180,7 +194,7 @@ def call_method(
     """Call a method that has one result. The actor lives at least until it has answered."""
     worker = connect(handle)
     if worker is None:
-        return make_failed_reference(ActorDiedError(f"{handle!r} has ended with its job"))
+        return make_failed_reference(_explain_absence(handle))
     args, kwargs = unwrap_arguments(args, kwargs)
     try:
         future = worker.call(name, *args, **kwargs)
@@ -188,6 +202,32 @@ def call_method(
         raise TypeError(f"{name}(): {error}") from error
     future.add_done_callback(partial(_end_call, handle))
     return ObjectRef(future)
+
+
+def _start_stream(
+    handle: ActorHandle[Any],
+    name: str,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    results: CallResults,
+) -> None:
+    """Call a generator of an actor, whose items go to `results`."""
+    worker = connect(handle)
+    if worker is None:
+        results.fail(_explain_absence(handle))
+        return
+    try:
+        MethodStream(worker, results, handle).start(name, *unwrap_arguments(args, kwargs))
+    except MisuseError as error:
+        raise TypeError(f"{results.name}(): {error}") from error
+
+
+def _explain_absence(handle: ActorHandle[Any]) -> RayError:
+    """Return the error for the calls of an actor that the current job does not have."""
+    reason = handle._ray_outline.unschedulable_reason
+    if reason is not None:
+        return ActorUnschedulableError(reason)
+    return ActorDiedError(f"{handle!r} has ended with its job")
 
 
 def _end_call(handle: ActorHandle[Any], future: Future[Any]) -> None:
@@ -239,6 +279,13 @@ def make_handle_of_named_actor(role: temporary_roles.TemporaryRole) -> ActorHand
     """Return a handle of the actor in `role`, whose maker has stored its outline with the name."""
     job_id = session.ensure_started().job_id
     return ActorHandle(job_id, role.workers[0].info, pickle.loads(role.note), None)
+
+
+def make_handle_of_unschedulable_actor(outline: ActorOutline, reason: str) -> ActorHandle[Any]:
+    """Return the handle of an actor that will never start. As in Ray, only its calls fail."""
+    (info,) = build_actor_infos(f"unschedulable.{uuid.uuid4().hex}", [""], None)
+    no_job_id = ""
+    return ActorHandle(no_job_id, info, outline._replace(unschedulable_reason=reason), None)
 
 
 def list_named_actors(all_namespaces: bool = False) -> list[Any]:

@@ -12,19 +12,21 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.api.temporary_roles import add_temporary_role
-from runtime.as_ray import creation, placement, session
+from runtime.as_ray import creation, session
 from runtime.as_ray.actor_handle import (
     ActorHandle,
     ActorOutline,
     call_method,
     make_handle_of_named_actor,
+    make_handle_of_unschedulable_actor,
 )
+from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.session import ProgramSettings, RaySession
 from runtime.as_ray.signatures import READY_METHOD
 from runtime.calls import peer_loop, sharing
 from runtime.control.membership.messages import RemoveRole
 from runtime.control.public import get_client
-from runtime.errors import NameTakenError, RuntimeFault
+from runtime.errors import Closed, NameTakenError, ResourceInsufficientError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.job.validation import ENV_NAME, RUNTIME_IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE
@@ -45,13 +47,16 @@ class ActorSetup(NamedTuple):
 
 
 def start_actor(
-    call: creation.ConstructorCall, outline: ActorOutline, options: Mapping[str, Any]
+    call: creation.ConstructorCall,
+    outline: ActorOutline,
+    options: Mapping[str, Any],
+    place: RolePlace,
 ) -> ActorHandle[Any]:
     """Start an actor with checked `options`, and return its handle without waiting for it."""
     current = session.ensure_started()
     runtime_env = current.settings.runtime_env.merge(options.get("runtime_env"))
-    settings = current.settings._replace(runtime_env=runtime_env)
-    place = placement.choose_place(options)
+    capturing_group = place.group if place.captures_children else None
+    settings = current.settings._replace(runtime_env=runtime_env, capturing_group=capturing_group)
     role_spec = _build_role(outline.class_name, options, settings, place.needs)
 
     is_detached = options.get("lifetime") == "detached"
@@ -69,8 +74,14 @@ def start_actor(
             exist_ok=bool(options.get("get_if_exists")),
             note=b"" if name is None else pickle.dumps(outline),
             always_restart=True,
-            **place._asdict(),
+            needs=place.needs,
+            reservation=None if place.group is None else place.group.id.key,
+            bundle=place.bundle,
+            host=place.host,
+            soft_host=place.soft_host,
         )
+    except (Closed, ResourceInsufficientError) as error:  # Its group or its host is gone.
+        return make_handle_of_unschedulable_actor(outline, error.reason)
     except NameTakenError:
         raise ValueError(
             f"the name {name!r} is already taken by another actor: find that with "

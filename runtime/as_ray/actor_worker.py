@@ -18,7 +18,7 @@ from contextlib import suppress
 from typing import Any
 
 from runtime.api.roles import remove_role
-from runtime.as_ray import failures, session, signatures, values
+from runtime.as_ray import failures, method_streams, session, signatures, values
 from runtime.as_ray.actor_class import outline_actor
 from runtime.as_ray.actor_handle import ActorHandle
 from runtime.as_ray.actor_role import ActorSetup
@@ -93,15 +93,19 @@ class ActorWorker:
             added_methods=signatures.BUILTIN_METHODS,
             on_error=self._handle_method_error,
         )
-        for name in outline.methods:
-            handler = self._hosted_object.make_handler(name, unwraps=False)
+        make_handler = self._hosted_object.make_handler
+        handlers = {name: make_handler(name, unwraps=False) for name in outline.methods}
+        split_handler = method_streams.make_split_handler(handlers, is_async=limit is not None)
+        for name, handler in (*handlers.items(), (method_streams.SPLIT_METHOD, split_handler)):
+            # As in Ray, the next call to a plain actor waits until a generator has ended.
+            handler.__keeps_turn__ = True
             self._session.endpoint.export(name, handler)
 
     def _handle_method_error(self, method: str, error: BaseException) -> None:
         """Wrap the error of a method for its caller. `sys.exit` ends the process instead."""
         if isinstance(error, SystemExit):
             self._exit(program.convert_error_to_exit_code(error))
-        if not isinstance(error, asyncio.CancelledError | GeneratorExit):
+        if not isinstance(error, asyncio.CancelledError | GeneratorExit | failures.UserCodeFailure):
             raise failures.UserCodeFailure(f"{self._class_name}.{method}", error) from None
 
     def _exit(self, exit_code: int) -> None:

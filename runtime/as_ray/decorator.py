@@ -7,8 +7,8 @@ from functools import partial
 from typing import Any
 
 from runtime.as_ray.actor_class import make_actor_class
-from runtime.as_ray.options import ACTOR_OPTIONS, check_options
-from runtime.as_ray.refusals import refuse
+from runtime.as_ray.options import ACTOR_OPTIONS, TASK_OPTIONS, check_options
+from runtime.as_ray.remote_function import RemoteFunction
 
 
 def remote(function_or_class: Any = None, /, **options: Any) -> Any:
@@ -22,5 +22,5 @@ def remote(function_or_class: Any = None, /, **options: Any) -> Any:
         checked = check_options(options, ACTOR_OPTIONS, "an actor")
         return make_actor_class(function_or_class, checked)
     if callable(function_or_class):
-        refuse("a remote function", "make it a method of an actor")
+        return RemoteFunction(function_or_class, check_options(options, TASK_OPTIONS, "a task"))
     raise TypeError(f"@ray.remote takes a function or a class, not {function_or_class!r:.60}")

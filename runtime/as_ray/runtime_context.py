@@ -6,8 +6,9 @@ import functools
 from typing import Any
 
 from runtime.api.temporary_roles import TemporaryRole, describe_role
-from runtime.as_ray import session
+from runtime.as_ray import hosts, session
 from runtime.as_ray.actor_handle import ActorHandle, ActorId
+from runtime.as_ray.placement_groups import get_current_placement_group
 from runtime.as_ray.session import RaySession
 from runtime.worker.identity import current_worker
 
@@ -17,19 +18,29 @@ class RuntimeContext:
 
     def __init__(self, current: RaySession) -> None:
         self._session = current
+        self._actor_role = None if current.runs_tasks else current.own_role
 
     def get_job_id(self) -> str:
         """Return the id of the job, which the commands of `peer-runtime` take."""
         return self._session.job_id
 
+    def get_node_id(self) -> str:
+        """Return the id of this host, as `ray.nodes()` shows it."""
+        return hosts.make_node_id(hosts.find_own_host())
+
+    def get_placement_group_id(self) -> str | None:
+        """Return the id of the placement group that this actor or task runs in, or None."""
+        group = get_current_placement_group()
+        return None if group is None else group.id.hex()
+
     def get_actor_id(self) -> str | None:
         """Return the id of this actor, or None outside of an actor."""
-        role = self._session.own_role
+        role = self._actor_role
         return None if role is None else ActorId(self._session.job_id, role).hex()
 
     def get_actor_name(self) -> str | None:
         """Return the name of this actor, "" if it has none, or None outside of an actor."""
-        role = self._session.own_role
+        role = self._actor_role
         return None if role is None else _describe_own_role(role).alias or ""
 
     def get_accelerator_ids(self) -> dict[str, list[str]]:
@@ -56,7 +67,7 @@ class RuntimeContext:
     def current_actor(self) -> ActorHandle[Any]:
         """Return the handle of this actor. Raise `RuntimeError` outside of an actor."""
         handle: ActorHandle[Any] | None = self._session.own_handle
-        if handle is None:
+        if handle is None or self._actor_role is None:
             raise RuntimeError("current_actor is only available in an actor")
         return handle
 

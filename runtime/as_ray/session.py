@@ -38,6 +38,8 @@ class ProgramSettings(NamedTuple):
     """True if the program had CUDA_VISIBLE_DEVICES at its `init`."""
     has_thread_count: bool
     """True if the program had OMP_NUM_THREADS at its `init`."""
+    capturing_group: Any = None
+    """The `PlacementGroup` in which they run unless they say otherwise, if there is one."""
 
 
 class RaySession:
@@ -57,6 +59,12 @@ class RaySession:
         self.job_id: str = context.get_identity().job_id
         self.owned_roles: set[str] = set()
         """The roles of the actors that this process has made, and that end with it."""
+        self.owned_groups: set[str] = set()
+        """The keys of the placement groups that this process has made, and that end with it."""
+        self.task_scheduler: Any = None
+        """The `TaskScheduler`, once this process has started a task."""
+        self.runs_tasks = False
+        """True in a worker for tasks, which the user's code must not take for an actor."""
         self.own_handle: Any = None
         """In an actor, its `ActorHandle`, once its class is known."""
         self._pid = os.getpid()

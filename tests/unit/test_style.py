@@ -142,11 +142,20 @@ def test_every_package_says_what_it_is_for() -> None:
     assert [name(path) for path in packages if not ast.get_docstring(tree(path))] == []
 
 
+_NAMED_BY_RAY = {
+    "runtime/as_ray/placement_groups.py": {"PlacementGroup"},
+    "runtime/as_ray/shared_queue.py": {"Empty", "Full"},
+}
+"""Classes that must have Ray's names, although the runtime uses those too."""
+
+
 def test_a_class_name_is_used_once() -> None:
     files_by_class = defaultdict(list)
     for path in PACKAGE:
         for node in nodes(path):
-            if isinstance(node, ast.ClassDef):
+            if isinstance(node, ast.ClassDef) and node.name not in _NAMED_BY_RAY.get(
+                name(path), ()
+            ):
                 files_by_class[node.name.lstrip("_")].append(name(path))
     assert {key: files for key, files in files_by_class.items() if len(files) > 1} == {}
 

@@ -36,6 +36,8 @@ def test_shutdown_ends_actors_and_a_new_init_begins_afresh():
     assert not ray.is_initialized()
     wait_for_exit(pid)
     start(num_cpus=2)
+    assert ray.cluster_resources()["CPU"] == 2
+    assert "first" not in ray.cluster_resources()
     again = Process.remote()
     assert ray.get(again.pid.remote()) != pid
 

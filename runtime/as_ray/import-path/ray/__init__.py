@@ -3,11 +3,13 @@
 The modules of this package only name what `runtime.as_ray` defines.
 """
 
-from ray import actor, cloudpickle, exceptions, types, util
+from ray import _private, actor, cloudpickle, exceptions, remote_function, types, util
 from runtime.as_ray import refusals
 from runtime.as_ray.actor_handle import get_actor, kill
 from runtime.as_ray.decorator import remote
+from runtime.as_ray.hosts import available_resources, cluster_resources, nodes
 from runtime.as_ray.object_ref import ObjectRef
+from runtime.as_ray.results import ObjectRefGenerator
 from runtime.as_ray.runtime_context import get_gpu_ids, get_runtime_context
 from runtime.as_ray.session import init, is_initialized, shutdown
 from runtime.as_ray.values import cancel, get, put, wait
@@ -18,9 +20,13 @@ __version__ = "2.60.0"
 
 __all__ = [
     "ObjectRef",
+    "ObjectRefGenerator",
+    "_private",
     "actor",
+    "available_resources",
     "cancel",
     "cloudpickle",
+    "cluster_resources",
     "exceptions",
     "get",
     "get_actor",
@@ -29,8 +35,10 @@ __all__ = [
     "init",
     "is_initialized",
     "kill",
+    "nodes",
     "put",
     "remote",
+    "remote_function",
     "shutdown",
     "timeline",
     "types",

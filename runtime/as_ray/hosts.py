@@ -1,0 +1,145 @@
+"""Describe the job's hosts as Ray's nodes, and translate between Ray's resources and amounts."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Mapping
+from typing import Any
+
+from runtime.api.reservations import list_hosts, offer_amounts
+from runtime.as_ray import session
+from runtime.as_ray.refusals import refuse
+from runtime.calls import context
+from runtime.control.membership.messages import HostSummary
+from runtime.control.membership.records import ACCELERATOR, CPU
+
+_AMOUNT_BY_RESOURCE = {"CPU": CPU, "GPU": ACCELERATOR}
+_RESOURCE_BY_AMOUNT = {amount: resource for resource, amount in _AMOUNT_BY_RESOURCE.items()}
+_MEMORY_RESOURCES = ("memory", "object_store_memory")
+
+_NODE_PREFIX = "node:"
+_HEAD_RESOURCE = "node:__internal_head__"
+_LOOPBACK_ADDRESS = "127.0.0.1"
+NODE_ID_BYTES = 28
+
+
+def convert_to_amounts(resources: Mapping[str, float]) -> dict[str, float]:
+    """Return Ray's resources by the runtime's names, without those that are 0."""
+    amounts = {}
+    for name, amount in resources.items():
+        if not amount:
+            continue
+        if name in _MEMORY_RESOURCES:
+            refuse(f"the resource {name!r}", "leave it out, since memory is not reserved")
+        amounts[_AMOUNT_BY_RESOURCE.get(name, name)] = float(amount)
+    return amounts
+
+
+def convert_to_resources(amounts: Mapping[str, float]) -> dict[str, float]:
+    """Return the runtime's amounts by Ray's names."""
+    return {_RESOURCE_BY_AMOUNT.get(name, name): amount for name, amount in amounts.items()}
+
+
+def offer_node_resources(needs: Mapping[str, float]) -> None:
+    """Make the hosts offer those of their resources `node:<ip>` that `needs` asks for.
+
+    Each of Ray's nodes has one unit of such a resource, by which programs choose a node.
+    """
+    if not any(name.startswith(_NODE_PREFIX) for name in needs):
+        return
+    for host in list_hosts():
+        missing = {name: 1.0 for name in _list_unoffered_resources(host) if name in needs}
+        if missing and host.is_up:
+            offer_amounts(missing, host.name)
+
+
+def _list_unoffered_resources(host: HostSummary) -> list[str]:
+    """Return the node resources of `host` that the master has not been told of yet."""
+    names = [_NODE_PREFIX + _get_address(host)]
+    if host.node == 0:
+        names.append(_HEAD_RESOURCE)
+    return [name for name in names if name not in host.total]
+
+
+def _list_resources(host: HostSummary, amounts: Mapping[str, float]) -> dict[str, float]:
+    """Return the total or the free `amounts` of `host`, with its node resources."""
+    if not host.is_up:
+        return {}
+    return convert_to_resources(amounts) | dict.fromkeys(_list_unoffered_resources(host), 1.0)
+
+
+def _get_address(host: HostSummary) -> str:
+    return host.ip or _LOOPBACK_ADDRESS
+
+
+def make_node_id(host: HostSummary) -> str:
+    """Return the id of a host, which no host of this or another job shares."""
+    identity = f"{session.ensure_started().job_id}/{host.node}"
+    return hashlib.blake2b(identity.encode(), digest_size=NODE_ID_BYTES).hexdigest()
+
+
+def find_own_host() -> HostSummary:
+    """Return the host of this process, which must be in a job."""
+    own_name = context.get_identity().info.host
+    # A host that was lost and has come back is listed twice, and the later entry counts.
+    return {host.name: host for host in list_hosts()}[own_name]
+
+
+def get_node_ip_address() -> str:
+    """Return the address at which the job's other processes reach this host.
+
+    It is the loopback address in a job on one host, and outside of a job.
+    """
+    if context.get_identity() is None:
+        return _LOOPBACK_ADDRESS
+    return _get_address(find_own_host())
+
+
+def _list_session_hosts() -> list[HostSummary]:
+    session.ensure_started()
+    return list_hosts()
+
+
+def nodes() -> list[dict[str, Any]]:
+    """Describe the hosts of the job, including those that were lost."""
+    return [
+        {
+            "NodeID": make_node_id(host),
+            "Alive": host.is_up,
+            "alive": host.is_up,
+            "NodeName": _get_address(host),
+            "NodeManagerAddress": _get_address(host),
+            "NodeManagerHostname": host.name,
+            "Resources": _list_resources(host, host.total),
+            "Labels": {},
+        }
+        for host in _list_session_hosts()
+    ]
+
+
+def cluster_resources() -> dict[str, float]:
+    """Return what all living hosts offer together."""
+    totals: Counter[str] = Counter()
+    for host in _list_session_hosts():
+        totals.update(_list_resources(host, host.total))
+    return dict(totals)
+
+
+def available_resources_per_node() -> dict[str, dict[str, float]]:
+    """Return what no actor and no placement group holds, by the id of each living host."""
+    living_hosts = [host for host in _list_session_hosts() if host.is_up]
+    return {make_node_id(host): _list_resources(host, host.free) for host in living_hosts}
+
+
+def available_resources() -> dict[str, float]:
+    """Return what is free in the whole job. A resource of which nothing is left is left out."""
+    free: Counter[str] = Counter()
+    for resources in available_resources_per_node().values():
+        free.update(resources)
+
+    # The master does not know of the CPUs of tasks, so only those of this process are counted.
+    scheduler = session.ensure_started().task_scheduler
+    if scheduler is not None:
+        free.subtract({"CPU": scheduler.count_busy_cpus()})
+    return {name: amount for name, amount in free.items() if amount > 0}

@@ -1,0 +1,7 @@
+"""Name the function that reports the memory of values."""
+
+from runtime.as_ray import refusals
+from runtime.as_ray.introspection import memory_summary
+
+__all__ = ["memory_summary"]
+__getattr__ = refusals.make_missing_attribute_hook(__name__)

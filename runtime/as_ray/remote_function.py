@@ -1,0 +1,105 @@
+"""Define `RemoteFunction`, which `@ray.remote` makes of a user's function."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import itertools
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NoReturn
+
+from runtime.as_ray import placement, session
+from runtime.as_ray.object_ref import unwrap_arguments
+from runtime.as_ray.options import TASK_OPTIONS, check_options
+from runtime.as_ray.refusals import refuse
+from runtime.as_ray.results import create_results
+from runtime.as_ray.signatures import CallSignature
+from runtime.as_ray.task_runner import TaskHeader
+from runtime.as_ray.task_scheduler import SubmittedTask, get_scheduler
+from runtime.calls import sharing, submit
+from runtime.calls.outgoing import CallOptions
+from runtime.calls.references.arguments import list_direct_futures
+from runtime.errors import MisuseError
+
+_DEFAULT_MAX_RETRIES = 3
+_CALL_OPTIONS = CallOptions(raw=True, blocks=False)
+
+_task_numbers = itertools.count(1)
+
+
+class RemoteFunction:
+    """A function whose calls are tasks, which run in other processes."""
+
+    def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
+        functools.update_wrapper(self, function, updated=())
+        self._function = function
+        self._function_name = getattr(function, "__name__", type(function).__name__)
+        self._default_options = dict(options)
+        self._signature = CallSignature.from_function(function, skips_first=False)
+        if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
+            raise ValueError(
+                f"the task {self._function_name}() cannot be an 'async def': call it with "
+                "asyncio.run() in a plain function, or make it a method of an actor"
+            )
+
+    def remote(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Start a task without waiting, and return a reference to its result.
+
+        Raise `TypeError` for arguments that do not fit the function, or that cannot be pickled.
+        """
+        options = self._default_options
+        self._signature.check(self._function_name, args, kwargs)
+        runtime_env = session.ensure_started().settings.runtime_env
+        runtime_env = runtime_env.merge(options.get("runtime_env"))
+        place = placement.choose_place(options, default_cpus=1)
+
+        name = options.get("name", self._function_name)
+        is_generator = inspect.isgeneratorfunction(self._function)
+        results = create_results(name, options.get("num_returns"), is_generator=is_generator)
+        header = TaskHeader(next(_task_numbers), name, self._function)
+        args, kwargs = unwrap_arguments(args, kwargs)  # type: ignore[assignment]
+        if is_generator:
+            call = self._prepare_call("run_generator", [header, *args], kwargs)
+        elif results.travels_as_stream:
+            count = options["num_returns"]
+            call = self._prepare_call("run_and_split", [header, count, *args], kwargs)
+        else:
+            call = self._prepare_call("run", [header, *args], kwargs)
+
+        max_retries = options.get("max_retries", _DEFAULT_MAX_RETRIES)
+        task = SubmittedTask(
+            number=header.number,
+            call=call,
+            results=results,
+            arguments_ready=sharing.when_ready(list_direct_futures(args, kwargs)),
+            place=place,
+            runtime_env=runtime_env.to_dict(),
+            retries_left=math.inf if max_retries == -1 else max_retries,
+        )
+        references = results.hand_out()
+        get_scheduler().submit(task)
+        return references
+
+    def options(self, **given: Any) -> RemoteFunction:
+        """Return the same function, with these options in place of the decorator's."""
+        options = check_options(given, TASK_OPTIONS, "a task")
+        return RemoteFunction(self._function, self._default_options | options)
+
+    def bind(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        """Refuse to build a graph of calls."""
+        refuse(f"{self._function_name}.bind()", "pass the result of .remote() to the next call")
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> NoReturn:
+        name = self._function_name
+        raise TypeError(f"a remote function cannot be called directly: write {name}.remote()")
+
+    def _prepare_call(
+        self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> submit.PreparedCall:
+        """Copy the arguments for a method of `TaskRunner`, in whichever worker."""
+        endpoint = session.ensure_started().endpoint
+        try:
+            return submit.prepare_call(endpoint, (), method, args, kwargs, _CALL_OPTIONS)
+        except MisuseError as error:
+            raise TypeError(f"{self._function_name}(): {error}") from error

@@ -1,0 +1,139 @@
+"""Run tasks in a worker. The worker is an actor, and `TaskRunner` is its class."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from typing import Any, NamedTuple
+
+from runtime.as_ray import session
+from runtime.as_ray.failures import UserCodeFailure
+from runtime.as_ray.results import split_result
+from runtime.base import waits
+from runtime.calls import peer_loop
+
+INTERRUPT_METHOD = "interrupt"
+IS_BLOCKED_METHOD = "is_blocked"
+RETIRE_METHOD = "retire"
+
+_INTERRUPT_SIGNAL = signal.SIGRTMIN
+"""Unlike SIGINT, this signal has no other meaning, and libraries leave its handler alone."""
+_RETIREMENT_POLL_INTERVAL_S = 0.1
+_END_OF_STREAM = object()
+
+
+class TaskHeader(NamedTuple):
+    """What a worker gets of a task, apart from its arguments."""
+
+    number: int
+    """It tells the tasks of one calling process apart."""
+    name: str
+    function: Callable[..., Any]
+
+
+class TaskRunner:
+    """Runs one task at a time, on the main thread of its process."""
+
+    def __init__(self) -> None:
+        self._session = session.ensure_started()
+        self._session.runs_tasks = True
+        self._running_number: int | None = None
+        self._cancelled_number: int | None = None
+        signal.signal(_INTERRUPT_SIGNAL, self._raise_if_cancelled)
+
+        # These are answered while a task runs. As methods, they would make this an async actor.
+        async def interrupt(number: int) -> None:
+            self._interrupt(number)
+
+        async def is_blocked() -> bool:
+            return self._is_blocked()
+
+        async def retire(life_token_holder: object) -> None:
+            loop = self._session.endpoint.mailbox.loop
+            peer_loop.submit(_keep_while_needed(self._session, life_token_holder), loop)
+
+        self._session.endpoint.export(INTERRUPT_METHOD, interrupt)
+        self._session.endpoint.export(IS_BLOCKED_METHOD, is_blocked)
+        self._session.endpoint.export(RETIRE_METHOD, retire)
+
+    def run(self, task: TaskHeader, /, *args: Any, **kwargs: Any) -> Any:
+        """Return the result of a task."""
+        return self._run_user_code(task, partial(task.function, *args, **kwargs))
+
+    def run_and_split(
+        self, task: TaskHeader, count: int, /, *args: Any, **kwargs: Any
+    ) -> Iterator[Any]:
+        """Yield the `count` parts of the result of a task."""
+        result = self.run(task, *args, **kwargs)
+        yield from self._run_user_code(task, partial(split_result, result, count))
+
+    def run_generator(self, task: TaskHeader, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+        """Yield the items of a task that is a generator."""
+        with closing(self.run(task, *args, **kwargs)) as items:
+            make_item = partial(next, items, _END_OF_STREAM)
+            while (item := self._run_user_code(task, make_item)) is not _END_OF_STREAM:
+                yield item
+
+    def _run_user_code(self, task: TaskHeader, step: Callable[[], Any]) -> Any:
+        """Call `step`, during which the task may be interrupted. Wrap what it raises."""
+        try:
+            try:
+                self._running_number = task.number
+                self._raise_if_cancelled()
+                return step()
+            finally:
+                self._running_number = None
+        except SystemExit:
+            raise
+        except BaseException as error:  # noqa: BLE001 - whatever a task raises is for its caller
+            raise UserCodeFailure(task.name, error) from None
+
+    def _interrupt(self, number: int) -> None:
+        """Raise `KeyboardInterrupt` in a task, now or as soon as it begins."""
+        self._cancelled_number = number
+        if self._running_number == number:
+            signal.pthread_kill(_get_main_thread_id(), _INTERRUPT_SIGNAL)
+
+    def _raise_if_cancelled(self, *signal_details: object) -> None:
+        # The signal may come after its task has ended, and must not hit the next one.
+        if self._running_number is not None and self._running_number == self._cancelled_number:
+            raise KeyboardInterrupt
+
+    def _is_blocked(self) -> bool:
+        """Return whether the task waits, as in `ray.get`, for anything but its own tasks."""
+        scheduler = self._session.task_scheduler
+        if scheduler is not None and scheduler.has_unfinished_tasks():
+            return False  # Those use the CPUs in its place.
+        return any(wait.thread == _get_main_thread_id() for wait in waits.list_open_waits())
+
+
+def _get_main_thread_id() -> int:
+    thread_id = threading.main_thread().ident
+    assert thread_id is not None
+    return thread_id
+
+
+async def _keep_while_needed(current: session.RaySession, life_token_holder: object) -> None:
+    """Hold this worker's own handle for as long as its end would take something from others.
+
+    Its tasks may have left values, actors, placement groups, calls and further tasks behind.
+    """
+    if current.task_scheduler is not None:
+        current.task_scheduler.stop_keeping_idle_workers()
+    while True:
+        await current.endpoint.futures.wait_until_not_needed()
+        if not _has_dependents(current):
+            return
+        await asyncio.sleep(_RETIREMENT_POLL_INTERVAL_S)
+
+
+def _has_dependents(current: session.RaySession) -> bool:
+    scheduler = current.task_scheduler
+    if scheduler is not None and scheduler.has_unfinished_tasks():
+        return True
+    has_open_calls = current.endpoint.statistics().outstanding > 0
+    return has_open_calls or bool(current.owned_roles or current.owned_groups)

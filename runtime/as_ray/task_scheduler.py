@@ -1,0 +1,273 @@
+"""Take each task of this process from its call to its results.
+
+A task waits for its arguments, then for CPUs and a worker, and runs there. If the worker dies, the
+task is repeated. Each process schedules its own tasks on workers of its own, so a task that waits
+for further tasks cannot keep those from running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Hashable, Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Any
+
+from runtime.as_ray import attempts, object_ref, session
+from runtime.as_ray.cpu_budget import CpuBudget, CpuClaim
+from runtime.as_ray.exceptions import WorkerCrashedError
+from runtime.as_ray.placement import RolePlace
+from runtime.as_ray.results import CallResults
+from runtime.as_ray.task_runner import INTERRUPT_METHOD, IS_BLOCKED_METHOD
+from runtime.as_ray.task_workers import TaskWorker, TaskWorkerPool, needs_own_worker
+from runtime.base.wait_records import OpenWait
+from runtime.calls import peer_loop
+from runtime.calls.future import Future
+from runtime.calls.submit import PreparedCall
+from runtime.control.membership.messages import ListHosts
+from runtime.control.membership.records import CPU
+from runtime.control.public import ask_sync
+from runtime.errors import Closed, RuntimeFault
+
+_BLOCKED_CHECK_INTERVAL_S = 0.25
+"""While tasks wait for CPUs, those that run are asked so often whether they use theirs."""
+
+_creation_lock = threading.Lock()
+
+
+@dataclass(eq=False)
+class SubmittedTask:
+    """A task at its caller, from `.remote()` to its end."""
+
+    number: int
+    call: PreparedCall
+    results: CallResults
+    arguments_ready: Future[None]
+    place: RolePlace
+    runtime_env: Mapping[str, Any]
+    retries_left: float
+    worker: TaskWorker | None = None
+    """The worker in which it runs at the moment."""
+
+    def note_waiting_for(self, what: str) -> None:
+        """Record what keeps the task from running, for `why`."""
+        awaited = [OpenWait("other", f"{what} for the task {self.results.name}()")]
+        self.results.progress.list_current = lambda: awaited
+
+
+class TaskScheduler:
+    """The tasks of one session. Its private methods run on the peer loop."""
+
+    def __init__(self, current: session.RaySession) -> None:
+        self._endpoint = current.endpoint
+        living_hosts = [host for host in ask_sync(ListHosts()) if host.is_up]
+        self._cpus_by_host = {host.name: host.total.get(CPU, 0.0) for host in living_hosts}
+        self._budgets: dict[Hashable, CpuBudget] = {}
+        self._pools: dict[Hashable, TaskWorkerPool] = {}
+        self._keeps_idle_workers = True
+        self._runs: dict[SubmittedTask, asyncio.Task[None]] = {}
+        """Each unfinished task, with the coroutine that takes it to its end."""
+
+    def submit(self, task: SubmittedTask) -> None:
+        """Have a task run. Any thread may call this."""
+        for future in task.results.list_cancellable_futures():
+            object_ref.killers[future] = lambda: self._endpoint.mailbox.run(_kill_worker, task)
+        self._endpoint.mailbox.run(self._begin, task)
+
+    def has_unfinished_tasks(self) -> bool:
+        """Return whether a task waits or runs. Any thread may ask."""
+        return bool(self._runs)
+
+    def count_busy_cpus(self) -> float:
+        """Return the CPUs of the running tasks that the master does not count. Any thread may."""
+        running = [task for task in list(self._runs) if task.worker is not None]
+        places = [task.place for task in running if not needs_own_worker(task.place)]
+        return sum(place.needs.get(CPU, 0.0) for place in places)
+
+    def stop_keeping_idle_workers(self) -> None:
+        """Let each worker end as soon as it is idle. Call this on the peer loop."""
+        self._keeps_idle_workers = False
+        for pool in self._pools.values():
+            pool.stop_keeping_idle_workers()
+
+    def close(self) -> None:
+        """Fail the unfinished tasks, so that none is repeated when its worker is killed."""
+
+        async def close_on_loop() -> None:
+            for pool in self._pools.values():
+                pool.close()
+            for task, run in list(self._runs.items()):
+                task.results.fail(Closed("ray.shutdown() was called"))
+                run.cancel()
+
+        with suppress(RuntimeFault):  # The job has ended by itself.
+            loop = self._endpoint.mailbox.loop
+            peer_loop.run_blocking(close_on_loop(), loop, "ray.shutdown()", "a thread")
+
+    def _begin(self, task: SubmittedTask) -> None:
+        if not self._endpoint.running:
+            task.results.fail(Closed("the job has ended"))
+            return
+        run = self._endpoint.spawn(self._run(task))
+        self._runs[task] = run
+        run.add_done_callback(lambda _: self._forget(task))
+
+        def on_completion(completion: Future[Any]) -> None:
+            if completion.cancelled():
+                self._endpoint.mailbox.run(self._cancel, task)
+
+        task.results.completion.add_done_callback(on_completion)
+
+    def _forget(self, task: SubmittedTask) -> None:
+        del self._runs[task]
+        for future in task.results.list_cancellable_futures():
+            del object_ref.killers[future]
+
+    def _cancel(self, task: SubmittedTask) -> None:
+        if task.worker is not None:
+            # The task keeps its worker and its CPUs until it has really stopped.
+            task.worker.call(INTERRUPT_METHOD, task.number)
+        elif task in self._runs:
+            self._runs[task].cancel()
+
+    async def _run(self, task: SubmittedTask) -> None:
+        """Run a task as often as it takes, and end its results."""
+        results = task.results
+        try:
+            results.progress.list_current = task.arguments_ready._list_awaited
+            if not task.arguments_ready.done():
+                await attempts.watch(task.arguments_ready)
+            while not results.completion.done():
+                await self._attempt(task)
+        except Exception as error:  # noqa: BLE001 - it is for whoever reads the results
+            results.fail(error.with_traceback(None))
+
+    async def _attempt(self, task: SubmittedTask) -> None:
+        """Run a task once. End its results, unless it is to be repeated."""
+        pool = self._find_pool(task)
+        budget = self._find_budget(task.place)
+        with ExitStack() as held:
+            worker, claim = await self._acquire(task, pool, budget, held)
+            if task.results.completion.done():  # It was cancelled just now.
+                pool.give_back(worker)
+                return
+            task.worker = worker
+            answer = attempts.start_attempt(self._endpoint, worker.name, task.call, task.results)
+            try:
+                await _wait_for_answer(answer, worker, budget, claim)
+            finally:
+                task.worker = None
+                answer.cancel()  # This does something only at a shutdown.
+
+            error = answer.exception()
+            if not attempts.is_lost_process(error):
+                pool.give_back(worker)
+                attempts.copy_answer(answer, task.results)
+            elif task.retries_left > 0:
+                task.retries_left -= 1
+            else:
+                text = f"the worker of {task.results.name}() has died, and no retry is left"
+                task.results.fail(WorkerCrashedError(f"{text}: {error}"))
+
+    async def _acquire(
+        self, task: SubmittedTask, pool: TaskWorkerPool, budget: CpuBudget, held: ExitStack
+    ) -> tuple[TaskWorker, CpuClaim]:
+        """Wait for a worker and for CPUs. Those are freed when `held` closes."""
+
+        async def claim_cpus() -> CpuClaim:
+            task.note_waiting_for("CPUs")
+            claim = budget.claim(task.place.needs.get(CPU, 0.0))
+            held.callback(budget.release, claim)
+            await claim.granted
+            return claim
+
+        if not needs_own_worker(task.place):
+            claim = await claim_cpus()
+            return await _take_living_worker(task, pool), claim
+
+        # Its devices may stay taken for long, and it must not hold CPUs meanwhile.
+        task.note_waiting_for("resources")
+        async with pool.admission:
+            worker = await pool.take()
+            try:
+                return worker, await claim_cpus()
+            except asyncio.CancelledError:
+                pool.give_back(worker)
+                raise
+
+    def _find_pool(self, task: SubmittedTask) -> TaskWorkerPool:
+        place = task.place
+        if not needs_own_worker(place):
+            place = place._replace(needs={})  # An idle worker holds no CPUs.
+        variables = frozenset(task.runtime_env.get("env_vars", {}).items())
+        python = task.runtime_env.get("py_executable")
+        key = (variables, python, frozenset(place.needs.items()), *place[1:])
+        if key not in self._pools:
+            self._pools[key] = TaskWorkerPool(self._endpoint, task.runtime_env, place)
+            if not self._keeps_idle_workers:
+                self._pools[key].stop_keeping_idle_workers()
+        return self._pools[key]
+
+    def _find_budget(self, place: RolePlace) -> CpuBudget:
+        """Return the budget of a bundle, of a group, of a host, or else of the whole job."""
+        host = None if place.soft_host else place.host
+        key = (place.group, place.bundle, host)
+        if key not in self._budgets:
+            if place.group is not None:
+                cpus = [bundle.get("CPU", 0.0) for bundle in place.group.bundle_specs]
+                total = sum(cpus) if place.bundle is None else cpus[place.bundle]
+            elif host is not None:
+                total = self._cpus_by_host.get(host, 0.0)
+            else:
+                total = sum(self._cpus_by_host.values())
+            self._budgets[key] = CpuBudget(total)
+        return self._budgets[key]
+
+
+async def _take_living_worker(task: SubmittedTask, pool: TaskWorkerPool) -> TaskWorker:
+    """Take a worker. For a task's last attempt, make sure that it has not died while idle."""
+    task.note_waiting_for("a worker")
+    while True:
+        worker = await pool.take()
+        try:
+            if task.retries_left > 0 or await worker.find_failure() is None:
+                return worker
+        except asyncio.CancelledError:
+            pool.give_back(worker)
+            raise
+
+
+async def _wait_for_answer(
+    answer: Future[Any], worker: TaskWorker, budget: CpuBudget, claim: CpuClaim
+) -> None:
+    """Wait until a task has ended. While it is blocked, other tasks may use its CPUs.
+
+    It may be waiting for one of those, through a queue or a reference.
+    """
+    ended = attempts.watch(answer)
+    while not ended.done():
+        await asyncio.wait([ended], timeout=_BLOCKED_CHECK_INTERVAL_S)
+        if not ended.done() and claim.cpus and budget.has_waiting_claims:
+            is_blocked = worker.call(IS_BLOCKED_METHOD)
+            await asyncio.wait(
+                [ended, attempts.watch(is_blocked)], return_when=asyncio.FIRST_COMPLETED
+            )
+            if is_blocked.done() and is_blocked.exception() is None:
+                budget.set_counted(claim, not is_blocked.result())
+
+
+def _kill_worker(task: SubmittedTask) -> None:
+    if task.worker is not None:
+        task.worker.kill()
+
+
+def get_scheduler() -> TaskScheduler:
+    """Return the scheduler of this process's session, and create it for the first task."""
+    current = session.ensure_started()
+    with _creation_lock:
+        if current.task_scheduler is None:
+            current.task_scheduler = TaskScheduler(current)
+            current.cleanup.callback(current.task_scheduler.close)
+    scheduler: TaskScheduler = current.task_scheduler
+    return scheduler

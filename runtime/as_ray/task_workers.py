@@ -1,0 +1,179 @@
+"""Start the workers that run tasks, keep idle ones for later tasks, and let them end.
+
+Except for `start_worker`, all of this runs on the peer loop.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Mapping
+from typing import Any
+
+from runtime.as_ray import attempts
+from runtime.as_ray.actor_class import outline_actor
+from runtime.as_ray.actor_handle import ActorHandle, call_method, kill
+from runtime.as_ray.actor_role import start_actor
+from runtime.as_ray.creation import ConstructorCall
+from runtime.as_ray.exceptions import (
+    ActorUnschedulableError,
+    TaskUnschedulableError,
+    WorkerCrashedError,
+)
+from runtime.as_ray.placement import RolePlace
+from runtime.as_ray.signatures import READY_METHOD
+from runtime.as_ray.task_runner import RETIRE_METHOD, TaskRunner
+from runtime.base.threads import run_on_thread
+from runtime.calls.endpoint import Endpoint
+from runtime.calls.future import Future
+from runtime.control.membership.records import CPU
+
+_MAX_STARTING_WORKERS = 4
+"""A pool starts only so many workers at once, since a busy one may be free again sooner."""
+_IDLE_TIMEOUT_S = 30.0
+
+
+class TaskWorker:
+    """The process that runs a task, as its caller sees it."""
+
+    def __init__(self, handle: ActorHandle[TaskRunner]) -> None:
+        self._handle = handle
+        self.name = handle._ray_info.name
+
+    def call(self, method: str, *args: Any) -> Future[Any]:
+        """Call a method of the worker's `TaskRunner`."""
+        return call_method(self._handle, method, args, {})._future
+
+    async def find_failure(self) -> BaseException | None:
+        """Wait until the worker answers, and return None. If it never will, return the reason."""
+        ready = self.call(READY_METHOD)
+        await attempts.watch(ready)
+        return ready.exception()
+
+    def retire(self) -> None:
+        """Let the worker end, as soon as it owns nothing that others need."""
+        # It holds its own handle until then, and this process drops the only other one.
+        self.call(RETIRE_METHOD, self._handle)
+
+    def kill(self) -> None:
+        """Kill the worker, without waiting for that."""
+        run_on_thread("ray-task-kill", kill, self._handle)
+
+
+def start_worker(options: Mapping[str, Any], place: RolePlace) -> TaskWorker:
+    """Add the role of a worker to the job. This blocks, but does not wait for the process."""
+    outline = outline_actor(TaskRunner, None, 0)._replace(class_name="task")
+    return TaskWorker(start_actor(ConstructorCall(TaskRunner, (), {}), outline, options, place))
+
+
+def needs_own_worker(place: RolePlace) -> bool:
+    """Return whether a task holds more than CPUs. Its worker then frees that by ending."""
+    return place.group is not None or bool(place.needs.keys() - {CPU})
+
+
+class TaskWorkerPool:
+    """The workers for tasks that have the same environment and the same place."""
+
+    def __init__(
+        self, endpoint: Endpoint, runtime_env: Mapping[str, Any], place: RolePlace
+    ) -> None:
+        self._endpoint = endpoint
+        self._options = {"runtime_env": runtime_env}
+        self._place = place
+        self._keeps_idle_workers = not needs_own_worker(place)
+        self._idle_workers: dict[TaskWorker, asyncio.TimerHandle] = {}
+        """Each idle worker with the timer that retires it. The last one was used last."""
+        self._waiters: deque[asyncio.Future[TaskWorker]] = deque()
+        self._starts: set[asyncio.Task[None]] = set()
+        self.admission = asyncio.Semaphore(_MAX_STARTING_WORKERS)
+        """Bounds the tasks that have asked for a worker of their own, and do not run yet."""
+
+    async def take(self) -> TaskWorker:
+        """Return an idle worker, or else the first one that starts or becomes idle."""
+        if self._idle_workers:
+            worker, timer = self._idle_workers.popitem()
+            timer.cancel()
+            return worker
+        waiter: asyncio.Future[TaskWorker] = asyncio.get_running_loop().create_future()
+        self._waiters.append(waiter)
+        self._start_workers()
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
+            elif not waiter.cancelled() and waiter.exception() is None:
+                self.give_back(waiter.result())
+            raise
+
+    def give_back(self, worker: TaskWorker) -> None:
+        """Take back a worker that has ended its task."""
+        if needs_own_worker(self._place):
+            worker.retire()  # Only the end of its process surely frees the memory of a GPU.
+        else:
+            self._offer(worker)
+
+    def stop_keeping_idle_workers(self) -> None:
+        """Retire each worker as soon as it is idle, from now on."""
+        self._keeps_idle_workers = False
+        for worker in list(self._idle_workers):
+            self._retire_idle(worker)
+
+    def close(self) -> None:
+        """Stop all work in the background. The session kills the workers."""
+        for pending in (*self._starts, *self._idle_workers.values()):
+            pending.cancel()
+        self._idle_workers.clear()
+        self._waiters.clear()
+
+    def _offer(self, worker: TaskWorker) -> None:
+        waiter = self._pop_waiter()
+        if waiter is not None:
+            waiter.set_result(worker)
+        elif self._keeps_idle_workers:
+            loop = asyncio.get_running_loop()
+            self._idle_workers[worker] = loop.call_later(_IDLE_TIMEOUT_S, self._retire_idle, worker)
+        else:
+            worker.retire()
+
+    def _retire_idle(self, worker: TaskWorker) -> None:
+        self._idle_workers.pop(worker).cancel()
+        worker.retire()
+
+    def _pop_waiter(self) -> asyncio.Future[TaskWorker] | None:
+        while self._waiters:
+            waiter = self._waiters.popleft()
+            if not waiter.cancelled():
+                return waiter
+        return None
+
+    def _start_workers(self) -> None:
+        while len(self._starts) < min(len(self._waiters), _MAX_STARTING_WORKERS):
+            start = self._endpoint.spawn(self._start_and_offer())
+            self._starts.add(start)
+            start.add_done_callback(self._end_start)
+
+    def _end_start(self, start: asyncio.Task[None]) -> None:
+        self._starts.discard(start)
+        if self._endpoint.running:
+            self._start_workers()
+
+    async def _start_and_offer(self) -> None:
+        """Start a worker for the first waiter. If that fails, the waiter gets the reason."""
+        failure: BaseException | None
+        try:
+            adding = run_on_thread("ray-task-start", start_worker, self._options, self._place)
+            worker = await asyncio.wrap_future(adding)
+            failure = await worker.find_failure()
+        except Exception as error:  # noqa: BLE001 - the task that waits fails with it
+            failure = error
+        if failure is None:
+            self._offer(worker)
+            return
+        waiter = self._pop_waiter()
+        if waiter is None:
+            return
+        if isinstance(failure, ActorUnschedulableError):
+            waiter.set_exception(TaskUnschedulableError(*failure.args))
+        else:
+            waiter.set_exception(WorkerCrashedError(f"a task's worker did not start: {failure}"))

@@ -26,6 +26,7 @@ from runtime.as_ray.creation import ConstructorCall
 from runtime.as_ray.object_ref import ObjectRef
 from runtime.base import futures, program
 from runtime.calls import user_loop
+from runtime.calls.stream_producer import KEEPS_TURN
 from runtime.cluster.hosted_object import HostedObject, SharedLimit
 from runtime.job.validation import ENV_NAME
 from runtime.worker import finalization
@@ -98,7 +99,7 @@ class ActorWorker:
         split_handler = method_streams.make_split_handler(handlers, is_async=limit is not None)
         for name, handler in (*handlers.items(), (method_streams.SPLIT_METHOD, split_handler)):
             # As in Ray, the next call to a plain actor waits until a generator has ended.
-            handler.__keeps_turn__ = True
+            setattr(handler, KEEPS_TURN, True)
             self._session.endpoint.export(name, handler)
 
     def _handle_method_error(self, method: str, error: BaseException) -> None:

@@ -10,10 +10,12 @@ from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple
 
+from runtime.api.temporary_roles import release_needs
 from runtime.as_ray import session
 from runtime.as_ray.failures import UserCodeFailure
 from runtime.as_ray.results import split_result
 from runtime.base import waits
+from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop
 
 INTERRUPT_METHOD = "interrupt"
@@ -23,6 +25,8 @@ RETIRE_METHOD = "retire"
 _INTERRUPT_SIGNAL = signal.SIGRTMIN
 """Unlike SIGINT, this signal has no other meaning, and libraries leave its handler alone."""
 _RETIREMENT_POLL_INTERVAL_S = 0.1
+_RELEASE_DELAY_S = 0.5
+"""A retired worker that is still needed after this time gives its devices back, and lives on."""
 _END_OF_STREAM = object()
 
 
@@ -124,6 +128,16 @@ async def _keep_while_needed(current: session.RaySession, life_token_holder: obj
     """
     if current.task_scheduler is not None:
         current.task_scheduler.stop_keeping_idle_workers()
+    try:
+        await asyncio.wait_for(_wait_until_not_needed(current), _RELEASE_DELAY_S)
+    except TimeoutError:
+        # It may stay for long, and other tasks may be waiting for its devices.
+        assert current.own_role is not None
+        await asyncio.wrap_future(run_on_thread("ray-release", release_needs, current.own_role))
+        await _wait_until_not_needed(current)
+
+
+async def _wait_until_not_needed(current: session.RaySession) -> None:
     while True:
         await current.endpoint.futures.wait_until_not_needed()
         if not _has_dependents(current):

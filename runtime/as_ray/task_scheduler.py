@@ -109,7 +109,7 @@ class TaskScheduler:
         if not self._endpoint.running:
             task.results.fail(Closed("the job has ended"))
             return
-        run = self._endpoint.spawn(self._run(task))
+        run = self._endpoint.spawn(self._run(task), "ray-task")
         self._runs[task] = run
         run.add_done_callback(lambda _: self._forget(task))
 

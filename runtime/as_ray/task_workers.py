@@ -121,8 +121,10 @@ class TaskWorkerPool:
 
     def close(self) -> None:
         """Stop all work in the background. The session kills the workers."""
-        for pending in (*self._starts, *self._idle_workers.values()):
-            pending.cancel()
+        for start in self._starts:
+            start.cancel()
+        for timer in self._idle_workers.values():
+            timer.cancel()
         self._idle_workers.clear()
         self._waiters.clear()
 
@@ -149,7 +151,7 @@ class TaskWorkerPool:
 
     def _start_workers(self) -> None:
         while len(self._starts) < min(len(self._waiters), _MAX_STARTING_WORKERS):
-            start = self._endpoint.spawn(self._start_and_offer())
+            start = self._endpoint.spawn(self._start_and_offer(), "ray-task-start")
             self._starts.add(start)
             start.add_done_callback(self._end_start)
 

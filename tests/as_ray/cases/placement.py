@@ -183,11 +183,12 @@ def test_what_a_task_in_a_bundle_has_made_outlives_it(own):
     group = own(placement_group([BUNDLE], name="one"))
     assert ray.util.get_placement_group("one") == group
 
-    @ray.remote(scheduling_strategy=inside(group, 0))
+    @ray.remote(num_gpus=1, scheduling_strategy=inside(group, 0))
     def make():
         return ray.put("kept"), Probe.remote()
 
     value, probe = ray.get(make.remote())
+    ray.get(make.remote())  # This needs the GPU that the first one had.
     assert ray.get(probe.devices.remote()) == []
     assert ray.get(value) == "kept"
     with pytest.raises(ValueError, match="cannot fit"):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import socket
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any
@@ -73,6 +74,11 @@ def _get_address(host: HostSummary) -> str:
     return host.ip or _LOOPBACK_ADDRESS
 
 
+def _get_hostname(host: HostSummary) -> str:
+    # A job on one host calls that "localhost".
+    return host.name if host.ip else socket.gethostname()
+
+
 def make_node_id(host: HostSummary) -> str:
     """Return the id of a host, which no host of this or another job shares."""
     identity = f"{session.ensure_started().job_id}/{host.node}"
@@ -110,7 +116,7 @@ def nodes() -> list[dict[str, Any]]:
             "alive": host.is_up,
             "NodeName": _get_address(host),
             "NodeManagerAddress": _get_address(host),
-            "NodeManagerHostname": host.name,
+            "NodeManagerHostname": _get_hostname(host),
             "Resources": _list_resources(host, host.total),
             "Labels": {},
         }

@@ -129,7 +129,8 @@ async def _keep_while_needed(current: session.RaySession, life_token_holder: obj
     if current.task_scheduler is not None:
         current.task_scheduler.stop_keeping_idle_workers()
     try:
-        await asyncio.wait_for(_wait_until_not_needed(current), _RELEASE_DELAY_S)
+        async with asyncio.timeout(_RELEASE_DELAY_S):
+            await _wait_until_not_needed(current)
     except TimeoutError:
         # It may stay for long, and other tasks may be waiting for its devices.
         assert current.own_role is not None

@@ -14,3 +14,7 @@ def main() -> int:
 
     del sys.path[0]
     return __main__.main()
+
+
+if __name__ == "__main__":
+    sys.exit(main())

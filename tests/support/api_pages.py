@@ -89,6 +89,15 @@ TOPICS = [
         "Resource Restart JobStatus WorkerStatus Config",
     ),
     Topic(
+        "temporary-roles",
+        "Temporary roles and reservations",
+        "runtime",
+        "[Adding and removing roles](../added-roles.md)",
+        "add_temporary_role TemporaryRole find_role describe_role list_roles kill_workers "
+        "release_needs reserve wait_for_reservation release_reservation describe_reservation "
+        "find_reservation list_reservations list_hosts offer_amounts",
+    ),
+    Topic(
         "workers",
         "In a worker",
         "runtime",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import os
 import socket
 from collections import Counter
 from collections.abc import Mapping
@@ -97,9 +98,18 @@ def get_node_ip_address() -> str:
 
     It is the loopback address in a job on one host, and outside of a job.
     """
-    if context.get_identity() is None:
+    identity = context.get_identity()
+    if identity is not None:
+        return identity.host_address or _LOOPBACK_ADDRESS
+    enclosing_job = os.environ.get("RUNTIME_JOB_ID")
+    if not enclosing_job:
         return _LOOPBACK_ADDRESS
-    return _get_address(find_own_host())
+
+    # This is a child process of a job's member, and has not called `ray.init`. It joins briefly.
+    from runtime.api import run
+
+    with run.attach(enclosing_job):
+        return _get_address(find_own_host())
 
 
 def _list_session_hosts() -> list[HostSummary]:

@@ -17,6 +17,8 @@ from runtime.as_ray.results import split_result
 from runtime.base import waits
 from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop
+from runtime.calls.method import is_internal
+from runtime.calls.stream_producer import NEXT_ITEMS_METHOD
 
 INTERRUPT_METHOD = "interrupt"
 IS_BLOCKED_METHOD = "is_blocked"
@@ -150,5 +152,8 @@ def _has_dependents(current: session.RaySession) -> bool:
     scheduler = current.task_scheduler
     if scheduler is not None and scheduler.has_unfinished_tasks():
         return True
-    has_open_calls = current.endpoint.statistics().outstanding > 0
-    return has_open_calls or bool(current.owned_roles or current.owned_groups)
+    if current.owned_roles or current.owned_groups:
+        return True
+    # The runtime always has calls of its own open. Only those for a stream's items are the user's.
+    open_methods = [call.method for call in current.endpoint.caller.list_open_calls()]
+    return any(method == NEXT_ITEMS_METHOD or not is_internal(method) for method in open_methods)

@@ -185,12 +185,14 @@ def test_what_a_task_in_a_bundle_has_made_outlives_it(own):
 
     @ray.remote(num_gpus=1, scheduling_strategy=inside(group, 0))
     def make():
-        return ray.put("kept"), Probe.remote()
+        return ray.put("kept"), Probe.remote(), os.getpid()
 
-    value, probe = ray.get(make.remote())
+    value, probe, pid = ray.get(make.remote())
     ray.get(make.remote())  # This needs the GPU that the first one had.
     assert ray.get(probe.devices.remote()) == []
     assert ray.get(value) == "kept"
+    del value, probe
+    wait_for_exit(pid)
     with pytest.raises(ValueError, match="cannot fit"):
         make.options(num_cpus=2).remote()
 

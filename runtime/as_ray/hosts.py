@@ -101,11 +101,13 @@ def get_node_ip_address() -> str:
     identity = context.get_identity()
     if identity is not None:
         return identity.host_address or _LOOPBACK_ADDRESS
+    if session.HOST_ADDRESS_VARIABLE in os.environ:
+        return os.environ[session.HOST_ADDRESS_VARIABLE]
     enclosing_job = os.environ.get("RUNTIME_JOB_ID")
     if not enclosing_job:
         return _LOOPBACK_ADDRESS
 
-    # This is a child process of a job's member, and has not called `ray.init`. It joins briefly.
+    # A script of the job has started this process, which has not called `ray.init` yet.
     from runtime.api import run
 
     with run.attach(enclosing_job):

@@ -23,6 +23,9 @@ from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value
 from runtime.plan.devices import MASK_VARIABLE
 
+HOST_ADDRESS_VARIABLE = "RUNTIME_RAY_HOST_ADDRESS"
+"""In a job on several hosts, this tells the child processes of a session their host's address."""
+
 _OPTIONS_WITHOUT_EFFECT = ("include_dashboard", "object_store_memory", "logging_level")
 _ADDRESSES_OF_NO_JOB = (None, "", "local")
 
@@ -68,6 +71,11 @@ class RaySession:
         self.own_handle: Any = None
         """In an actor, its `ActorHandle`, once its class is known."""
         self._pid = os.getpid()
+
+        host_address = context.get_identity().host_address
+        if host_address:
+            os.environ[HOST_ADDRESS_VARIABLE] = host_address
+            cleanup.callback(os.environ.pop, HOST_ADDRESS_VARIABLE, None)
 
     @property
     def address_info(self) -> dict[str, str]:

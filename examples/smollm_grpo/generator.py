@@ -44,7 +44,8 @@ class Generator:
     ) -> list[Completion]:
         """Fetch the newest weights, and return one completion for each prompt."""
         version = self.engine.update()
-        # The engine takes one seed for a batch. No other generator has this one.
+        # The seeds are divided among the generators like the prompts, so each has a different
+        # first one. The engine takes one seed for its whole batch.
         rows = self.engine.generate(prompts, temperature, self.max_new_tokens, seeds[0])
         return [Completion(tokens, tokens[-1] in self.stop_tokens, version) for tokens in rows]
 

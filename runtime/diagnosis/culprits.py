@@ -41,7 +41,7 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
         return ""
     if worker.has_made_progress:
         if strand.call is not None and strand.call.seconds >= worker.observed_s:
-            # The progress, output and CPU time of a server may all come from its other calls.
+            # A callee's progress, output and CPU time may all come from its other calls.
             return ""
         if strand.is_serving or not worker.has_only_served_calls:
             return "makes progress"

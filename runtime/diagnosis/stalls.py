@@ -97,8 +97,8 @@ class StallTracker:
         """The clock of each role that runs, and has not returned."""
         self._limits: dict[str, float] = {}
         self._roles_with_steps: set[str] = set()
-        self._servers: set[str] = set()
-        """The roles that may rest between calls."""
+        self._serving_roles: set[str] = set()
+        """The roles that only answer calls, and so may rest between them."""
         self._excuses: dict[str, _Excuse] = {}
         self._collective_counts: dict[str, _CollectiveCount] = {}
         self._paused_at = -math.inf
@@ -120,13 +120,13 @@ class StallTracker:
         }
         self._job_still_s = min(map(_measure_idle_time, self._workers.values()), default=0.0)
 
-        self._servers = set()
+        self._serving_roles = set()
         self._limits = {}
         self._clocks = {}
         for name, workers in workers_by_role.items():
             role = roles[name]
             if role.only_serves or (not role.is_driver and any(map(_has_been_called, workers))):
-                self._servers.add(name)
+                self._serving_roles.add(name)
             self._limits[name] = self._timeout_s or max(self._min_limit_s, _learn_limit(workers))
             working = [worker for worker in workers if worker.name not in role.returned]
             if working and not role.is_restarting:
@@ -199,7 +199,7 @@ class StallTracker:
             return _read_phase_clock(in_phases, still_s, limit_s)
 
         has_work = name in self._roles_with_steps or any(worker.is_waiting for worker in workers)
-        if name in self._servers:
+        if name in self._serving_roles:
             serving_s = max(map(_measure_serving_time, workers))
             has_work = serving_s > 0
             still_s = min(still_s, serving_s)
@@ -250,7 +250,7 @@ class StallTracker:
 
     def _drives(self, name: str) -> bool:
         """Return whether a role runs a program of its own, for whose end the job waits."""
-        return self._roles[name].is_driver and name not in self._servers
+        return self._roles[name].is_driver and name not in self._serving_roles
 
     def _is_watched(self, name: str) -> bool:
         """Return whether a role's progress can be seen, unlike that of a `--no-python` program."""
@@ -335,7 +335,7 @@ class StallTracker:
         """Return the workers of a role that must all be excused before the role is."""
         role = self._roles[name]
         workers = [worker for worker in self._workers.values() if worker.role == name]
-        if name in self._servers:
+        if name in self._serving_roles:
             return [worker.name for worker in workers if _measure_serving_time(worker) > 0]
         names = [worker.name for worker in workers if worker.name not in role.returned]
         return [each for each in names if waits_by_worker.get(each)]
@@ -385,7 +385,7 @@ class StallTracker:
 
         still_s = _measure_idle_time(worker)
         serving_s = _measure_serving_time(worker)
-        if worker.role in self._servers and serving_s > 0:
+        if worker.role in self._serving_roles and serving_s > 0:
             still_s = min(still_s, serving_s)
         return limit_s - still_s
 
@@ -412,7 +412,7 @@ class StallTracker:
             key = (wait.kind, wait.what)
             candidates = [left_by_wait.get(key, 0.0), *(time_left[name] for name in wait.on)]
             role = self._workers[wait.worker].role
-            if role not in self._roles_with_steps or role in self._servers:
+            if role not in self._roles_with_steps or role in self._serving_roles:
                 # Nothing was expected of this worker before it began to wait.
                 candidates.append(self._limits[role] - wait.seconds)
             left_by_wait[key] = max(candidates)

@@ -273,7 +273,7 @@ def _may_move_items(strand: Strand) -> bool:
     worker = strand.worker
     if worker.has_exited or strand.is_idle:
         return False
-    # A server that completes one call after another without moving an item has other business.
+    # A worker that completes one call after another without moving an item has other business.
     has_old_call = any(call.seconds >= worker.observed_s for call in worker.running_calls)
     return has_old_call or not (strand.is_serving and worker.has_only_served_calls)
 

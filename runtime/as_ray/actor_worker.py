@@ -14,7 +14,9 @@ import atexit
 import inspect
 import os
 import sys
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 from runtime.api.roles import remove_role
@@ -26,6 +28,7 @@ from runtime.as_ray.creation import ConstructorCall
 from runtime.as_ray.object_ref import ObjectRef
 from runtime.base import futures, program
 from runtime.calls import user_loop
+from runtime.calls.handler_context import get_current_call
 from runtime.calls.stream_producer import KEEPS_TURN
 from runtime.cluster.hosted_object import HostedObject, SharedLimit
 from runtime.job.validation import ENV_NAME
@@ -36,6 +39,8 @@ _DEFAULT_ASYNC_CONCURRENCY = 1000
 _EXIT_TIMEOUT_S = 5.0
 """How long an actor that calls `sys.exit` has for its last answers and its exit handlers."""
 _POLL_INTERVAL_S = 0.005
+_BURST_CALLS = 16
+"""With this many calls queued, answers are left to gather, since one message for many is quick."""
 
 
 class ActorWorker:
@@ -97,10 +102,28 @@ class ActorWorker:
         make_handler = self._hosted_object.make_handler
         handlers = {name: make_handler(name, unwraps=False) for name in outline.methods}
         split_handler = method_streams.make_split_handler(handlers, is_async=limit is not None)
+        for name, method in outline.methods.items():
+            if limit is None and not method.is_generator:
+                handlers[name] = partial(self._call_after_earlier_answers, handlers[name])
         for name, handler in (*handlers.items(), (method_streams.SPLIT_METHOD, split_handler)):
             # As in Ray, the next call to a plain actor waits until a generator has ended.
             setattr(handler, KEEPS_TURN, True)
             self._session.endpoint.export(name, handler)
+
+    def _call_after_earlier_answers(
+        self, handler: Callable[..., Any], /, *args: Any, **kwargs: Any
+    ) -> Any:
+        """Call a plain method, once the peer loop has sent the answers of the calls before it.
+
+        The method may crash the process, or hold the interpreter's lock for long. Calls that have
+        ended must not be lost or late for that.
+        """
+        mailbox = self._session.endpoint.mailbox
+        if mailbox.count_pending():
+            queued_calls = get_current_call().limit or ()
+            if len(queued_calls) < _BURST_CALLS:
+                futures.run(asyncio.sleep(0), mailbox.loop)
+        return handler(*args, **kwargs)
 
     def _handle_method_error(self, method: str, error: BaseException) -> None:
         """Wrap the error of a method for its caller. `sys.exit` ends the process instead."""

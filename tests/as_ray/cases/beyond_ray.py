@@ -1,5 +1,6 @@
 """Promises of our `ray` that Ray 2.60 does not keep."""
 
+import os
 import sys
 import time
 
@@ -69,3 +70,11 @@ def test_a_python_that_lacks_our_dependencies_is_named():
     actor = Fragile.options(runtime_env=without_packages).remote()
     with pytest.raises(ActorDiedError, match=f"Python, {sys.executable}: install peer-runtime"):
         ray.get(actor.add.remote())
+
+
+def test_a_crash_does_not_take_the_answers_of_the_calls_before_it():
+    actor = Fragile.remote()
+    earlier = [actor.add.remote() for _ in range(3)]
+    with pytest.raises(ActorDiedError):
+        ray.get(actor.__ray_call__.remote(lambda _: os._exit(1)))
+    assert ray.get(earlier) == [1, 2, 3]

@@ -76,7 +76,9 @@ def add_roles(role: JobSpec, count: int) -> None:
 def run_turn(role: JobSpec, present: int) -> Turn:
     """Measure additions in a new job that has `present` roles."""
     with runtime.start(OpenJob("bench-roles", {})):
-        add_roles(role, present)
+        others = [runtime.add_temporary_role(role) for _ in range(present)]
+        for other in others:
+            other.workers[0].call("answer").result()
         idle = measure(lambda: time.sleep(IDLE_S))
         busy = measure(lambda: add_roles(role, ADDITIONS))
     idle_rate = idle.cpu_s / idle.wall_s

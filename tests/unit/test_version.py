@@ -21,12 +21,16 @@ LISTING = Path(__file__).with_name("protocol.txt")
 UNDECLARED = ["job/__init__.py", "plan/assignment.py", "plan/worker_spec.py", "wire/messages.py"]
 """The classes of these files travel too: as pickles, or as the records of a call."""
 
+NOT_IMPORTED = {"integrations", "import-path"}
+"""These folders declare no message, and need other libraries or another import path."""
+
 
 def list_payload_classes():
     """Import the package, and return its subclasses of `Payload`, apart from base classes."""
     for path in (ROOT / "runtime").rglob("*.py"):
-        if path.stem not in ("__init__", "__main__"):
-            importlib.import_module(".".join(path.relative_to(ROOT).with_suffix("").parts))
+        parts = path.relative_to(ROOT).with_suffix("").parts
+        if path.stem not in ("__init__", "__main__") and NOT_IMPORTED.isdisjoint(parts):
+            importlib.import_module(".".join(parts))
     classes = [Payload]
     for cls in classes:
         classes += cls.__subclasses__()

@@ -22,14 +22,15 @@ UNDECLARED = ["job/__init__.py", "plan/assignment.py", "plan/worker_spec.py", "w
 """The classes of these files travel too: as pickles, or as the records of a call."""
 
 NOT_IMPORTED = {"integrations", "import-path"}
-"""These folders declare no message, and need other libraries or another import path."""
+"""These folders need other libraries or another import path, but for their `messages.py`."""
 
 
 def list_payload_classes():
     """Import the package, and return its subclasses of `Payload`, apart from base classes."""
     for path in (ROOT / "runtime").rglob("*.py"):
         parts = path.relative_to(ROOT).with_suffix("").parts
-        if path.stem not in ("__init__", "__main__") and NOT_IMPORTED.isdisjoint(parts):
+        is_importable = path.stem == "messages" or NOT_IMPORTED.isdisjoint(parts)
+        if is_importable and path.stem not in ("__init__", "__main__"):
             importlib.import_module(".".join(parts))
     classes = [Payload]
     for cls in classes:

@@ -12,7 +12,8 @@ from ray.exceptions import ActorDiedError, TaskCancelledError
 @ray.remote
 class Source:
     def count(self, n, fail=False):
-        yield from range(n)
+        for number in range(n):  # noqa: UP028 - Ray sends values in, which a range does not take
+            yield number
         if fail:
             raise LookupError("ran dry")
 

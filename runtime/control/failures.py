@@ -29,9 +29,9 @@ STOPPED = 143
 HUNG = "hung"
 """The cause of death of a worker that has kept the others waiting for too long."""
 
-SIGNAL_HEAD_START_S = 0.1
-"""How many seconds a death by signal may be recorded later than the errors that it has caused in
-other workers.
+EXIT_HEAD_START_S = 0.1
+"""How many seconds a death without an error, as by a signal or `sys.exit(3)`, may be recorded later
+than the errors that it has caused. Others see a process's connections close before it is gone.
 """
 _NATIVE_CRASH_EXIT_CODES = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
 """The exit codes of SIGABRT and SIGPIPE. Native code ends with these when it loses a connection, so
@@ -193,8 +193,8 @@ def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
         moment = death.job_time
         if death.host_time is not None:
             moment = death.host_time + offsets[death.host]
-        if death.killed:
-            moment -= SIGNAL_HEAD_START_S
+        if not death.error:
+            moment -= EXIT_HEAD_START_S
         return death.kind, moment
 
     return sorted(failures, key=compute_sort_key)

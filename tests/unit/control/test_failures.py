@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from runtime.control.failures import (
-    SIGNAL_HEAD_START_S,
+    EXIT_HEAD_START_S,
     Death,
     find_first_failure,
     find_root_cause,
@@ -41,15 +41,23 @@ def test_the_earliest_is_the_first_in_whatever_order_they_are_known() -> None:
 
 def test_an_abort_goes_before_an_error_of_the_moment_before_but_not_of_long_before() -> None:
     killed = failure("a-0", 10.0, signal=6)
-    just_before = failure("a-1", 10.0 - SIGNAL_HEAD_START_S / 2, kind="RuntimeError")
-    long_before = failure("a-2", 10.0 - 2 * SIGNAL_HEAD_START_S, kind="RuntimeError")
+    just_before = failure("a-1", 10.0 - EXIT_HEAD_START_S / 2, kind="RuntimeError")
+    long_before = failure("a-2", 10.0 - 2 * EXIT_HEAD_START_S, kind="RuntimeError")
     assert find_first_failure([just_before, killed]) is killed
     assert find_first_failure([long_before, killed]) is long_before
 
 
+def test_a_bare_exit_goes_before_an_error_of_the_moment_before_but_not_of_long_before() -> None:
+    exited = replace(failure("a-0", 10.0), code=3)
+    just_before = failure("a-1", 10.0 - EXIT_HEAD_START_S / 2, kind="RuntimeError")
+    long_before = failure("a-2", 10.0 - 2 * EXIT_HEAD_START_S, kind="RuntimeError")
+    assert find_first_failure([just_before, exited]) is exited
+    assert find_first_failure([long_before, exited]) is long_before
+
+
 def test_a_signal_with_an_error_report_counts_by_the_report() -> None:
     raised = failure("a-0", 10.0, signal=6, kind="ValueError")
-    before = failure("a-1", 10.0 - SIGNAL_HEAD_START_S / 2, kind="RuntimeError")
+    before = failure("a-1", 10.0 - EXIT_HEAD_START_S / 2, kind="RuntimeError")
     assert find_first_failure([raised, before]) is before
 
 

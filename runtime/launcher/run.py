@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import per_node
+from runtime.launcher import accelerate_config, per_node
 from runtime.launcher.assigning import build_assignments, build_record, is_open
 from runtime.launcher.dial import StartAgent, dial_all
 from runtime.launcher.host_selection import choose_hosts
@@ -47,6 +47,7 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
+    accelerate_config.warn_of_unread_config(plan.job, facts.env)
     return check_plan(plan, facts.cwd)
 
 

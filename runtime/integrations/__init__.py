@@ -6,6 +6,7 @@
 
 These serve the first two:
 
+    data_workers.py           Keeps a `DataLoader`'s workers alive until their rank has saved.
     lightning_checkpoints.py  Stores Lightning's checkpoints with `CheckpointManager`.
     stop_signal.py            Notices SIGTERM while a training loop runs.
     training.py               Tells the job of steps, phases and checkpoints.

@@ -14,10 +14,11 @@ from typing import Any
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
-from lightning.pytorch.callbacks import ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from runtime.errors import MisuseError
+from runtime.integrations.data_workers import shield_data_workers
 from runtime.integrations.lightning_checkpoints import RuntimeCheckpointIO, refuse_sharded_strategy
 from runtime.integrations.stop_signal import StopSignalListener, is_main_thread
 from runtime.integrations.training import (
@@ -40,7 +41,8 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     When any rank is asked to stop, all ranks finish their optimizer step, or break off their
     validation, and save `last.ckpt` in the folder of the trainer's `ModelCheckpoint`. Then
     `trainer.fit()` raises `SystemExit(143)`. Resume with `ckpt_path="last"`. This also works under
-    plain python and torchrun.
+    plain python and torchrun. With `EarlyStopping` or a plateau scheduler, a validation is
+    finished first.
 
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
     """
@@ -65,6 +67,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             refuse_sharded_strategy(trainer.strategy)
         if stage == "fit":
             _choose_model_checkpoint(trainer)
+            shield_data_workers()  # Lightning starts them before `on_train_start`.
             self._handler_before_lightning = signal.getsignal(signal.SIGTERM)
 
     def on_sanity_check_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
@@ -76,6 +79,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._is_training = True
         self._is_stopping = False
         self._has_just_stepped = False
+        _begin_new_epoch_after_resume(trainer)
         report_progress(trainer.global_step)
 
     def teardown(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
@@ -127,6 +131,13 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             # Lightning now raises, once the other callbacks and the module are done with the batch.
             trainer._signal_connector.received_sigterm = True
 
+    def on_train_epoch_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # In the first epoch after a resume, Lightning leaves out the step of plateau schedulers,
+        # in case their metrics were logged before the checkpoint. Here they have been logged anew.
+        monitored_names = _list_plateau_metrics(trainer)
+        if monitored_names and all(name in trainer.callback_metrics for name in monitored_names):
+            trainer.fit_loop._restarting = False
+
     def _agree_to_stop(self, trainer: Trainer) -> bool:
         """Return whether to stop here. All ranks call this together, and get the same answer."""
         has_arrived = self._stop_signal.has_arrived
@@ -147,12 +158,17 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     # -- evaluating ---------------------------------------------------------------------------
 
     def on_validation_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        # Lightning does not make up for a validation, so one that steers the training must finish.
+        may_break_off = not _is_steered_by_metrics(trainer)
         if self._is_stopping:
-            # The validation would come before the save, and could use up the time that is left.
-            raise SIGTERMException
+            if may_break_off:
+                # The validation would come before the save, and could use up the time that is left.
+                raise SIGTERMException
+            # With this flag set, Lightning itself would break off after the first batch.
+            trainer._signal_connector.received_sigterm = False
         self._phase.begin(EVALUATION)
         self._common_batches_left = 0
-        if self._is_training and self._has_just_stepped:
+        if self._is_training and self._has_just_stepped and may_break_off:
             self._common_batches_left = _count_common_validation_batches(trainer)
 
     def on_validation_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
@@ -166,6 +182,8 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         if not trainer.sanity_checking:
             self._report_metrics(trainer)
         self._phase.end()
+        if self._is_stopping:
+            trainer._signal_connector.received_sigterm = True
 
     def on_test_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._phase.begin(EVALUATION)
@@ -204,6 +222,17 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             log.warning("stopped at step %d, and saved %s", trainer.global_step, path)
         # No rank may end before that: a launcher would end the others with it.
         trainer.strategy.barrier()
+
+
+def _is_steered_by_metrics(trainer: Trainer) -> bool:
+    """Return whether metrics decide on the learning rate, or on the end of the training."""
+    may_stop_early = any(isinstance(each, EarlyStopping) for each in trainer.callbacks)
+    return may_stop_early or bool(_list_plateau_metrics(trainer))
+
+
+def _list_plateau_metrics(trainer: Trainer) -> list[str | None]:
+    """Return the names of the metrics that schedulers such as `ReduceLROnPlateau` watch."""
+    return [config.monitor for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
 
 
 def _choose_model_checkpoint(trainer: Trainer) -> ModelCheckpoint:
@@ -248,6 +277,17 @@ def _rewind_counters_after_epoch(trainer: Trainer) -> None:
         counter.completed -= 1
     for counter in (batches.current, batches.total):
         counter.completed -= 1
+
+
+def _begin_new_epoch_after_resume(trainer: Trainer) -> None:
+    """After a resume from an epoch's last batch, have Lightning begin the next epoch properly.
+
+    It counts the old epoch as completed, and yet believes that it is in the middle of one. So it
+    would leave out `on_train_epoch_start`, and write wrong counters into all later checkpoints.
+    """
+    epochs = trainer.fit_loop.epoch_progress.current
+    if trainer.fit_loop.restarted_mid_epoch and epochs.started == epochs.processed:
+        trainer.fit_loop.reset_restart_stage()
 
 
 def _count_common_validation_batches(trainer: Trainer) -> int:

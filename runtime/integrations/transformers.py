@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from accelerate.utils import reduce
+from accelerate.utils import gather, reduce
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from runtime.errors import MisuseError
+from runtime.integrations.data_workers import shield_data_workers
 from runtime.integrations.stop_signal import StopSignalListener
 from runtime.integrations.training import (
     EVALUATION,
@@ -40,6 +41,7 @@ _FINISHING = "finishing"
 """The phase after the last step, in which Trainer may load its best model."""
 
 _CHECKPOINT_NAME = re.compile(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)")
+_RANDOM_STATE_FILES = "rng_state*.pth"
 
 
 class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
@@ -59,6 +61,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         """True between two optimizer steps of a training that is not at its end."""
         self._resumable_step = 0
         """The step from which a new start would go on."""
+        shield_data_workers()  # An evaluation before the training may start some that persist.
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
@@ -68,6 +71,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
                 "RuntimeTrainerCallback and enable_jit_checkpoint=True would both save on SIGTERM: "
                 "leave out enable_jit_checkpoint"
             )
+        _check_ranks_begin_at_same_step(args, state)
         self._resumable_step = state.global_step
         self._allow_stop(state, control)
         # A search is not resumed from a checkpoint, so SIGTERM keeps ending it at once.
@@ -177,6 +181,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
             self._phase.begin(SAVING)
             args.save_only_model = False
             trainer._save_checkpoint(trainer.model_wrapped, trial=None)
+            # This also calls our own `on_save`, which comes back here and exits.
             trainer.callback_handler.on_save(args, state, trainer.control)
 
         if state.is_world_process_zero:
@@ -209,6 +214,7 @@ def find_last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     for step in sorted(folders_by_step, reverse=True):
         folder = folders_by_step[step]
         if _is_whole(folder):
+            _warn_if_model_only(folder)
             return str(folder)
         log.warning("%s was not written to its end, so it is passed over", folder)
     return None
@@ -222,7 +228,35 @@ def _is_whole(checkpoint: Path) -> bool:
     except (FileNotFoundError, ValueError):
         return False
     # Each other rank ends with its random generators, and rank 0 does not wait for that.
-    return all(zipfile.is_zipfile(path) for path in checkpoint.glob("rng_state*.pth"))
+    return all(zipfile.is_zipfile(path) for path in checkpoint.glob(_RANDOM_STATE_FILES))
+
+
+def _warn_if_model_only(checkpoint: Path) -> None:
+    """Warn of a checkpoint from which Trainer would silently resume with a new optimizer."""
+    # The optimizer's files differ between DDP, FSDP and DeepSpeed. These are saved whenever it is.
+    if not any(checkpoint.glob(_RANDOM_STATE_FILES)):
+        log.warning(
+            "%s holds only the model, so the optimizer and the learning rate's schedule start "
+            "anew: leave out save_only_model=True in a run that may be resumed",
+            checkpoint,
+        )
+
+
+def _check_ranks_begin_at_same_step(args: TrainingArguments, state: TrainerState) -> None:
+    """Raise `MisuseError` if the ranks have resumed from different checkpoints, or only some have.
+
+    Trainer would go on, and each rank would have another optimizer state and learning rate.
+    """
+    if args.world_size == 1:
+        return
+    steps = gather(torch.tensor([state.global_step], device=args.device)).tolist()
+    for rank, step in enumerate(steps):
+        if step != steps[0]:
+            raise MisuseError(
+                f"rank 0 begins at step {steps[0]}, but rank {rank} at step {step}, since they "
+                "have not found the same checkpoint: put output_dir on a disk that all hosts "
+                "share, or give resume_from_checkpoint a checkpoint that each host has"
+            )
 
 
 def _is_true_in_any_rank(flag: bool, args: TrainingArguments) -> bool:

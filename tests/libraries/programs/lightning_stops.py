@@ -5,7 +5,8 @@ import signal
 import lightning
 import pytest
 import tiny
-from lightning.pytorch.callbacks import ModelCheckpoint
+import torch
+from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.strategies import ModelParallelStrategy
 from torch.distributed.fsdp import fully_shard
 from with_lightning import Regression, fit, make_trainer
@@ -39,6 +40,14 @@ class ShardedRegression(Regression):
         fully_shard(self.layer, mesh=self.device_mesh["data_parallel"])
 
 
+class RegressionWithPlateau(Regression):
+    def configure_optimizers(self):
+        optimizer = torch.optim.AdamW(self.parameters(), lr=self.hparams.learning_rate)
+        # The loss falls, so with "max" the rate is halved in each epoch but the first.
+        plateau = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, "max", 0.5, patience=0)
+        return [optimizer], [{"scheduler": plateau, "monitor": "val_loss"}]
+
+
 def make_stoppable_trainer(folder, *callbacks, save_last=True, **options):
     saving = ModelCheckpoint(folder, monitor="val_loss", save_top_k=2, save_last=save_last)
     return make_trainer(callbacks=[*callbacks, saving, RuntimeLightningCallback()], **options)
@@ -66,6 +75,21 @@ def check_resume(name, event, step, saved_step, **options):
     assert later_steps <= losses.by_step.keys(), name
 
 
+def check_repeated_stops_when_metrics_steer():
+    """Stop at the ends of two epochs in a row, and then within an epoch."""
+
+    def make(folder, *callbacks):
+        early_stopping = EarlyStopping("val_loss", patience=9)
+        return make_stoppable_trainer(folder, *callbacks, early_stopping, max_epochs=4)
+
+    expected = fit(make("steered-whole"), RegressionWithPlateau())
+    for saved_step in (3, 6, 7):
+        trainer = make("steered", SignalAt("on_train_batch_start", saved_step - 1))
+        assert stop(trainer, RegressionWithPlateau()) == saved_step
+    resumed = fit(make("steered"), RegressionWithPlateau(), ckpt_path="last")
+    assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
+
+
 def check_stops():
     limits = {"epochs": {}, "steps": {"max_epochs": -1, "max_steps": 8}}
     for name, limit in limits.items():
@@ -81,6 +105,7 @@ def check_stops():
     check_resume("within-step", "on_validation_batch_start", 1, 2, val_check_interval=3)
     ours = {"plugins": [RuntimeCheckpointIO()], "save_last": "link"}
     check_resume("our-format", "on_train_batch_start", 4, saved_step=5, **ours)
+    check_repeated_stops_when_metrics_steer()
 
     with pytest.raises(runtime.MisuseError, match="add ModelCheckpoint"):
         fit(make_trainer(callbacks=[RuntimeLightningCallback()], enable_checkpointing=False))

@@ -1,8 +1,10 @@
 """What the programs share: a tiny random model, its tokenizer, some text, and a few helpers."""
 
 import hashlib
+import multiprocessing
 import os
 import signal
+import subprocess
 
 import torch
 from tokenizers import Tokenizer, models, pre_tokenizers
@@ -59,3 +61,9 @@ def signal_last_rank():
     """Send SIGTERM to this process if it is the last rank. The others hear nothing of it."""
     if int(os.environ.get("WORLD_SIZE", "1")) == RANK + 1:
         signal.raise_signal(signal.SIGTERM)
+
+
+def signal_data_workers():
+    """Have another process send SIGTERM to this rank's `DataLoader` workers, as Slurm does."""
+    for worker in multiprocessing.active_children():
+        subprocess.run(["sh", "-c", f"kill -TERM {worker.pid}"], check=True)

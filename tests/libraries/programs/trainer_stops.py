@@ -3,11 +3,13 @@
 import os
 import signal
 from pathlib import Path
+from unittest import TestCase
 
 import pytest
 import tiny
 import torch.distributed as dist
 from torch.distributed.tensor import DTensor
+from torch.utils.data import DataLoader
 from transformers import TrainerCallback
 from with_transformers import make_grpo_trainer, make_trainer
 
@@ -29,6 +31,7 @@ class SignalAt(TrainerCallback):
     def __init__(self, event, step):
         def signal_at_step(args, state, control, **_):
             if state.global_step == step:
+                tiny.signal_data_workers()
                 tiny.signal_last_rank()
 
         setattr(self, event, signal_at_step)
@@ -64,6 +67,7 @@ def check_stops():
     check_resume("saving", "on_save", 4, saved_step=4, **EACH_SECOND_STEP)
     check_resume("best", "on_step_begin", 4, saved_step=5, **ONLY_THE_BEST)
     check_resume("model-only", "on_save", 2, saved_step=2, save_only_model=True, **EACH_SECOND_STEP)
+    check_resume("workers", "on_step_begin", 3, saved_step=4, dataloader_num_workers=1)
     check_resume("grpo", "on_step_begin", 1, saved_step=2, make=make_grpo_trainer)
 
     # The evaluation that is due at the step of the stop is left out.
@@ -84,9 +88,27 @@ def check_stops():
         train(make_trainer("twice", enable_jit_checkpoint=True))
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
+    # Only rank 0 finds a checkpoint, as when each host has a disk of its own.
+    with pytest.raises(runtime.MisuseError, match="begins at step 2, but rank 1 at step 0"):
+        train(make_trainer("due" if tiny.RANK == 0 else "other-disk"))
+
+    check_rank_can_end_its_data_worker()
     dist.barrier()
     if tiny.RANK == 0:
         check_half_written_checkpoints(Path("end"))
+        with TestCase().assertLogs("runtime.integrations.transformers") as captured:
+            find_last_checkpoint("model-only")
+        assert "checkpoint-7 holds only the model" in captured.output[0]
+
+
+def check_rank_can_end_its_data_worker():
+    """Without this, a program that leaves a loop over a `DataLoader` could not exit."""
+    batches = iter(DataLoader(range(9), num_workers=1))
+    next(batches)
+    [worker] = batches._workers
+    worker.terminate()
+    worker.join()
+    assert worker.exitcode == 0
 
 
 def check_half_written_checkpoints(folder):

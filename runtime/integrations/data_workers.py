@@ -1,0 +1,42 @@
+"""Keep the worker processes of torch's `DataLoader` alive when SIGTERM reaches all processes.
+
+Slurm and torchrun signal them together with their rank. If they died, the rank would raise before
+it has finished its step and saved. They cannot simply ignore SIGTERM, since the rank ends them with
+that signal too, and then waits for them. So each of them looks at who has sent it.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import signal
+
+from torch.utils.data.dataloader import _BaseDataLoaderIter
+
+from runtime.base.threads import start_daemon
+from runtime.integrations.training import find_caller
+
+
+@functools.cache
+def shield_data_workers() -> None:
+    """Let the `DataLoader` workers that this process forks from now on obey only its SIGTERM."""
+    if hasattr(signal, "sigwaitinfo"):  # macOS lacks it.
+        os.register_at_fork(after_in_child=_shield_if_data_worker)
+
+
+def _shield_if_data_worker() -> None:
+    """Take over SIGTERM in a process that has just been forked, if a `DataLoader` has done that."""
+    if find_caller(_BaseDataLoaderIter) is None:
+        return
+    # A handler would not do: torch replaces it, and Python does not tell it the sender.
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+    start_daemon("runtime-sigterm", _exit_at_parents_sigterm, os.getppid())
+
+
+def _exit_at_parents_sigterm(parent_pid: int) -> None:
+    """End this process at a SIGTERM from its parent, or at any once the parent is gone."""
+    while True:
+        sender_pid = signal.sigwaitinfo([signal.SIGTERM]).si_pid
+        is_orphan = os.getppid() != parent_pid
+        if sender_pid == parent_pid or is_orphan:
+            os._exit(0)  # torch's handler does the same. The parent would raise at another code.

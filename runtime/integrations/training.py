@@ -24,6 +24,9 @@ SAVING = "saving"
 _RESERVED_METRIC_NAMES = ("self", "step")
 """The names of the other arguments of `Worker.report`."""
 
+_LEADING_METRIC_NAMES = ("loss", "reward")
+"""The metrics that are reported first. TRL logs some twenty, and `status` cuts off a long row."""
+
 
 class CurrentPhase:
     """The one phase that a training loop is in, if any.
@@ -71,7 +74,8 @@ def report_progress(step: int, metrics: Mapping[Any, Any] | None = None) -> None
         for name, value in (metrics or {}).items()
         if isinstance(name, str) and name not in _RESERVED_METRIC_NAMES
     }
-    worker.report(step, **named_metrics)
+    leading = {name: named_metrics[name] for name in _LEADING_METRIC_NAMES if name in named_metrics}
+    worker.report(step, **(leading | named_metrics))
 
 
 def report_checkpoint(step: int, path: str) -> None:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -19,7 +20,10 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer, PreTra
 import runtime
 from generator import WEIGHTS, choose_device_and_dtype
 from grpo import Sample, assign_advantages, compute_loss
-from task import Problem, compute_reward, load_problems
+from task import compute_reward, load_problems
+
+Problem = dict[str, Any]
+"""What `load_problems` lists. The trainer reads only the chat under "messages"."""
 
 MAX_GRADIENT_NORM = 1.0
 
@@ -57,6 +61,12 @@ class Trainer:
         self.rank = dist.get_rank()
         self.step = 0
         self.problems, self.held_out_problems = load_problems()
+        if len(self.problems) < self.config.prompts_per_step or not self.held_out_problems:
+            raise ValueError(
+                f"load_problems() returned {len(self.problems)} problems to train on and "
+                f"{len(self.held_out_problems)} to hold out: it must return at least "
+                f"{self.config.prompts_per_step} (config.prompts_per_step) and 1"
+            )
         self.tokenizer = AutoTokenizer.from_pretrained(self.config.model)
 
         device, dtype = choose_device_and_dtype()
@@ -71,11 +81,23 @@ class Trainer:
 
     def collect_state(self) -> dict[str, object]:
         """Return all that a resume needs. Prompts and seeds follow from the step."""
-        return {"model": self.model, "optimizer": self.optimizer, "step": self.step}
+        return {
+            "model": self.model,
+            "optimizer": self.optimizer,
+            "step": self.step,
+            "pretrained": self.config.model,
+        }
 
     def resume(self) -> None:
         """Restore the newest checkpoint, if there is one."""
         with suppress(FileNotFoundError):
+            # Another model's weights may have the same shapes, and would then load unnoticed.
+            pretrained = self.checkpoints.restore({"pretrained": ""})["pretrained"]
+            if pretrained != self.config.model:
+                raise ValueError(
+                    f"{self.checkpoint_folder} holds a run of {pretrained}, but config.model is "
+                    f"{self.config.model}: for a new run, pass --set config.out=NEW_FOLDER"
+                )
             self.step = self.checkpoints.restore(self.collect_state())["step"]
             self.log(f"resumed step {self.step} from {self.checkpoint_folder}")
         # The job file's rate replaces that of the checkpoint.

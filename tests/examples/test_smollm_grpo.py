@@ -82,6 +82,11 @@ def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model,
     assert "resumed step 3" in job.out
     assert "replayed 5 steps" in shell(f"python {PROGRAMS}/replay.py {model} 1e-3", timeout=WAIT_S)
 
+    other_model = shutil.copytree(model, tmp_path / "other-model")
+    job = start(f"config.model={other_model}", "roles.trainer.total=1", "roles.generator.total=1")
+    assert job.wait(WAIT_S) == 1, job.describe()
+    assert f"holds a run of {model}, but config.model is {other_model}" in job.err
+
 
 def test_a_run_on_four_gpus_resumes_on_one(start, model, shell):
     job = start("config.steps=2", env=standin_env(4))

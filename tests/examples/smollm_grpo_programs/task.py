@@ -11,8 +11,6 @@ from pathlib import Path
 
 import runtime
 
-Problem = dict
-
 
 def load_problems():
     """Return the problems to train on, and those that are held out."""

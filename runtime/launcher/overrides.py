@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import suppress
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 from runtime.base.toml import format_key, format_value, parse_toml
@@ -155,7 +156,8 @@ def _parse_with_type_of(text: str, example: object) -> object:
     value = _guess_value(text)
     if isinstance(example, int):
         if isinstance(value, float) and value.is_integer():  # People write 1e4 steps.
-            return int(value)
+            # `int(1e23)` would give the nearest float's digits, and not those that were written.
+            return int(Decimal(repr(value)))
         if type(value) is not int:
             raise ValueError("must be a whole number")
     elif isinstance(example, float):

@@ -38,6 +38,7 @@ def read_job(*assignments: str) -> JobSpec:
         ("lr", ".5", 0.5),
         ("lr", "1", 1.0),
         ("steps", "1e4", 10_000),
+        ("steps", "1e23", 10**23),
         ("steps", "1_000", 1000),
         ("model", "org/name#1=x", "org/name#1=x"),
         ("model", "007", "007"),

@@ -9,6 +9,7 @@ from runtime.api.temporary_roles import TemporaryRole, describe_role
 from runtime.as_ray import hosts, session
 from runtime.as_ray.actor_handle import ActorHandle, ActorId
 from runtime.as_ray.placement_groups import get_current_placement_group
+from runtime.as_ray.runtime_env import RuntimeEnvDict
 from runtime.as_ray.session import RaySession
 from runtime.worker.identity import current_worker
 
@@ -54,9 +55,9 @@ class RuntimeContext:
         return self._session.settings.namespace
 
     @property
-    def runtime_env(self) -> dict[str, Any]:
+    def runtime_env(self) -> RuntimeEnvDict:
         """Return the `runtime_env` that this process passes on to its actors and tasks."""
-        return self._session.settings.runtime_env.to_dict()
+        return RuntimeEnvDict(self._session.settings.runtime_env.to_dict())
 
     @property
     def gcs_address(self) -> str:

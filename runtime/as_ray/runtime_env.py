@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
@@ -17,6 +18,14 @@ _ADVICE_BY_KEY = {
     "working_dir": f"actors start in their maker's directory; {_COPY_ADVICE}",
     "nsight": "start the profiler through py_executable, as in 'nsys profile python'",
 }
+
+
+class RuntimeEnvDict(dict[str, Any]):
+    """A `runtime_env` as programs see it, under the name `ray.runtime_env.RuntimeEnv`."""
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return a plain dict that shares nothing with this one."""
+        return copy.deepcopy(dict(self))
 
 
 class RuntimeEnv(NamedTuple):

@@ -44,6 +44,19 @@ def test_env_vars_of_job_actor_and_child_are_merged():
     assert "OF_ACTOR" not in os.environ
 
 
+def test_the_context_gives_a_runtime_env_that_can_be_changed_and_passed_on():
+    # vLLM does this for each engine that is made in an actor.
+    def pass_on():
+        own = ray.get_runtime_context().runtime_env
+        own.to_dict()["env_vars"]["OF_ACTOR"] = "hidden from the log"
+        for_child = ray.runtime_env.RuntimeEnv(env_vars={**own["env_vars"], "LAYER": "child"})
+        child = Probe.options(runtime_env=for_child).remote()
+        return ray.get(child.env.remote("OF_ACTOR", "LAYER"))
+
+    probe = Probe.options(runtime_env=with_vars(OF_ACTOR="actor")).remote()
+    assert ray.get(probe.run.remote(pass_on)) == ["actor", "child"]
+
+
 def test_env_vars_are_there_before_the_interpreter_starts():
     probe = Probe.options(runtime_env=with_vars(PYTHONHASHSEED="0")).remote()
     assert ray.get(probe.run.remote(lambda: sys.flags.hash_randomization)) == 0

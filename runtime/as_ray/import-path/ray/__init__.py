@@ -3,7 +3,7 @@
 The modules of this package only name what `runtime.as_ray` defines.
 """
 
-from ray import _private, actor, cloudpickle, exceptions, remote_function, types, util
+from ray import _private, actor, cloudpickle, exceptions, remote_function, runtime_env, types, util
 from runtime.as_ray import refusals
 from runtime.as_ray.actor_handle import get_actor, kill
 from runtime.as_ray.decorator import remote
@@ -39,6 +39,7 @@ __all__ = [
     "put",
     "remote",
     "remote_function",
+    "runtime_env",
     "shutdown",
     "timeline",
     "types",

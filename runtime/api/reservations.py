@@ -12,7 +12,8 @@ from typing import get_args
 
 from runtime.base.checks import check_choice, check_seconds
 from runtime.calls import context
-from runtime.control.membership.messages import (
+from runtime.control.membership.records import Amounts, Strategy
+from runtime.control.membership.reservation_messages import (
     AddReservation,
     DescribeReservation,
     FindReservation,
@@ -24,7 +25,6 @@ from runtime.control.membership.messages import (
     ReservationSummary,
     WaitForReservation,
 )
-from runtime.control.membership.records import Amounts, Strategy
 from runtime.control.public import ask_async, ask_sync, get_client
 from runtime.errors import MisuseError
 

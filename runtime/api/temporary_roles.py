@@ -18,18 +18,18 @@ from runtime.base.checks import check_int
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
 from runtime.control.client import ControlClient
-from runtime.control.membership.messages import (
+from runtime.control.membership.messages import GetExitCause
+from runtime.control.membership.records import ACCELERATOR, TemporaryOptions
+from runtime.control.membership.temporary_role_messages import (
     AddTemporaryRole,
     DescribeRole,
     FindRole,
-    GetExitCause,
     KillWorkers,
     ListTemporaryRoles,
     ReleaseNeeds,
     TemporaryRoleState,
     TemporaryRoleSummary,
 )
-from runtime.control.membership.records import ACCELERATOR, TemporaryOptions
 from runtime.control.public import ask_sync, run_with_client
 from runtime.errors import MisuseError
 from runtime.job import JobSpec, build_actor_infos

@@ -13,8 +13,8 @@ from runtime.api.reservations import list_hosts, offer_amounts
 from runtime.as_ray import session
 from runtime.as_ray.refusals import refuse
 from runtime.calls import context
-from runtime.control.membership.messages import HostSummary
 from runtime.control.membership.records import ACCELERATOR, CPU
+from runtime.control.membership.reservation_messages import HostSummary
 
 _AMOUNT_BY_RESOURCE = {"CPU": CPU, "GPU": ACCELERATOR}
 _RESOURCE_BY_AMOUNT = {amount: resource for resource, amount in _AMOUNT_BY_RESOURCE.items()}

@@ -15,7 +15,7 @@ from runtime.as_ray.exceptions import TaskUnschedulableError
 from runtime.as_ray.object_ref import ObjectRef
 from runtime.as_ray.refusals import refuse
 from runtime.calls import peer_loop, sharing
-from runtime.control.membership.messages import ReservationSummary, WaitForReservation
+from runtime.control.membership.reservation_messages import ReservationSummary, WaitForReservation
 from runtime.control.public import get_client
 from runtime.errors import Closed, MisuseError, NameTakenError, RuntimeFault, Timeout
 

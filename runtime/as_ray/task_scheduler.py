@@ -25,8 +25,8 @@ from runtime.base.wait_records import OpenWait
 from runtime.calls import peer_loop
 from runtime.calls.future import Future
 from runtime.calls.submit import PreparedCall
-from runtime.control.membership.messages import ListHosts
 from runtime.control.membership.records import CPU
+from runtime.control.membership.reservation_messages import ListHosts
 from runtime.control.public import ask_sync
 from runtime.errors import Closed, RuntimeFault
 

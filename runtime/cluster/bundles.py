@@ -14,13 +14,13 @@ from typing import NamedTuple
 
 from runtime.agent.peer_messages import ReservePort
 from runtime.api import implicit_job
-from runtime.control.membership.messages import (
-    GetMembershipStatus,
+from runtime.control.membership.messages import GetMembershipStatus
+from runtime.control.membership.records import JobNode, ReservedNode
+from runtime.control.membership.reservation_messages import (
     ReleaseReservation,
     ReserveBundles,
     VacateBundles,
 )
-from runtime.control.membership.records import JobNode, ReservedNode
 from runtime.control.public import ask_sync
 from runtime.errors import Closed, RuntimeFault
 

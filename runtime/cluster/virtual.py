@@ -18,8 +18,8 @@ from runtime.base import program
 from runtime.base.checks import check_int, check_seconds
 from runtime.cluster import lifetimes
 from runtime.cluster.bundles import Bundles, PlacementGroup
-from runtime.control.membership.messages import AssignBundles, ReserveBundles
 from runtime.control.membership.records import TiedBundles
+from runtime.control.membership.reservation_messages import AssignBundles, ReserveBundles
 from runtime.control.public import ask_sync
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError, RuntimeFault
 from runtime.plan.hosts import parse_hosts

@@ -16,7 +16,6 @@ from runtime.control.directory import LookUpName, RegisterName
 from runtime.control.kv import DeleteKey, GetKey, PutKey, WatchKey
 from runtime.control.membership.messages import (
     AddRoles,
-    AssignBundles,
     BeginJob,
     GetDesiredState,
     GetExitCause,
@@ -26,15 +25,18 @@ from runtime.control.membership.messages import (
     LeaveJob,
     OfferPort,
     RegisterAgent,
-    ReleaseReservation,
     RemoveRole,
     ReportExit,
     ReportHostGone,
-    ReserveBundles,
     ResolveActor,
     RestartRoles,
     StopJob,
     WaitForRemoval,
+)
+from runtime.control.membership.reservation_messages import (
+    AssignBundles,
+    ReleaseReservation,
+    ReserveBundles,
 )
 from runtime.control.messages import Heartbeat
 from runtime.control.state_machine import ControlRequest

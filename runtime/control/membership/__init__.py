@@ -6,7 +6,9 @@ for the *desired state* of its host, brings it about, and reports the exits of i
 Begin with `state_machine.py`, which takes the requests. A dead worker's restart is decided in
 `restart.py`.
 
-    what travels          messages (requests and answers), events
+    requests and answers  messages, temporary_role_messages, reservation_messages
+    the kinds of request  base_requests, accepted_requests
+    what others are told  events
     the state             records (hosts, roles, actors), state (`JobState` and its single steps)
     reading it            queries
     after each change     reconcile

@@ -1,29 +1,28 @@
-"""Declare the requests that the membership takes, and their answers."""
+"""Declare the requests that the membership takes, and their answers.
+
+Those about temporary roles and reservations are in `temporary_role_messages.py` and
+`reservation_messages.py`. `accepted_requests.py` lists them all.
+"""
 
 from __future__ import annotations
 
-from typing import Any, Literal, Self
+from typing import Any, Self
 
 from msgspec import field
 
-from runtime.base.messages import AnswerT, Payload
+from runtime.base.messages import Payload
 from runtime.base.wait_records import OpenWait
 from runtime.control.failures import Death
+from runtime.control.membership.base_requests import BaseMembershipQuery, BaseMembershipRequest
 from runtime.control.membership.records import (
     ActorState,
-    Amounts,
     Desired,
     ExitKind,
     Hang,
     JobNode,
     Reservation,
-    ReservedNode,
     Stage,
-    Strategy,
-    TemporaryOptions,
-    TiedBundles,
 )
-from runtime.control.state_machine import ControlRequest
 from runtime.diagnosis.role_state import RoleState
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 
@@ -203,73 +202,10 @@ class RoleStates(Payload):
     """The `MembershipStatus.server_waits`."""
 
 
-TemporaryRoleState = Literal["pending", "placed", "restarting", "removed"]
-
-
-class TemporaryRoleSummary(Payload):
-    """A temporary role. `api.temporary_roles.TemporaryRole` explains the fields."""
-
-    name: str
-    state: TemporaryRoleState
-    hosts: list[str]
-    alias: str | None = None
-    namespace: str = ""
-    note: bytes = b""
-    devices: list[list[str]] = field(default_factory=list)
-    reservation: str | None = None
-    bundles: list[int | None] = field(default_factory=list)
-    restarts: int = 0
-    cause: str = ""
-    is_new: bool = False
-
-
-class ReservationSummary(Payload):
-    """A reservation, as it was when the master answered. `key` identifies it.
-
-    `state` is "pending", "placed" or "released". `hosts` and `devices` are by bundle, and empty for
-    a bundle that is not placed.
-    """
-
-    key: str
-    alias: str | None
-    namespace: str
-    strategy: Strategy
-    state: Literal["pending", "placed", "released"]
-    bundles: list[Amounts]
-    hosts: list[str]
-    devices: list[list[str]]
-
-
-class HostSummary(Payload):
-    """A host of the job, with its `total` and `free` amounts. An amount of 0 is left out.
-
-    `node` is its number, which no other host ever gets. `ip` is empty in a job on one host.
-    """
-
-    node: int
-    name: str
-    ip: str
-    is_up: bool
-    total: Amounts
-    free: Amounts
-
-
-class _MembershipRequest(ControlRequest[AnswerT]):
-    """The base of all requests to the membership."""
-
-    state_machine = "membership"
-
-
-class _MembershipQuery(_MembershipRequest[AnswerT]):
-    """The base of the requests that change nothing."""
-
-    read_only = True
-
-
 # -- requests of agents -------------------------------------------------------------------------
 
 
-class BeginJob(_MembershipRequest[None], tag="begin"):
+class BeginJob(BaseMembershipRequest[None], tag="begin"):
     """Begin the job with the fields of a `JobSetup`, and register the caller as the first agent."""
 
     settings: JobSettings
@@ -289,7 +225,7 @@ class BeginJob(_MembershipRequest[None], tag="begin"):
         )
 
 
-class RegisterAgent(_MembershipRequest[int], tag="agent"):
+class RegisterAgent(BaseMembershipRequest[int], tag="agent"):
     """Register the caller as the agent of a node. The answer is the node's number."""
 
     address: str
@@ -302,18 +238,18 @@ class RegisterAgent(_MembershipRequest[int], tag="agent"):
     """How many cores the job may use on the host."""
 
 
-class ReportNewMaster(_MembershipRequest[None], tag="moved"):
+class ReportNewMaster(BaseMembershipRequest[None], tag="moved"):
     """Report that the caller has become the master."""
 
 
-class ReportHostLeaving(_MembershipRequest[None], tag="leaving"):
+class ReportHostLeaving(BaseMembershipRequest[None], tag="leaving"):
     """Report that a host stops its workers. `ReportHostGone` follows when they have ended."""
 
     node: int
     grace_s: float | None = None
 
 
-class ReportHostGone(_MembershipRequest[None], tag="gone"):
+class ReportHostGone(BaseMembershipRequest[None], tag="gone"):
     """Take a host out of the job. Each agent also sends this after the job's end."""
 
     node: int
@@ -322,14 +258,14 @@ class ReportHostGone(_MembershipRequest[None], tag="gone"):
     """After the job's end, the failures on this host with their stderr tails and log folders."""
 
 
-class OfferPort(_MembershipRequest[None], tag="port"):
+class OfferPort(BaseMembershipRequest[None], tag="port"):
     """Report the port on which the process `peer`, rank 0 of an elastic role, will listen."""
 
     peer: str
     port: int
 
 
-class ReportServerState(_MembershipRequest[None], tag="server"):
+class ReportServerState(BaseMembershipRequest[None], tag="server"):
     """Report that the server process `peer` is ready at `url`, or else why it is not."""
 
     peer: str
@@ -338,7 +274,7 @@ class ReportServerState(_MembershipRequest[None], tag="server"):
     problem: str = ""
 
 
-class ReportExit(_MembershipRequest[None], tag="exited"):
+class ReportExit(BaseMembershipRequest[None], tag="exited"):
     """Report that the process `peer` has ended. Most fields are those of a `Death`."""
 
     peer: str
@@ -378,19 +314,19 @@ class ReportExit(_MembershipRequest[None], tag="exited"):
         )
 
 
-class ReportHang(_MembershipRequest[None], tag="hang"):
+class ReportHang(BaseMembershipRequest[None], tag="hang"):
     """Report who a stalled job waits for. An empty `hang` reports that the job moves again."""
 
     hang: Hang
 
 
-class FailHungJob(_MembershipRequest[None], tag="fail hung"):
+class FailHungJob(BaseMembershipRequest[None], tag="fail hung"):
     """Stop a job because it hangs, with the exit code of a timeout."""
 
     reason: str
 
 
-class AttachProgram(_MembershipRequest[AttachedIdentity], tag="attach"):
+class AttachProgram(BaseMembershipRequest[AttachedIdentity], tag="attach"):
     """Make a program that runs on `host` an actor of the job."""
 
     host: str
@@ -401,31 +337,31 @@ class AttachProgram(_MembershipRequest[AttachedIdentity], tag="attach"):
 # -- requests of workers ------------------------------------------------------------------------
 
 
-class JoinJob(_MembershipRequest[None], tag="join"):
+class JoinJob(BaseMembershipRequest[None], tag="join"):
     """Report that the caller takes calls at `address`."""
 
     address: str
     metadata: dict[str, Any] = field(default_factory=dict)
 
 
-class LeaveJob(_MembershipRequest[None], tag="leave"):
+class LeaveJob(BaseMembershipRequest[None], tag="leave"):
     """Report that the caller is about to end or, if `final`, goes on without the job."""
 
     final: bool = False
 
 
-class ReportReturned(_MembershipRequest[None], tag="returned"):
+class ReportReturned(BaseMembershipRequest[None], tag="returned"):
     """Report that the caller's program has returned. Its process stays to serve others."""
 
 
-class ReportServing(_MembershipRequest[None], tag="serves"):
+class ReportServing(BaseMembershipRequest[None], tag="serves"):
     """Report that the caller's role only answers calls, and so never returns."""
 
 
 # -- requests of users --------------------------------------------------------------------------
 
 
-class AddRoles(_MembershipRequest[None], tag="add"):
+class AddRoles(BaseMembershipRequest[None], tag="add"):
     """Start more roles in the running job."""
 
     roles: list[RoleDescription]
@@ -442,31 +378,7 @@ class AddRoles(_MembershipRequest[None], tag="add"):
         return OpenWait("other", f"room for the role {names}", on)
 
 
-class AddTemporaryRole(_MembershipRequest[TemporaryRoleSummary], tag="add temporary"):
-    """Add a temporary role, which is pending if it does not fit. The master completes its name."""
-
-    role: RoleDescription
-    program: bytes
-    options: TemporaryOptions = field(default_factory=TemporaryOptions)
-    owned: bool = True
-    """Whether the role ends with the caller's process."""
-    exist_ok: bool = False
-    """Whether the role that has the alias already is the answer. Otherwise it is an error."""
-
-
-class KillWorkers(_MembershipRequest[list[str]], tag="kill workers"):
-    """Kill a temporary role's processes, as a failure of theirs. The answer names them."""
-
-    role: str
-
-
-class ReleaseNeeds(_MembershipRequest[None], tag="release needs"):
-    """Take back all that a temporary role holds. The role lives on."""
-
-    role: str
-
-
-class RemoveRole(_MembershipRequest[bool], tag="remove"):
+class RemoveRole(BaseMembershipRequest[bool], tag="remove"):
     """Stop the workers of a role and forget it. The answer is whether the caller is one of them."""
 
     role: str
@@ -477,7 +389,7 @@ class RemoveRole(_MembershipRequest[bool], tag="remove"):
     """What callers of the role are told."""
 
 
-class RestartRoles(_MembershipRequest[None], tag="restart"):
+class RestartRoles(BaseMembershipRequest[None], tag="restart"):
     """Restart one role, or all if `role` is None. This does not count against the restart limit."""
 
     role: str | None = None
@@ -486,7 +398,7 @@ class RestartRoles(_MembershipRequest[None], tag="restart"):
     grace_s: float | None = None
 
 
-class HoldJob(_MembershipRequest[None], tag="hold"):
+class HoldJob(BaseMembershipRequest[None], tag="hold"):
     """Set whether the job stays alive for the program that has started it, as it does for a
     driver.
     """
@@ -494,7 +406,7 @@ class HoldJob(_MembershipRequest[None], tag="hold"):
     held: bool
 
 
-class StopJob(_MembershipRequest[None], tag="stop"):
+class StopJob(BaseMembershipRequest[None], tag="stop"):
     """Ask all workers to stop, drivers first, and end the job with the exit code `code`."""
 
     reason: str
@@ -508,90 +420,17 @@ class KillJob(StopJob, tag="kill"):
     """End the job as `StopJob` does, but kill all workers at once."""
 
 
-# -- reservations -------------------------------------------------------------------------------
-
-
-class ReserveBundles(_MembershipRequest[list[ReservedNode]], tag="reserve"):
-    """Reserve bundles, each the resources of one worker. The answer leaves out the nodes without
-    bundles.
-    """
-
-    key: str
-    """The caller chooses the key, so that it can release a reservation whose answer never came."""
-    name: str
-    """The name of the reservation in messages to the user."""
-    bundle_counts: list[int]
-    gpus_per_bundle: float = 1.0
-    use_gpus: bool | None = None
-    """None means to use GPUs if the hosts have any."""
-    gpu_ids: list[list[int]] = field(default_factory=list)
-    """For each node, the GPUs of its host that the bundles must be on. Empty means any."""
-    hosts: list[str] = field(default_factory=list)
-    """The hosts that may be used. Empty means all."""
-    apart: bool = False
-    """Whether each bundle needs a different GPU, as NCCL demands."""
-    wait: bool = False
-
-    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
-        """Describe the wait for room on the job's hosts."""
-        return OpenWait("other", f"room for the cluster {self.name!r}", on)
-
-
-class AddReservation(_MembershipRequest[ReservationSummary], tag="add reservation"):
-    """Make a user's reservation, which is pending if it does not fit. See `runtime.reserve`."""
-
-    key: str
-    bundles: list[Amounts]
-    strategy: Strategy = "pack"
-    alias: str | None = None
-    namespace: str = ""
-    owned: bool = True
-
-
-class OfferAmounts(_MembershipRequest[None], tag="offer"):
-    """Set how much a host offers of these amounts."""
-
-    host: str
-    amounts: Amounts
-
-
-class AssignBundles(_MembershipRequest[list[TiedBundles]], tag="assign"):
-    """Give bundles of the reservation `key` to a role."""
-
-    key: str
-    role: str
-    max_roles: int | None = 1
-    """How many roles may share one bundle. None means any number."""
-    counts: list[int] = field(default_factory=list)
-    """How many bundles to take of each node. Empty means all that are free."""
-    tied: list[TiedBundles] = field(default_factory=list)
-    """The exact bundles to assign. They are given in place of `counts`."""
-
-
-class VacateBundles(_MembershipRequest[None], tag="vacate"):
-    """Give the bundles of a role back to the reservation `key`."""
-
-    key: str
-    role: str
-
-
-class ReleaseReservation(_MembershipRequest[None], tag="release"):
-    """End the reservation `key`, or withdraw the waiting request for it."""
-
-    key: str
-
-
 # -- queries ------------------------------------------------------------------------------------
 
 
-class GetDesiredState(_MembershipQuery[DesiredState], tag="wanted"):
+class GetDesiredState(BaseMembershipQuery[DesiredState], tag="wanted"):
     """Wait until the desired state of a node is newer than the version `since`."""
 
     node: int
     since: int
 
 
-class GetUpdate(_MembershipQuery[MembershipUpdate], tag="news"):
+class GetUpdate(BaseMembershipQuery[MembershipUpdate], tag="news"):
     """Ask what has changed since the version `since`. With `wait`, wait for a change."""
 
     since: int
@@ -599,13 +438,13 @@ class GetUpdate(_MembershipQuery[MembershipUpdate], tag="news"):
     with_temporary_roles: bool = False
 
 
-class ResolveActor(_MembershipQuery[ActorAddress], tag="resolve"):
+class ResolveActor(BaseMembershipQuery[ActorAddress], tag="resolve"):
     """Wait until an actor runs, and ask for its address. A role's name means its rank 0."""
 
     name: str
 
 
-class GetServerUrls(_MembershipQuery[list[str]], tag="urls"):
+class GetServerUrls(BaseMembershipQuery[list[str]], tag="urls"):
     """Wait until the servers of a role are ready, or only the one at `rank`, and ask for their
     URLs.
     """
@@ -618,25 +457,25 @@ class GetServerUrls(_MembershipQuery[list[str]], tag="urls"):
         return OpenWait("other", f"{self.role} to be ready", on)
 
 
-class GetExitCause(_MembershipQuery[str | None], tag="fate"):
+class GetExitCause(BaseMembershipQuery[str | None], tag="fate"):
     """Wait until a process has ended, and ask why. The answer is None for an unknown process."""
 
     peer: str
 
 
-class ListActors(_MembershipQuery[list[ActorSummary]], tag="members"):
+class ListActors(BaseMembershipQuery[list[ActorSummary]], tag="members"):
     """Ask for all actors, in the order of their roles and ranks."""
 
 
-class GetMembershipStatus(_MembershipQuery[MembershipStatus], tag="status"):
+class GetMembershipStatus(BaseMembershipQuery[MembershipStatus], tag="status"):
     """Ask for a snapshot of the whole job."""
 
 
-class GetRoleStates(_MembershipQuery[RoleStates], tag="role states"):
+class GetRoleStates(BaseMembershipQuery[RoleStates], tag="role states"):
     """Ask which roles only serve calls, which are restarting, and which workers have returned."""
 
 
-class GetProgram(_MembershipQuery[bytes | None], tag="program"):
+class GetProgram(BaseMembershipQuery[bytes | None], tag="program"):
     """Ask for the code of roles that were added to the running job, by the number in
     `DesiredRole.added`.
     """
@@ -644,7 +483,7 @@ class GetProgram(_MembershipQuery[bytes | None], tag="program"):
     added: int
 
 
-class WaitForRemoval(_MembershipQuery[None], tag="removed"):
+class WaitForRemoval(BaseMembershipQuery[None], tag="removed"):
     """Wait until the workers of a role that is being removed have ended."""
 
     role: str
@@ -654,123 +493,14 @@ class WaitForRemoval(_MembershipQuery[None], tag="removed"):
         return OpenWait("other", f"the workers of {self.role} to end", on)
 
 
-class DescribeRole(_MembershipQuery[TemporaryRoleSummary], tag="describe role"):
-    """Ask for the state of a temporary role."""
-
-    name: str
-
-
-class FindRole(_MembershipQuery[TemporaryRoleSummary | None], tag="find role"):
-    """Ask for the temporary role that has an alias."""
-
-    alias: str
-    namespace: str = ""
-
-
-class ListTemporaryRoles(_MembershipQuery[list[TemporaryRoleSummary]], tag="temporary roles"):
-    """Ask for the temporary roles that are not removed."""
-
-
-class DescribeReservation(_MembershipQuery[ReservationSummary], tag="describe reservation"):
-    """Ask for the state of a user's reservation."""
-
-    key: str
-
-
-class FindReservation(_MembershipQuery[ReservationSummary | None], tag="find reservation"):
-    """Ask for the reservation that has an alias."""
-
-    alias: str
-    namespace: str = ""
-
-
-class ListReservations(_MembershipQuery[list[ReservationSummary]], tag="reservations"):
-    """Ask for the users' reservations."""
-
-
-class WaitForReservation(_MembershipQuery[ReservationSummary], tag="placed"):
-    """Wait until a user's reservation is placed."""
-
-    key: str
-
-    def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait:
-        """Describe the wait for room on the job's hosts."""
-        return OpenWait("other", f"room for the reservation {self.key}", on)
-
-
-class ListHosts(_MembershipQuery[list[HostSummary]], tag="hosts"):
-    """Ask what each host offers, and how much of that is free."""
-
-
-class WaitForDrivers(_MembershipQuery[None], tag="finished"):
+class WaitForDrivers(BaseMembershipQuery[None], tag="finished"):
     """Wait until all drivers have returned or, if the job is being stopped, their grace period is
     over.
     """
 
 
-class WaitForEnd(_MembershipQuery[JobEnd], tag="end"):
+class WaitForEnd(BaseMembershipQuery[JobEnd], tag="end"):
     """Wait until the job has ended, and ask how."""
 
     alone: bool = False
     """Whether to wait also until all other agents have sent `ReportHostGone`."""
-
-
-MembershipQuery = (
-    GetDesiredState
-    | GetUpdate
-    | ResolveActor
-    | GetServerUrls
-    | GetExitCause
-    | ListActors
-    | GetMembershipStatus
-    | GetRoleStates
-    | GetProgram
-    | WaitForRemoval
-    | DescribeRole
-    | FindRole
-    | ListTemporaryRoles
-    | DescribeReservation
-    | FindReservation
-    | ListReservations
-    | WaitForReservation
-    | ListHosts
-    | WaitForDrivers
-    | WaitForEnd
-)
-"""The requests that change nothing."""
-
-MembershipChange = (
-    BeginJob
-    | RegisterAgent
-    | ReportNewMaster
-    | ReportHostLeaving
-    | ReportHostGone
-    | OfferPort
-    | ReportServerState
-    | ReportExit
-    | ReportHang
-    | FailHungJob
-    | AttachProgram
-    | JoinJob
-    | LeaveJob
-    | ReportReturned
-    | ReportServing
-    | AddRoles
-    | AddTemporaryRole
-    | KillWorkers
-    | ReleaseNeeds
-    | RemoveRole
-    | RestartRoles
-    | HoldJob
-    | StopJob
-    | KillJob
-    | ReserveBundles
-    | AddReservation
-    | OfferAmounts
-    | AssignBundles
-    | VacateBundles
-    | ReleaseReservation
-)
-"""The requests that become log entries."""
-
-MembershipRequest = MembershipQuery | MembershipChange

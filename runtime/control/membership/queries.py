@@ -11,12 +11,15 @@ from runtime.control.failures import find_root_cause, sort_causes_first
 from runtime.control.membership import (
     hangs,
     last_saves,
+    messages,
     pending,
+    reservation_messages,
     servers,
+    temporary_role_messages,
     temporary_roles,
     user_reservations,
 )
-from runtime.control.membership import messages as requests
+from runtime.control.membership.accepted_requests import MembershipQuery
 from runtime.control.membership.messages import (
     ActorAddress,
     ActorStatus,
@@ -26,7 +29,6 @@ from runtime.control.membership.messages import (
     DesiredWorker,
     JobEnd,
     JobLayout,
-    MembershipQuery,
     MembershipStatus,
     MembershipUpdate,
     RoleStates,
@@ -51,45 +53,45 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
     wait.
     """
     match query:
-        case requests.GetUpdate():
+        case messages.GetUpdate():
             return _build_membership_update(job, query)
-        case requests.ResolveActor():
+        case messages.ResolveActor():
             return _resolve_actor(job, query.name)
-        case requests.GetDesiredState():
+        case messages.GetDesiredState():
             return _describe_desired_state(job, query.node, query.since)
-        case requests.GetServerUrls():
+        case messages.GetServerUrls():
             return servers.get_server_urls(job, query)
-        case requests.GetExitCause():
+        case messages.GetExitCause():
             return _find_exit_cause(job, query.peer)
-        case requests.ListActors():
+        case messages.ListActors():
             return [_summarize_actor(job, actor, ActorSummary) for actor in job.iter_actors()]
-        case requests.GetMembershipStatus():
+        case messages.GetMembershipStatus():
             return _build_membership_status(job)
-        case requests.GetRoleStates():
+        case messages.GetRoleStates():
             return _describe_role_states(job)
-        case requests.GetProgram():
+        case messages.GetProgram():
             return job.programs.get(query.added)
-        case requests.WaitForRemoval():
+        case messages.WaitForRemoval():
             return _wait_for_role_removal(job, query.role)
-        case requests.DescribeRole():
+        case temporary_role_messages.DescribeRole():
             return temporary_roles.summarize_role(job, query.name)
-        case requests.FindRole():
+        case temporary_role_messages.FindRole():
             return temporary_roles.find_role(job, query.alias, query.namespace)
-        case requests.ListTemporaryRoles():
+        case temporary_role_messages.ListTemporaryRoles():
             return temporary_roles.list_roles(job)
-        case requests.DescribeReservation():
+        case reservation_messages.DescribeReservation():
             return user_reservations.summarize_reservation(job, query.key)
-        case requests.FindReservation():
+        case reservation_messages.FindReservation():
             return user_reservations.find_reservation(job, query.alias, query.namespace)
-        case requests.ListReservations():
+        case reservation_messages.ListReservations():
             return user_reservations.list_reservations(job)
-        case requests.WaitForReservation():
+        case reservation_messages.WaitForReservation():
             return user_reservations.wait_for_reservation(job, query)
-        case requests.ListHosts():
+        case reservation_messages.ListHosts():
             return user_reservations.list_hosts(job)
-        case requests.WaitForDrivers():
+        case messages.WaitForDrivers():
             return _wait_for_drivers(job)
-        case requests.WaitForEnd():
+        case messages.WaitForEnd():
             return wait_for_end(job, alone=query.alone)
         case _:
             assert_never(query)
@@ -170,7 +172,7 @@ def describe_layout(job: JobState, since: int = -1) -> JobLayout:
     return JobLayout(job.version, hosts_by_role, lost)
 
 
-def _build_membership_update(job: JobState, query: requests.GetUpdate) -> MembershipUpdate | Later:
+def _build_membership_update(job: JobState, query: messages.GetUpdate) -> MembershipUpdate | Later:
     """Return the changes of the layout, and the processes that have ended, since a version.
 
     Starts are left out. Every process listens, so they would make a job's start quadratic.
@@ -314,7 +316,7 @@ def _wait_for_role_removal(job: JobState, name: str) -> Later | None:
         return None
     for actor in role.actors:
         if actor.desired:
-            awaited = requests.WaitForRemoval(name).describe_wait(on=(actor.name,))
+            awaited = messages.WaitForRemoval(name).describe_wait(on=(actor.name,))
             return Later(make_actor_topic(actor.name), f"waiting for {actor.name} to stop", awaited)
     return None
 

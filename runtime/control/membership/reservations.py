@@ -19,18 +19,18 @@ from __future__ import annotations
 from collections import Counter
 
 from runtime.control.membership import placement
-from runtime.control.membership.messages import (
-    AssignBundles,
-    ReleaseReservation,
-    ReserveBundles,
-    VacateBundles,
-)
 from runtime.control.membership.records import (
     ACCELERATOR,
     Bundle,
     Reservation,
     ReservedNode,
     TiedBundles,
+)
+from runtime.control.membership.reservation_messages import (
+    AssignBundles,
+    ReleaseReservation,
+    ReserveBundles,
+    VacateBundles,
 )
 from runtime.control.membership.state import JobState, WaitingRequest
 from runtime.control.state_machine import CallId, Fail, Reply

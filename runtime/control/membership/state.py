@@ -18,7 +18,7 @@ from runtime.control.commits.events import RankExited
 from runtime.control.events import MayStillRun, MemberChanged, ProcessLost
 from runtime.control.failures import Death
 from runtime.control.membership.events import HostsChanged, UserNotice
-from runtime.control.membership.messages import AddRoles, ReserveBundles
+from runtime.control.membership.messages import AddRoles
 from runtime.control.membership.records import (
     Actor,
     Bundle,
@@ -29,6 +29,7 @@ from runtime.control.membership.records import (
     Role,
     Stage,
 )
+from runtime.control.membership.reservation_messages import ReserveBundles
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
 from runtime.errors import Closed, MisuseError
 from runtime.job import format_actor_name

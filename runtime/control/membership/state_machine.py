@@ -16,17 +16,23 @@ from runtime.control.membership import (
     host_loss,
     job_end,
     last_saves,
+    messages,
     pending,
     queries,
+    reservation_messages,
     reservations,
     restart,
     servers,
+    temporary_role_messages,
     temporary_roles,
     user_reservations,
 )
-from runtime.control.membership import messages as requests
+from runtime.control.membership.accepted_requests import (
+    MembershipChange,
+    MembershipQuery,
+    MembershipRequest,
+)
 from runtime.control.membership.events import JobBegun
-from runtime.control.membership.messages import MembershipChange, MembershipQuery, MembershipRequest
 from runtime.control.membership.reconcile import reconcile
 from runtime.control.membership.records import Actor, Hang, Role
 from runtime.control.membership.state import JobState
@@ -68,7 +74,7 @@ class Membership(StateMachine):
         earlier_stage = job.stage
         answer = self._apply_request(request, call)
         # These two requests may have to wait for room, so their functions answer by themselves.
-        if not isinstance(request, requests.AddRoles | requests.ReserveBundles):
+        if not isinstance(request, messages.AddRoles | reservation_messages.ReserveBundles):
             # The answer goes first, since a process gets none once it is fenced.
             job.effects.insert(0, Reply(call, answer))
 
@@ -151,75 +157,75 @@ class Membership(StateMachine):
         job = self._job
         match request:
             # Requests of workers. A large job sends many of these, so they come first.
-            case requests.JoinJob():
+            case messages.JoinJob():
                 self._record_actor_join(self._get_calling_actor(call), request)
-            case requests.LeaveJob():
+            case messages.LeaveJob():
                 self._record_actor_leave(self._get_calling_actor(call), request)
-            case requests.ReportReturned():
+            case messages.ReportReturned():
                 self._get_calling_actor(call).returned = True
-            case requests.ReportServing():
+            case messages.ReportServing():
                 self._mark_role_as_serving(self._get_calling_actor(call))
 
             # Requests of agents.
-            case requests.ReportExit():
+            case messages.ReportExit():
                 actor = job.find_actor_by_peer(request.peer)
                 if actor is not None and (actor.desired or actor.live):
                     restart.handle_exit(job, actor, request)
-            case requests.ReportHang():
+            case messages.ReportHang():
                 job.hang = request.hang
-            case requests.FailHungJob():
+            case messages.FailHungJob():
                 job_end.stop_hung_job(job, request.reason)
-            case requests.BeginJob():
+            case messages.BeginJob():
                 admission.begin_job(job, request, call.client, self._attached_role)
-            case requests.RegisterAgent():
+            case messages.RegisterAgent():
                 return admission.register_agent(job, request, call.client)
-            case requests.AttachProgram():
+            case messages.AttachProgram():
                 actor = admission.attach_program(job, request, call.client, self._attached_role)
                 layout = queries.describe_layout(job)
-                return requests.AttachedIdentity(actor.name, actor.peer, actor.incarnation, layout)
-            case requests.OfferPort():
+                return messages.AttachedIdentity(actor.name, actor.peer, actor.incarnation, layout)
+            case messages.OfferPort():
                 self._set_rendezvous_port(request)
-            case requests.ReportServerState():
+            case messages.ReportServerState():
                 servers.record_server_state(job, request)
-            case requests.ReportNewMaster():
+            case messages.ReportNewMaster():
                 self._announce_master(call.client)
-            case requests.ReportHostLeaving():
+            case messages.ReportHostLeaving():
                 host_loss.stop_gangs_of_leaving_host(job, request.node, request.grace_s)
-            case requests.ReportHostGone():
+            case messages.ReportHostGone():
                 host_loss.lose_host(job, request.node, request.cause)
                 host_loss.add_final_reports(job, request.failures)
 
             # Requests of users.
-            case requests.AddRoles():
+            case messages.AddRoles():
                 admission.add_roles(job, request, call)
-            case requests.AddTemporaryRole():
+            case temporary_role_messages.AddTemporaryRole():
                 return temporary_roles.add_role(job, request, call.client)
-            case requests.KillWorkers():
+            case temporary_role_messages.KillWorkers():
                 return temporary_roles.kill_workers(job, request.role)
-            case requests.ReleaseNeeds():
+            case temporary_role_messages.ReleaseNeeds():
                 temporary_roles.release_needs(job, request.role)
-            case requests.RemoveRole():
+            case messages.RemoveRole():
                 return self._remove_role(request, call)
-            case requests.RestartRoles():
+            case messages.RestartRoles():
                 self._restart_roles(request)
-            case requests.HoldJob():
+            case messages.HoldJob():
                 job.held = request.held
-            case requests.KillJob():
+            case messages.KillJob():
                 job_end.stop_on_request(job, request)
                 job_end.kill_all_workers(job)
-            case requests.StopJob():
+            case messages.StopJob():
                 job_end.stop_on_request(job, request)
-            case requests.ReserveBundles():
+            case reservation_messages.ReserveBundles():
                 reservations.reserve_bundles(job, request, call)
-            case requests.AddReservation():
+            case reservation_messages.AddReservation():
                 return user_reservations.add_reservation(job, request, call.client)
-            case requests.OfferAmounts():
+            case reservation_messages.OfferAmounts():
                 user_reservations.offer_amounts(job, request)
-            case requests.AssignBundles():
+            case reservation_messages.AssignBundles():
                 return reservations.assign_bundles(job, request)
-            case requests.VacateBundles():
+            case reservation_messages.VacateBundles():
                 reservations.vacate_bundles(job, request)
-            case requests.ReleaseReservation():
+            case reservation_messages.ReleaseReservation():
                 reservations.release_reservation(job, request)
             case _:
                 assert_never(request)
@@ -233,19 +239,19 @@ class Membership(StateMachine):
         """
         job = self._job
         match request:
-            case requests.JoinJob() | requests.OfferPort() | requests.ReportHang():
+            case messages.JoinJob() | messages.OfferPort() | messages.ReportHang():
                 return False
-            case requests.AddTemporaryRole() | requests.AddReservation():
+            case temporary_role_messages.AddTemporaryRole() | reservation_messages.AddReservation():
                 return False  # These have placed themselves, and make room for nothing.
-            case requests.ReportServerState():
+            case messages.ReportServerState():
                 return request.is_ready
-            case requests.ReportServing():
+            case messages.ReportServing():
                 actor = job.find_actor_by_peer(call.client)
                 return actor is not None and actor.rank == 0
-            case requests.LeaveJob() | requests.ReportReturned():
+            case messages.LeaveJob() | messages.ReportReturned():
                 actor = job.find_actor_by_peer(call.client)
                 return actor is not None and _have_all_actors_finished(job.roles[actor.role])
-            case requests.ReportExit():
+            case messages.ReportExit():
                 actor = job.find_actor_by_peer(request.peer)
                 return actor is not None and _does_exit_need_reconciling(
                     job.roles[actor.role], actor
@@ -260,18 +266,18 @@ class Membership(StateMachine):
             raise MisuseError(f"{call.client} is no running process of the job")
         return actor
 
-    def _record_actor_join(self, actor: Actor, request: requests.JoinJob) -> None:
+    def _record_actor_join(self, actor: Actor, request: messages.JoinJob) -> None:
         actor.address = request.address
         actor.metadata = request.metadata
         self._job.mark_actor_changed(actor)
 
-    def _record_actor_leave(self, actor: Actor, request: requests.LeaveJob) -> None:
+    def _record_actor_leave(self, actor: Actor, request: messages.LeaveJob) -> None:
         """Fence a process that leaves the job. Record its exit too, if no agent is going to report
         it.
         """
         self._job.fence(actor, CAUSE_LEFT, "left")
         if request.final or not actor.desired:
-            restart.handle_exit(self._job, actor, requests.ReportExit(actor.peer, cause=CAUSE_LEFT))
+            restart.handle_exit(self._job, actor, messages.ReportExit(actor.peer, cause=CAUSE_LEFT))
 
     def _mark_role_as_serving(self, actor: Actor) -> None:
         """Record that an actor's role only answers calls. A role that was added later stops being a
@@ -286,7 +292,7 @@ class Membership(StateMachine):
 
     # -- requests of agents -------------------------------------------------------------------
 
-    def _set_rendezvous_port(self, request: requests.OfferPort) -> None:
+    def _set_rendezvous_port(self, request: messages.OfferPort) -> None:
         """Pass the port on which rank 0 listens to the agents of its role, so that the other ranks
         find it.
         """
@@ -308,7 +314,7 @@ class Membership(StateMachine):
 
     # -- requests of users --------------------------------------------------------------------
 
-    def _remove_role(self, request: requests.RemoveRole, call: CallId) -> bool:
+    def _remove_role(self, request: messages.RemoveRole, call: CallId) -> bool:
         """Begin to remove a role. Return whether the caller is one of its workers."""
         job = self._job
         if temporary_roles.was_removed(job, request.role):
@@ -320,7 +326,7 @@ class Membership(StateMachine):
             remove(job, role, cause, request.grace_s, kill=request.kill)
         return any(actor.peer == call.client for actor in role.actors)
 
-    def _restart_roles(self, request: requests.RestartRoles) -> None:
+    def _restart_roles(self, request: messages.RestartRoles) -> None:
         job = self._job
         if job.stage != "running":
             raise MisuseError(f"the job is {job.stage}: nothing is restarted")

@@ -15,10 +15,13 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from runtime.control.membership import placement, restart, user_reservations
-from runtime.control.membership.messages import AddTemporaryRole, TemporaryRoleSummary
 from runtime.control.membership.records import ACCELERATOR, Actor, Bundle, Role, TemporaryOptions
 from runtime.control.membership.room import FreeRoom, Room, check_amounts, format_amounts
 from runtime.control.membership.state import JobState, make_actor_topic
+from runtime.control.membership.temporary_role_messages import (
+    AddTemporaryRole,
+    TemporaryRoleSummary,
+)
 from runtime.errors import (
     Closed,
     MisuseError,

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from runtime.base.phrases import fold_names
 from runtime.control.membership import strategies
-from runtime.control.membership.messages import (
+from runtime.control.membership.records import ACCELERATOR, Bundle, Reservation
+from runtime.control.membership.reservation_messages import (
     AddReservation,
     HostSummary,
     OfferAmounts,
     ReservationSummary,
     WaitForReservation,
 )
-from runtime.control.membership.records import ACCELERATOR, Bundle, Reservation
 from runtime.control.membership.room import FreeRoom, Room, check_amounts
 from runtime.control.membership.state import JobState, make_reservation_topic
 from runtime.control.state_machine import Later

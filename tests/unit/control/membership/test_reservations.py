@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 
 from runtime.base.messages import encode
-from runtime.control.membership.messages import (
+from runtime.control.membership.reservation_messages import (
     AssignBundles,
     ReleaseReservation,
     ReserveBundles,

@@ -3,17 +3,19 @@
 import pytest
 
 from runtime.base.messages import encode
-from runtime.control.membership.messages import (
+from runtime.control.membership.messages import RemoveRole
+from runtime.control.membership.records import TemporaryOptions
+from runtime.control.membership.reservation_messages import (
     AddReservation,
-    AddTemporaryRole,
-    KillWorkers,
     OfferAmounts,
-    ReleaseNeeds,
     ReleaseReservation,
-    RemoveRole,
     ReserveBundles,
 )
-from runtime.control.membership.records import TemporaryOptions
+from runtime.control.membership.temporary_role_messages import (
+    AddTemporaryRole,
+    KillWorkers,
+    ReleaseNeeds,
+)
 from runtime.errors import (
     Closed,
     MisuseError,

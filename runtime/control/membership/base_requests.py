@@ -1,0 +1,18 @@
+"""Define the base classes that address a request to the membership."""
+
+from __future__ import annotations
+
+from runtime.base.messages import AnswerT
+from runtime.control.state_machine import ControlRequest
+
+
+class BaseMembershipRequest(ControlRequest[AnswerT]):
+    """The base of all requests to the membership."""
+
+    state_machine = "membership"
+
+
+class BaseMembershipQuery(BaseMembershipRequest[AnswerT]):
+    """The base of the requests that change nothing."""
+
+    read_only = True

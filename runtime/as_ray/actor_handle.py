@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 
 class ActorOutline(NamedTuple):
-    """What any process has to know of an actor to call it."""
+    """The facts that any process needs to call an actor."""
 
     class_name: str
     methods: Mapping[str, MethodOutline]

@@ -38,7 +38,7 @@ _MAX_ROLE_NAME_LENGTH = 50
 
 
 class ActorSetup(NamedTuple):
-    """What the process of an actor gets as its job's config."""
+    """The description of an actor, which its process gets as the job's config."""
 
     settings: ProgramSettings
     constructor_call: creation.StoredConstructorCall

@@ -19,7 +19,7 @@ _CANCELLED_TYPE_NAMES = (
 
 
 class UserCodeFailure(Exception):
-    """What the process of an actor or a task raises in place of an error of the user's code.
+    """Wraps an error of the user's code, in the process of an actor or a task.
 
     The runtime sends each attribute of an error by itself, and leaves out those that cannot be
     rebuilt. So the user's error travels twice: pickled, and in parts that need no constructor.

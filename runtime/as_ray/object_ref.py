@@ -29,7 +29,7 @@ killers: dict[Future[Any], Callable[[], None]] = {}
 
 
 class Waitable(ABC):
-    """What `ray.wait` and `ray.cancel` take: a reference, or a stream of references."""
+    """A reference or a stream of references, as `ray.wait` and `ray.cancel` take them."""
 
     __slots__ = ()
 

@@ -42,7 +42,7 @@ class NodeAffinitySchedulingStrategy:
 
 
 class RolePlace(NamedTuple):
-    """What the role of an actor or a task needs, and where it may run."""
+    """The amounts that the role of an actor or a task needs, and its bundle or host."""
 
     needs: dict[str, float]
     group: PlacementGroup | None = None

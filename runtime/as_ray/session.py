@@ -31,7 +31,7 @@ _ADDRESSES_OF_NO_JOB = (None, "", "local")
 
 
 class ProgramSettings(NamedTuple):
-    """What the actors and tasks of a process inherit from it."""
+    """The settings that the actors and tasks of a process inherit from it."""
 
     namespace: str
     runtime_env: RuntimeEnv
@@ -57,7 +57,7 @@ class RaySession:
         self.own_role = own_role
         """In an actor, the name of its role."""
         self.cleanup = cleanup
-        """What `shutdown` does. The callback that is added last runs first."""
+        """The steps of `shutdown`. The callback that is added last runs first."""
         self.endpoint = context.get_current().endpoint
         self.job_id: str = context.get_identity().job_id
         self.owned_roles: set[str] = set()

@@ -70,7 +70,7 @@ class CallSignature:
 
 
 class MethodOutline(NamedTuple):
-    """What a caller has to know of one method."""
+    """The facts that a caller needs about one method."""
 
     signature: CallSignature
     is_generator: bool = False

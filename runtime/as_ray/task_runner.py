@@ -33,7 +33,7 @@ _END_OF_STREAM = object()
 
 
 class TaskHeader(NamedTuple):
-    """What a worker gets of a task, apart from its arguments."""
+    """The description of a task that goes to its worker, ahead of the arguments."""
 
     number: int
     """It tells the tasks of one calling process apart."""

@@ -92,7 +92,7 @@ class BorrowedFuture(EncodedFuture[T]):
         self._id = reference.id
         self.owner = reference.owner
         self.owners_waits: list[OpenWait] = []
-        """What the owner was waiting for when this process borrowed the future."""
+        """The owner's open waits for the future, as they were when this process borrowed it."""
         owner_name = get_actor_name(reference.owner.peer)
         describe = partial(_describe_value, owner_name, self.owners_waits)
         list_awaited = partial(_list_awaited, owner_name, self.owners_waits)

@@ -23,7 +23,7 @@ T = TypeVar("T")
 
 
 class Sender(Protocol):
-    """What an `EncodedFuture` needs of its process's `Endpoint`."""
+    """The part of an `Endpoint` that an `EncodedFuture` uses."""
 
     @property
     def mailbox(self) -> Mailbox:

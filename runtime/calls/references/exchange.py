@@ -42,7 +42,7 @@ _POLL_INTERVAL_S = 0.02
 
 
 class ExchangeEndpoint(Sender, Protocol):
-    """What a `FutureExchange` needs of its `Endpoint`."""
+    """The part of an `Endpoint` that a `FutureExchange` uses."""
 
     @property
     def address(self) -> PeerAddress:

@@ -24,7 +24,7 @@ LinkKey = object
 
 
 class Reference(NamedTuple):
-    """What names a future in every process."""
+    """The id and the owner of a future, by which every process finds it."""
 
     id: str
     owner: PeerAddress
@@ -77,7 +77,7 @@ Effect = Keep | LetGo | Register | Release | SendReceipt
 
 
 class Ledger:
-    """What the process `peer` has lent, borrowed and handed over."""
+    """Records the futures that the process `peer` has lent, borrowed and handed over."""
 
     def __init__(self, peer: str) -> None:
         self._peer = peer

@@ -42,7 +42,7 @@ class JobLayout(Payload):
 
 
 class MembershipUpdate(JobLayout):
-    """What has changed in the job since the version that a process knows."""
+    """The changes in the job since the version that a process knows."""
 
     ended: dict[str, str]
     """For each process that has ended, the cause in words."""
@@ -149,7 +149,7 @@ class ActorAddress(Payload):
 
 
 class ActorSummary(Payload):
-    """What any process may know of an actor. The fields are those of `records.Actor`."""
+    """The public facts about an actor. The fields are those of `records.Actor`."""
 
     name: str
     role: str
@@ -191,7 +191,7 @@ class MembershipStatus(Payload):
 
 
 class RoleStates(Payload):
-    """What the monitor of hangs must know about the job."""
+    """The facts about the job that the monitor of hangs needs."""
 
     is_running: bool
     """Whether the job has begun, and has not begun to end."""
@@ -366,7 +366,7 @@ class AddRoles(BaseMembershipRequest[None], tag="add"):
 
     roles: list[RoleDescription]
     program: bytes
-    """What agents need to start the roles. The control plane does not open it."""
+    """The code with which agents start the roles. The control plane does not open it."""
     node_num: int | None = None
     wait: bool = False
     """Whether roles that do not fit now wait for room. Otherwise they are refused."""
@@ -386,7 +386,7 @@ class RemoveRole(BaseMembershipRequest[bool], tag="remove"):
     kill: bool = False
     """Whether the workers are killed at once, instead of being asked to stop."""
     cause: str = ""
-    """What callers of the role are told."""
+    """The reason that callers of the role are given."""
 
 
 class RestartRoles(BaseMembershipRequest[None], tag="restart"):

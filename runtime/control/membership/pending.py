@@ -14,7 +14,7 @@ from runtime.errors import join_names
 NOTICE_DELAY_S = 10.0
 """After this time the user is told, once, that something is pending and who holds the room."""
 _NOTICE_GATHERING_S = 2.0
-"""What is due within this time is named in the same notice."""
+"""Notices that are due within this time are joined into one."""
 _MAX_NAMES = 4
 
 

@@ -16,7 +16,7 @@ ActorState = Literal["expected", "starting", "running", "restarting", "exited", 
 """The state of an actor as users see it."""
 
 Desired = Literal["run", "stop", "kill", ""]
-"""What an agent is to do with an actor's process. It is empty when there is no process."""
+"""The order for an actor's process, which its agent follows. It is empty without a process."""
 
 ExitKind = Literal["left", "succeeded", "terminated", "killed", "failed"]
 """How a process has ended. Code reads this, and never the cause, which is for people.
@@ -56,7 +56,7 @@ class JobNode(HostDescription, omit_defaults=False):
     started: dict[str, int] = field(default_factory=dict)
     """For each actor, its first incarnation on this node, so that its logs can be found."""
     amounts: Amounts = field(default_factory=dict)
-    """What the host offers besides its devices."""
+    """The amounts that the host offers besides its devices."""
 
     @property
     def joined(self) -> bool:
@@ -174,7 +174,7 @@ class CountedFailure(NamedTuple):
 
 
 class TemporaryOptions(Payload):
-    """What only a temporary role has. `runtime.add_temporary_role` explains the fields."""
+    """The options of a temporary role. `runtime.add_temporary_role` explains them."""
 
     alias: str | None = None
     namespace: str = ""

@@ -23,7 +23,7 @@ _DIGITS = 6
 
 @dataclass
 class Room:
-    """What is free on one host, or in one bundle."""
+    """The free devices and amounts of one host, or of one bundle."""
 
     devices: dict[str, float]
     """The free share of each device."""
@@ -93,7 +93,7 @@ class Room:
 
 
 class FreeRoom:
-    """What is free in the whole job. Whoever places something takes it out of these rooms."""
+    """The rooms of the whole job. Whoever places something takes it out of these rooms."""
 
     def __init__(self, job: JobState) -> None:
         self.hosts = {number: Room.of_empty_host(node) for number, node in enumerate(job.nodes)}

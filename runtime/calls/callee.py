@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -59,16 +59,15 @@ class Callee:
         mailbox: Mailbox,
         caller: Caller,
         settings: ExecutionSettings,
-        stage: Callable[[codec.Encoded], codec.Encoded],
+        hand_over: HandOverFunction,
         fence: Fence,
     ) -> None:
-        self.hand_over: HandOverFunction
-        """Sends the records that carry futures. The endpoint sets it."""
+        self._hand_over = hand_over
         self._methods = methods
         self._fence = fence
         self._loop = mailbox.loop
         self._timers = Timers(mailbox.loop, self.abandon)
-        self._executor = HandlerExecutor(methods.owner, mailbox, settings, stage, self)
+        self._executor = HandlerExecutor(methods.owner, mailbox, settings, self)
         self._cycle_detector = CycleDetector(
             methods.owner, self._executor.sync_limit, caller, mailbox, self._fail_queued_call
         )
@@ -211,8 +210,9 @@ class Callee:
         if call.kind != messages.CAST and error is None:
             try:
                 record = messages.ResultRecord(call.id, *value)
+                # The test is in line, so that a result without futures costs no function call.
                 if record.buffers and CarriedFutures in map(type, record.buffers):
-                    self.hand_over(call.link, messages.encode(record), False)
+                    self._hand_over(call.link, messages.encode(record), False)
                 else:
                     call.link.send(messages.encode(record), ordered=False)
             except MisuseError as refusal:

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
 
 from runtime.calls import gpu_staging
 from runtime.calls.decoding import AnswerDecoder, AnswerRecord, Outcome, decode_answer
@@ -85,17 +85,25 @@ def _log_undelivered_cast(call: OutgoingCall, value: Any, error: Exception | Non
         logger.warning("one-way call %r was not delivered: %s", call, error)
 
 
+class LinkSettings(NamedTuple):
+    """The means by which a `Caller` makes links and sends on them."""
+
+    connect: ConnectFunction
+    hand_over: HandOverFunction
+    control_only: bool
+    """True if all links carry the traffic of the control plane, as those of an agent do."""
+
+
 class Caller:
     """The calling side of an endpoint. It runs on the peer loop, unless a method says otherwise."""
 
     def __init__(
         self,
-        connect: ConnectFunction,
+        links: LinkSettings,
         mailbox: Mailbox,
         locator: Locator,
         spawn: SpawnFunction,
         *,
-        control_only: bool,
         decoder: AnswerDecoder | None = None,
     ) -> None:
         """Set up the calling side. Without a `decoder`, all answers are decoded on the loop."""
@@ -105,11 +113,15 @@ class Caller:
         self._locator = locator
         self._fence = locator.fence
         self._spawn_task = spawn
-        self.hand_over: HandOverFunction
-        """Sends the records that carry futures. The endpoint sets it."""
+        self._hand_over = links.hand_over
         self._timers = Timers[OutgoingCall](mailbox.loop, self._on_deadline)
         self.routes = RouteTable(
-            connect, locator, spawn, self._transmit_call, self._fail_call, control_only=control_only
+            links.connect,
+            locator,
+            spawn,
+            self._transmit_call,
+            self._fail_call,
+            control_only=links.control_only,
         )
         self._calls: dict[int, OutgoingCall] = {}
         """The calls that are not sent yet, or that the callee may still answer, by id."""
@@ -245,8 +257,9 @@ class Caller:
             record = messages.CallRecord(
                 call.id, call.method, seconds_left, options.kind, options.origin, *payload
             )
+            # The test is in line, so that a call without futures costs no function call.
             if payload.buffers and CarriedFutures in map(type, payload.buffers):
-                self.hand_over(link, messages.encode(record), True)
+                self._hand_over(link, messages.encode(record), True)
             else:
                 link.send(messages.encode(record))
         except MisuseError as error:

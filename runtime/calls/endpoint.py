@@ -19,7 +19,7 @@ from runtime.base.aio import Service
 from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import backpressure, user_loop
 from runtime.calls.callee import Callee
-from runtime.calls.caller import Caller
+from runtime.calls.caller import Caller, LinkSettings
 from runtime.calls.decoding import AnswerDecoder
 from runtime.calls.directory import Directory, PeerAddress
 from runtime.calls.execution import ExecutionSettings
@@ -184,23 +184,25 @@ class Endpoint(Service):
         """Create the calling and the serving side, and start the transport."""
         loop = asyncio.get_running_loop()
         self._mailbox = Mailbox(loop)
+        links = LinkSettings(self._connect, self._hand_over, control_only=self.peer.startswith("@"))
         self._caller = Caller(
-            self._connect,
+            links,
             self._mailbox,
             Locator(self.directory, self.mark_dead, self._fence, self.ruling_timeout_s),
             self.spawn,
-            control_only=self.peer.startswith("@"),
             decoder=AnswerDecoder(self._mailbox) if self.has_user_loop else None,
         )
         settings = ExecutionSettings(
-            self._sync_runner, self._prepare_handler_thread, self.has_user_loop, self.lost_weights
+            self._sync_runner,
+            self._prepare_handler_thread,
+            self.has_user_loop,
+            self.lost_weights,
+            self.stage,
         )
         self._callee = Callee(
-            self._methods, self._mailbox, self._caller, settings, self.stage, self._fence
+            self._methods, self._mailbox, self._caller, settings, self._hand_over, self._fence
         )
         self.futures = FutureExchange(self, self.peer, self.spawn)
-        self._caller.hand_over = self.futures.send
-        self._callee.hand_over = self.futures.send
         self._methods.add(OWNER_METHOD, FutureOwner(self.futures).handle_request, raw=True)
         self._methods.add(RELAY, Relay(self._caller, self.stage).relay, raw=True)
         self._loopback = Loopback(self.peer, loop, self.on_record, self.on_link_lost)
@@ -353,6 +355,10 @@ class Endpoint(Service):
         if address.peer == self.peer:
             return self._loopback
         return self._transport.connect(address.peer, address.address, traffic_class)
+
+    def _hand_over(self, link: Link, record: Record, ordered: bool) -> None:
+        """Send a record that carries futures. The exchange needs the caller, so it is made last."""
+        self.futures.send(link, record, ordered)
 
     # -- exporting ------------------------------------------------------------------------------
 

@@ -72,6 +72,7 @@ class ExecutionSettings(NamedTuple):
     prepare: Callable[[], None] | None
     has_user_loop: bool
     lost_weights: LostWeights
+    stage: Callable[[codec.Encoded], codec.Encoded]
 
 
 class ExecutionListener(Protocol):
@@ -102,7 +103,6 @@ class HandlerExecutor:
         owner: str,
         mailbox: Mailbox,
         settings: ExecutionSettings,
-        stage: Callable[[codec.Encoded], codec.Encoded],
         listener: ExecutionListener,
     ) -> None:
         self._actor_name = owner
@@ -112,7 +112,7 @@ class HandlerExecutor:
         self._prepare_handler_thread = settings.prepare
         self._has_user_loop = settings.has_user_loop
         self._lost_weights = settings.lost_weights
-        self._stage = stage
+        self._stage = settings.stage
         self._listener = listener
         self.sync_limit = ConcurrencyLimit(1)
         """The limit that all sync handlers share, unless they have a `concurrency` of their own."""

@@ -6,8 +6,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
-from runtime.as_ray import values as references
 from runtime.as_ray.exceptions import ActorDiedError
+from runtime.as_ray.values import get, wait
 
 CallStarter = Callable[[Any, Any], Any]
 """Takes an actor and a value, calls a method with `.remote`, and returns what that has given."""
@@ -107,7 +107,7 @@ class ActorPool:
         if not candidates:
             raise StopIteration("the pool has no more results")
         call_by_reference = {call.get_awaited(): call for call in candidates}
-        ready, _ = references.wait(list(call_by_reference), timeout=timeout)
+        ready, _ = wait(list(call_by_reference), timeout=timeout)
         if not ready:
             if drops_late_call:
                 self._free(self._calls.popleft().actor)
@@ -116,7 +116,7 @@ class ActorPool:
         call = call_by_reference[ready[0]]
         self._calls.remove(call)
         try:
-            result = references.get(call.result)
+            result = get(call.result)
         except ActorDiedError:
             raise  # A dead actor leaves the pool.
         except BaseException:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from runtime.calls import sharing
 from runtime.calls.future import Future
+from runtime.calls.references.ledger import Reference
 from runtime.plan import shipping
 
 
@@ -27,17 +28,17 @@ class ConstructorCall(NamedTuple):
 class StoredConstructorCall(NamedTuple):
     """A `ConstructorCall` in the form in which it travels with the actor's role."""
 
-    ticket: Any = None
-    """The ticket for the future that the maker keeps, or None for a detached actor."""
+    reference: Reference | None = None
+    """The reference to the future that the maker keeps, or None for a detached actor."""
     pickled: bytes = b""
 
     def load(self) -> ConstructorCall:
         """Fetch and unpickle the call, in the actor's process."""
         call: ConstructorCall
-        if self.ticket is None:
+        if self.reference is None:
             call = pickle.loads(self.pickled)
         else:
-            call = sharing.borrow(self.ticket).result()
+            call = sharing.borrow(self.reference).result()
         return call
 
 
@@ -54,4 +55,4 @@ def store(
         future = sharing.put(call)
     except ValueError as error:
         raise TypeError(f"{call.cls.__name__}.remote(): {error}") from error
-    return StoredConstructorCall(ticket=sharing.make_ticket(future)), future
+    return StoredConstructorCall(reference=sharing.make_reference(future)), future

@@ -136,6 +136,5 @@ def _unwrap(argument: Any) -> Any:
 def make_failed_reference(error: Exception) -> ObjectRef[Any]:
     """Return a reference for which `ray.get` raises `error`."""
     future = sharing.create_pending("a call that could not be made")
-    future.settle(error=error)
-    future.exception()  # Nobody needs a warning if it stays unread.
+    future.fail_quietly(error)
     return ObjectRef(future)

@@ -69,8 +69,7 @@ class PlacementGroup:
             try:
                 await get_client().ask(query, quiet=True)
             except RuntimeFault as error:
-                placed.settle(error=TaskUnschedulableError(f"{self!r} is gone: {error}"))
-                placed.exception()  # Nobody needs a warning if it stays unread.
+                placed.fail_quietly(TaskUnschedulableError(f"{self!r} is gone: {error}"))
             else:
                 placed.copy_outcome(encoded_group)
 

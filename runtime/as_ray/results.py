@@ -73,15 +73,11 @@ class CallResults:
         self.completion.settle(codec.encode(None) if answer is None else answer)
 
     def fail(self, error: BaseException) -> None:
-        """End with an error."""
-        self.completion.settle(error=error)
+        """End with an error. Nobody is warned of an unread one that only says an actor is gone."""
         if isinstance(error, PeerLostError):
-            self.silence_error()
-
-    def silence_error(self) -> None:
-        """Keep the runtime from warning that nobody has asked for the error of the call."""
-        if not self.completion.cancelled():
-            self.completion.exception()
+            self.completion.fail_quietly(error)
+        else:
+            self.completion.settle(error=error)
 
     def _create_future(self) -> EncodedFuture[Any]:
         return sharing.create_pending(f"the result of {self.name}()", self.progress.list_awaited)

@@ -168,8 +168,7 @@ def _choose_wait(block: bool, timeout: float | None) -> float | None:
     """Return the seconds that the actor may wait, or None for no limit."""
     if not block:
         return 0
-    if timeout is not None and timeout < 0:
-        raise ValueError(f"timeout={timeout!r}: give seconds from 0 on, or None for no limit")
+    values.check_timeout(timeout)
     return timeout
 
 

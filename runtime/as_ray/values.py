@@ -42,7 +42,7 @@ def get(object_refs: Any, *, timeout: float | None = None, **unsupported: Any) -
     """
     for name in unsupported:
         refuse(f"ray.get({name}=...)", "leave it out")
-    _check_timeout(timeout)
+    check_timeout(timeout)
     if isinstance(object_refs, ObjectRef):
         _wait_for_one(object_refs, timeout)
         return object_refs._read()
@@ -93,7 +93,7 @@ def wait(
     is ready, too. `fetch_local` has no effect: a value that is ready has been fetched.
     """
     _check_wait_arguments(ray_waitables, num_returns)
-    _check_timeout(timeout)
+    check_timeout(timeout)
     awaited = [waitable._get_future() for waitable in ray_waitables]
     done = {future for future in awaited if future.done()}
 
@@ -127,7 +127,8 @@ def _check_wait_arguments(waitables: Sequence[object], num_returns: int) -> None
         )
 
 
-def _check_timeout(timeout: float | None) -> None:
+def check_timeout(timeout: float | None) -> None:
+    """Raise `ValueError` for a negative timeout."""
     if timeout is not None and timeout < 0:
         raise ValueError(f"timeout={timeout!r}: give seconds from 0 on, or None for no limit")
 

@@ -82,19 +82,19 @@ def on_release(future: Future[Any], callback: Callable[[], object]) -> None:
     context.get_current().endpoint.futures.table.watch(future, callback)
 
 
-def make_ticket(future: Future[Any]) -> Reference:
-    """Return plain data for which `borrow` gives `future`. The ticket does not keep it alive."""
+def make_reference(future: Future[Any]) -> Reference:
+    """Return plain data for which `borrow` gives `future`. It does not keep the future alive."""
     return context.get_current().endpoint.futures.share(future)
 
 
-def borrow(ticket: Reference) -> Future[Any]:
-    """Return the future of `ticket`. If it has been freed, reading it raises `ValueLostError`."""
+def borrow(reference: Reference) -> Future[Any]:
+    """Return the future of `reference`. Reading one that was freed raises `ValueLostError`."""
     endpoint = context.get_current().endpoint
     if endpoint.mailbox.is_loop_thread():
-        return endpoint.futures.borrow(ticket)
+        return endpoint.futures.borrow(reference)
 
     async def borrow_on_loop() -> Future[Any]:
-        return endpoint.futures.borrow(ticket)
+        return endpoint.futures.borrow(reference)
 
     return peer_loop.run_blocking(borrow_on_loop(), endpoint.mailbox.loop, "borrow()", "a thread")
 
@@ -113,4 +113,4 @@ class Pinnable:
         if carried.thread_state.collected is not None:
             return carried.reduce_future(self._future)
         _pinned_futures.add(self._future)
-        return borrow, (make_ticket(self._future),)
+        return borrow, (make_reference(self._future),)

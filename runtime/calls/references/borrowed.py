@@ -98,12 +98,12 @@ class BorrowedFuture(EncodedFuture[T]):
         list_awaited = partial(_list_awaited, owner_name, self.owners_waits)
         super().__init__(endpoint, (), describe, lambda _: None, list_awaited)
         self._client = client
-        self._is_fetched = False
+        self._has_begun_fetch = False
 
     def done(self) -> bool:
         """Return whether the outcome is here. The first call begins to fetch it."""
-        if not self._is_fetched:
-            self._is_fetched = True
+        if not self._has_begun_fetch:
+            self._has_begun_fetch = True
             self._start_on_peer_loop(self._fetch, self)
         return super().done()
 
@@ -166,13 +166,13 @@ class BorrowedFuture(EncodedFuture[T]):
         except RuntimeFault as error:
             # The traceback and the context hold this frame, and with it the future, in a cycle.
             error.__context__ = None
-            self._fail(error.with_traceback(None))
+            self.fail_quietly(error.with_traceback(None))
             return
 
         if outcome == "value":
             self.settle(payloads[0])
         elif outcome == "error":
-            self._client.decode(partial(self._decode_error, payloads[0]), self._fail)
+            self._client.decode(partial(self._decode_error, payloads[0]), self.fail_quietly)
         else:
             self._complete_cancellation()
 

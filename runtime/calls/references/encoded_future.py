@@ -107,7 +107,7 @@ class EncodedFuture(Future[T]):
         else:
             self.settle(error=done.exception())
 
-    def _fail(self, error: BaseException | None) -> None:
+    def fail_quietly(self, error: BaseException | None) -> None:
         """Set the error, without a warning if nobody asks for it."""
         SafeFuture.settle(self, error=error)
 
@@ -133,7 +133,7 @@ class EncodedCopy(EncodedFuture[T]):
         if original.cancelled():
             self._complete_cancellation()
         elif original.exception() is not None:
-            self._fail(original.exception())
+            self.fail_quietly(original.exception())
         elif not self._mailbox.is_loop_thread():
             self.take(SafeFuture.result(original))
         else:
@@ -150,7 +150,7 @@ class EncodedCopy(EncodedFuture[T]):
         try:
             self.store(value)
         except (MisuseError, MemoryError) as error:
-            self._fail(MisuseError(f"{self._describe()} cannot be passed on: {error}"))
+            self.fail_quietly(MisuseError(f"{self._describe()} cannot be passed on: {error}"))
 
 
 def get_encoded(future: Future[T]) -> EncodedFuture[T]:

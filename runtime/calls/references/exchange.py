@@ -185,7 +185,7 @@ class FutureExchange:
             "before this process could take it over"
         )
         freed = EncodedFuture[Any](self._endpoint, (), lambda: text, lambda _: None)
-        freed._fail(ValueLostError(text, self._peer, "freed"))
+        freed.fail_quietly(ValueLostError(text, self._peer, "freed"))
         return freed
 
     def add_holder(self, future_ids: Sequence[str], holder: Holder) -> list[Future[Any]]:

@@ -33,14 +33,14 @@ class FutureTable:
         self._callbacks: dict[int, tuple[_WeakFuture, Callable[[], object]]] = {}
         """Each weak reference with its callback. The key is its `id`, since two may be equal."""
         self._collected: SimpleQueue[_WeakFuture | None] = SimpleQueue()
-        """The references whose futures are gone. A None ends the thread that reads them."""
+        """The weak references whose futures are gone. A None ends the thread that reads them."""
         self._collected_ids: list[str] = []
         self._has_thread = False
 
     def find(self, future_id: str) -> Future[Any] | None:
         """Return the future with this id, or None if this process has none."""
-        reference = self._futures.get(future_id)
-        return None if reference is None else reference()
+        weak_ref = self._futures.get(future_id)
+        return None if weak_ref is None else weak_ref()
 
     def add(self, future: Future[Any]) -> None:
         """Enter `future`, unless it is there already."""
@@ -52,8 +52,8 @@ class FutureTable:
         """Call `callback` on the peer loop when `future` has been collected."""
         # The `put` of this queue runs no Python code and takes no lock. So the collector may call
         # it anywhere, and the error of a signal handler, such as Ctrl-C, is not lost in it.
-        reference = weakref.ref(future, self._collected.put)
-        self._callbacks[id(reference)] = (reference, callback)
+        weak_ref = weakref.ref(future, self._collected.put)
+        self._callbacks[id(weak_ref)] = (weak_ref, callback)
         if not self._has_thread:
             # If no thread can be started now, the next future tries again.
             with suppress(RuntimeError):
@@ -65,19 +65,19 @@ class FutureTable:
         self._collected.put(None)
 
     def _forward_collected(self) -> None:
-        """Pass the references of collected futures to the peer loop, many at a time."""
+        """Pass the weak references of collected futures to the peer loop, many at a time."""
         with suppress(Closed):
             while True:
-                references = [self._collected.get()]
+                weak_refs = [self._collected.get()]
                 while not self._collected.empty():
-                    references.append(self._collected.get())
-                if any(reference is None for reference in references):
+                    weak_refs.append(self._collected.get())
+                if any(weak_ref is None for weak_ref in weak_refs):
                     return
-                self._mailbox.post(self._run_callbacks, references)
+                self._mailbox.post(self._run_callbacks, weak_refs)
 
-    def _run_callbacks(self, references: list[_WeakFuture]) -> None:
-        for reference in references:
-            _, callback = self._callbacks.pop(id(reference))
+    def _run_callbacks(self, weak_refs: list[_WeakFuture]) -> None:
+        for weak_ref in weak_refs:
+            _, callback = self._callbacks.pop(id(weak_ref))
             try:
                 callback()
             except Exception:  # One failure must not keep the other futures from being released.

@@ -190,7 +190,7 @@ async def test_a_value_is_released_with_its_last_holder_whether_that_drops_it_or
     released = asyncio.Event()
     original = sharing.put("value")
     sharing.on_release(original, released.set)
-    ticket = sharing.make_ticket(original)
+    reference = sharing.make_reference(original)
     first = await lend(job, original, rank=0)
     second = await lend(job, original, rank=1)
     del original, first
@@ -203,7 +203,7 @@ async def test_a_value_is_released_with_its_last_holder_whether_that_drops_it_or
     job._open[0].mark_dead(doomed.peer, "SIGKILL")
     await released.wait()
     with pytest.raises(ValueLostError, match="has been freed"):
-        await sharing.borrow(ticket)
+        await sharing.borrow(reference)
 
 
 async def test_a_malformed_hand_over_ends_only_its_link(job: World) -> None:

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, Self
 from runtime.as_ray import options
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnv
-from runtime.base import ray_path
+from runtime.base import ray_path, start_variables
 from runtime.calls import context
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value
@@ -196,10 +196,10 @@ def _read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
 
 
 def _find_changed_variables() -> dict[str, str]:
-    """Return the variables that this process has set since a job has started it, if one has."""
+    """Return the variables that were set since a job has started this process, or its script."""
     spec = context.get_identity()
     if spec is None:
-        return {}
+        return start_variables.select_changed(os.environ)
     return {name: value for name, value in os.environ.items() if spec.env.get(name) != value}
 
 

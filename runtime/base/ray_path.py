@@ -18,6 +18,9 @@ FOLDER = os.path.join(_PACKAGE_FOLDER, "as_ray", "import-path")
 JOB_VARIABLE = "RUNTIME_PROVIDES_RAY"
 """The variable that marks the workers which get our `ray` from their job, and their children."""
 
+DRIVER_ROLE = "driver"
+"""The role that runs the program of `launch --as-ray`."""
+
 ANNOUNCEMENT = f"runtime: `ray` is not Ray here, but peer-runtime {VERSION} in its place\n"
 
 

@@ -10,8 +10,6 @@ from runtime.base import ray_path
 from runtime.job import JobSpec, Restart, RoleSpec
 from runtime.launcher.options import LaunchOptions
 
-_DRIVER_ROLE = "driver"
-
 
 def add_ray_job_to_options(options: LaunchOptions) -> LaunchOptions:
     """Return `options` with the job that runs their program once, and keeps all hosts for it."""
@@ -19,7 +17,9 @@ def add_ray_job_to_options(options: LaunchOptions) -> LaunchOptions:
     restart = Restart("never", 0)
     if options.max_restarts:
         restart = Restart("one", options.max_restarts)
-    driver = RoleSpec(_DRIVER_ROLE, "simple", options.entry, restart=restart, rank_variables=False)
+    driver = RoleSpec(
+        ray_path.DRIVER_ROLE, "simple", options.entry, restart=restart, rank_variables=False
+    )
     job = JobSpec(
         name=os.path.basename(options.entry.target.rstrip("/")).removesuffix(".py"),
         roles={driver.name: driver},

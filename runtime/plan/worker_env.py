@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from runtime.base import ray_path
+from runtime.base import ray_path, start_variables
 from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, make_url_env
 from runtime.job.validation import IDENTITY_ENV
@@ -159,6 +159,12 @@ def make_worker_env(
         env.setdefault("MASTER_ADDR", str(start.master_addr))
     if start.master_port is not None:
         env.setdefault("MASTER_PORT", str(start.master_port))
+
+    # The actors of a Ray program inherit what the driver's script exports. Checksums that were
+    # passed on to another worker do not describe that one's start.
+    env.pop(start_variables.CHECKSUMS_VARIABLE, None)
+    if ray_path.JOB_VARIABLE in env and env.get("RUNTIME_ROLE") == ray_path.DRIVER_ROLE:
+        env[start_variables.CHECKSUMS_VARIABLE] = start_variables.make_checksums(env)
     return env
 
 

@@ -64,24 +64,24 @@ def test_a_program_runs_once_with_our_ray_although_another_is_installed(
     job.assert_nothing_left()
 
 
-def test_a_shell_script_gets_our_ray_and_its_exit_code_is_the_jobs(
+def test_a_shell_script_gets_our_ray_and_gives_its_variables_and_exit_code(
     launch: Callable[..., Job], write: Callable[[str, str], Path]
 ) -> None:
     write(
         "program.py",
         """
-        import sys, ray
+        import os, sys, ray
 
         @ray.remote
         class Judge:
             def decide(self):
-                return 3
+                return int(os.environ["NEW"]) + int(os.environ["CHANGED"])
 
         sys.exit(ray.get(Judge.remote().decide.remote()))
         """,
     )
-    write("run.sh", f"{sys.executable} program.py")
-    job = launch("--as-ray", "--no-python", "bash", "run.sh")
+    write("run.sh", f"export NEW=1 CHANGED=2; exec {sys.executable} program.py")
+    job = launch("--as-ray", "--no-python", "bash", "run.sh", env={"CHANGED": "40"})
     assert job.wait(120) == 3, job.describe()
     job.assert_nothing_left()
 

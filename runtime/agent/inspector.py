@@ -41,6 +41,10 @@ T = TypeVar("T")
 
 _ARRIVALS_TIMEOUT_S = 2.0
 
+_PAUSE_PER_SAMPLING_SECOND = 9
+"""How long samples pause for each second of CPU time that they have used. So they take at most a
+tenth of the agent's time, also on a host with a thousand workers."""
+
 
 class HostInspector(aio.Service):
     """Knows what the workers of this host are doing, and tells the agents that ask."""
@@ -51,6 +55,7 @@ class HostInspector(aio.Service):
         self._clock = AwakeClock()
         self._trackers: dict[str, ActivityTracker] = {}
         """The tracker of each running process, by its peer name."""
+        self._sampling_paused_until = 0.0
         self._stack_reader = OutsideStackReader()
         self._work_under_way: dict[tuple[str, ...], asyncio.Task[Any]] = {}
         """By the kind of work and the peer names of its workers, the task that is doing it."""
@@ -106,16 +111,29 @@ class HostInspector(aio.Service):
                 logger.exception("the workers could not be sampled")
 
     def _sample_workers(self) -> list[tuple[InspectedWorker, WorkerActivity]]:
-        """Sample each worker now, and forget the processes that have exited."""
-        self._clock.tick(time.monotonic())
+        """Sample each worker, and forget the processes that have exited.
+
+        While the samples pause, only new workers get one, and the others keep their last.
+        """
+        now = time.monotonic()
+        self._clock.tick(now)
+        is_paused = now < self._sampling_paused_until
+        cpu_s_before = time.thread_time()
+
         trackers = {}
         sampled = []
         for worker in self._owner.list_inspected_workers():
-            tracker = self._trackers.get(worker.spec.peer) or self._make_tracker(worker)
+            known_tracker = self._trackers.get(worker.spec.peer)
+            tracker = known_tracker or self._make_tracker(worker)
             trackers[worker.spec.peer] = tracker
-            tracker.add(_take_sample(worker))
+            if known_tracker is None or not is_paused:
+                tracker.add(_take_sample(worker))
             sampled.append((worker, tracker.describe()))
         self._trackers = trackers
+
+        if not is_paused:
+            used_s = time.thread_time() - cpu_s_before
+            self._sampling_paused_until = time.monotonic() + _PAUSE_PER_SAMPLING_SECOND * used_s
         return sampled
 
     def _make_tracker(self, worker: InspectedWorker) -> ActivityTracker:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pickle
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -19,6 +21,8 @@ from runtime.job.validation import validate
 from runtime.plan import shipping
 from runtime.plan.entries import check_entries
 from runtime.plan.job_setup import make_role_descriptions
+
+_REMOVALS_AT_ONCE = 100
 
 
 def add_roles(
@@ -75,6 +79,20 @@ async def remove_role_async(
     request = RemoveRole(name, kill=bool(kill), cause=cause or "")
     with waits.Wait(WaitForRemoval(name).list_awaited, is_task=True):
         await run_with_client_async(partial(_remove_role, request, wait))
+
+
+def kill_roles(names: Sequence[str], cause: str) -> None:
+    """Remove many roles by killing their workers, and do not wait until those have ended."""
+
+    async def remove_all(client: ControlClient) -> None:
+        # An agent handles the removals that arrive together in one pass over its workers.
+        for start in range(0, len(names), _REMOVALS_AT_ONCE):
+            batch = names[start : start + _REMOVALS_AT_ONCE]
+            requests = [RemoveRole(name, kill=True, cause=cause) for name in batch]
+            await asyncio.gather(*map(client.ask, requests))
+        await client.refresh(with_temporary_roles=False)
+
+    run_with_client(remove_all, "remove_role_async")
 
 
 def build_job(roles: JobBuilder | JobSpec) -> JobSpec:

@@ -252,10 +252,10 @@ def _offer_amounts(amounts: Mapping[str, float]) -> None:
 
 def _kill_actors(session: RaySession, *, of_whole_job: bool) -> None:
     """Kill the actors that this process owns, or all. None gets time to finish its calls."""
-    from runtime.api.roles import remove_role
+    from runtime.api.roles import kill_roles
     from runtime.api.temporary_roles import list_roles
 
     with suppress(RuntimeFault):  # The job has ended by itself.
         names = [role.name for role in list_roles()] if of_whole_job else list(session.owned_roles)
-        for name in names:
-            remove_role(name, kill=True, wait=False, cause="ray.shutdown() was called")
+        if names:
+            kill_roles(names, cause="ray.shutdown() was called")

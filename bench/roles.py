@@ -1,7 +1,8 @@
-"""Measure the CPU time of adding a temporary role, beside 10 and beside 200 of them.
+"""Measure the time of adding a temporary role, beside 10 and beside 200 of them.
 
-`python -m bench.roles [MANY]` counts the time of all the job's processes. A job also uses some time
-while nothing happens, mostly to watch for hangs. That is measured apart, and subtracted.
+`python -m bench.roles [MANY]` gives the wall time, and the CPU time of all the job's processes. A
+job also uses CPU time while nothing happens, mostly to watch for hangs. That is measured apart, and
+subtracted.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ class Cost(NamedTuple):
 
 
 class Turn(NamedTuple):
-    """The CPU seconds of one addition, and those of one second without any."""
+    """The cost of one addition, and the CPU seconds of one second without any."""
 
-    addition_s: float
+    addition: Cost
     idle_s: float
 
 
@@ -82,11 +83,12 @@ def run_turn(role: JobSpec, present: int) -> Turn:
         idle = measure(lambda: time.sleep(IDLE_S))
         busy = measure(lambda: add_roles(role, ADDITIONS))
     idle_rate = idle.cpu_s / idle.wall_s
-    return Turn((busy.cpu_s - idle_rate * busy.wall_s) / ADDITIONS, idle_rate)
+    added_cpu_s = busy.cpu_s - idle_rate * busy.wall_s
+    return Turn(Cost(added_cpu_s / ADDITIONS, busy.wall_s / ADDITIONS), idle_rate)
 
 
 def main() -> int:
-    """Measure both sizes alternately. Return 1 if their ratio misses the goal."""
+    """Measure both sizes alternately. Return 1 if a ratio misses the goal."""
     many = int(sys.argv[1]) if len(sys.argv) > 1 else 200
     role = runtime.JobBuilder().role("worker").run(Worker).build()
     turns: dict[int, list[Turn]] = {FEW: [], many: []}
@@ -96,15 +98,18 @@ def main() -> int:
 
     medians = {}
     for present, results in turns.items():
-        medians[present] = statistics.median(turn.addition_s for turn in results)
+        cpu_s = statistics.median(turn.addition.cpu_s for turn in results)
+        wall_s = statistics.median(turn.addition.wall_s for turn in results)
         idle_s = statistics.median(turn.idle_s for turn in results)
+        medians[present] = Cost(cpu_s, wall_s)
         print(
-            f"beside {present} roles: {1000 * medians[present]:.0f} ms an addition, "
-            f"and {1000 * idle_s:.0f} ms a second while idle"
+            f"beside {present} roles: an addition takes {1000 * wall_s:.0f} ms, and "
+            f"{1000 * cpu_s:.0f} ms of CPU; an idle second takes {1000 * idle_s:.0f} ms of CPU"
         )
-    ratio = medians[many] / medians[FEW]
-    print(f"ratio {ratio:.2f}; goal: at most {GOAL_RATIO}")
-    return int(ratio > GOAL_RATIO)
+    wall_ratio = medians[many].wall_s / medians[FEW].wall_s
+    cpu_ratio = medians[many].cpu_s / medians[FEW].cpu_s
+    print(f"ratios {wall_ratio:.2f}, and {cpu_ratio:.2f} of CPU; goal: at most {GOAL_RATIO}")
+    return int(max(wall_ratio, cpu_ratio) > GOAL_RATIO)
 
 
 if __name__ == "__main__":

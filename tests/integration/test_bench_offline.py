@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from bench import offline
+from bench import as_ray, offline
 from tests.support.job import ROOT
 from tests.support.needs import need_root
 
@@ -38,3 +38,10 @@ def test_ray_is_not_started_where_there_is_a_network():
     done = run_offline("sh", "-ec", script)
     assert done.returncode == 1
     assert "start it by `python -m bench.offline`" in done.stderr
+
+
+def test_the_program_for_ray_is_measured_on_our_side(monkeypatch):
+    need_root()
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    figures = as_ray.measure_ours()
+    assert set(figures) == {goal.metric for goal in as_ray.GOALS}

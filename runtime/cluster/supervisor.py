@@ -69,7 +69,6 @@ _ANSWER_TIMEOUT_S = 2.0
 """How long a worker has to say what it is doing."""
 _RESTART_GRACE_S = 0.5
 """How long a living worker has to end when its group restarts."""
-_SHORTEST_GRACE_S = 0.01
 _POLL_INTERVAL_S = 0.02
 _CLEAN_EXIT_CAUSES = ("left", "succeeded", "terminated")
 """The ways in which a worker ends when it obeys the request to stop."""
@@ -443,7 +442,7 @@ class GroupSupervisor:
                 return []
             failures = []
             with suppress(RuntimeFault):  # The job has ended, or the role was never added.
-                ask_sync(RemoveRole(self.name, grace_s=max(_SHORTEST_GRACE_S, float(grace_s))))
+                ask_sync(RemoveRole(self.name, grace_s=float(grace_s)))
                 ask_sync(WaitForRemoval(self.name), quiet=True)
                 self._release_master_port()
                 update = ask_sync(GetUpdate(since=self._membership_version_at_close))

@@ -390,7 +390,8 @@ class JobState:
         limit_s: float | None = None,
     ) -> None:
         """Ask the processes of a role, or only of these `actors`, to stop. None is asked twice."""
-        grace_s = grace_s or self.settings.stop_timeout_s
+        if grace_s is None:
+            grace_s = self.settings.stop_timeout_s
         if actors is None:
             actors = role.actors
         for actor in actors:

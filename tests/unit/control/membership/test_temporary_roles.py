@@ -148,6 +148,15 @@ def test_a_final_death_removes_the_role_and_keeps_the_cause():
     assert (rig.ask("status")["stage"], rig.machine.dump()["programs"]) == ("running", {})
 
 
+@pytest.mark.parametrize(("asked_s", "given_s"), [(None, 10.0), (0.0, 0.0)])
+def test_a_removal_gives_the_default_grace_only_if_it_names_none(asked_s, given_s):
+    rig = job_on(0)
+    name = add(rig)["name"]
+    send(rig, RemoveRole(name, grace_s=asked_s))
+    (stop,) = rig.changes
+    assert (stop["op"], stop["grace_s"]) == ("stop", given_s)
+
+
 def test_a_good_exit_and_a_kill_can_use_up_restarts():
     rig = job_on(0)
     add(rig, most=2, always_restart=True)

@@ -8,11 +8,14 @@ An actor is a temporary role of one worker, and an `ObjectRef` wraps a future. B
 
     starting and ending   session, runtime_context
     values                object_ref, values
-    making an actor       decorator, actor_class, options, runtime_env, placement, actor_role
+    cancelling a call     cancellation
+    making an actor       decorator, actor_class, options, runtime_env, env_vars, placement,
+                          actor_role
     in its process        actor_worker, creation
-    calling an actor      actor_handle, signatures
+    calling an actor      actor_handle, signatures, separate_arguments
     several results       results, attempts, method_streams
-    tasks                 remote_function, task_scheduler, cpu_budget, task_workers, task_runner
+    tasks                 remote_function, task_functions, task_scheduler, cpu_budget,
+                          task_workers, task_runner
     hosts and bundles     hosts, placement_groups
     helpers of Ray        shared_queue, actor_pool, introspection, metrics
     errors                exceptions, failures, refusals

@@ -10,8 +10,9 @@ from runtime.as_ray import placement, signatures
 from runtime.as_ray.actor_handle import ActorHandle, ActorOutline
 from runtime.as_ray.actor_role import start_actor
 from runtime.as_ray.creation import ConstructorCall
-from runtime.as_ray.options import ACTOR_OPTIONS, check_options
+from runtime.as_ray.options import ACTOR_OPTIONS, override_options
 from runtime.as_ray.refusals import refuse
+from runtime.as_ray.separate_arguments import separate_arguments
 
 T = TypeVar("T")
 
@@ -35,12 +36,13 @@ class ActorClass(Generic[T]):
             user_class, options.get("max_concurrency"), options.get("max_task_retries", 0)
         )
         place = placement.choose_actor_place(options)
+        args, kwargs = separate_arguments(f"{user_class.__name__}.remote", args, kwargs)
         return start_actor(ConstructorCall(user_class, args, kwargs), outline, options, place)
 
     def options(self, **given: Any) -> ActorClass[T]:
         """Return the same class, with these options in place of the decorator's."""
-        options = check_options(given, ACTOR_OPTIONS, "an actor")
-        return make_actor_class(self.__ray_actor_class__, self._default_options | options)
+        options = override_options(self._default_options, given, ACTOR_OPTIONS, "an actor")
+        return make_actor_class(self.__ray_actor_class__, options)
 
     def bind(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Refuse to build a graph of calls."""

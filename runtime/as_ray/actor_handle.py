@@ -17,12 +17,13 @@ from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from runtime.api import temporary_roles
 from runtime.api.roles import remove_role
-from runtime.as_ray import options, session
+from runtime.as_ray import cancellation, options, session
 from runtime.as_ray.exceptions import ActorDiedError, ActorUnschedulableError, RayError
 from runtime.as_ray.method_streams import SPLIT_METHOD, MethodStream
 from runtime.as_ray.object_ref import ObjectRef, make_failed_reference, unwrap_arguments
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.results import CallResults, create_results
+from runtime.as_ray.separate_arguments import separate_arguments
 from runtime.as_ray.signatures import MethodOutline
 from runtime.base.futures import SafeFuture
 from runtime.calls import sharing
@@ -138,8 +139,11 @@ class ActorMethod:
         name = self._method_name
         outline = self._handle._ray_outline.methods[name]
         outline.signature.check(name, args, kwargs)
+        args, kwargs = separate_arguments(name, args, kwargs)
         if not outline.is_generator and self._num_returns in (None, 1):
-            return call_method(self._handle, name, args, kwargs)
+            reference = call_method(self._handle, name, args, kwargs)
+            cancellation.note_child(reference._future)
+            return reference
 
         session.ensure_started()
         results = create_results(name, self._num_returns, is_generator=outline.is_generator)
@@ -149,6 +153,7 @@ class ActorMethod:
         else:
             split_args = (name, self._num_returns, *args)
             _start_stream(self._handle, SPLIT_METHOD, split_args, kwargs, results)
+        cancellation.note_child(results.completion)
         return references
 
     def options(self, **given: Any) -> ActorMethod:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.api.temporary_roles import add_temporary_role
-from runtime.as_ray import creation, session
+from runtime.as_ray import creation, env_vars, session
 from runtime.as_ray.actor_handle import (
     ActorHandle,
     ActorOutline,
@@ -44,6 +44,8 @@ class ActorSetup(NamedTuple):
     constructor_call: creation.StoredConstructorCall
     max_concurrency: int | None
     max_task_retries: int
+    late_variables: Mapping[str, str]
+    """The variables that a shell cannot name. A role does not take them, so the actor sets them."""
 
 
 def start_actor(
@@ -56,13 +58,23 @@ def start_actor(
     current = session.ensure_started()
     runtime_env = current.settings.runtime_env.merge(options.get("runtime_env"))
     capturing_group = place.group if place.captures_children else None
-    settings = current.settings._replace(runtime_env=runtime_env, capturing_group=capturing_group)
-    role_spec = _build_role(outline.class_name, options, settings, place.needs)
+    program_variables = env_vars.restore_hidden(os.environ, current.settings.hidden_variables)
+    settings = current.settings._replace(
+        runtime_env=runtime_env,
+        capturing_group=capturing_group,
+        hidden_variables={name: program_variables.get(name) for name in runtime_env.env_vars},
+    )
+    variables = env_vars.expand(runtime_env.env_vars, program_variables)
+    role_spec = _build_role(outline.class_name, options, settings, variables, place.needs)
 
     is_detached = options.get("lifetime") == "detached"
     stored_call, kept_call = creation.store(call, is_detached=is_detached)
     setup = ActorSetup(
-        settings, stored_call, options.get("max_concurrency"), outline.max_task_retries
+        settings,
+        stored_call,
+        options.get("max_concurrency"),
+        outline.max_task_retries,
+        {name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)},
     )
     name = options.get("name")
     try:
@@ -128,10 +140,11 @@ def _build_role(
     class_name: str,
     options: Mapping[str, Any],
     settings: ProgramSettings,
+    given_variables: Mapping[str, str],
     needs: Mapping[str, float],
 ) -> RoleSpec:
     """Describe the role of an actor, whose entry is `ActorWorker`."""
-    variables = {**settings.changed_variables, **settings.runtime_env.env_vars}
+    variables = {**settings.changed_variables, **given_variables}
     keeps_mask = _is_switched_on(variables.get(_KEEP_MASK_VARIABLE, os.getenv(_KEEP_MASK_VARIABLE)))
     if needs.get("accelerator") and not keeps_mask:
         variables.pop(MASK_VARIABLE, None)

@@ -28,10 +28,11 @@ from runtime.as_ray.creation import ConstructorCall
 from runtime.as_ray.object_ref import ObjectRef
 from runtime.base import futures, program
 from runtime.calls import user_loop
+from runtime.calls.callee import OUTLIVES_CALLER
 from runtime.calls.handler_context import get_current_call
 from runtime.calls.stream_producer import KEEPS_TURN
 from runtime.cluster.hosted_object import HostedObject, SharedLimit
-from runtime.job.validation import ENV_NAME
+from runtime.errors import RuntimeFault
 from runtime.worker import finalization
 from runtime.worker.identity import current_worker
 
@@ -53,13 +54,11 @@ class ActorWorker:
         self._session = session.begin_in_actor(self._setup.settings, self._info.role)
         self._class_name = self._info.role
         self._hosted_object: HostedObject | None = None
+        self._shutdown_hook: Callable[[], object] | None = None
 
     def setup(self) -> None:
         """Construct the user's object. If that fails, end the actor for good, with the reason."""
-        # A role takes only those variables that a shell can name.
-        for name, value in self._setup.settings.runtime_env.env_vars.items():
-            if not ENV_NAME.fullmatch(name):
-                os.environ[name] = value
+        os.environ.update(self._setup.late_variables)
         try:
             self._construct_and_export(self._setup.constructor_call.load())
         except Exception as error:
@@ -71,7 +70,12 @@ class ActorWorker:
 
     def teardown(self) -> None:
         """Free the user's object, after its last handle is gone."""
-        if self._hosted_object is not None:
+        if self._hosted_object is None:
+            return
+        try:
+            if self._shutdown_hook is not None:
+                self._shutdown_hook()
+        finally:
             self._hosted_object.close()
 
     def _construct_and_export(self, call: ConstructorCall) -> None:
@@ -93,10 +97,12 @@ class ActorWorker:
             user_loop.restore_on_main_thread()
             instance = cls(*args, **kwargs)
 
+        if hasattr(cls, "__ray_shutdown__"):
+            self._shutdown_hook = instance.__ray_shutdown__
         self._hosted_object = HostedObject(
             instance,
             limit=limit,
-            added_methods=signatures.BUILTIN_METHODS,
+            added_methods=signatures.find_instance_methods(cls) | signatures.BUILTIN_METHODS,
             on_error=self._handle_method_error,
         )
         make_handler = self._hosted_object.make_handler
@@ -108,6 +114,8 @@ class ActorWorker:
         for name, handler in (*handlers.items(), (method_streams.SPLIT_METHOD, split_handler)):
             # As in Ray, the next call to a plain actor waits until a generator has ended.
             setattr(handler, KEEPS_TURN, True)
+            # The last thing that a process does may be a call, as to a logger or a buffer.
+            setattr(handler, OUTLIVES_CALLER, True)
             self._session.endpoint.export(name, handler)
 
     def _call_after_earlier_answers(
@@ -128,11 +136,12 @@ class ActorWorker:
     def _handle_method_error(self, method: str, error: BaseException) -> None:
         """Wrap the error of a method for its caller. `sys.exit` ends the process instead."""
         if isinstance(error, SystemExit):
-            self._exit(program.convert_error_to_exit_code(error))
+            # As in Ray, only an explicit 0 says that the actor is not to be restarted.
+            self._exit(program.convert_error_to_exit_code(error), is_final=error.code == 0)
         if not isinstance(error, asyncio.CancelledError | GeneratorExit | failures.UserCodeFailure):
             raise failures.UserCodeFailure(f"{self._class_name}.{method}", error) from None
 
-    def _exit(self, exit_code: int) -> None:
+    def _exit(self, exit_code: int, *, is_final: bool) -> None:
         """End the process from any thread, once the answers of earlier calls have left."""
         endpoint = self._session.endpoint
 
@@ -145,6 +154,11 @@ class ActorWorker:
             with suppress(RuntimeError):  # The peer loop has been closed.
                 futures.run(wait_until_sent(), endpoint.mailbox.loop)
             atexit._run_exitfuncs()
+            if is_final:
+                sys.stdout.flush()
+                sys.stderr.flush()
+                with suppress(RuntimeFault):  # The job is ending.
+                    remove_role(self._info.role, kill=True, cause="it has called sys.exit(0)")
             finalization.exit_now(exit_code)
 
 

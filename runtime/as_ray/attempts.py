@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
+from runtime.as_ray import cancellation
 from runtime.as_ray.results import CallResults
 from runtime.base.futures import SafeFuture
 from runtime.calls import sharing, submit
@@ -30,15 +31,32 @@ def start_attempt(
     answer: Future[Any]
     if results.travels_as_stream:
         pump = _ItemPump(endpoint, prepared.method, target, results)
-        StreamSource(pump, 0).open(target, prepared)
+        source = StreamSource(pump, 0)
+        source.open(target, prepared)
         answer = pump.ended
+        _note_attempt(results, answer, lambda: source.opening_call)
     else:
         calls: list[OutgoingCall] = []
         answer = submit.create_future(endpoint, prepared.method, target, calls)
         settle = submit.make_settler(answer)
         endpoint.mailbox.run(submit.start_call, endpoint, target, prepared, settle, calls)
-    results.progress.list_current = answer._list_awaited
+        _note_attempt(results, answer, lambda: next(iter(calls), None))
     return answer
+
+
+def _note_attempt(
+    results: CallResults, answer: Future[Any], find_call: Callable[[], OutgoingCall | None]
+) -> None:
+    """Let `why` and `ray.cancel` follow `results` to their call, until `answer` has come."""
+    results.progress.list_current = answer._list_awaited
+    futures = results.list_cancellable_futures()
+    cancellation.attempt_finders.update(dict.fromkeys(futures, find_call))
+
+    def forget(_: object) -> None:
+        for future in futures:
+            del cancellation.attempt_finders[future]
+
+    answer.add_done_callback(forget)
 
 
 class _ItemPump(StreamBuffer[Any]):

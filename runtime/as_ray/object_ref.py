@@ -8,12 +8,11 @@ from __future__ import annotations
 
 import concurrent.futures
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 from runtime.as_ray import failures
 from runtime.as_ray.exceptions import RaySystemError, TaskCancelledError
-from runtime.as_ray.refusals import refuse
 from runtime.base.threads import ElasticThreadPool
 from runtime.calls import sharing
 from runtime.calls.future import Future
@@ -23,9 +22,6 @@ T = TypeVar("T")
 
 _decoding_threads = ElasticThreadPool("ray-futures", limit=32)
 """The threads that settle the results of `ObjectRef.future`, and so run their callbacks."""
-
-killers: dict[Future[Any], Callable[[], None]] = {}
-"""For each future of an unfinished task of this process, a function that kills its worker."""
 
 
 class Waitable(ABC):
@@ -38,8 +34,8 @@ class Waitable(ABC):
         """Return a future that is done when `ray.wait` is to count this as ready."""
 
     @abstractmethod
-    def _cancel(self, *, force: bool) -> None:
-        """Give up the work behind this, unless it has ended."""
+    def _get_completion(self) -> Future[Any]:
+        """Return the future by which the call behind this is cancelled."""
 
 
 class ObjectRef(Waitable, Generic[T]):
@@ -98,16 +94,8 @@ class ObjectRef(Waitable, Generic[T]):
     def _get_future(self) -> Future[T]:
         return self._future
 
-    def _cancel(self, *, force: bool) -> None:
-        kill_worker = killers.get(self._future) if force else None
-        if force and kill_worker is None and not self._future.done():
-            refuse(
-                "ray.cancel(force=True) of an actor's call, or of another process's task",
-                "leave force out, or end the actor with ray.kill()",
-            )
-        sharing.cancel_at_owner(self._future)
-        if kill_worker is not None:
-            kill_worker()
+    def _get_completion(self) -> Future[T]:
+        return self._future
 
     def _read(self) -> T:
         """Return a private copy of the value, or raise the error. The future must be done."""

@@ -5,6 +5,7 @@ Checked options stay a dict with Ray's names, in which a missing key means "not 
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Mapping
 from numbers import Integral, Real
 from typing import Any
@@ -133,4 +134,21 @@ def check_options(
             known = f"its options are {', '.join(checks)}{suggest_name(name, checks)}"
             refuse(f"the option {name!r} of {subject}", _ADVICE_BY_OPTION.get(name, known))
         checks[name](name, value)
+    if "placement_group" in given and "placement_group" in checks:
+        # Here None has a meaning of its own: stay out of the group that captures the maker's calls.
+        options["placement_group"] = given["placement_group"]
+    if "runtime_env" in options:
+        # A loop may change one dict for each rank, and start the actors afterwards.
+        options["runtime_env"] = copy.deepcopy(options["runtime_env"])
     return options
+
+
+def override_options(
+    defaults: Mapping[str, Any],
+    given: Mapping[str, Any],
+    checks: Mapping[str, OptionCheck],
+    subject: str,
+) -> dict[str, Any]:
+    """Return checked `defaults` with the `given` options in their place. None removes a default."""
+    kept = {name: value for name, value in defaults.items() if name not in given}
+    return kept | check_options(given, checks, subject)

@@ -88,7 +88,7 @@ def _read_strategy(options: Mapping[str, Any]) -> object:
     """Return the strategy that is given, or that the older options or a capture stand for."""
     group = options.get("placement_group", "default")
     if "scheduling_strategy" in options:
-        if group != "default":
+        if group not in ("default", None):
             raise ValueError("give either placement_group= or scheduling_strategy=, but not both")
         return options["scheduling_strategy"]
 

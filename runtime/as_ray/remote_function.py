@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import inspect
 import itertools
@@ -11,10 +12,12 @@ from typing import Any, NoReturn
 
 from runtime.as_ray import placement, session
 from runtime.as_ray.object_ref import unwrap_arguments
-from runtime.as_ray.options import TASK_OPTIONS, check_options
+from runtime.as_ray.options import TASK_OPTIONS, override_options
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.results import create_results
+from runtime.as_ray.separate_arguments import separate_arguments
 from runtime.as_ray.signatures import CallSignature
+from runtime.as_ray.task_functions import FunctionStore, StoredFunction
 from runtime.as_ray.task_runner import TaskHeader
 from runtime.as_ray.task_scheduler import SubmittedTask, get_scheduler
 from runtime.calls import sharing, submit
@@ -34,6 +37,7 @@ class RemoteFunction:
     def __init__(self, function: Callable[..., Any], options: Mapping[str, Any]) -> None:
         functools.update_wrapper(self, function, updated=())
         self._function = function
+        self._store = FunctionStore()
         self._function_name = getattr(function, "__name__", type(function).__name__)
         self._default_options = dict(options)
         self._signature = CallSignature.from_function(function, skips_first=False)
@@ -57,7 +61,9 @@ class RemoteFunction:
         name = options.get("name", self._function_name)
         is_generator = inspect.isgeneratorfunction(self._function)
         results = create_results(name, options.get("num_returns"), is_generator=is_generator)
-        header = TaskHeader(next(_task_numbers), name, self._function)
+        function = self._store_function()
+        header = TaskHeader(next(_task_numbers), name, function.reference)
+        args, kwargs = separate_arguments(self._function_name, args, kwargs)
         args, kwargs = unwrap_arguments(args, kwargs)  # type: ignore[assignment]
         if is_generator:
             call = self._prepare_call("run_generator", [header, *args], kwargs)
@@ -70,6 +76,7 @@ class RemoteFunction:
         max_retries = options.get("max_retries", _DEFAULT_MAX_RETRIES)
         task = SubmittedTask(
             number=header.number,
+            function=function,
             call=call,
             results=results,
             arguments_ready=sharing.when_ready(list_direct_futures(args, kwargs)),
@@ -83,8 +90,11 @@ class RemoteFunction:
 
     def options(self, **given: Any) -> RemoteFunction:
         """Return the same function, with these options in place of the decorator's."""
-        options = check_options(given, TASK_OPTIONS, "a task")
-        return RemoteFunction(self._function, self._default_options | options)
+        variant = copy.copy(self)  # Both use one copy of the function.
+        variant._default_options = override_options(
+            self._default_options, given, TASK_OPTIONS, "a task"
+        )
+        return variant
 
     def bind(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Refuse to build a graph of calls."""
@@ -93,6 +103,12 @@ class RemoteFunction:
     def __call__(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         name = self._function_name
         raise TypeError(f"a remote function cannot be called directly: write {name}.remote()")
+
+    def _store_function(self) -> StoredFunction:
+        try:
+            return self._store.store_once(self._function)
+        except MisuseError as error:
+            raise TypeError(f"{self._function_name}(): {error}") from error
 
     def _prepare_call(
         self, method: str, args: Sequence[Any], kwargs: Mapping[str, Any]

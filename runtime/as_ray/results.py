@@ -105,8 +105,8 @@ class CountedResults(CallResults):
         return references or None
 
     def list_cancellable_futures(self) -> list[Future[Any]]:
-        """Return the future of each result."""
-        return list(self._futures)
+        """Return the future of the call's end, and that of each result."""
+        return [self.completion, *self._futures]
 
     def add_item(self, item: Encoded) -> None:
         """Keep a result until the call has ended."""
@@ -267,8 +267,8 @@ class ObjectRefGenerator(Waitable, Generic[T]):
     def _get_future(self) -> Future[Any]:
         return self._head
 
-    def _cancel(self, *, force: bool) -> None:
-        self.completed()._cancel(force=force)
+    def _get_completion(self) -> Future[Any]:
+        return self._completion
 
 
 def create_results(name: str, num_returns: int | str | None, *, is_generator: bool) -> CallResults:

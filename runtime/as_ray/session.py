@@ -14,7 +14,7 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple, Self
 
-from runtime.as_ray import options
+from runtime.as_ray import cancellation, options
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnv
 from runtime.base import ray_path, start_variables
@@ -43,6 +43,8 @@ class ProgramSettings(NamedTuple):
     """True if the program had OMP_NUM_THREADS at its `init`."""
     capturing_group: Any = None
     """The `PlacementGroup` in which they run unless they say otherwise, if there is one."""
+    hidden_variables: Mapping[str, str | None] = {}
+    """For each variable that `runtime_env` has set here, the program's own value or None."""
 
 
 class RaySession:
@@ -71,6 +73,7 @@ class RaySession:
         self.own_handle: Any = None
         """In an actor, its `ActorHandle`, once its class is known."""
         self._pid = os.getpid()
+        cancellation.serve_requests(self.endpoint)
 
         host_address = context.get_identity().host_address
         if host_address:

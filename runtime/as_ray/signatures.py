@@ -85,6 +85,15 @@ def list_method_names(cls: type) -> list[str]:
     return names
 
 
+def find_instance_methods(cls: type) -> dict[str, Callable[..., Any]]:
+    """Return the functions of `cls` that take `self`, by name.
+
+    As in Ray, a remote call runs these, even if the object has an attribute of the same name.
+    """
+    attributes = {name: inspect.getattr_static(cls, name) for name in list_method_names(cls)}
+    return {name: value for name, value in attributes.items() if inspect.isfunction(value)}
+
+
 def has_async_methods(cls: type) -> bool:
     """Return whether `cls` makes an async actor. One `async def` is enough for that."""
     methods = [getattr(cls, name) for name in ["__init__", *list_method_names(cls)]]

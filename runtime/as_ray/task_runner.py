@@ -14,10 +14,12 @@ from runtime.api.temporary_roles import release_needs
 from runtime.as_ray import session
 from runtime.as_ray.failures import UserCodeFailure
 from runtime.as_ray.results import split_result
+from runtime.as_ray.task_functions import fetch_function
 from runtime.base import waits
 from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop
 from runtime.calls.method import is_internal
+from runtime.calls.references.ledger import Reference
 from runtime.calls.stream_producer import NEXT_ITEMS_METHOD
 
 INTERRUPT_METHOD = "interrupt"
@@ -38,7 +40,8 @@ class TaskHeader(NamedTuple):
     number: int
     """It tells the tasks of one calling process apart."""
     name: str
-    function: Callable[..., Any]
+    function: Reference
+    """The reference to the function's copy, for `fetch_function`."""
 
 
 class TaskRunner:
@@ -59,6 +62,7 @@ class TaskRunner:
             return self._is_blocked()
 
         async def retire(life_token_holder: object) -> None:
+            fetch_function.cache_clear()  # Their closures may keep other workers from ending.
             loop = self._session.endpoint.mailbox.loop
             peer_loop.submit(_keep_while_needed(self._session, life_token_holder), loop)
 
@@ -68,7 +72,8 @@ class TaskRunner:
 
     def run(self, task: TaskHeader, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a task."""
-        return self._run_user_code(task, partial(task.function, *args, **kwargs))
+        function = self._run_user_code(task, partial(fetch_function, task.function))
+        return self._run_user_code(task, partial(function, *args, **kwargs))
 
     def run_and_split(
         self, task: TaskHeader, count: int, /, *args: Any, **kwargs: Any

@@ -12,13 +12,15 @@ import threading
 from collections.abc import Hashable, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
-from runtime.as_ray import attempts, object_ref, session
+from runtime.as_ray import attempts, cancellation, session
 from runtime.as_ray.cpu_budget import CpuBudget, CpuClaim
 from runtime.as_ray.exceptions import WorkerCrashedError
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.results import CallResults
+from runtime.as_ray.task_functions import StoredFunction
 from runtime.as_ray.task_runner import INTERRUPT_METHOD, IS_BLOCKED_METHOD
 from runtime.as_ray.task_workers import TaskWorker, TaskWorkerPool, needs_own_worker
 from runtime.base.wait_records import OpenWait
@@ -41,6 +43,7 @@ class SubmittedTask:
     """A task at its caller, from `.remote()` to its end."""
 
     number: int
+    function: StoredFunction
     call: PreparedCall
     results: CallResults
     arguments_ready: Future[None]
@@ -71,8 +74,9 @@ class TaskScheduler:
 
     def submit(self, task: SubmittedTask) -> None:
         """Have a task run. Any thread may call this."""
+        cancellation.note_child(task.results.completion)
         for future in task.results.list_cancellable_futures():
-            object_ref.killers[future] = lambda: self._endpoint.mailbox.run(_kill_worker, task)
+            cancellation.killers[future] = partial(self._endpoint.mailbox.run, _kill_worker, task)
         self._endpoint.mailbox.run(self._begin, task)
 
     def has_unfinished_tasks(self) -> bool:
@@ -122,7 +126,7 @@ class TaskScheduler:
     def _forget(self, task: SubmittedTask) -> None:
         del self._runs[task]
         for future in task.results.list_cancellable_futures():
-            del object_ref.killers[future]
+            del cancellation.killers[future]
 
     def _cancel(self, task: SubmittedTask) -> None:
         if task.worker is not None:

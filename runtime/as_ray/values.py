@@ -7,13 +7,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, TypeVar
 
-from runtime.as_ray import session
+from runtime.as_ray import cancellation, session
 from runtime.as_ray.exceptions import GetTimeoutError
 from runtime.as_ray.object_ref import ObjectRef, Waitable
 from runtime.as_ray.refusals import refuse
 from runtime.base import futures
 from runtime.calls import sharing
-from runtime.errors import MisuseError, Timeout
+from runtime.errors import MisuseError
 
 T = TypeVar("T")
 WaitableT = TypeVar("WaitableT", bound=Waitable)
@@ -57,11 +57,14 @@ def get(object_refs: Any, *, timeout: float | None = None, **unsupported: Any) -
 
 
 def _wait_for_one(reference: ObjectRef[Any], timeout: float | None) -> None:
-    try:
+    future = reference._future
+    if timeout is None:
         with suppress(concurrent.futures.CancelledError):
-            reference._future.exception(timeout)
-    except Timeout as error:
-        raise GetTimeoutError(error.reason) from None
+            future.exception()
+    # The future's own wait would fail a call that queues behind this method, as a deadlock. With a
+    # timeout it is none, since that call runs when this method has given up and returned.
+    elif not futures.wait_for_all([future], timeout):
+        raise GetTimeoutError(f"no result within {timeout:g} s: {future._describe()}")
 
 
 def _wait_for_all_or_failure(refs: list[ObjectRef[Any]], timeout: float | None) -> None:
@@ -137,8 +140,9 @@ def cancel(ray_waitable: Waitable, *, force: bool = False, recursive: bool = Tru
     """Give up a call, so that `ray.get` raises `TaskCancelledError`. One that has ended stays.
 
     A call that waits never runs, an async method is cancelled, and a task is interrupted. A plain
-    method that has begun runs to its end. The calls that it has made itself go on.
+    method that has begun runs to its end. With `recursive`, the calls that it has made so far are
+    cancelled too. With `force`, the process of a task is killed.
     """
     if not isinstance(ray_waitable, Waitable):
         raise TypeError(f"ray.cancel() takes an ObjectRef, not {ray_waitable!r:.80}")
-    ray_waitable._cancel(force=force)
+    cancellation.cancel(ray_waitable._get_completion(), force=force, recursive=recursive)

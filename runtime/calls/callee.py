@@ -46,6 +46,12 @@ LARGE_CALL_BYTES = 64 * 1024
 LARGE_CALL_DELAY_S = 0.005
 """A large call that is answered within this time is spared the notice that it has begun."""
 
+OUTLIVES_CALLER = "__outlives_caller__"
+"""If a handler has this attribute set, its calls that have arrived run even if the caller is lost.
+
+This does not hold for streams.
+"""
+
 _MAX_LISTED_CALLS = 64
 """How many calls of one caller `list_served_calls` returns. It is asked every second."""
 
@@ -267,6 +273,15 @@ class Callee:
     def on_link_lost(self, link: Link) -> None:
         """Abandon the calls that came on `link`, since no answer can reach their caller."""
         for call in list(self._calls.pop(link, {}).values()):
+            self._drop_call_of_lost_caller(call)
+
+    def _drop_call_of_lost_caller(self, call: IncomingCall) -> None:
+        """Abandon `call`, or let it go on unanswered if its handler has `OUTLIVES_CALLER`."""
+        outlives_caller = getattr(call.method.function, OUTLIVES_CALLER, False)
+        if outlives_caller and call.kind == messages.UNARY and not self._is_closed:
+            self._calls.get(call.link, {}).pop(call.id, None)
+            call.kind = messages.CAST
+        else:
             self.abandon(call)
 
     def drop_calls_from(self, peer: str) -> None:
@@ -288,8 +303,9 @@ class Callee:
         for call in open_calls:
             lost_peer = self._fence.find_lost(call.peer, call.origin)
             if lost_peer is not None and call.state != CLOSED:
-                self.abandon(call)
-                self._refuse_call(call.link, call.id, call.kind, _build_fenced_error(lost_peer))
+                kind = call.kind
+                self._drop_call_of_lost_caller(call)
+                self._refuse_call(call.link, call.id, kind, _build_fenced_error(lost_peer))
 
     async def close(self) -> None:
         """Abandon all calls, and return once the async handlers have ended."""

@@ -221,7 +221,7 @@ class StreamSource:
         self._clock = buffer.endpoint.mailbox.loop.time
         self._received_offset = _START_OFFSET
         self._taken_offset = _START_OFFSET
-        self._opening_call: OutgoingCall | None = None
+        self.opening_call: OutgoingCall | None = None
         self._pending_call: OutgoingCall | None = None
         """The unanswered call for items: the opening one, or a call of `NEXT_ITEMS_METHOD`."""
         self._has_ended = False
@@ -245,14 +245,14 @@ class StreamSource:
         try:
             opening_options = self._options._replace(kind=messages.STREAM)
             call = self._caller.call(target, method, payload, self._on_answer, opening_options)
-            self._opening_call = call
+            self.opening_call = call
             self._set_pending_call(call)
         except RuntimeFault as error:
             self._end_source(error)
 
     def fetch_more(self) -> None:
         """Ask for more items, unless a request is under way or enough of them are buffered."""
-        opening_call = self._opening_call
+        opening_call = self.opening_call
         if self._has_ended or self._has_unreadable_item or opening_call is None:
             return
         if self._pending_call is not None or self._has_enough_buffered():
@@ -277,8 +277,8 @@ class StreamSource:
         """Abandon the pending request, and have the callee close its generator."""
         if self._pending_call is not None:
             self._caller.abandon(self._pending_call)
-        if self._opening_call is not None and not self._has_ended:
-            self._caller.cancel_stream(self._opening_call)
+        if self.opening_call is not None and not self._has_ended:
+            self._caller.cancel_stream(self.opening_call)
 
     def note_taken(self, offset: StreamOffset) -> bool:
         """Record that the consumer has reached `offset`. Return whether to call `fetch_more`."""
@@ -344,7 +344,7 @@ class StreamSource:
         return buffered_items >= MAX_BUFFERED_ITEMS or buffered_bytes >= MAX_UNFETCHED_BYTES
 
     def _build_unreadable_item_error(self, error: WireError) -> MisuseError:
-        return MisuseError(f"an item of {self._opening_call!r} cannot be read here: {error}")
+        return MisuseError(f"an item of {self.opening_call!r} cannot be read here: {error}")
 
     def _end_source(self, error: Exception | None) -> None:
         self._has_ended = True

@@ -222,3 +222,31 @@ def test_another_caller_passes_a_call_that_waits_for_its_argument(shared, gate):
 def test_keywords_of_any_name_reach_the_method(shared):
     keywords = {"method": 1, "name": 2, "timeout": 3, "args": 4, "limit": 5}
     assert ray.get(shared.__ray_call__.remote(lambda _, **given: given, **keywords)) == keywords
+
+
+def test_a_call_runs_the_method_of_the_class_though_an_attribute_hides_it():
+    @ray.remote
+    class Stepper:
+        def __init__(self):
+            self.step = 7
+
+        def step(self):
+            return self.step + 1
+
+    assert ray.get(Stepper.remote().step.remote()) == 8
+
+
+def test_a_wait_with_a_timeout_leaves_a_call_alone_that_queues_behind_it():
+    @ray.remote
+    class Impatient:
+        def ask_itself(self):
+            answer = ray.get_runtime_context().current_actor.answer.remote()
+            with pytest.raises(ray.exceptions.GetTimeoutError):
+                ray.get(answer, timeout=0.5)
+            return answer
+
+        def answer(self):
+            return 42
+
+    actor = Impatient.remote()
+    assert ray.get(ray.get(actor.ask_itself.remote())) == 42

@@ -11,6 +11,8 @@ from kit import count_attempt, is_name_free, wait_for_exit
 from lifetime import Keeper
 from ray.exceptions import ActorDiedError, TaskCancelledError
 
+from runtime.as_ray import task_workers
+
 
 def test_a_restart_after_a_kill_still_has_the_references_among_its_arguments():
     actor = Fragile.options(max_restarts=1, max_task_retries=-1).remote(ray.put(7))
@@ -78,3 +80,16 @@ def test_a_crash_does_not_take_the_answers_of_the_calls_before_it():
     with pytest.raises(ActorDiedError):
         ray.get(actor.__ray_call__.remote(lambda _: os._exit(1)))
     assert ray.get(earlier) == [1, 2, 3]
+
+
+def test_an_idle_worker_of_tasks_ends_but_not_while_it_owns_a_value(monkeypatch):
+    monkeypatch.setattr(task_workers, "_IDLE_TIMEOUT_S", 0.0)
+    pid = ray.get(ray.remote(lambda: os.getpid()).remote())
+    wait_for_exit(pid)
+
+    pid, reference = ray.get(ray.remote(lambda: (os.getpid(), ray.put(7))).remote())
+    # By the end of a later worker, this one has been asked to end too.
+    wait_for_exit(ray.get(ray.remote(lambda: os.getpid()).remote()))
+    assert ray.get(reference) == 7
+    del reference
+    wait_for_exit(pid)

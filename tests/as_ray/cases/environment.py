@@ -92,3 +92,22 @@ def test_py_executable_starts_the_actor(tmp_path):
     python.chmod(0o755)
     probe = Probe.options(runtime_env={"py_executable": str(python)}).remote()
     assert ray.get(probe.env.remote("CAME_THROUGH", "OF_JOB")) == ["wrapper", "job"]
+
+
+def test_env_vars_name_other_variables_which_are_expanded_only_once():
+    variables = with_vars(PATH="/opt/bin:${PATH}", TOOLS="$OF_JOB/${NOT_SET}/$NOT_SET")
+    expected = [f"/opt/bin:{os.environ['PATH']}", "job//$NOT_SET"]
+
+    def ask_child():
+        return ray.get(Probe.remote().env.remote("PATH", "TOOLS"))
+
+    probe = Probe.options(runtime_env=variables).remote()
+    assert ray.get(probe.env.remote("PATH", "TOOLS")) == expected
+    assert ray.get(probe.run.remote(ask_child)) == expected
+
+
+def test_options_take_env_vars_as_they_are():
+    environment = with_vars(RANK="0")
+    first_rank = Probe.options(runtime_env=environment)
+    environment["env_vars"]["RANK"] = "1"
+    assert ray.get(first_rank.remote().env.remote("RANK")) == ["0"]

@@ -158,3 +158,15 @@ def test_sys_exit_ends_an_actor_after_its_earlier_answers():
         ray.get(actor.__ray_call__.remote(lambda _: sys.exit(0)))
     assert not isinstance(caught.value, ConnectionError)
     assert ray.get(earlier) == [1, 2, 3]
+
+
+def test_only_sys_exit_with_0_keeps_an_actor_from_restarting(tmp_path):
+    def exit_once(_, code):
+        if count_attempt(tmp_path / str(code)) == 1:
+            sys.exit(code)
+        return "restarted"
+
+    actor = Fragile.options(max_restarts=-1, max_task_retries=-1).remote()
+    assert ray.get(actor.__ray_call__.remote(exit_once, None)) == "restarted"
+    with pytest.raises(ray.exceptions.ActorDiedError):
+        ray.get(actor.__ray_call__.remote(exit_once, 0))

@@ -156,3 +156,49 @@ def test_a_handle_from_get_actor_does_not_keep_its_actor():
     wait_for_exit(pid)
     with pytest.raises(RayActorError):
         ray.get(found.pid.remote())
+
+
+def test_calls_that_have_arrived_run_though_their_caller_has_died(gate):
+    inside = gate("inside")
+    go = gate("go")
+    queued = gate("queued")
+    resumed = gate("resumed")
+
+    @ray.remote
+    class Saver:
+        async def save(self):
+            inside.open()
+            await go.wait_async()
+            resumed.open()
+
+    def call_and_forget(_, keeper, saver):
+        keeper.stay.remote(inside, go)
+        keeper.stay.remote(queued, go)
+        saver.save.remote()
+        ray.get(saver.__ray_ready__.remote())
+        time.sleep(0.3)  # The keeper is busy, and cannot confirm that the calls have arrived.
+        return os.getpid()
+
+    keeper = Keeper.remote()
+    saver = Saver.remote()
+    caller = Keeper.remote()
+    ray.get(caller.__ray_call__.remote(lambda _: ray.get(keeper.pid.remote())))
+    pid = ray.get(caller.__ray_call__.remote(call_and_forget, keeper, saver))
+    ray.kill(caller)
+    wait_for_exit(pid)
+    time.sleep(0.3)  # The news of its death has time to spread.
+    go.open()
+    queued.wait()
+    resumed.wait()
+
+
+def test_the_shutdown_hook_runs_after_the_last_handle_is_gone(gate):
+    flushed = gate("flushed")
+
+    @ray.remote
+    class Writer:
+        def __ray_shutdown__(self):
+            flushed.open()
+
+    ray.get(Writer.remote().__ray_ready__.remote())
+    flushed.wait()

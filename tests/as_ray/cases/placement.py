@@ -149,6 +149,12 @@ def test_children_are_captured_by_the_group_when_asked(own):
     assert its.id == childs.id == group.id
     assert ray.util.get_current_placement_group() is None
 
+    def ask_task_outside(_):
+        task = ray.remote(lambda: ray.util.get_current_placement_group())
+        return ray.get(task.options(placement_group=None).remote())
+
+    assert ray.get(probe.__ray_call__.remote(ask_task_outside)) is None
+
 
 def test_impossible_requests_are_value_errors(own):
     for bundles, strategy in [([], "PACK"), ([{}], "PACK"), ([BUNDLE], "SOMEHOW")]:

@@ -1,6 +1,7 @@
 """Functions that run elsewhere."""
 
 import os
+import random
 import time
 
 import pytest
@@ -203,3 +204,32 @@ def test_each_environment_has_its_own_workers():
     read = ray.remote(lambda: os.environ.get("COLOUR"))
     red = read.options(runtime_env={"env_vars": {"COLOUR": "red"}})
     assert ray.get([red.remote(), read.remote(), red.remote()]) == ["red", None, "red"]
+
+
+def test_a_worker_keeps_the_state_of_a_function_from_task_to_task():
+    """Otherwise each task would draw the same number."""
+    generator = random.Random(0)
+
+    @ray.remote
+    def draw():
+        return os.getpid(), generator.random()
+
+    def draw_often():
+        return [ray.get(draw.options(name=f"draw {n}").remote()) for n in range(10)]
+
+    assert len(set(draw_often())) == 10
+    assert len(set(ray.get(ray.remote(draw_often).remote()))) == 10
+
+
+def test_a_function_is_copied_at_its_first_call():
+    rate = 1
+    read_rate = ray.remote(lambda: rate)
+    rate = 2
+    assert ray.get(read_rate.remote()) == 2
+    rate = 3
+    assert ray.get(read_rate.remote()) == 2
+
+
+def test_none_removes_an_option_of_the_decorator():
+    pair = ray.remote(num_returns=2)(lambda: (1, 2))
+    assert ray.get(pair.options(num_returns=None).remote()) == (1, 2)

@@ -116,3 +116,26 @@ def test_threads_of_the_driver_put_call_and_get(helper):
 
     with concurrent.futures.ThreadPoolExecutor(6) as pool:
         assert list(pool.map(work, range(60))) == list(range(60))
+
+
+def test_no_two_arguments_share_a_part():
+    def train(policy, reference, *, layer):
+        policy["layer"][0] = policy["layer"][0] + 1
+        reference["layer"][0] = reference["layer"][0] + ray.get(reference["bias"])
+        return [float(each[0][-1]) for each in (policy["layer"], reference["layer"], layer)]
+
+    @ray.remote
+    class Trainer:
+        def __init__(self, *args, **kwargs):
+            self.of_constructor = train(*args, **kwargs)
+
+        def train(self, *args, **kwargs):
+            return self.of_constructor, train(*args, **kwargs)
+
+    for size in (1, 100_000):
+        layer = [np.zeros(size)]
+        model = {"layer": layer, "bias": ray.put(5)}
+        trainer = Trainer.remote(model, model, layer=layer)
+        of_actor = ray.get(trainer.train.remote(model, model, layer=layer))
+        of_task = ray.get(ray.remote(train).remote(model, model, layer=layer))
+        assert [*of_actor, of_task] == [[1, 5, 0]] * 3

@@ -231,8 +231,7 @@ def _add_join_command(subparsers: _Subparsers) -> None:
         "--host",
         dest="hosts",
         metavar="HOST",
-        help="the job's first host, its master's, or one that has joined it, which is asked by "
-        "ssh (needless with a shared home directory)",
+        help="a host of the job, which is asked by ssh (needless with a shared home directory)",
     )
     location.add_argument(
         "--rdzv-endpoint", metavar="HOST:PORT", help="ask there instead, with RUNTIME_JOB_KEY"

@@ -29,7 +29,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.support.fixtures import launch, shell, write
 from tests.support.folders import TIMEOUTS, find_folder, starts_processes
-from tests.support.hosts import hosts, testbed
+from tests.support.hosts import hosts, own_homes, testbed
 from tests.support.processes import (
     Process,
     all_pids,
@@ -39,7 +39,7 @@ from tests.support.processes import (
 )
 from tests.support.s3 import s3, s3_server
 
-__all__ = ["hosts", "launch", "s3", "s3_server", "shell", "testbed", "write"]
+__all__ = ["hosts", "launch", "own_homes", "s3", "s3_server", "shell", "testbed", "write"]
 
 _GRACE_S = float(os.environ.get("RUNTIME_TEST_GRACE_S", "5.0"))
 """How long threads, sockets and children that are on their way out may take."""

@@ -203,7 +203,7 @@ class _Agent:
                 return None, []
 
         session = AgentSession(
-            assignment, endpoint, master, self._handle_control_event, self._handle_host_joined
+            assignment, endpoint, master, self._handle_control_event, self._copy_job_record
         )
         self._session = session
         self._update_cleanup_plan()
@@ -356,12 +356,12 @@ class _Agent:
             case UserNotice():
                 send_event(messages.MessageEvent(event.text))
 
-    def _handle_host_joined(self) -> None:
-        """Write the job's record on this host, which has just joined, so that commands find the
-        job.
-        """
+    def _copy_job_record(self) -> None:
+        """Write the job's record on this host, unless the job is to leave no trace."""
         assert self._session is not None
-        self._record_keeper.write_on_joined_host(self._session.client.ask)
+        if not self._assignment.traceless:
+            has_joined = self._assignment.node_rank < 0
+            self._record_keeper.copy_to_this_host(self._session.client.ask, has_joined=has_joined)
 
     def _update_cleanup_plan(self) -> None:
         """Tell the reaper what to do if this agent dies now."""
@@ -396,13 +396,6 @@ class _Agent:
         may_go_on_elsewhere = is_undecided and session.may_have_successor
         decides = session.is_master and not why_lost and not may_go_on_elsewhere
 
-        # The launcher of a host that has joined has no link to the master. Nor may any other
-        # launcher have one, once the master has moved.
-        has_joined = assignment.node_rank < 0
-        knows_end_of_new_master = session.client.view > 0 and not is_undecided
-        if not (decides or has_joined or knows_end_of_new_master):
-            return EndEvent(lost=why_lost)
-
         base = Outcome(
             job_id=assignment.job_id,
             job_name=assignment.job.name,
@@ -416,6 +409,13 @@ class _Agent:
             await _store_outcome(outcome, self._record_keeper.first_peer)
         elif not is_undecided:
             await self._record_keeper.store_outcome_if_sole_writer(outcome)
+
+        # The launcher of a host that has joined has no link to the master. Nor may any other
+        # launcher have one, once the master has moved.
+        has_joined = assignment.node_rank < 0
+        knows_end_of_new_master = session.client.view > 0 and not is_undecided
+        if not (decides or has_joined or knows_end_of_new_master):
+            return EndEvent(lost=why_lost)
         return EndEvent(outcome, decides=decides, undecided=is_undecided, lost_hosts=end.lost_hosts)
 
 

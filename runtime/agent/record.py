@@ -1,7 +1,7 @@
 """Keep the job's record up to date, so that commands find hosts that join and workers that move.
 
-The master rewrites its record whenever the hosts change. A host that joins writes a record once,
-which leads commands to its own agent.
+The master rewrites its record whenever the hosts change. Each other agent writes a record once,
+unless its home has one. That leads the commands and programs of its host to it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class RecordKeeper(aio.Service):
         self._written: JobRecord | None = None
         self._nodes: Sequence[JobNode] = ()
         self._is_sole_writer = False
-        """True if this host has joined, and shares its home with no earlier host of the job."""
+        """True if this agent has found no record of the job in its home, and has written one."""
         self._write_lock = asyncio.Lock()
 
     def set_record(self, record: JobRecord, *, written: bool) -> None:
@@ -56,12 +56,19 @@ class RecordKeeper(aio.Service):
         self._schedule_write()
 
     def share(self, ask: Ask) -> None:
-        """Store the record in the control plane, for later masters and for hosts that join."""
+        """Store the record in the control plane, for the other agents."""
         assert self._record is not None
         request = RegisterName(
             _RECORD_NAME_IN_DIRECTORY, jobs.encode_record(self._record), last=True
         )
-        self.spawn(ask(request), "share")
+
+        async def write_then_share() -> None:
+            # An agent that shares our home must find the file. It could otherwise replace a newer
+            # version with its own.
+            await self._write_record()
+            await ask(request)
+
+        self.spawn(write_then_share(), "share")
 
     def inherit(self, ask: Ask) -> None:
         """Fetch the job's record from the control plane and keep it from now on, because this agent
@@ -76,22 +83,23 @@ class RecordKeeper(aio.Service):
         if self.running:
             self.spawn(fetch(), "inherit")
 
-    def write_on_joined_host(self, ask: Ask) -> None:
-        """Write a record on this host, which has joined the job, so that commands find it here."""
+    def copy_to_this_host(self, ask: Ask, *, has_joined: bool) -> None:
+        """Write the shared record on this host, so that commands and programs find the job here."""
 
         async def write() -> None:
             with suppress(RuntimeFault, OSError):
                 record = await self._fetch_record_from_control_plane(ask)
-                status = await ask(GetMembershipStatus())
-                record = jobs.apply_nodes(record, status.nodes)
+                if has_joined:  # The shared record names only the hosts of the launch.
+                    status = await ask(GetMembershipStatus())
+                    record = jobs.apply_nodes(record, status.nodes)
                 self._is_sole_writer = await run_in_home(partial(jobs.register_or_extend, record))
 
         if self.running:
             self.spawn(write(), "first record")
 
     async def store_outcome_if_sole_writer(self, outcome: Outcome) -> None:
-        """Store the job's outcome if this host has joined the job and shares its home folder with
-        no earlier host, since no master will then write it there.
+        """Store the job's outcome beside a record that this agent has copied, since no master will
+        write it there.
         """
         if self._is_sole_writer:
             store = partial(jobs.store_outcome_in_home, outcome, self.first_peer)

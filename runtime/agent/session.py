@@ -128,7 +128,7 @@ class AgentSession(Service):
     """One agent's session with the control plane.
 
     `master` is None if the job begins at this agent. `on_event` gets the events of this agent's
-    replica. `on_join` is called when this host has joined a job that was launched without it.
+    replica. `on_register` is called when an agent other than the first has become part of the job.
     """
 
     def __init__(
@@ -137,12 +137,12 @@ class AgentSession(Service):
         endpoint: Endpoint,
         master: PeerAddress | None,
         on_event: Callable[[Event], object] = lambda event: None,
-        on_join: Callable[[], object] = lambda: None,
+        on_register: Callable[[], object] = lambda: None,
     ) -> None:
         super().__init__("session")
         self._assignment = assignment
         self._on_event = on_event
-        self._on_join = on_join
+        self._on_register = on_register
         self._address = endpoint.address.address
         timing = assignment.settings.coordinator
         self._heartbeat_interval_s = timing.heartbeat_interval_ms / 1000
@@ -352,8 +352,7 @@ class AgentSession(Service):
         following = self.spawn(self.client.follow_master(self.client.address), "master")
         self._node = await self.ask(request)
         following.cancel()
-        if self._has_joined_after_launch:
-            self._on_join()
+        self._on_register()
 
     async def _follow_desired_state(self) -> None:
         """Hand each new desired state to the supervisor, until the job has ended."""

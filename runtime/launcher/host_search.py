@@ -217,8 +217,8 @@ class _HostSearch:
                     self._hosts_knowing_job.append(index)
                     return
                 record = await fetch_record(self._job, admin)
-                # The first host and those that joined must have a record. The others write one
-                # only when they become master, so for them the logs tell whether files are gone.
+                # The first host and those that joined must have a record. Another host has none if
+                # its agent has never registered, so there the logs tell whether files are gone.
                 should_have_record = index == 0 or host.joined
                 if record is not None:
                     updated = await store_learned_hosts(self._job, record)

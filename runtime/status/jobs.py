@@ -1,8 +1,9 @@
 """Stores the record by which each job is found again, and finds the outcome of a job.
 
 `~/.runtime/jobs/<job id>/endpoint.json` names a job's hosts and the commands that lead to them. The
-launcher and each master write it. What other commands learn of the job's hosts goes into
-`learned.json` beside it, so that they never replace a master's newer file in a shared home.
+launcher and each master write it, and so does any agent whose home lacks it. What others learn of
+the job's hosts goes into `learned.json` beside it, so that they never replace a master's newer file
+in a shared home.
 
 We run the commands in a record. So we trust a file only if it is ours, and nobody else may use it.
 
@@ -85,7 +86,7 @@ def find_matching(id_or_name: str | None) -> list[JobRecord]:
         subject = "no job" if id_or_name is None else f"no job {id_or_name!r}"
         message = (
             f"{subject} was launched from here by this user ({socket.gethostname()}); ask "
-            "where it was launched, on its master's host, or on a host that has joined it"
+            "where it was launched, or on one of its hosts"
         )
         raise MisuseError("\n".join([message, *problems]))
     return matches

@@ -4,13 +4,13 @@ import json
 import re
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
-HOME = "/tmp/own-home"
+from tests.support.hosts import OWN_HOME
+
 ENV = {
-    "HOME": HOME,
+    "HOME": OWN_HOME,
     "RUNTIME_COORDINATOR_HEARTBEAT_INTERVAL_MS": "200",
     "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "6000",
 }
@@ -22,20 +22,6 @@ while True:
     time.sleep(0.1)
 """
 ATTACH = "import runtime; runtime.attach('j'); print(runtime.master().host)"
-
-
-@pytest.fixture
-def own_homes(hosts, tmp_path):
-    """Give each host a home of its own, for logins too."""
-    passwd = tmp_path / "passwd"
-    passwd.write_text(Path("/etc/passwd").read_text().replace(":/root:", f":{HOME}:"))
-    for host in hosts.names:
-        hosts.exec(host, "mkdir", HOME)
-        hosts.mount(host, passwd, "/etc/passwd")
-    yield
-    hosts.restore()
-    for host in hosts.names:
-        hosts.exec(host, "rm", "-rf", HOME)
 
 
 def wait_until(condition):

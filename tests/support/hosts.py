@@ -25,6 +25,9 @@ from tests.support.job import ROOT
 from tests.support.needs import need, need_root
 from tests.support.testbed.rack import Rack
 
+OWN_HOME = "/tmp/own-home"
+"""The home that the fixture `own_homes` gives to each host."""
+
 _COUNT = 5
 _SYSTEM_PROCESSES = ("/bin/sh -e ", "sshd: /usr/sbin/sshd", "sleep 86400")
 _PACKAGES = {"sshd": "openssh-server", "ip": "iproute2", "iptables": "iptables"}
@@ -264,3 +267,17 @@ def hosts(testbed: Hosts) -> Iterator[Hosts]:
         if folder.name not in folders_before:
             remove_job_dir(str(folder))
     assert not unfinished, "the test left these running"
+
+
+@pytest.fixture
+def own_homes(hosts: Hosts, tmp_path: Path) -> Iterator[None]:
+    """Give each host a home of its own, for logins too."""
+    passwd = tmp_path / "passwd"
+    passwd.write_text(Path("/etc/passwd").read_text().replace(":/root:", f":{OWN_HOME}:"))
+    for host in hosts.names:
+        hosts.exec(host, "mkdir", OWN_HOME)
+        hosts.mount(host, passwd, "/etc/passwd")
+    yield
+    hosts.restore()
+    for host in hosts.names:
+        hosts.exec(host, "rm", "-rf", OWN_HOME)

@@ -88,6 +88,10 @@ class _ZygoteClient:
     def is_alive(self) -> bool:
         return self.watcher.poll() is None
 
+    def is_usable(self) -> bool:
+        """Return whether the zygote takes requests. After `close` it takes a moment to die."""
+        return self._socket.fileno() >= 0 and self.is_alive()
+
     def has_compatible_env(self, env: Mapping[str, str]) -> bool:
         """Return whether the zygote was started with the values that `env` has for the variables
         which only take effect at a process's start.
@@ -278,7 +282,7 @@ class Starter:
         async with self._locks.setdefault(key, asyncio.Lock()):
             existing = self._zygotes.get(key)
             if existing is not None:
-                if existing.is_alive():
+                if existing.is_usable():
                     existing.used_at = time.monotonic()
                     return existing
                 existing.close()

@@ -185,6 +185,23 @@ async def test_a_killed_zygote_is_replaced_and_its_workers_live_on(
     assert watch.exit == ExitStatus(signal=9)
 
 
+async def test_a_cancelled_start_leaves_the_next_one_a_zygote(
+    starter: Starter, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    cancelled = Group(tmp_path, 1, "sleep")
+    group = Group(tmp_path, 1, "describe")
+    await starter.prepare([cancelled.workers[0].spec])
+    starts = [asyncio.create_task(starter.fork(each.workers)) for each in (cancelled, group)]
+    await asyncio.sleep(0)  # The first has asked the zygote, and the second waits for its turn.
+    starts[0].cancel()
+    pids = await starts[1]
+    group.watch(pids)
+    await group.ends(pids)
+    assert "started by exec" not in caplog.text
+    for each in (cancelled, group):
+        each.printed()
+
+
 async def test_a_preload_that_hangs_is_given_up_and_workers_are_exec(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -82,7 +82,8 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
 def _describe_death(error: PeerLostError) -> str:
     if not error.role or not error.cause:
         return error.reason
-    return f"the actor {error.role} has died: {error.cause}"
+    place = f" on {error.host}" if error.host else ""
+    return f"the actor {error.role} has died{place}: {error.cause}"
 
 
 def _restore_original(arrived: dict[str, Any]) -> BaseException:

@@ -71,6 +71,33 @@ def test_in_an_allocation_its_nodes_are_the_hosts(
     assert ranks(done.stdout) == ON_THREE
 
 
+RAY_PROGRAM = """
+    import socket
+    import ray
+
+    @ray.remote
+    class Locator:
+        def locate(self):
+            return socket.gethostname()
+
+    group = ray.util.placement_group([{"CPU": 1}] * 3, strategy="STRICT_SPREAD")
+    actors = [
+        Locator.options(placement_group=group, placement_group_bundle_index=index).remote()
+        for index in range(3)
+    ]
+    print(*sorted(ray.get([actor.locate.remote() for actor in actors])))
+"""
+
+
+def test_a_ray_program_runs_once_and_its_actors_use_all_nodes(
+    hosts: Hosts, on_host1: Callable[..., list[object]], write: Callable[[str, str], Path]
+) -> None:
+    script = write("program.py", RAY_PROGRAM)
+    words = on_host1("salloc", "-Q", "-N3", options="--as-ray", script=script)
+    done = hosts.exec("host1", *words, timeout=120)
+    assert ranks(done.stdout) == ["host1 host2 host3"]
+
+
 def test_a_server_and_its_client_are_one_command(
     hosts: Hosts,
     on_host1: Callable[..., list[object]],

@@ -14,6 +14,8 @@ from ray.util.scheduling_strategies import (
     PlacementGroupSchedulingStrategy,
 )
 
+import runtime
+
 MIB = 2**20
 CHILD = """
 import ray
@@ -49,6 +51,27 @@ class Worker:
     def make_actor(self, strategy):
         self.child = Worker.options(name="orphan", scheduling_strategy=strategy).remote()
         return self.child
+
+
+class Stage:
+    """A worker of the runtime's own API, whose calls take futures."""
+
+    @runtime.rpc
+    def generate(self):
+        return runtime.put(bytes(MIB))
+
+    @runtime.rpc
+    def sleep(self):
+        time.sleep(600)
+
+    @runtime.rpc
+    def measure(self, value):
+        return len(value)
+
+
+def start_stage(host):
+    job = runtime.JobBuilder().role("stage").run(Stage)
+    return runtime.add_temporary_role(job, host=host).workers[0]
 
 
 def wait_until(condition):
@@ -98,6 +121,14 @@ doomed = [mortal, bound, restarted, retried, bundled]
 assert ray.get([actor.locate.remote() for actor in doomed]) == ["host3"] * len(doomed)
 wait_until(lambda: count_held_bytes() >= 3 * MIB)
 
+producer = start_stage("host3")
+consumer = start_stage("host2")
+batch = producer.call("generate")
+assert consumer.call("measure", batch).result() == MIB
+unread_batch = producer.call("generate")
+unread_batch.result()  # This is the future of `put`, and its value stays on host3.
+stranded_call = consumer.call("measure", producer.call("sleep"))
+
 failing_calls = [actor.stay_on_host3.remote() for actor in (mortal, bound, restarted)]
 retried_call = retried.stay_on_host3.remote()
 dependent_call = survivor.measure.remote(failing_calls[0])
@@ -118,6 +149,12 @@ with pytest.raises(OwnerDiedError):
     ray.get(lost_value)
 with pytest.raises(OwnerDiedError):
     ray.get(survivor.measure.remote(lost_value))
+
+with pytest.raises(runtime.PeerLostError):
+    stranded_call.result()
+with pytest.raises(runtime.ValueLostError):
+    consumer.call("measure", unread_batch).result()
+assert consumer.call("measure", runtime.put("four")).result() == 4
 
 assert [node["NodeManagerHostname"] for node in ray.nodes() if not node["Alive"]] == ["host3"]
 assert ray.util.placement_group_table(loose_group)["state"] == "CREATED"

@@ -138,7 +138,7 @@ def _add_logs_command(subparsers: _Subparsers) -> None:
         metavar="LINES",
         help="the last so many of each rank's streams (10), or all",
     )
-    parser.add_argument("--role", help="only of this role")
+    parser.add_argument("--role", help="only of this role, or of the actors of this name or class")
     parser.add_argument("--rank", type=int, help="only of this rank of each role")
     stream_switches = parser.add_mutually_exclusive_group()
     for stream in logfiles.STREAMS:
@@ -166,7 +166,7 @@ def _add_stack_command(subparsers: _Subparsers) -> None:
         dest="workers",
         action="append",
         metavar="NAME",
-        help="only this worker, such as trainer-3; may be repeated",
+        help="only this worker, such as trainer-3, or this role, actor or class; may be repeated",
     )
     parser.add_argument("--full", action="store_true", help="all threads and all library frames")
 

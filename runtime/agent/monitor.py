@@ -251,6 +251,9 @@ class HangMonitor(aio.Service):
             verdict = soften(verdict, stalls)
         elif self._job.is_running:
             verdict = await asyncio.to_thread(mention_pause, verdict, looks[-1], self._job.roles)
+        if self._job.pending:
+            # What waits for room has no process, so no look shows why others wait for it.
+            verdict = replace(verdict, notes=[self._job.pending, *verdict.notes])
         workers = {worker.activity.name: worker.activity for worker in looks[-1].workers}
         has_silent_host = bool(looks[-1].silent_hosts)
         return _Diagnosis(verdict, stalls, workers, has_silent_host)

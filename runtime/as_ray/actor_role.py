@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pickle
-import re
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
@@ -28,13 +27,12 @@ from runtime.control.membership.messages import RemoveRole
 from runtime.control.public import get_client
 from runtime.errors import Closed, NameTakenError, ResourceInsufficientError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.job.role_names import make_role_name
 from runtime.job.validation import ENV_NAME, RUNTIME_IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE
 
 _WORKER_MODULE = "runtime.as_ray.actor_worker"
 _KEEP_MASK_VARIABLE = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"
-_MAX_ROLE_NAME_LENGTH = 50
-"""This leaves room for the number that the master appends."""
 
 
 class ActorSetup(NamedTuple):
@@ -160,7 +158,7 @@ def _build_role(
     # A pickled class has no source to look at, so the maker's imports decide what is preloaded.
     preload = ("torch",) if "torch" in sys.modules else ()
     return RoleSpec(
-        _make_role_name(class_name, options.get("name")),
+        make_role_name(class_name, options.get("name")),
         "simple",
         Entry("object", f"{_WORKER_MODULE}:ActorWorker"),
         driver=False,
@@ -180,12 +178,3 @@ def _build_role(
 
 def _is_switched_on(value: str | None) -> bool:
     return value is not None and value.lower() not in ("", "0", "false")
-
-
-def _make_role_name(class_name: str, actor_name: str | None) -> str:
-    """Return the name under which `status`, `why` and the logs show an actor."""
-    text = class_name if actor_name is None else f"{class_name}.{actor_name}"
-    allowed_text = re.sub(r"[^A-Za-z0-9_.]+", "_", text)
-    if not re.match(r"[A-Za-z_]", allowed_text):
-        allowed_text = f"_{allowed_text}"
-    return allowed_text[:_MAX_ROLE_NAME_LENGTH]

@@ -96,7 +96,7 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     notes = list(verdict.notes)
     slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)
     notes += [note for note in slow_rank_notes if note != verdict.summary]
-    if status.reason and not snapshot.has_ended:
+    if status.reason and status.reason not in notes and not snapshot.has_ended:
         notes.append(status.reason)
     notes += [f"{host.host}: {host.problem}" for host in status.hosts if host.problem]
     notes += snapshot.problems

@@ -257,6 +257,10 @@ def _lay_out(rows: Sequence[_ScreenRow]) -> list[str]:
     lines = []
     for label, row in zip(labels, rows, strict=True):
         pieces = _wrap_row(row, text_width)
+        if label != row.label and " " not in row.label:
+            # The long name of one actor gets a line of its own, since its end tells it from others.
+            lines.append(_fit_line(row.label, WIDTH))
+            label = ""
         lines.append(label + " " * (indent - count_columns(label)) + pieces[0])
         lines += [" " * indent + piece for piece in pieces[1:]]
     return lines
@@ -267,7 +271,9 @@ def _wrap_row(row: _ScreenRow, width: int) -> list[str]:
     whole_text = f"{row.text} {row.ending}"[: 2 * row.max_lines * width]
     lines = wrap(escape_for_terminal(whole_text), width)
     if len(lines) > 1 and row.ending and len(row.text) <= width:
-        return [_fit_line(row.text, width), _fit_line(row.ending, width)]
+        # Long names must not push out the line of code, which comes last.
+        ending_rows = _wrap_row(_ScreenRow("", row.ending), width)
+        return [_fit_line(row.text, width), *ending_rows]
     if len(lines) > row.max_lines:
         kept_count = row.max_lines - 1
         lines[kept_count:] = [clip(" ".join(lines[kept_count:]), width)]

@@ -5,6 +5,7 @@ from the launcher's command line. `plan/` places it on hosts.
 
 Begin with `JobSpec` and `RoleSpec` below. `entry_text.py` reads what a role runs, `servers.py` has
 what is special about servers, and `validation.py` checks a job once, where it is made.
+`role_names.py` names the role of an actor.
 """
 
 from __future__ import annotations

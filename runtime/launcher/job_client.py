@@ -25,6 +25,7 @@ from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
+from runtime.job.role_names import is_name_of_role
 from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import build_remote_shell, derive_remote_shell, raise_fd_limit
 from runtime.launcher.history_client import fetch_events as fetch_events
@@ -546,21 +547,31 @@ class _LogCollector:
         """Return a host's selected ranks that have no reader yet, and mark them as covered."""
         ranks = []
         for role, rank in host.ranks:
-            is_selected = self._query.role in (None, role) and self._query.rank in (None, rank)
+            is_selected = self._is_role_selected(role) and self._query.rank in (None, rank)
             if is_selected and (host.name, role, rank) not in self._ranks_with_reader:
                 self._ranks_with_reader.add((host.name, role, rank))
                 ranks.append((role, rank))
         return ranks
 
+    def _is_role_selected(self, role: str) -> bool:
+        """Return whether the query names a role. A role's exact name selects no other."""
+        if self._query.role in (None, role):
+            return True
+        assert self._query.role is not None
+        return is_name_of_role(self._query.role, role) and self._query.role not in self._job.roles
+
     async def _read_host_logs(self, source: JobHost) -> None:
         """Show the logs of one host batch by batch, or show why they cannot be read."""
+        query = self._query
+        if query.role not in self._job.roles:  # It stands for the roles in `source.ranks`.
+            query = query._replace(role=None)
         try:
             async with connect_admin(source, self._login_semaphore) as admin:
                 positions = None
                 while True:
                     # Note this before the read, so that one more read follows the job's end.
                     was_following = self._is_following
-                    batch = await admin.ask(LogsRequest(self._query, positions, source.ranks))
+                    batch = await admin.ask(LogsRequest(query, positions, source.ranks))
                     positions = batch.positions
                     for piece in batch.pieces:
                         await self._show_piece_unless_duplicate(source, piece)

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import json
 from argparse import Namespace
+from collections.abc import Sequence
 
 from runtime.base.phrases import fold_names
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.stacks import convert_stacks_to_json, format_stacks
 from runtime.errors import Closed, MisuseError
+from runtime.job.role_names import is_name_of_role
 from runtime.launcher import commands, job_client
 from runtime.status.records import JobRecord, JobStatus
 from runtime.status.report import get_own_command
@@ -20,15 +22,19 @@ async def show_stacks(arguments: Namespace) -> int:
         job = await job_client.find_job(arguments.job)
     else:
         job = await job_client.find_job_via(arguments.job, arguments.host)
+    names = arguments.workers
     try:
-        look = await job_client.fetch_look(job, arguments.workers)
+        look = await job_client.fetch_look(job, names)
+        if not _list_names(look).issuperset(names or ()):
+            names = await _resolve_names(job, names)
+            look = await job_client.fetch_look(job, names)
     except Closed:
         raise Closed(
             f"job {job.job_id} has ended, so it has no stacks; "
             f"`{get_own_command()} why {job.job_id}` says what has happened"
         ) from None
 
-    missing = set(arguments.workers or ()) - _list_names(look)
+    missing = set(names or ()) - _list_names(look)
     if missing:
         raise MisuseError(await _explain_missing_workers(job, missing))
 
@@ -39,6 +45,20 @@ async def show_stacks(arguments: Namespace) -> int:
     else:
         commands.print_notice(f"no worker of job {job.job_id} is running at the moment")
     return 1 if look.silent_hosts else 0
+
+
+async def _resolve_names(job: JobRecord, texts: Sequence[str]) -> list[str]:
+    """Return the names of the workers that the user means. A text that fits none stays as it is."""
+    state = await job_client.query_state(job)
+    if not isinstance(state, JobStatus):
+        return list(texts)
+    workers = [worker for role in state.roles.values() for worker in role]
+    names = []
+    for text in texts:
+        exact = [worker.name for worker in workers if text in (worker.name, worker.alias)]
+        by_role = [worker.name for worker in workers if is_name_of_role(text, worker.role)]
+        names += exact or by_role or [text]
+    return list(dict.fromkeys(names))
 
 
 def _list_names(look: JobLook) -> set[str]:
@@ -57,6 +77,8 @@ async def _explain_missing_workers(job: JobRecord, missing: set[str]) -> str:
     if not unknown:
         return f"{fold_names(missing)} is waiting to be started, and has no process at the moment"
     problem = f"job {job.job_id} has no worker {unknown[0]!r}"
+    if state.reason:  # It may be an actor that waits for room.
+        problem += f" ({state.reason})"
     if not names:
         return f"{problem}, nor any other"
     return f"{problem}; name one of {fold_names(names)}, as in --worker {min(names)}"

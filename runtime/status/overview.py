@@ -138,6 +138,7 @@ def _build_worker_status(
         stuck_s=None,
         cause=actor.cause,
         metrics=process.metrics if process else {},
+        alias=answer.job.aliases.get(actor.role),
     )
 
 

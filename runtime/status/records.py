@@ -164,6 +164,7 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
 
     These attributes are no items of the tuple, so unpacking and comparing leave them out:
 
+    - `alias` is that of the worker's temporary role. For an actor of `ray`, it is its name.
     - `step_age_s` is how long ago `step` changed, and `step_time_s` how long a step usually takes.
     - `phase` is the name of the open `Worker.phase`, and `phase_s` how long it has been open.
     - `waits_for` says what the worker waits for. Once that has lasted a few seconds, `wait_s` says
@@ -174,6 +175,7 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
       they are, with anybody's work. `gpu_memory_bytes` is what the worker and its children hold.
     """
 
+    alias: str | None = None
     step_age_s: float | None = None
     step_time_s: float | None = None
     phase: str = ""

@@ -9,6 +9,7 @@ from runtime.status.records import GpuStatus, WorkerStatus
 
 PROCESS_TITLES = (
     "worker",
+    "alias",
     "host",
     "pid",
     "state",
@@ -37,6 +38,7 @@ def format_worker_cells(worker: WorkerStatus) -> dict[str, str]:
         phase += f" ({format_duration(worker.phase_s)})"
     return {
         "worker": worker.name,
+        "alias": worker.alias or "",
         "host": worker.host,
         "pid": "" if worker.pid is None else str(worker.pid),
         "state": worker.state,

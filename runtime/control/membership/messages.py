@@ -188,6 +188,8 @@ class MembershipStatus(Payload):
     reservations: list[Reservation]
     server_waits: dict[str, OpenWait] = field(default_factory=dict)
     """By name, the wait of each server that is not ready and of each client that is held back."""
+    aliases: dict[str, str] = field(default_factory=dict)
+    """The alias of each temporary role that has one, by the role's name."""
 
 
 class RoleStates(Payload):
@@ -200,6 +202,8 @@ class RoleStates(Payload):
     """How long it is until `--timeout` ends the job."""
     server_waits: dict[str, OpenWait] = field(default_factory=dict)
     """The `MembershipStatus.server_waits`."""
+    pending: str = ""
+    """Which roles and reservations wait for room, and who holds it."""
 
 
 # -- requests of agents -------------------------------------------------------------------------

@@ -275,12 +275,14 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
         nodes=job.nodes,
         reservations=list(job.reservations.values()),
         server_waits=servers.describe_server_waits(job),
+        aliases=temporary_roles.collect_aliases(job),
     )
 
 
 def _describe_role_states(job: JobState) -> RoleStates:
     states = hangs.describe_roles(job)
     states.server_waits = servers.describe_server_waits(job)
+    states.pending = pending.describe_pending(job)
     return states
 
 

@@ -304,6 +304,12 @@ def list_roles(job: JobState) -> list[TemporaryRoleSummary]:
     return [summarize_role(job, role.name) for role in roles if not role.removing]
 
 
+def collect_aliases(job: JobState) -> dict[str, str]:
+    """Return the alias of each temporary role that has one, by the role's name."""
+    aliases = {role.name: _get_options(role).alias for role in job.list_temporary_roles()}
+    return {name: alias for name, alias in aliases.items() if alias is not None}
+
+
 def list_worker_hosts(role: Role) -> list[str]:
     """Return the host of each rank, which is "" while the role is pending."""
     return [actor.host for actor in role.actors] or [""] * role.total

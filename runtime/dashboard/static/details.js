@@ -53,6 +53,7 @@ function listFacts(worker) {
   const usage = [
     worker.cpu_percent !== null && `CPU ${Math.round(worker.cpu_percent)} %`,
     worker.memory_bytes && `memory ${formatBytes(worker.memory_bytes)}`,
+    worker.held_bytes && `held values ${formatBytes(worker.held_bytes)}`,
     worker.gpu_percent !== null && `GPU ${Math.round(worker.gpu_percent)} %`,
     worker.gpu_memory_bytes && `GPU memory ${formatBytes(worker.gpu_memory_bytes)}`,
   ];
@@ -61,6 +62,7 @@ function listFacts(worker) {
   );
   const restarts = worker.restart_count > 0 && formatCount(worker.restart_count, "restart");
   const facts = [
+    ["alias", worker.alias],
     ["state", joinFacts([CONDITIONS[worker.condition].label, worker.cause, restarts])],
     ["where", joinFacts([worker.host, worker.pid && `pid ${worker.pid}`])],
     ["step", worker.step === null ? "" : joinFacts([String(worker.step), stepAge])],

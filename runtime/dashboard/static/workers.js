@@ -1,7 +1,7 @@
 // Draw a square for each worker, by role and host.
 
 import { byId, escapeInvisible, makeBox, makeText, renderIfChanged, setText } from "./dom.js";
-import { formatCount, joinFacts } from "./format.js";
+import { formatBytes, formatCount, joinFacts } from "./format.js";
 
 /** The conditions that overview.py gives. Each has a sign, so that colour is not needed. */
 export const CONDITIONS = {
@@ -18,6 +18,8 @@ export const CONDITIONS = {
 
 /** Up to this many workers get large squares, which show their rank and step. */
 const MAX_LARGE_SQUARES = 32;
+/** As in `peer-runtime status`, a role that holds less than this for futures shows nothing. */
+const MIN_SHOWN_HELD_BYTES = 2 ** 20;
 
 export function renderWorkers(workers) {
   const container = byId("workers");
@@ -25,13 +27,16 @@ export function renderWorkers(workers) {
   container.className = workers.length <= MAX_LARGE_SQUARES ? "large" : "small";
 
   // The squares are built anew only when workers come, go or move. So focus and tooltips stay.
-  const layout = workers.map(({ name, role, rank, host }) => ({ name, role, rank, host }));
+  const layout = workers.map(({ name, role, alias, rank, host }) => {
+    return { name, role, alias, rank, host };
+  });
   renderIfChanged(container, layout, buildRoles);
   const workersByName = new Map(workers.map((worker) => [worker.name, worker]));
   const squares = listSquares();
   for (const square of squares) {
     updateSquare(square, workersByName.get(square.dataset.worker));
   }
+  updateHeldBytes(container, workers);
   if (squares.length > 0 && !squares.some((square) => square.tabIndex === 0)) {
     squares[0].tabIndex = 0;
   }
@@ -55,13 +60,28 @@ function groupBy(workers, key) {
 
 function buildRoles(workers) {
   return groupBy(workers, "role").map(([role, members]) => {
+    const { alias } = members[0];
+    const held = makeText("span", "held muted", "");
+    held.dataset.role = role;
     const title = makeBox("h3", "", [
       makeText("span", "", role),
+      alias === null ? null : makeText("span", "alias", ` “${alias}”`),
       makeText("span", "muted", ` ${formatCount(members.length, "worker")}`),
+      held,
     ]);
     const hosts = makeBox("div", "hosts", groupBy(members, "host").map(buildHost));
     return makeBox("div", "role", [title, hosts]);
   });
+}
+
+/** Say in each role's title how much its workers hold for futures. */
+function updateHeldBytes(container, workers) {
+  const membersByRole = new Map(groupBy(workers, "role"));
+  for (const label of container.querySelectorAll(".held")) {
+    const members = membersByRole.get(label.dataset.role);
+    const bytes = members.reduce((sum, worker) => sum + (worker.held_bytes ?? 0), 0);
+    setText(label, bytes < MIN_SHOWN_HELD_BYTES ? "" : ` · holds ${formatBytes(bytes)}`);
+  }
 }
 
 function buildHost([host, workers]) {

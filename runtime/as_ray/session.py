@@ -22,6 +22,7 @@ from runtime.calls import context
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value
 from runtime.plan.devices import MASK_VARIABLE
+from runtime.wire import tensors
 
 HOST_ADDRESS_VARIABLE = "RUNTIME_RAY_HOST_ADDRESS"
 """In a job on several hosts, this tells the child processes of a session their host's address."""
@@ -74,6 +75,10 @@ class RaySession:
         """In an actor, its `ActorHandle`, once its class is known."""
         self._pid = os.getpid()
         cancellation.serve_requests(self.endpoint)
+
+        # As in Ray, a CUDA tensor arrives on a GPU.
+        tensors.KEEPS_DEVICES = True
+        cleanup.callback(setattr, tensors, "KEEPS_DEVICES", False)
 
         host_address = context.get_identity().host_address
         if host_address:

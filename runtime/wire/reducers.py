@@ -3,7 +3,7 @@
 Plain tensors travel as raw bytes (`wire.tensors`). That covers every object that only contains
 them, such as modules, Parameters, and the batches and outputs of transformers. Three kinds of
 objects also record a device, and are handled here: storages, subclasses of Tensor that wrap other
-tensors, and TensorDicts.
+tensors, and TensorDicts. With `tensors.KEEPS_DEVICES` they go on naming their GPU.
 """
 
 from __future__ import annotations
@@ -71,6 +71,13 @@ def _is_accelerator(device: Any) -> bool:
     return device is not None and device.type not in ("cpu", "meta")
 
 
+def _is_replaced_by_cpu(device: Any) -> bool:
+    """Return whether the tensors on `device` leave it for good when they are sent."""
+    if not _is_accelerator(device):
+        return False
+    return not (tensors.KEEPS_DEVICES and device.type == "cuda")
+
+
 def _reduce_tensor_subclass(tensor: Any, reduce: Reducer) -> Any:
     """Tell a pickler how to rebuild an instance of a Tensor subclass on the CPU.
 
@@ -88,7 +95,7 @@ def _adapt_rebuild_argument_to_cpu(argument: Any) -> Any:
     torch = sys.modules["torch"]
     if type(argument) is tuple:
         return tuple(map(_adapt_rebuild_argument_to_cpu, argument))
-    if type(argument) is torch.device and _is_accelerator(argument):
+    if type(argument) is torch.device and _is_replaced_by_cpu(argument):
         return torch.device("cpu")
     if type(argument) is torch.UntypedStorage:
         # For new dtypes such as fp8, torch gives an untyped storage but rebuilds from a typed one.
@@ -126,13 +133,13 @@ def rebuild_storage(content: Any, dtype: Any) -> Any:
 
 def _reduce_tensordict(tensordict: Any, reduce: Reducer) -> Any:
     """Pickle a TensorDict as if it were on the CPU. Its `cpu()` would wait for the GPU."""
-    names_gpu = _is_accelerator(vars(tensordict).get("_device"))
+    changes_device = _is_replaced_by_cpu(vars(tensordict).get("_device"))
     consolidated = vars(tensordict).get("_consolidated")
     consolidated_on_gpu = bool(consolidated) and _is_accelerator(consolidated["storage"].device)
-    if not names_gpu and not consolidated_on_gpu:
+    if not changes_device and not consolidated_on_gpu:
         return reduce(tensordict)
     state = dict(tensordict.__getstate__())
-    if names_gpu:
+    if changes_device:
         state["_device"] = sys.modules["torch"].device("cpu")
     # The record of a consolidation names the device of every part. So it is left out.
     state.pop("_consolidated", None)

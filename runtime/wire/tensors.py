@@ -41,6 +41,13 @@ PINNED_LIMIT = 1 << 30
 torch keeps pinned memory for good, and rounds it up.
 """
 
+KEEPS_DEVICES = False
+"""Whether the CUDA tensors that this process sends arrive on the receiver's GPU of the same number.
+
+Programs that are written for Ray rely on that, so `as_ray.session` sets it. Otherwise they arrive
+on the CPU. They travel through host memory either way.
+"""
+
 _MIN_LEFT_ON_GPU_BYTES = 64 * 1024
 """The smallest tensor that encoding may leave on its GPU. Smaller ones are always copied."""
 _MAX_DIMENSIONS = 64
@@ -161,6 +168,8 @@ def _count_elements(shape: object) -> int:
 def _describe_tensor(tensor: Any, state: TensorEncodingState) -> Described | None:
     if tensor.__dict__:
         return None  # Only pickle carries a tensor's own attributes.
+    if KEEPS_DEVICES and tensor.is_cuda:
+        return None  # Only pickle carries a device.
     return _describe_tensor_data(tensor, state)
 
 
@@ -244,12 +253,24 @@ def reduce_tensor(tensor: Any, state: TensorEncodingState) -> tuple[Any, ...]:
         placeholder = PickleBuffer(bytearray(1))  # The pickler hands it to its `buffer_callback`.
         state.gpu_placeholders[id(placeholder)] = (placeholder, source)
         source = placeholder
-    return rebuild_tensor, (description, source, vars(tensor) or None)
+    arguments = (description, source, vars(tensor) or None)
+    if KEEPS_DEVICES and tensor.is_cuda:
+        return rebuild_tensor, (*arguments, str(tensor.device))
+    return rebuild_tensor, arguments
 
 
-def rebuild_tensor(description: Description, source: Any, attributes: dict[str, Any] | None) -> Any:
-    """Rebuild a tensor that `reduce_tensor` has pickled."""
+def rebuild_tensor(
+    description: Description,
+    source: Any,
+    attributes: dict[str, Any] | None,
+    device: str | None = None,
+) -> Any:
+    """Rebuild a tensor that `reduce_tensor` has pickled, on `device` or else on the CPU."""
     tensor = restore(TENSOR, description, source)
+    if device is not None:
+        # Moving a tensor that requires a gradient would give one that is no leaf.
+        moved = tensor.detach().to(device)
+        tensor = moved.requires_grad_(tensor.requires_grad)
     if attributes:
         vars(tensor).update(attributes)
     return tensor

@@ -24,6 +24,11 @@ def test_whatever_holds_gpu_tensors_arrives_on_the_cpu(run):
     run("wrapped.py", ranks=2)
 
 
+def test_in_a_ray_program_gpu_tensors_arrive_on_the_gpu(launch):
+    job = launch("--as-ray", PROGRAMS / "through_ray.py", env=standin_env(4))
+    assert job.wait(280) == 0, job.describe()
+
+
 def test_shards_are_refused_and_replicas_arrive_whole(run):
     run("sharded.py", ranks=2)
 

@@ -1,0 +1,50 @@
+"""Send GPU tensors through our `ray`. As in Ray, each arrives on the GPU of the same number."""
+
+import pytest
+import ray
+import torch
+from holders import describe, make_values
+
+GPU = "cuda:3"
+
+
+@ray.remote
+class Mirror:
+    async def reflect(self, value):
+        return describe(value), value
+
+    async def read(self, references):
+        return await references[0]
+
+
+def check_all_holders(mirror):
+    values = make_values(GPU)
+    values["plain"] = torch.arange(2.0**16).to(GPU)
+    values["on the CPU"] = torch.arange(6)
+    for name, value in values.items():
+        expected = describe(value)
+        seen_there, returned = ray.get(mirror.reflect.remote(value))
+        assert seen_there == expected, (name, seen_there)
+        assert describe(returned) == expected, name
+        assert describe(ray.get(ray.put(value))) == expected, name
+
+
+def check_leaf_and_its_view(mirror):
+    leaf = torch.arange(6.0).reshape(2, 3).to(GPU).requires_grad_()
+    _, (returned, transposed) = ray.get(mirror.reflect.remote([leaf, leaf.t()]))
+    assert returned.is_leaf
+    assert returned.requires_grad
+    assert transposed.tolist() == leaf.t().tolist()
+
+
+def check_receiver_without_that_gpu():
+    mirror = Mirror.options(num_gpus=1).remote()
+    with pytest.raises(ray.exceptions.RaySystemError):
+        ray.get(mirror.read.remote([ray.put(torch.ones(2, device=GPU))]))
+
+
+ray.init()
+mirror_with_all_gpus = Mirror.remote()
+check_all_holders(mirror_with_all_gpus)
+check_leaf_and_its_view(mirror_with_all_gpus)
+check_receiver_without_that_gpu()

@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from runtime.api.run import start_async as start_async
     from runtime.api.temporary_roles import TemporaryRole as TemporaryRole
     from runtime.api.temporary_roles import add_temporary_role as add_temporary_role
+    from runtime.api.temporary_roles import admit_role as admit_role
     from runtime.api.temporary_roles import describe_role as describe_role
     from runtime.api.temporary_roles import find_role as find_role
     from runtime.api.temporary_roles import kill_workers as kill_workers
@@ -185,6 +186,7 @@ _EXPORTS = LazyExports(
             "kill_workers",
             "list_roles",
             "release_needs",
+            "admit_role",
         ],
         "runtime.calls.actor": ["RoleActor"],
         "runtime.calls.batch": ["Whole"],

@@ -22,6 +22,7 @@ from runtime.control.membership.messages import GetExitCause
 from runtime.control.membership.records import ACCELERATOR, TemporaryOptions
 from runtime.control.membership.temporary_role_messages import (
     AddTemporaryRole,
+    AdmitRole,
     DescribeRole,
     FindRole,
     KillWorkers,
@@ -72,6 +73,7 @@ def add_temporary_role(
     bundle: int | None = None,
     host: str | None = None,
     soft_host: bool = False,
+    deferred: bool = False,
 ) -> TemporaryRole:
     """Add one simple role without waiting for room. Calls to its workers wait until they run.
 
@@ -84,6 +86,7 @@ def add_temporary_role(
     - `reservation` is the key of a reservation to run in, and `bundle` the index of its bundle.
     - `host` names the host to run on. With `soft_host`, another will do if it has no room.
     - `always_restart` lets exit code 0 count as a failure, to which the restart policy applies.
+    - `deferred` keeps it pending, without taking room, until `admit_role` is called.
     """
     check_alias(alias, namespace)
     _check_place(reservation, bundle, host)
@@ -105,9 +108,15 @@ def add_temporary_role(
         bundle=None if bundle is None else check_int("bundle", bundle, 0),
         host=host,
         soft_host=bool(soft_host),
+        deferred=bool(deferred),
     )
     request = AddTemporaryRole(description, addition.program, options, bool(owned), bool(exist_ok))
     return _add_workers(run_with_client(partial(_add_role, request), "asyncio.to_thread"))
+
+
+def admit_role(name: str) -> None:
+    """Let a temporary role that was added as `deferred` start, as soon as there is room."""
+    ask_sync(AdmitRole(name))
 
 
 def find_role(alias: str, namespace: str = "") -> TemporaryRole | None:

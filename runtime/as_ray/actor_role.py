@@ -10,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from runtime.api.temporary_roles import add_temporary_role
+from runtime.api.temporary_roles import add_temporary_role, admit_role
 from runtime.as_ray import creation, env_vars, session
 from runtime.as_ray.actor_handle import (
     ActorHandle,
@@ -19,11 +19,16 @@ from runtime.as_ray.actor_handle import (
     make_handle_of_named_actor,
     make_handle_of_unschedulable_actor,
 )
+from runtime.as_ray.object_ref import unwrap_arguments
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.session import ProgramSettings, RaySession
 from runtime.as_ray.signatures import READY_METHOD
+from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop, sharing
+from runtime.calls.future import Future
+from runtime.calls.references.arguments import list_direct_futures
 from runtime.control.membership.messages import RemoveRole
+from runtime.control.membership.records import CPU
 from runtime.control.public import get_client
 from runtime.errors import Closed, NameTakenError, ResourceInsufficientError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
@@ -75,6 +80,8 @@ def start_actor(
         {name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)},
     )
     name = options.get("name")
+    # Nobody would admit a detached actor after the end of its maker.
+    arguments_ready = None if is_detached else _find_awaited_arguments(call, place)
     try:
         role = add_temporary_role(
             JobSpec(role_spec.name, {role_spec.name: role_spec}, config=setup),
@@ -89,6 +96,7 @@ def start_actor(
             bundle=place.bundle,
             host=place.host,
             soft_host=place.soft_host,
+            deferred=arguments_ready is not None,
         )
     except (Closed, ResourceInsufficientError) as error:  # Its group or its host is gone.
         return make_handle_of_unschedulable_actor(outline, error.reason)
@@ -104,6 +112,8 @@ def start_actor(
     if is_detached:
         return ActorHandle(current.job_id, info, outline, None)
 
+    if arguments_ready is not None:
+        arguments_ready.add_done_callback(lambda _: run_on_thread("ray-admit", _admit, role.name))
     current.owned_roles.add(role.name)
     life_token = sharing.put(None)
     if options.get("max_restarts"):
@@ -112,6 +122,25 @@ def start_actor(
         sharing.on_release(life_token, partial(_end_actor, current, role.name, None))
         _keep_until_constructed(kept_call, ActorHandle(current.job_id, info, outline, None))
     return ActorHandle(current.job_id, info, outline, life_token)
+
+
+def _find_awaited_arguments(
+    call: creation.ConstructorCall, place: RolePlace
+) -> Future[None] | None:
+    """Return a future of the arguments that an actor must wait for without its GPUs or resources.
+
+    The tasks that compute them may need those very GPUs. Return None if it may start at once.
+    """
+    if not place.needs.keys() - {CPU}:
+        return None
+    awaited = list_direct_futures(*unwrap_arguments(call.args, call.kwargs))
+    ready = sharing.when_ready(awaited)
+    return None if ready.done() else ready
+
+
+def _admit(role: str) -> None:
+    with suppress(RuntimeFault):  # The job is ending.
+        admit_role(role)
 
 
 def _keep_until_constructed(kept_call: object, handle: ActorHandle[Any]) -> None:

@@ -14,7 +14,6 @@ from runtime.calls.future import Future
 from runtime.calls.future import shield as shield
 from runtime.calls.gpu_staging import is_in_event_loop
 from runtime.calls.references import arguments
-from runtime.calls.references.borrowed import BorrowedFuture
 from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.calls.references.ledger import Reference
 from runtime.errors import MisuseError
@@ -63,15 +62,6 @@ def create_pending(
 def when_ready(futures: Sequence[Future[Any]]) -> Future[None]:
     """Return a future that is done when all of `futures` are, without fetching their values."""
     return arguments.when_ready(context.get_current().endpoint.mailbox, futures)
-
-
-def cancel_at_owner(future: Future[Any]) -> None:
-    """Cancel `future` for everybody, even if another process owns it."""
-    if isinstance(future, BorrowedFuture):
-        endpoint = context.get_current().endpoint
-        endpoint.mailbox.run(endpoint.futures.cancel_at_owner, future)
-    else:
-        future.cancel()
 
 
 def on_release(future: Future[Any], callback: Callable[[], object]) -> None:

@@ -94,7 +94,8 @@ TOPICS = [
         "runtime",
         "[Adding and removing roles](../added-roles.md)",
         "add_temporary_role TemporaryRole find_role describe_role list_roles kill_workers "
-        "release_needs reserve wait_for_reservation release_reservation describe_reservation "
+        "admit_role release_needs "
+        "reserve wait_for_reservation release_reservation describe_reservation "
         "find_reservation list_reservations list_hosts offer_amounts",
     ),
     Topic(

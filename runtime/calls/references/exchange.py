@@ -23,7 +23,7 @@ from runtime.calls.references import ledger
 from runtime.calls.references.borrowed import BorrowedFuture, OwnerClient
 from runtime.calls.references.encoded_future import EncodedCopy, EncodedFuture, Sender
 from runtime.calls.references.ledger import Effect, Holder, Ledger, Reference
-from runtime.calls.references.messages import AddHolder, CancelFuture, HandOver, RemoveHolder
+from runtime.calls.references.messages import AddHolder, HandOver, RemoveHolder
 from runtime.calls.references.table import FutureTable
 from runtime.calls.routes import SpawnFunction
 from runtime.errors import MisuseError, ValueLostError, WireError
@@ -152,14 +152,6 @@ class FutureExchange:
         future = self._find_or_create(reference)
         self._apply(self._ledger.borrow([reference]))
         return future
-
-    def cancel_at_owner(self, future: BorrowedFuture[Any]) -> None:
-        """Ask the owner of `future` to cancel it."""
-
-        async def cancel() -> None:
-            await self._client.tell(future.owner, CancelFuture(future.id))
-
-        self._client.spawn(cancel())
 
     def _find_or_create(self, reference: Reference) -> Future[Any]:
         """Return this process's one object for the future that `reference` names."""

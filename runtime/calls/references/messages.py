@@ -41,12 +41,6 @@ class WaitUntilDone(Request[None], tag="wait"):
     future_id: str
 
 
-class CancelFuture(Request[None], tag="cancel"):
-    """Cancels a future."""
-
-    future_id: str
-
-
 Outcome = Literal["value", "error", "cancelled"]
 """How a future has ended. The value or the error follows as a payload."""
 
@@ -57,4 +51,4 @@ class FetchOutcome(Request[Outcome], tag="fetch"):
     future_id: str
 
 
-OwnerRequest = AddHolder | RemoveHolder | WaitUntilDone | CancelFuture | FetchOutcome
+OwnerRequest = AddHolder | RemoveHolder | WaitUntilDone | FetchOutcome

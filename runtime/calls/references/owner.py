@@ -14,7 +14,6 @@ from runtime.calls.references.exchange import FutureExchange
 from runtime.calls.references.ledger import Holder
 from runtime.calls.references.messages import (
     AddHolder,
-    CancelFuture,
     FetchOutcome,
     Outcome,
     OwnerRequest,
@@ -44,8 +43,6 @@ class FutureOwner:
                 answer = _list_waits_of_pending(futures)
             case RemoveHolder(registrations):
                 self._exchange.remove_holder(peer, registrations)
-            case CancelFuture(future_id):
-                self._exchange.find_own(future_id).cancel()
             case WaitUntilDone(future_id):
                 await self._wait_until_done(future_id)
             case FetchOutcome(future_id):

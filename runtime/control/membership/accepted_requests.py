@@ -46,6 +46,7 @@ MembershipChange = (
     | messages.ReportServing
     | messages.AddRoles
     | temporary_role_messages.AddTemporaryRole
+    | temporary_role_messages.AdmitRole
     | temporary_role_messages.KillWorkers
     | temporary_role_messages.ReleaseNeeds
     | messages.RemoveRole

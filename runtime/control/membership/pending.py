@@ -72,9 +72,10 @@ def announce_long_waits(job: JobState) -> None:
 
 
 def describe_pending(job: JobState) -> str:
-    """Describe all that is pending. The text is empty if nothing is."""
+    """Describe all that waits for room. The text is empty if nothing does."""
     reservations = [each for each in job.reservations.values() if each.is_pending]
-    waiters: list[Role | Reservation] = [*reservations, *job.pending_roles.values()]
+    roles = [role for role in job.pending_roles.values() if not temporary_roles.is_deferred(role)]
+    waiters: list[Role | Reservation] = [*reservations, *roles]
     return _describe_waits(job, waiters) if waiters else ""
 
 

@@ -184,6 +184,7 @@ class TemporaryOptions(Payload):
     bundle: int | None = None
     host: str | None = None
     soft_host: bool = False
+    deferred: bool = False
 
 
 class Role(RoleDescription):

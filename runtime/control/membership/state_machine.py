@@ -200,6 +200,8 @@ class Membership(StateMachine):
                 admission.add_roles(job, request, call)
             case temporary_role_messages.AddTemporaryRole():
                 return temporary_roles.add_role(job, request, call.client)
+            case temporary_role_messages.AdmitRole():
+                temporary_roles.admit_role(job, request.role)
             case temporary_role_messages.KillWorkers():
                 return temporary_roles.kill_workers(job, request.role)
             case temporary_role_messages.ReleaseNeeds():

@@ -60,6 +60,12 @@ class KillWorkers(BaseMembershipRequest[list[str]], tag="kill workers"):
     role: str
 
 
+class AdmitRole(BaseMembershipRequest[None], tag="admit role"):
+    """Let a temporary role that was added as `deferred` take its room and start."""
+
+    role: str
+
+
 class ReleaseNeeds(BaseMembershipRequest[None], tag="release needs"):
     """Take back all that a temporary role holds. The role lives on."""
 

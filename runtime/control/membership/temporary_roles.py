@@ -59,7 +59,9 @@ def add_role(job: JobState, request: AddTemporaryRole, caller: str) -> Temporary
                 f"{options.namespace!r} already; exist_ok=True returns that role"
             )
 
-    role = Role(**asdict(request.role), temporary=options, pending_since=job.now)
+    role = Role(**asdict(request.role), temporary=options)
+    if not options.deferred:
+        role.pending_since = job.now
     _check_role_can_be_placed(job, role)
     role.owner = caller if request.owned else ""
     role.accelerator = options.needs.get(ACCELERATOR, 0.0)
@@ -74,6 +76,21 @@ def add_role(job: JobState, request: AddTemporaryRole, caller: str) -> Temporary
     job.pending_roles[role.name] = role
     try_to_start(job, role, FreeRoom(job))
     return replace(summarize_role(job, role.name), is_new=True)
+
+
+def admit_role(job: JobState, name: str) -> None:
+    """Let a deferred role start as soon as it fits. Leave any other as it is."""
+    summarize_role(job, name)  # This refuses a name that is unknown.
+    role = job.pending_roles.get(name)
+    if role is not None and is_deferred(role):
+        role.temporary = replace(_get_options(role), deferred=False)
+        role.pending_since = job.now
+        try_to_start(job, role, FreeRoom(job))
+
+
+def is_deferred(role: Role) -> bool:
+    """Return whether a pending role waits for `admit_role`, and not for room."""
+    return _get_options(role).deferred
 
 
 def _check_role_can_be_placed(job: JobState, role: Role) -> None:
@@ -132,7 +149,9 @@ def _get_options(role: Role) -> TemporaryOptions:
 
 
 def try_to_start(job: JobState, role: Role, free: FreeRoom) -> None:
-    """Start a pending role if there is room for all its workers."""
+    """Start a pending role if there is room for all its workers, unless it is deferred."""
+    if is_deferred(role):
+        return
     places = _take_places(job, role, role.total, free)
     if places is None:
         return

@@ -4,7 +4,7 @@ import os
 
 import pytest
 import ray
-from kit import stays_pending, wait_for_exit, wait_until
+from kit import PATIENCE_S, stays_pending, wait_for_exit, wait_until
 from ray.util import placement_group_table, remove_placement_group
 from ray.util.placement_group import PlacementGroup, placement_group
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
@@ -210,3 +210,23 @@ def test_a_group_that_cannot_fit_holds_nobody_up(own):
     assert not too_large.wait(0.1)
     assert not spread.wait(0)
     assert placement_group_table()[spread.id.hex()]["state"] == "PENDING"
+
+
+def test_an_actor_takes_its_devices_only_when_its_arguments_are_there(gate, own):
+    """The task that computes the argument needs the same devices."""
+
+    @ray.remote
+    class Holder:
+        def __init__(self, value):
+            self.value = value
+
+        def read(self):
+            return self.value
+
+    go = gate("go")
+    all_devices = {"num_gpus": ray.cluster_resources()["GPU"]}
+    opened = ray.remote(lambda: go.wait()).remote()
+    value = ray.remote(lambda _: 7).options(**all_devices).remote(opened)
+    holder = own(Holder.options(**all_devices).remote(value))
+    go.open()
+    assert ray.get(holder.read.remote(), timeout=PATIENCE_S) == 7

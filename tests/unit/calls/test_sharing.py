@@ -168,7 +168,7 @@ async def test_a_borrower_waits_for_the_call_but_only_the_owner_cancels_it(job: 
     assert not borrowed.cancel()
     assert not original.done()
 
-    worker(job, 0).futures.cancel_at_owner(borrowed)
+    original.cancel()
     await sharing.shield(borrowed)
     assert original.cancelled()
     assert borrowed.cancelled()

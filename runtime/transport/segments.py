@@ -11,6 +11,7 @@ import ctypes
 import errno
 import mmap
 import os
+import sys
 from collections.abc import Callable
 
 from runtime.base import syscalls
@@ -124,8 +125,10 @@ class SegmentUse(ctypes.Array[ctypes.c_char]):
     _length_ = 1 << 46  # One type fits all segments. No view reaches beyond its segment's end.
     segment: SharedSegment
 
-    def __del__(self) -> None:
-        self.segment.on_unused(self.segment)
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        # While Python exits, the globals of modules may be gone. The exit frees the memory.
+        if not is_finalizing():
+            self.segment.on_unused(self.segment)
 
 
 def find_segment_use(buffer: Buffer) -> SegmentUse | None:

@@ -42,6 +42,7 @@ def test_what_is_held_at_a_fork_may_not_be_used_again(pool: SharedMemoryPool) ->
 def test_an_interpreter_that_ends_with_views_says_nothing() -> None:
     program = """if True:
         import os
+        from runtime.transport import shared_memory
         from runtime.transport.arena import ArenaTable
         from runtime.transport.shared_memory import SharedMemoryPool, map_received, find_segment_use
 
@@ -50,6 +51,10 @@ def test_an_interpreter_that_ends_with_views_says_nothing() -> None:
         view = map_received(os.dup(find_segment_use(staged[0]).segment.fd), print)
         cycle = [view, staged]
         cycle.append(cycle)
+
+        # Python clears the newest modules first, so this view outlives the globals of ours.
+        late_view = map_received(os.dup(find_segment_use(staged[0]).segment.fd), print)
+        os.kept = (shared_memory, late_view)
     """
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", program], capture_output=True, timeout=30, check=False

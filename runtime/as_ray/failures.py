@@ -26,8 +26,7 @@ class UserCodeFailure(Exception):
     """
 
     def __init__(self, function_name: str, error: BaseException) -> None:
-        summary = traceback.format_exception_only(error)[0].partition("\n")[0]
-        super().__init__(f"{function_name}() raised {summary}")
+        super().__init__(f"{function_name}() raised {_summarize(error)}")
         self.function_name = function_name
         self.traceback_text = format_traceback(function_name, error)
         if isinstance(error, exceptions.RayTaskError):  # It comes from a nested call.
@@ -45,7 +44,14 @@ def format_traceback(function_name: str, error: BaseException) -> str:
         frames = frames.tb_next
     lines = traceback.format_exception(type(error), error, frames)
     place = f"{os.environ.get('RUNTIME_ACTOR')} on {os.environ.get('RUNTIME_HOST')}"
-    return f"{function_name}() failed in {place} (pid {os.getpid()}):\n{''.join(lines)}"
+    # The last screen of a failed job shows the first line as the cause, so that names the error.
+    headline = f"{function_name}() failed in {place} (pid {os.getpid()}): {_summarize(error)}"
+    return f"{headline}\n{''.join(lines)}"
+
+
+def _summarize(error: BaseException) -> str:
+    """Return the class of `error` and the first line of its text."""
+    return traceback.format_exception_only(error)[0].partition("\n")[0]
 
 
 def _is_runtime_frame(file: str) -> bool:

@@ -293,7 +293,7 @@ class Route:
         if call in self._calls_behind_broadcast:
             return f"{self.name} has not answered the broadcast before it"
         if self.link is None:
-            return f"{self.name} is starting, restarting or not known yet"
+            return f"{self.name} is starting or restarting, waits for room, or is not known yet"
         return f"{self.name} is behind with what it was sent before"
 
     def find_awaited_arguments(self, call: OutgoingCall) -> Any:

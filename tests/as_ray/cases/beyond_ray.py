@@ -36,6 +36,13 @@ def test_a_failed_constructor_frees_its_name_and_is_not_run_again(tmp_path):
     assert count_attempt(tmp_path / "n") == 2
 
 
+def test_the_first_line_of_a_failure_names_the_error_of_the_users_code():
+    with pytest.raises(OverBudget, match=r"\A.*overspend\(\) failed.*OverBudget: \(12, 10\)"):
+        ray.get(Fragile.remote().overspend.remote())
+    with pytest.raises(ActorDiedError, match=r"\A.*ValueError: no negative start"):
+        ray.get(Fragile.remote(-1).add.remote())
+
+
 def test_a_cancelled_call_that_waits_never_runs(gate):
     keeper = Keeper.remote()
     inside = gate("inside")

@@ -18,5 +18,5 @@ An actor is a temporary role of one worker, and an `ObjectRef` wraps a future. B
                           task_workers, task_runner
     hosts and bundles     hosts, placement_groups
     helpers of Ray        shared_queue, actor_pool, introspection, metrics
-    errors                exceptions, failures, refusals
+    errors                exceptions, failures, refusals, command
 """

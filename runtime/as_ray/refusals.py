@@ -12,7 +12,12 @@ class UnsupportedError(ValueError, NotImplementedError):
 
 def refuse(what: str, instead: str) -> NoReturn:
     """Raise the error which says that `what` is not supported, and what to do `instead`."""
-    raise UnsupportedError(
+    raise UnsupportedError(describe_refusal(what, instead))
+
+
+def describe_refusal(what: str, instead: str) -> str:
+    """Return the sentence which says that `what` is not supported, and what to do `instead`."""
+    return (
         f"{what} is not supported by peer-runtime's `ray`, which stands in for Ray here: {instead}"
     )
 

@@ -1,6 +1,9 @@
 """What our `ray` does not have is refused at the call, with advice. Ray itself has all of this."""
 
 import importlib.util
+import re
+import subprocess
+import sys
 
 import pytest
 import ray
@@ -57,6 +60,19 @@ def test_the_libraries_of_ray_do_not_exist():
         assert importlib.util.find_spec(f"ray.{name}") is None
         with pytest.raises(AttributeError, match="peer-runtime's `ray`"):
             getattr(ray, name)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "advice"),
+    [("start --head", "leave it out"), ("job submit -- true", "directly"), ("", "status")],
+)
+def test_the_command_of_an_installed_ray_says_what_replaces_it(arguments, advice):
+    # This is the script that pip installs as `ray`.
+    script = "import sys; from ray.scripts.scripts import main; sys.exit(main())"
+    command = [sys.executable, "-c", script, *arguments.split()]
+    ended = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert ended.returncode == 2
+    assert re.search(f"{REFUSAL}.*{advice}", ended.stderr)
 
 
 def test_addresses_of_ray_are_refused_without_a_connection():

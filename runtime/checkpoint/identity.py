@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from runtime.base import ranks
 from runtime.calls import context
+from runtime.calls.own_group import find_own_group
 from runtime.processes.jobdir import locate_saves_socket
 
 
@@ -19,6 +20,8 @@ class SaverIdentity(NamedTuple):
     role: str = ""
     agent_socket: str = ""
     """The path of the socket on which this host's agent takes saves."""
+    is_own_group: bool = False
+    """True if the program has formed the ranks out of several roles, unknown to the job."""
 
 
 def identify_saver() -> SaverIdentity:
@@ -32,6 +35,11 @@ def identify_saver() -> SaverIdentity:
         return SaverIdentity(rank=0, world=1)
     job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
     agent_socket = locate_saves_socket(job_dir)
+    group = find_own_group()
+    if group is not None:
+        return SaverIdentity(
+            group.rank, group.world, info.name, info.role, agent_socket, is_own_group=True
+        )
     return SaverIdentity(info.rank, info.world_size, info.name, info.role, agent_socket)
 
 

@@ -158,6 +158,14 @@ class Stager:
         saver = identify_saver()
         if alone:
             saver = saver._replace(rank=0, world=1)
+        if saver.world > 1 and saver.is_own_group:
+            # The master commits the steps of each role, so these ranks would replace each other's.
+            raise MisuseError(
+                f"these {saver.world} ranks are not of one role, as actors never are, so save() "
+                "cannot join their parts: call torch.distributed.checkpoint.save(state, "
+                "storage_writer=manager.dcp_writer(step)) on all of them. One rank that has the "
+                "whole state can save(..., alone=True)"
+            )
         if saver.world > 1 and not saver.agent_socket:
             raise MisuseError(
                 f"{saver.world} ranks can save together only in a job: call runtime.init() first, "

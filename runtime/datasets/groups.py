@@ -13,6 +13,7 @@ from typing import Any
 from runtime.base import ranks
 from runtime.base.checks import check_int
 from runtime.calls import context
+from runtime.calls.own_group import find_own_group
 from runtime.control.shard_leases.messages import ClaimDataset, RegisterDataset
 from runtime.coordinator.links import ControlLink, InProcessLink, get_link
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
@@ -39,11 +40,16 @@ def find_group(link: ControlLink, options: Mapping[str, Any]) -> ReaderGroup:
     return ReaderGroup(rank, world, is_explicit="rank" in options or "world_size" in options)
 
 
-def find_torch_group() -> ReaderGroup | None:
-    """Return torch's default process group, if nothing else has told this process its rank.
+def find_programs_group() -> ReaderGroup | None:
+    """Return the ranks that the program has formed, if no launcher has told this process its rank.
 
-    Lightning and `torch.multiprocessing.spawn` start ranks without setting `RANK`.
+    Lightning and `torch.multiprocessing.spawn` start ranks without setting `RANK`, and Ray's actors
+    set it themselves.
     """
+    own_group = find_own_group()
+    if own_group is not None:
+        return ReaderGroup(own_group.rank, own_group.world)
+
     distributed = _get_torch_distributed()
     if distributed is None or distributed.get_world_size() == 1:
         return None
@@ -54,7 +60,7 @@ def find_torch_group() -> ReaderGroup | None:
 
 def count_all_ranks() -> int:
     """Return the number of ranks, including those outside a dataset's group."""
-    group = find_torch_group()
+    group = find_programs_group()
     return group.world if group else ranks.get_world_size()
 
 

@@ -87,7 +87,7 @@ class ReadProgress:
     @property
     def cursor(self) -> Cursor:
         """Return the cursor, brought up to date with the process group and the loader's workers."""
-        self._follow_torch_group()
+        self._follow_programs_group()
         if self._shared[_WORKER_STATUS_SLOT] != _WORKERS_UNUSED and get_worker_info() is None:
             epoch_of_workers = int(self._shared[_EPOCH_SLOT])
             if epoch_of_workers != self._cursor.epoch:
@@ -235,7 +235,7 @@ class ReadProgress:
                 "the workers of a plain DataLoader cannot lease shards: "
                 "use runtime.data.loader(dataset, num_workers=...)"
             )
-        self._follow_torch_group()
+        self._follow_programs_group()
         callers.refuse_second_sharding(cursor)
 
         shared = self._shared.numpy()
@@ -269,15 +269,15 @@ class ReadProgress:
 
         return read_share()
 
-    def _follow_torch_group(self) -> None:
-        """Adopt rank and world size from torch's process group, which may have formed later."""
+    def _follow_programs_group(self) -> None:
+        """Adopt rank and world size from the program's own group, which may have formed later."""
         cursor = self._cursor
         if (
             isinstance(cursor, OrderedCursor)
             and not cursor.is_group_explicit
             and not self._open_loops
         ):
-            group = groups.find_torch_group()
+            group = groups.find_programs_group()
             if group is not None:
                 cursor.regroup(group.rank, group.world)
 

@@ -6,7 +6,7 @@ import functools
 from collections.abc import Mapping
 from typing import Any, Generic, NoReturn, TypeVar
 
-from runtime.as_ray import placement, signatures
+from runtime.as_ray import placement, session, signatures
 from runtime.as_ray.actor_handle import ActorHandle, ActorOutline
 from runtime.as_ray.actor_role import start_actor
 from runtime.as_ray.creation import ConstructorCall
@@ -37,7 +37,8 @@ class ActorClass(Generic[T]):
         )
         place = placement.choose_actor_place(options)
         args, kwargs = separate_arguments(f"{user_class.__name__}.remote", args, kwargs)
-        return start_actor(ConstructorCall(user_class, args, kwargs), outline, options, place)
+        call = ConstructorCall(user_class, args, kwargs)
+        return start_actor(session.ensure_started(), call, outline, options, place)
 
     def options(self, **given: Any) -> ActorClass[T]:
         """Return the same class, with these options in place of the decorator's."""

@@ -140,19 +140,19 @@ class ActorMethod:
         outline = self._handle._ray_outline.methods[name]
         outline.signature.check(name, args, kwargs)
         args, kwargs = separate_arguments(name, args, kwargs)
+        current = session.ensure_started()
         if not outline.is_generator and self._num_returns in (None, 1):
-            reference = call_method(self._handle, name, args, kwargs)
+            reference = call_method(current, self._handle, name, args, kwargs)
             cancellation.note_child(reference._future)
             return reference
 
-        session.ensure_started()
         results = create_results(name, self._num_returns, is_generator=outline.is_generator)
         references = results.hand_out()
         if outline.is_generator:
-            _start_stream(self._handle, name, args, kwargs, results)
+            _start_stream(current, self._handle, name, args, kwargs, results)
         else:
             split_args = (name, self._num_returns, *args)
-            _start_stream(self._handle, SPLIT_METHOD, split_args, kwargs, results)
+            _start_stream(current, self._handle, SPLIT_METHOD, split_args, kwargs, results)
         cancellation.note_child(results.completion)
         return references
 
@@ -170,9 +170,8 @@ class ActorMethod:
         raise TypeError(f"an actor's method cannot be called directly: write {name}.remote()")
 
 
-def connect(handle: ActorHandle[Any]) -> RoleActor | None:
-    """Return the worker behind `handle`, or None if it is no actor of the current job."""
-    current = session.ensure_started()
+def _connect(current: session.RaySession, handle: ActorHandle[Any]) -> RoleActor | None:
+    """Return the worker behind `handle`, or None if it is no actor of the session's job."""
     connection = handle._ray_connection
     if connection is not None and connection[0] is current:
         return connection[1]
@@ -194,10 +193,14 @@ def connect(handle: ActorHandle[Any]) -> RoleActor | None:
 
 
 def call_method(
-    handle: ActorHandle[Any], name: str, args: Sequence[Any], kwargs: Mapping[str, Any]
+    current: session.RaySession,
+    handle: ActorHandle[Any],
+    name: str,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
 ) -> ObjectRef[Any]:
     """Call a method that has one result. The actor lives at least until it has answered."""
-    worker = connect(handle)
+    worker = _connect(current, handle)
     if worker is None:
         return make_failed_reference(_explain_absence(handle))
     args, kwargs = unwrap_arguments(args, kwargs)
@@ -210,6 +213,7 @@ def call_method(
 
 
 def _start_stream(
+    current: session.RaySession,
     handle: ActorHandle[Any],
     name: str,
     args: Sequence[Any],
@@ -217,7 +221,7 @@ def _start_stream(
     results: CallResults,
 ) -> None:
     """Call a generator of an actor, whose items go to `results`."""
-    worker = connect(handle)
+    worker = _connect(current, handle)
     if worker is None:
         results.fail(_explain_absence(handle))
         return

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.api.temporary_roles import add_temporary_role, admit_role
-from runtime.as_ray import creation, env_vars, session
+from runtime.as_ray import creation, env_vars
 from runtime.as_ray.actor_handle import (
     ActorHandle,
     ActorOutline,
@@ -52,13 +52,13 @@ class ActorSetup(NamedTuple):
 
 
 def start_actor(
+    current: RaySession,
     call: creation.ConstructorCall,
     outline: ActorOutline,
     options: Mapping[str, Any],
     place: RolePlace,
 ) -> ActorHandle[Any]:
     """Start an actor with checked `options`, and return its handle without waiting for it."""
-    current = session.ensure_started()
     runtime_env = current.settings.runtime_env.merge(options.get("runtime_env"))
     capturing_group = place.group if place.captures_children else None
     program_variables = env_vars.restore_hidden(os.environ, current.settings.hidden_variables)
@@ -120,7 +120,8 @@ def start_actor(
         sharing.on_release(life_token, partial(_end_actor, current, role.name, kept_call))
     else:
         sharing.on_release(life_token, partial(_end_actor, current, role.name, None))
-        _keep_until_constructed(kept_call, ActorHandle(current.job_id, info, outline, None))
+        weak_handle = ActorHandle[Any](current.job_id, info, outline, None)
+        _keep_until_constructed(current, kept_call, weak_handle)
     return ActorHandle(current.job_id, info, outline, life_token)
 
 
@@ -143,9 +144,11 @@ def _admit(role: str) -> None:
         admit_role(role)
 
 
-def _keep_until_constructed(kept_call: object, handle: ActorHandle[Any]) -> None:
+def _keep_until_constructed(
+    current: RaySession, kept_call: object, handle: ActorHandle[Any]
+) -> None:
     """Hold the arguments of an actor that never restarts only until it has used them."""
-    ready = call_method(handle, READY_METHOD, (), {})
+    ready = call_method(current, handle, READY_METHOD, (), {})
     ready._future.add_done_callback(lambda _: kept_call)
 
 
@@ -154,10 +157,15 @@ def _end_actor(owner: RaySession, role: str, kept_call: object) -> None:
 
     Until then, the callback holds `kept_call` for the actor's restarts.
     """
+    remove_in_background(owner, role, kill=False)
+
+
+def remove_in_background(owner: RaySession, role: str, *, kill: bool) -> None:
+    """Have the master remove the role of an actor that `owner` has made. Any thread may ask."""
 
     async def remove_role() -> None:
         with suppress(RuntimeFault):  # The job is ending.
-            await get_client().ask(RemoveRole(role))
+            await get_client().ask(RemoveRole(role, kill=kill))
         owner.owned_roles.discard(role)
 
     peer_loop.submit(remove_role(), owner.endpoint.mailbox.loop)

@@ -113,7 +113,11 @@ def is_initialized() -> bool:
 
 
 def ensure_started() -> RaySession:
-    """Return the session of this process, and start one if there is none."""
+    """Return the session of this process, and start one if there is none.
+
+    Only a call of the program may ask. Work in the background is given its session: during a
+    `shutdown` it would block here, and afterwards start a new job.
+    """
     return _current or init(ignore_reinit_error=True)
 
 

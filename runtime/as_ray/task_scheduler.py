@@ -63,6 +63,7 @@ class TaskScheduler:
     """The tasks of one session. Its private methods run on the peer loop."""
 
     def __init__(self, current: session.RaySession) -> None:
+        self._session = current
         self._endpoint = current.endpoint
         living_hosts = [host for host in ask_sync(ListHosts()) if host.is_up]
         self._cpus_by_host = {host.name: host.total.get(CPU, 0.0) for host in living_hosts}
@@ -96,13 +97,15 @@ class TaskScheduler:
             pool.stop_keeping_idle_workers()
 
     def close(self) -> None:
-        """Fail the unfinished tasks, so that none is repeated when its worker is killed."""
+        """Fail the unfinished tasks, and kill the workers in which they run."""
 
         async def close_on_loop() -> None:
             for pool in self._pools.values():
                 pool.close()
             for task, run in list(self._runs.items()):
                 task.results.fail(Closed("ray.shutdown() was called"))
+                # Without this, the loss of its handle would give the worker time to end by itself.
+                _kill_worker(task)
                 run.cancel()
 
         with suppress(RuntimeFault):  # The job has ended by itself.
@@ -208,7 +211,7 @@ class TaskScheduler:
         python = task.runtime_env.get("py_executable")
         key = (variables, python, frozenset(place.needs.items()), *place[1:])
         if key not in self._pools:
-            self._pools[key] = TaskWorkerPool(self._endpoint, task.runtime_env, place)
+            self._pools[key] = TaskWorkerPool(self._session, task.runtime_env, place)
             if not self._keeps_idle_workers:
                 self._pools[key].stop_keeping_idle_workers()
         return self._pools[key]

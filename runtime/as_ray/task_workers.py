@@ -12,8 +12,8 @@ from typing import Any
 
 from runtime.as_ray import attempts
 from runtime.as_ray.actor_class import outline_actor
-from runtime.as_ray.actor_handle import ActorHandle, call_method, kill
-from runtime.as_ray.actor_role import start_actor
+from runtime.as_ray.actor_handle import ActorHandle, call_method
+from runtime.as_ray.actor_role import remove_in_background, start_actor
 from runtime.as_ray.creation import ConstructorCall
 from runtime.as_ray.exceptions import (
     ActorUnschedulableError,
@@ -21,10 +21,10 @@ from runtime.as_ray.exceptions import (
     WorkerCrashedError,
 )
 from runtime.as_ray.placement import RolePlace
+from runtime.as_ray.session import RaySession
 from runtime.as_ray.signatures import READY_METHOD
 from runtime.as_ray.task_runner import RETIRE_METHOD, TaskRunner
 from runtime.base.threads import run_on_thread
-from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
 from runtime.control.membership.records import CPU
 
@@ -36,13 +36,16 @@ _IDLE_TIMEOUT_S = 30.0
 class TaskWorker:
     """The process that runs a task, as its caller sees it."""
 
-    def __init__(self, handle: ActorHandle[TaskRunner]) -> None:
+    def __init__(self, current: RaySession, handle: ActorHandle[TaskRunner]) -> None:
+        self._session = current
         self._handle = handle
         self.name = handle._ray_info.name
+        self.is_killed = False
+        """True once its kill has been asked for, although it may answer for a moment longer."""
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """Call a method of the worker's `TaskRunner`."""
-        return call_method(self._handle, method, args, {})._future
+        return call_method(self._session, self._handle, method, args, {})._future
 
     async def find_failure(self) -> BaseException | None:
         """Wait until the worker answers, and return None. If it never will, return the reason."""
@@ -57,13 +60,15 @@ class TaskWorker:
 
     def kill(self) -> None:
         """Kill the worker, without waiting for that."""
-        run_on_thread("ray-task-kill", kill, self._handle)
+        self.is_killed = True
+        remove_in_background(self._session, self._handle._actor_id.role, kill=True)
 
 
-def start_worker(options: Mapping[str, Any], place: RolePlace) -> TaskWorker:
+def start_worker(current: RaySession, options: Mapping[str, Any], place: RolePlace) -> TaskWorker:
     """Add the role of a worker to the job. This blocks, but does not wait for the process."""
     outline = outline_actor(TaskRunner, None, 0)._replace(class_name="task")
-    return TaskWorker(start_actor(ConstructorCall(TaskRunner, (), {}), outline, options, place))
+    handle = start_actor(current, ConstructorCall(TaskRunner, (), {}), outline, options, place)
+    return TaskWorker(current, handle)
 
 
 def needs_own_worker(place: RolePlace) -> bool:
@@ -75,9 +80,10 @@ class TaskWorkerPool:
     """The workers for tasks that have the same environment and the same place."""
 
     def __init__(
-        self, endpoint: Endpoint, runtime_env: Mapping[str, Any], place: RolePlace
+        self, current: RaySession, runtime_env: Mapping[str, Any], place: RolePlace
     ) -> None:
-        self._endpoint = endpoint
+        self._session = current
+        self._endpoint = current.endpoint
         self._options = {"runtime_env": runtime_env}
         self._place = place
         self._keeps_idle_workers = not needs_own_worker(place)
@@ -108,6 +114,8 @@ class TaskWorkerPool:
 
     def give_back(self, worker: TaskWorker) -> None:
         """Take back a worker that has ended its task."""
+        if worker.is_killed:
+            return
         if needs_own_worker(self._place):
             worker.retire()  # Only the end of its process surely frees the memory of a GPU.
         else:
@@ -164,7 +172,9 @@ class TaskWorkerPool:
         """Start a worker for the first waiter. If that fails, the waiter gets the reason."""
         failure: BaseException | None
         try:
-            adding = run_on_thread("ray-task-start", start_worker, self._options, self._place)
+            adding = run_on_thread(
+                "ray-task-start", start_worker, self._session, self._options, self._place
+            )
             worker = await asyncio.wrap_future(adding)
             failure = await worker.find_failure()
         except Exception as error:  # noqa: BLE001 - the task that waits fails with it

@@ -2,16 +2,20 @@
 
 import os
 import sys
-import time
+from contextlib import ExitStack
 
+import psutil
 import pytest
 import ray
 from failures import Fragile, OverBudget
-from kit import count_attempt, is_name_free, wait_for_exit
+from kit import count_attempt, is_name_free, stays_pending, wait_for_exit
 from lifetime import Keeper
 from ray.exceptions import ActorDiedError, TaskCancelledError
 
 from runtime.as_ray import task_workers
+from runtime.as_ray.actor_handle import call_method
+from runtime.as_ray.session import ensure_started
+from runtime.calls.locator import PING
 
 
 def test_a_restart_after_a_kill_still_has_the_references_among_its_arguments():
@@ -52,12 +56,42 @@ def test_a_cancelled_call_that_waits_never_runs(gate):
     waiting = keeper.stay.remote(ran, go)
     inside.wait()
     ray.cancel(waiting)
-    time.sleep(0.3)  # The cancellation has time to arrive.
+    # A ping is answered while a method runs, and arrives after the cancellation.
+    ray.get(call_method(ensure_started(), keeper, PING, (), {}))
     go.open()
     with pytest.raises(TaskCancelledError):
         ray.get(waiting)
     ray.get(keeper.pid.remote())
     assert not ran.is_open()
+
+
+def test_a_forced_cancellation_spares_the_next_task_although_the_kill_is_slow(gate, tmp_path):
+    @ray.remote(num_cpus=2, max_retries=0)
+    def stay(inside, go):
+        (tmp_path / "pid").write_text(str(os.getpid()))
+        inside.open()
+        go.wait()
+        return os.getpid()
+
+    inside = gate("inside")
+    go = gate("go")
+    cancelled = stay.remote(inside, gate("never"))
+    following = stay.remote(gate("following"), go)
+    inside.wait()
+    pid = int((tmp_path / "pid").read_text())
+
+    # While the agent stands still, the interrupted task ends, and its worker lives on.
+    ancestors = psutil.Process(pid).parents()
+    agent_processes = ancestors[: ancestors.index(psutil.Process())]
+    with ExitStack() as suspended:
+        for process in agent_processes:
+            process.suspend()
+            suspended.callback(process.resume)
+        ray.cancel(cancelled, force=True)
+        assert stays_pending(following)
+    wait_for_exit(pid)
+    go.open()
+    assert ray.get(following) != pid
 
 
 def test_an_error_whose_constructor_does_not_take_its_args_keeps_its_class():

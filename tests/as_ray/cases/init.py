@@ -5,7 +5,7 @@ import os
 
 import pytest
 import ray
-from kit import run_program, start, wait_for_exit
+from kit import run_program, start, stays_pending, wait_for_exit
 
 INIT = None
 
@@ -40,6 +40,21 @@ def test_shutdown_ends_actors_and_a_new_init_begins_afresh():
     assert "first" not in ray.cluster_resources()
     again = Process.remote()
     assert ray.get(again.pid.remote()) != pid
+
+
+def test_shutdown_while_tasks_wait_and_start_is_final(gate, capfd):
+    start(num_cpus=1, resources={"licence": 1})
+    inside = gate("inside")
+    never = gate("never")
+    task = ray.remote(lambda: inside.open() or never.wait())
+    task.remote()
+    inside.wait()
+    waits_for_cpus = task.options(resources={"licence": 1}).remote()
+    assert stays_pending(waits_for_cpus, 1)
+    task.options(num_cpus=0).remote()  # Its worker is about to be started.
+    ray.shutdown()
+    start()  # This raises if anything has begun a new session by itself.
+    assert "has not stopped" not in capfd.readouterr().err
 
 
 def test_first_use_starts_by_itself(monkeypatch):

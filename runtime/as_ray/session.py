@@ -7,6 +7,7 @@ has a session from its start, with the settings of the process that has made the
 from __future__ import annotations
 
 import atexit
+import logging
 import os
 import threading
 import uuid
@@ -18,11 +19,13 @@ from runtime.as_ray import cancellation, options
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnv
 from runtime.base import ray_path, start_variables
-from runtime.calls import context
+from runtime.calls import context, future
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.wire import tensors
+
+logger = logging.getLogger(__name__)
 
 HOST_ADDRESS_VARIABLE = "RUNTIME_RAY_HOST_ADDRESS"
 """In a job on several hosts, this tells the child processes of a session their host's address."""
@@ -84,6 +87,10 @@ class RaySession:
         if host_address:
             os.environ[HOST_ADDRESS_VARIABLE] = host_address
             cleanup.callback(os.environ.pop, HOST_ADDRESS_VARIABLE, None)
+
+        # A Ray program waits for each step of its training, and would be warned each time.
+        future.WARNS_OF_LONG_WAITS = False
+        cleanup.callback(setattr, future, "WARNS_OF_LONG_WAITS", True)
 
     @property
     def address_info(self) -> dict[str, str]:
@@ -163,6 +170,12 @@ def init(
             has_device_mask=MASK_VARIABLE in os.environ,
             has_thread_count="OMP_NUM_THREADS" in os.environ,
         )
+        if MASK_VARIABLE in settings.changed_variables:
+            logger.warning(
+                "%s was set after the job had started, so it does not choose the GPUs of actors "
+                "and tasks: set it before `peer-runtime launch`",
+                MASK_VARIABLE,
+            )
         with ExitStack() as cleanup:
             has_started_job = _enter_job(address, log_to_driver, cleanup)
             by_value.enable(program=True)

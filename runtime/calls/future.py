@@ -34,6 +34,9 @@ logger = logging.getLogger(__name__)
 T = TypeVar("T")
 U = TypeVar("U")
 
+WARNS_OF_LONG_WAITS = True
+"""Whether this process warns when it has waited long for a future. `why` lists the wait anyway."""
+
 _MAX_CALLS_IN_MESSAGE = 4
 """The subject of a wait names at most this many calls."""
 
@@ -359,7 +362,8 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
         return wakeup
 
     def _warn_of_long_wait(self, wait: waits.Wait) -> None:
-        wait.warn(self._describe_awaited_calls(), self._describe())
+        if WARNS_OF_LONG_WAITS:
+            wait.warn(self._describe_awaited_calls(), self._describe())
 
     def _describe_awaited_calls(self) -> str:
         """Describe the awaited calls without their progress, so equal waits get the same text."""

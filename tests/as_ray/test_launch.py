@@ -12,6 +12,9 @@ ANNOUNCEMENT = "runtime: `ray` is not Ray here, but peer-runtime "
 PROGRAM = """
     import os, subprocess, sys, time
     import ray
+    from runtime.base import waits
+
+    waits.WARN_AFTER_S = 0.01  # The start of an actor takes longer.
 
     CHILD = "import ray; ray.init(); print(ray.get(ray.get_actor('clock', 'home').tell.remote()))"
 
@@ -55,6 +58,7 @@ def test_a_program_runs_once_with_our_ray_although_another_is_installed(
     assert job.wait(120) == 0, job.describe()
     assert job.err.startswith(ANNOUNCEMENT), job.describe()
     assert job.err.count(ANNOUNCEMENT) == 1, job.describe()
+    assert "still waiting after 0.01 s: the result" not in job.err, job.describe()
     assert [line.partition("] ")[2] for line in job.out.splitlines()] == [
         "rank None arguments ['--lr', '3']",
         "the child was told noon",
@@ -80,9 +84,11 @@ def test_a_shell_script_gets_our_ray_and_gives_its_variables_and_exit_code(
         sys.exit(ray.get(Judge.remote().decide.remote()))
         """,
     )
-    write("run.sh", f"export NEW=1 CHANGED=2; exec {sys.executable} program.py")
+    exports = "export NEW=1 CHANGED=2 CUDA_VISIBLE_DEVICES=5"
+    write("run.sh", f"{exports}; exec {sys.executable} program.py")
     job = launch("--as-ray", "--no-python", "bash", "run.sh", env={"CHANGED": "40"})
     assert job.wait(120) == 3, job.describe()
+    assert "CUDA_VISIBLE_DEVICES was set after the job had started" in job.err, job.describe()
     job.assert_nothing_left()
 
 

@@ -1,0 +1,133 @@
+"""Unchanged verl from PyPI trains by GRPO on our `ray`.
+
+The run has two FSDP2 ranks on pretended GPUs, TransferQueue, an agent loop, a reward worker and a
+rollout server. A tiny random model is rewarded for one of its 16 words. `verl_on_cpu/` holds that
+task, and the plug-in that lets verl run without GPUs and vLLM.
+"""
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from tests.support import venvs
+from tests.support.job import ROOT, Job
+from tests.support.needs import need_root
+
+PLUGIN_FOLDER = Path(__file__).parent / "verl_on_cpu"
+STEPS = 12
+JOB_TIMEOUT_S = 1200
+
+VARIABLES = {
+    "VERL_USE_EXTERNAL_MODULES": "cpu_plugin",
+    "VERL_ENGINE_DEVICE": "cuda",  # verl registers its FSDP engine for no CPU.
+    "VERL_FILE_LOGGER_PATH": "metrics.jsonl",
+    "HF_HUB_OFFLINE": "1",
+    "OMP_NUM_THREADS": "1",
+    "TORCHDYNAMO_DISABLE": "1",
+    "TQ_NUM_THREADS": "1",
+    # Without cached bytecode, each of the processes would compile transformers and verl.
+    "PYTHONDONTWRITEBYTECODE": "",
+}
+
+OVERRIDES = [
+    "algorithm.adv_estimator=grpo",
+    "data.train_files=prompts.parquet",
+    "data.val_files=prompts.parquet",
+    "data.train_batch_size=8",
+    "data.max_prompt_length=16",
+    "data.max_response_length=8",
+    "data.dataloader_num_workers=0",
+    "actor_rollout_ref.model.path=model",
+    "actor_rollout_ref.model.use_remove_padding=False",
+    "actor_rollout_ref.model.enable_gradient_checkpointing=False",
+    "+actor_rollout_ref.model.override_config.attn_implementation=eager",
+    "actor_rollout_ref.actor.strategy=fsdp2",
+    "actor_rollout_ref.actor.use_torch_compile=False",
+    "actor_rollout_ref.actor.fsdp_config.use_torch_compile=False",
+    "actor_rollout_ref.actor.optim.lr=1e-2",
+    "actor_rollout_ref.actor.ppo_mini_batch_size=8",
+    "actor_rollout_ref.actor.ppo_micro_batch_size_per_gpu=16",
+    "actor_rollout_ref.rollout.name=transformers",
+    "actor_rollout_ref.rollout.n=4",
+    "actor_rollout_ref.rollout.tensor_model_parallel_size=2",  # Both ranks share one server.
+    "actor_rollout_ref.rollout.log_prob_micro_batch_size_per_gpu=16",
+    "actor_rollout_ref.rollout.agent.num_workers=1",
+    "reward.num_workers=1",
+    f"reward.custom_reward_function.path={PLUGIN_FOLDER / 'reward.py'}",
+    "transfer_queue.backend.SimpleStorage.num_data_storage_units=1",
+    "trainer.device=cpu",
+    "trainer.logger=file",
+    "trainer.nnodes=1",
+    "trainer.n_gpus_per_node=2",
+    "trainer.val_before_train=False",
+    f"trainer.total_training_steps={STEPS}",
+    "ray_kwargs.ray_init.num_cpus=16",
+    "+ray_kwargs.ray_init.num_gpus=2",
+]
+
+ACTOR_CLASSES = [
+    "AgentLoopWorkerTQ",
+    "GlobalRequestLoadBalancer",
+    "RewardLoopWorker",
+    "RolloutServer",
+    "SimpleStorageUnit",
+    "TaskRunnerV1",
+    "TransferQueueController",
+    "WorkerDict",  # Each of the two ranks is one.
+    "WorkerDict",
+]
+
+
+def install_verl() -> Path:
+    """Install verl once, and return the folder to put before this environment's packages."""
+    venv = ROOT / "build" / "verl"
+    requirements = PLUGIN_FOLDER / "requirements.txt"
+    venvs.install(venv, ["--no-deps", "-r", str(requirements)], inputs=[requirements])
+    (site_packages,) = venv.glob("lib/python*/site-packages")
+    return site_packages
+
+
+def read_rewards(metrics_file: Path) -> list[float]:
+    """Return the mean reward of each step, as verl has logged it."""
+    records = [json.loads(line) for line in metrics_file.read_text().splitlines()]
+    return [record["data"]["critic/rewards/mean"] for record in records]
+
+
+def list_actor_classes(job: Job) -> list[str]:
+    """Return the class of each actor that was a worker of the job, by the names of their logs."""
+    role_folders = (job.logs / "latest" / "attempt_0").iterdir()
+    names = [folder.name.partition(".")[0] for folder in role_folders]
+    return sorted(name for name in names if name not in ("driver", "task"))
+
+
+@pytest.mark.timeout(1800)
+def test_grpo_raises_the_reward(launch: Callable[..., Job], tmp_path: Path) -> None:
+    need_root()
+    import_path = [PLUGIN_FOLDER, install_verl(), ROOT]
+    variables = VARIABLES | {
+        "PYTHONPATH": os.pathsep.join(map(str, import_path)),
+        "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "inductor"),  # torch would leave it in TMPDIR.
+    }
+    make_task = [sys.executable, PLUGIN_FOLDER / "make_task.py"]
+    subprocess.run(make_task, cwd=tmp_path, env=os.environ | variables, check=True)
+
+    # If real Ray were installed and a fault let it start, it would ask addresses on the internet.
+    program = ["-m", "verl.trainer.main_ppo", *OVERRIDES]
+    job = launch("--as-ray", *program, env=variables, offline=True)
+    assert job.wait(JOB_TIMEOUT_S) == 0, job.describe()
+
+    # A model that learns nothing gets 1/16, with a standard deviation of 0.015 over the 256 tokens
+    # of a step. One that learns passes the second limit at about half of the steps.
+    rewards = read_rewards(tmp_path / "metrics.jsonl")
+    assert len(rewards) == STEPS
+    assert rewards[0] < 0.2, rewards
+    assert rewards[-1] > 0.3, rewards
+
+    assert list_actor_classes(job) == ACTOR_CLASSES
+    assert "Traceback" not in job.err, job.describe()
+    job.assert_nothing_left()

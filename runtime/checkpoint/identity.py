@@ -8,6 +8,7 @@ from typing import NamedTuple
 from runtime.base import ranks
 from runtime.calls import context
 from runtime.calls.own_group import find_own_group
+from runtime.checkpoint.role_folders import Roles
 from runtime.processes.jobdir import locate_saves_socket
 
 
@@ -41,6 +42,13 @@ def identify_saver() -> SaverIdentity:
             group.rank, group.world, info.name, info.role, agent_socket, is_own_group=True
         )
     return SaverIdentity(info.rank, info.world_size, info.name, info.role, agent_socket)
+
+
+def find_folder_roles() -> Roles | None:
+    """Return the roles by which this process chooses its folder, or None to use the path itself."""
+    if find_own_group() is not None:
+        return None  # Its ranks are of different roles, but must write to one folder.
+    return ranks.get_role()
 
 
 def count_local_ranks() -> int:

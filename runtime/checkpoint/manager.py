@@ -28,7 +28,7 @@ from runtime.calls import context, peer_loop
 from runtime.checkpoint import background_saves, compress, lone_shards
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
-from runtime.checkpoint.identity import identify_saver
+from runtime.checkpoint.identity import find_folder_roles, identify_saver
 from runtime.checkpoint.series import Series
 from runtime.checkpoint.staging import SaveHandle, SaveOptions, SaveResult, get_stager
 from runtime.control.commits.messages import describe_save_wait
@@ -123,7 +123,7 @@ class CheckpointManager:
             rank=ranks.get_rank() if self._rank is None else self._rank,
             compression=compression,
             keep_last_n=self._keep_last_n,
-            roles=ranks.get_role(),
+            roles=find_folder_roles(),
         )
         self._catalog = Catalog(self._series, self._path)
         # The stager's shared memory lasts as long as a manager holds the stager.
@@ -164,7 +164,7 @@ class CheckpointManager:
             self._has_checked_lone_shards = True
 
         options = SaveOptions(
-            self._address, ranks.get_role(), self._keep_last_n, encode_metadata(metadata)
+            self._address, find_folder_roles(), self._keep_last_n, encode_metadata(metadata)
         )
         # After a fork, this is another stager than the one that `__init__` got.
         self._stager = get_stager(self._path)
@@ -199,7 +199,7 @@ class CheckpointManager:
 
         self._wait_for_state_saves()
         step = check_int("step", step, 0)
-        return DcpWriter(self._address, step, self._keep_last_n, ranks.get_role())
+        return DcpWriter(self._address, step, self._keep_last_n, find_folder_roles())
 
     def dcp_reader(self, step: int | None = None) -> Any:
         """Return a `storage_reader` for `torch.distributed.checkpoint.load`, by default of the

@@ -1,5 +1,7 @@
 """The runtime's loader, checkpoints and weights work in actors that form a process group."""
 
+import os
+
 import pytest
 import ray
 import torch
@@ -77,6 +79,10 @@ def test_a_save_that_would_replace_the_other_ranks_is_refused(trainers, tmp_path
 
 
 def test_shards_are_saved_through_torch_and_restored(trainers, tmp_path):
+    # A role gets such a subfolder if another has claimed the path. It must not part the ranks.
+    role = ray.get(trainers[1].__ray_call__.remote(lambda _: os.environ["RUNTIME_ROLE"]))
+    (tmp_path / f"role={role}").mkdir()
+
     weight, _ = call_all(trainers, "gather_weight")
     call_all(trainers, "save_clear_and_restore", tmp_path)
     restored, _ = call_all(trainers, "gather_weight")

@@ -5,7 +5,6 @@ Checked options stay a dict with Ray's names, in which a missing key means "not 
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Mapping
 from numbers import Integral, Real
 from typing import Any
@@ -137,9 +136,6 @@ def check_options(
     if "placement_group" in given and "placement_group" in checks:
         # Here None has a meaning of its own: stay out of the group that captures the maker's calls.
         options["placement_group"] = given["placement_group"]
-    if "runtime_env" in options:
-        # A loop may change one dict for each rank, and start the actors afterwards.
-        options["runtime_env"] = copy.deepcopy(options["runtime_env"])
     return options
 
 

@@ -39,7 +39,7 @@ class RemoteFunction:
         self._function = function
         self._store = FunctionStore()
         self._function_name = getattr(function, "__name__", type(function).__name__)
-        self._default_options = dict(options)
+        self._default_options = _copy_options(options)
         self._signature = CallSignature.from_function(function, skips_first=False)
         if inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function):
             raise ValueError(
@@ -90,10 +90,9 @@ class RemoteFunction:
 
     def options(self, **given: Any) -> RemoteFunction:
         """Return the same function, with these options in place of the decorator's."""
+        options = override_options(self._default_options, given, TASK_OPTIONS, "a task")
         variant = copy.copy(self)  # Both use one copy of the function.
-        variant._default_options = override_options(
-            self._default_options, given, TASK_OPTIONS, "a task"
-        )
+        variant._default_options = _copy_options(options)
         return variant
 
     def bind(self, /, *args: Any, **kwargs: Any) -> NoReturn:
@@ -119,3 +118,11 @@ class RemoteFunction:
             return submit.prepare_call(endpoint, (), method, args, kwargs, _CALL_OPTIONS)
         except MisuseError as error:
             raise TypeError(f"{self._function_name}(): {error}") from error
+
+
+def _copy_options(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy `options`. As in Ray, a later change to their `runtime_env` does not reach a task."""
+    copied = dict(options)
+    if "runtime_env" in copied:
+        copied["runtime_env"] = copy.deepcopy(copied["runtime_env"])
+    return copied

@@ -106,8 +106,10 @@ def test_env_vars_name_other_variables_which_are_expanded_only_once():
     assert ray.get(probe.run.remote(ask_child)) == expected
 
 
-def test_options_take_env_vars_as_they_are():
+def test_a_task_takes_env_vars_as_they_are_at_options_and_an_actor_at_remote():
     environment = with_vars(RANK="0")
-    first_rank = Probe.options(runtime_env=environment)
+    task = ray.remote(lambda: os.environ["RANK"]).options(runtime_env=environment)
+    actor_class = Probe.options(runtime_env=environment)
     environment["env_vars"]["RANK"] = "1"
-    assert ray.get(first_rank.remote().env.remote("RANK")) == ["0"]
+    assert ray.get(task.remote()) == "0"
+    assert ray.get(actor_class.remote().env.remote("RANK")) == ["1"]

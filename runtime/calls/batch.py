@@ -3,12 +3,13 @@
 A batch argument is split if it has items. That holds for lists, tuples and other sequences, for
 tensors and arrays (as views along the first dimension), and for anything with a `size` and a
 `slice(start, stop)`, such as a `BatchedDataDict`. Strings, bytes, dicts, named tuples, `Whole(x)`
-and everything else go whole to every member.
+and everything else go whole to every member. A future is refused, since its value is not known.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -87,11 +88,18 @@ def split_batch(
 ) -> list[BatchPiece]:
     """Split a batch of `size` items into pieces of ceil(size / member_count) items, in order.
 
-    There may be fewer pieces than members. Raise `MisuseError` for an argument of another length.
+    There may be fewer pieces than members. Raise `MisuseError` for an argument of another length,
+    and for a future.
     """
     if type(size) is not int or size < 0:
         raise MisuseError(f"size={size!r}: allowed are whole numbers from 0")
     for label, value in _label_arguments(args, kwargs):
+        if isinstance(value, Future):
+            # Sent whole, its items would be paired with the wrong ones of the other arguments.
+            raise MisuseError(
+                f"{label} is a future, which cannot be split: give its result(), or Whole(future) "
+                "if every member is to get all of its value"
+            )
         item_count = count_items(value)
         if item_count not in (None, size):
             raise MisuseError(

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 
+from runtime.calls import sharing
 from runtime.calls.batch import Whole
 from runtime.calls.group import RoleGroup
 from runtime.errors import CallGroupError, MisuseError, PeerLostError, RemoteError, Timeout
@@ -66,6 +67,17 @@ async def test_five_items_on_four_members() -> None:
             [([5], "text", [1])],
             [],
         ]
+
+
+async def test_a_future_in_a_batch_is_refused_unless_it_is_to_go_whole(
+    job: World, doublers: list[Doubler]
+) -> None:
+    group = RoleGroup("w")
+    answers = sharing.put([7, 8])
+    with pytest.raises(MisuseError, match="argument 1 is a future, which cannot be split"):
+        group.call_batch("double", 2, [1, 2], answers)
+    assert await group.call_batch("double", 2, [1, 2], Whole(answers)) == [2, 4]
+    assert doublers[1].seen == [([2], [7, 8])]
 
 
 async def test_an_empty_batch_calls_nobody(job: World, doublers: list[Doubler]) -> None:

@@ -59,25 +59,19 @@ def start_actor(
     place: RolePlace,
 ) -> ActorHandle[Any]:
     """Start an actor with checked `options`, and return its handle without waiting for it."""
-    runtime_env = current.settings.runtime_env.merge(options.get("runtime_env"))
-    capturing_group = place.group if place.captures_children else None
-    program_variables = env_vars.restore_hidden(os.environ, current.settings.hidden_variables)
-    settings = current.settings._replace(
-        runtime_env=runtime_env,
-        capturing_group=capturing_group,
-        hidden_variables={name: program_variables.get(name) for name in runtime_env.env_vars},
-    )
-    variables = env_vars.expand(runtime_env.env_vars, program_variables)
+    settings, variables = _inherit_settings(current.settings, options, place)
     role_spec = _build_role(outline.class_name, options, settings, variables, place.needs)
 
     is_detached = options.get("lifetime") == "detached"
     stored_call, kept_call = creation.store(call, is_detached=is_detached)
     setup = ActorSetup(
-        settings,
-        stored_call,
-        options.get("max_concurrency"),
-        outline.max_task_retries,
-        {name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)},
+        settings=settings,
+        constructor_call=stored_call,
+        max_concurrency=options.get("max_concurrency"),
+        max_task_retries=outline.max_task_retries,
+        late_variables={
+            name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)
+        },
     )
     name = options.get("name")
     # Nobody would admit a detached actor after the end of its maker.
@@ -109,20 +103,32 @@ def start_actor(
         return make_handle_of_named_actor(role)
 
     info = role.workers[0].info
+    weak_handle = ActorHandle[Any](current.job_id, info, outline, None)
     if is_detached:
-        return ActorHandle(current.job_id, info, outline, None)
+        return weak_handle
 
     if arguments_ready is not None:
         arguments_ready.add_done_callback(lambda _: run_on_thread("ray-admit", _admit, role.name))
-    current.owned_roles.add(role.name)
-    life_token = sharing.put(None)
-    if options.get("max_restarts"):
-        sharing.on_release(life_token, partial(_end_actor, current, role.name, kept_call))
-    else:
-        sharing.on_release(life_token, partial(_end_actor, current, role.name, None))
-        weak_handle = ActorHandle[Any](current.job_id, info, outline, None)
+    if not options.get("max_restarts"):
         _keep_until_constructed(current, kept_call, weak_handle)
+        kept_call = None
+    life_token = _create_life_token(current, role.name, kept_call)
     return ActorHandle(current.job_id, info, outline, life_token)
+
+
+def _inherit_settings(
+    inherited: ProgramSettings, options: Mapping[str, Any], place: RolePlace
+) -> tuple[ProgramSettings, dict[str, str]]:
+    """Return the settings of a new actor, and its `env_vars` with their values expanded."""
+    runtime_env = inherited.runtime_env.merge(options.get("runtime_env"))
+    capturing_group = place.group if place.captures_children else None
+    program_variables = env_vars.restore_hidden(os.environ, inherited.hidden_variables)
+    settings = inherited._replace(
+        runtime_env=runtime_env,
+        capturing_group=capturing_group,
+        hidden_variables={name: program_variables.get(name) for name in runtime_env.env_vars},
+    )
+    return settings, env_vars.expand(runtime_env.env_vars, program_variables)
 
 
 def _find_awaited_arguments(
@@ -152,12 +158,16 @@ def _keep_until_constructed(
     ready._future.add_done_callback(lambda _: kept_call)
 
 
-def _end_actor(owner: RaySession, role: str, kept_call: object) -> None:
-    """Ask an actor to end, since its last handle is gone. This runs on the peer loop.
+def _create_life_token(owner: RaySession, role: str, kept_call: object) -> Future[None]:
+    """Return the future whose release ends an actor. Until then, hold `kept_call`."""
 
-    Until then, the callback holds `kept_call` for the actor's restarts.
-    """
-    remove_in_background(owner, role, kill=False)
+    def end_actor(_kept_call: object) -> None:
+        remove_in_background(owner, role, kill=False)
+
+    owner.owned_roles.add(role)
+    life_token = sharing.put(None)
+    sharing.on_release(life_token, partial(end_actor, kept_call))
+    return life_token
 
 
 def remove_in_background(owner: RaySession, role: str, *, kill: bool) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from numbers import Real
 from typing import Any, NamedTuple
 
@@ -138,7 +137,6 @@ def placement_group(
 
     if lifetime is None:
         current.owned_groups.add(reservation.key)
-        current.cleanup.callback(partial(_release_at_shutdown, current, reservation.key))
     given = [{key: float(amount) for key, amount in bundle.items()} for bundle in bundles]
     return PlacementGroup(PlacementGroupId(reservation.key), given)
 
@@ -153,12 +151,6 @@ def _check_bundles(bundles: object) -> None:
         )
         if not has_amounts_by_name or not any(bundle.values()):
             raise ValueError(f"bundle {index} is {bundle!r:.60}, and reserves nothing: {example}")
-
-
-def _release_at_shutdown(owner: session.RaySession, key: str) -> None:
-    if key in owner.owned_groups:
-        with suppress(RuntimeFault):  # The job has ended by itself.
-            reservations.release_reservation(key)
 
 
 def remove_placement_group(placement_group: PlacementGroup) -> None:

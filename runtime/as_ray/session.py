@@ -182,6 +182,7 @@ def init(
             if amounts:
                 _offer_amounts(amounts)
             session = RaySession(settings, cleanup.pop_all())
+        session.cleanup.callback(_release_groups, session)
         session.cleanup.callback(_kill_actors, session, of_whole_job=has_started_job)
         _current = session
         # Exit handlers run in reverse order, and the job's own would wait for open calls.
@@ -273,6 +274,15 @@ def _offer_amounts(amounts: Mapping[str, float]) -> None:
     from runtime.api.reservations import offer_amounts
 
     offer_amounts(amounts)
+
+
+def _release_groups(session: RaySession) -> None:
+    """Release the placement groups that this process owns."""
+    from runtime.api.reservations import release_reservation
+
+    with suppress(RuntimeFault):  # The job has ended by itself.
+        for key in list(session.owned_groups):
+            release_reservation(key)
 
 
 def _kill_actors(session: RaySession, *, of_whole_job: bool) -> None:

@@ -37,9 +37,11 @@ PROGRAM = """
     print("the child was told", ray.get(parent.remote().run_child.remote()))
 
     owned = Clock.options(name="owned").remote()
+    group = ray.util.placement_group([{"CPU": 1}])
     ray.shutdown()
     ray.init(namespace="home")
     print("left after shutdown", ray.util.list_named_actors())
+    print("the group is", ray.util.placement_group_table(group)["state"])
 
     busy = Clock.remote()
     busy.hang.remote()
@@ -63,6 +65,7 @@ def test_a_program_runs_once_with_our_ray_although_another_is_installed(
         "rank None arguments ['--lr', '3']",
         "the child was told noon",
         "left after shutdown ['clock']",
+        "the group is REMOVED",
         "done",
     ], job.describe()
     job.assert_nothing_left()

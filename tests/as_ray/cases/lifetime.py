@@ -8,7 +8,7 @@ import time
 import numpy as np
 import pytest
 import ray
-from kit import MIB, measure_held_mib, wait_for_exit
+from kit import MIB, measure_held_mib, wait_for_exit, wait_until
 from ray.exceptions import ObjectLostError, RayActorError, TaskCancelledError
 
 INIT = {"object_store_memory": 2048 * MIB}
@@ -47,7 +47,7 @@ def test_values_that_nobody_refers_to_are_freed():
         time.sleep(1.5 if step % 10 == 9 else 0)  # freeing may lag
         user.keep.remote(ray.get(maker.make.remote(16)))
         assert ray.get(user.total.remote()) == 16 * MIB
-    assert measure_held_mib() - before < 400
+    wait_until(lambda: measure_held_mib() - before < 400, "the batches are freed")
     kept = ray.get([maker.make.remote(16) for _ in range(40)])
     assert measure_held_mib() - before > 400, (
         f"the measure does not see {len(kept)} values that are kept"

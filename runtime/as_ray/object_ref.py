@@ -85,6 +85,9 @@ class ObjectRef(Waitable, Generic[T]):
     def __repr__(self) -> str:
         return f"ObjectRef({self.hex()})"
 
+    def __copy__(self) -> ObjectRef[T]:
+        return self
+
     def __deepcopy__(self, memo: object) -> ObjectRef[T]:
         return self
 

@@ -87,3 +87,7 @@ def test_the_failure_of_an_argument_is_the_failure_of_the_call(hands, gate):
         ray.get(failed)
     assert ray.get(b.run.remote(lambda: "goes on")) == "goes on"
     assert not ran.is_open()
+
+
+def test_a_shallow_copy_of_a_reference_has_its_value():
+    assert ray.get(copy.copy(ray.put(1))) == 1

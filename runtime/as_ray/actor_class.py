@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Mapping
+from types import SimpleNamespace
 from typing import Any, Generic, NoReturn, TypeVar
 
 from runtime.as_ray import placement, session, signatures
@@ -24,6 +25,8 @@ class ActorClass(Generic[T]):
         # Nothing is read from the class yet. While it is unpickled, it may still lack its methods.
         self.__ray_actor_class__ = user_class
         self._default_options = dict(options)
+        # Programs take the class from here to construct it without an actor.
+        self.__ray_metadata__ = SimpleNamespace(modified_class=user_class)
 
     def remote(self, /, *args: Any, **kwargs: Any) -> ActorHandle[T]:
         """Start an actor, and return its handle at once. Calls wait until it is constructed."""

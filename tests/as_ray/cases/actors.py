@@ -250,3 +250,13 @@ def test_a_wait_with_a_timeout_leaves_a_call_alone_that_queues_behind_it():
 
     actor = Impatient.remote()
     assert ray.get(ray.get(actor.ask_itself.remote())) == 42
+
+
+def test_the_class_of_an_actor_can_be_constructed_in_this_process():
+    @ray.remote
+    class Doubler:
+        def double(self, number):
+            return 2 * number
+
+    local = Doubler.__ray_metadata__.modified_class()
+    assert local.double(4) == 8

@@ -106,7 +106,11 @@ class ActorWorker:
             on_error=self._handle_method_error,
         )
         make_handler = self._hosted_object.make_handler
-        handlers = {name: make_handler(name, unwraps=False) for name in outline.methods}
+        # Ray looks through decorators to find a generator, but not to find an `async def`.
+        handlers = {
+            name: make_handler(name, unwraps_async=False, unwraps_generator=True)
+            for name in outline.methods
+        }
         split_handler = method_streams.make_split_handler(handlers, is_async=limit is not None)
         for name, method in outline.methods.items():
             if limit is None and not method.is_generator:

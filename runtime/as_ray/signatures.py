@@ -6,6 +6,8 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from runtime.calls.method import find_generator_function
+
 READY_METHOD = "__ray_ready__"
 CALL_METHOD = "__ray_call__"
 
@@ -118,7 +120,7 @@ def outline_methods(cls: type) -> dict[str, MethodOutline]:
         is_static = isinstance(inspect.getattr_static(cls, name), staticmethod)
         takes_self = not is_static and not inspect.ismethod(method)
         signature = CallSignature.from_function(method, skips_first=takes_self)
-        is_generator = inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method)
+        is_generator = find_generator_function(method) is not None
         outlines[name] = MethodOutline(signature, is_generator)
     for name, function in BUILTIN_METHODS.items():
         outlines[name] = MethodOutline(CallSignature.from_function(function, skips_first=True))

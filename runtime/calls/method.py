@@ -384,3 +384,14 @@ def _accepts_call(
         return False
     # The same names in another order would silently swap the arguments.
     return all(bound.get(name) == name for name in args if name in provided.parameters)
+
+
+def find_generator_function(method: Callable[..., Any]) -> Callable[..., Any] | None:
+    """Return `method` if it is a sync or async generator, or else one that it decorates."""
+    innermost = inspect.unwrap(method, stop=is_generator_function)
+    return innermost if is_generator_function(innermost) else None
+
+
+def is_generator_function(function: Callable[..., Any]) -> bool:
+    """Return whether `function` is a sync or async generator."""
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

@@ -21,7 +21,7 @@ from runtime.base.executors import DaemonExecutor
 from runtime.base.threads import ElasticThreadPool
 from runtime.calls import user_loop
 from runtime.calls.handler_context import current_handler
-from runtime.calls.method import copy_rpc_options
+from runtime.calls.method import copy_rpc_options, find_generator_function, is_generator_function
 from runtime.cluster import usage
 from runtime.errors import Closed
 from runtime.worker.watcher import frames
@@ -113,18 +113,22 @@ class HostedObject:
                 names.append(name)
         return names
 
-    def make_handler(self, name: str, *, unwraps: bool = True) -> Callable[..., Any]:
+    def make_handler(
+        self, name: str, *, unwraps_async: bool = True, unwraps_generator: bool = False
+    ) -> Callable[..., Any]:
         """Make a handler of the same kind as the method `name`: sync, async or a generator.
 
         It looks the name up at each call and keeps nothing, so the user may replace or delete a
-        callable attribute such as a model. With `unwraps`, an `async def` under a sync decorator
-        counts as async.
+        callable attribute such as a model. With `unwraps_async`, an `async def` under a sync
+        decorator counts as async. `unwraps_generator` does the same for a generator.
         """
         method = self._get_method(name)
+        if unwraps_generator:
+            method = find_generator_function(method) or method
         undecorated = method
-        if unwraps:
+        if unwraps_async:
             undecorated = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
-        is_generator = inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method)
+        is_generator = is_generator_function(method)
         handler: Callable[..., Any]
         if self._limit is not None:
             handler = self._iterate_within_limit if is_generator else self._call_within_limit
@@ -240,7 +244,7 @@ class HostedObject:
     ) -> AsyncIterator[Any]:
         """Yield the items of a sync or async generator method, which holds a slot to its end."""
         async with limit.slots:
-            if inspect.isasyncgenfunction(self._get_method(name)):
+            if inspect.isasyncgenfunction(find_generator_function(self._get_method(name))):
                 async with aclosing(self._iterate_async_generator(name, *args, **kwargs)) as items:
                     async for item in items:
                         yield item

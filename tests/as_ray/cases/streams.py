@@ -1,6 +1,7 @@
 """Generators as methods and tasks."""
 
 import asyncio
+import functools
 import os
 
 import pytest
@@ -172,3 +173,32 @@ def test_a_stream_goes_on_after_a_restart_and_fails_without_one(gate, tmp_path):
     assert ray.get(list(repeated)) == ["late"]
     with pytest.raises(ActorDiedError):
         ray.get(next(lost))
+
+
+def test_a_generator_under_a_decorator_is_a_stream():
+    def traced(function):
+        @functools.wraps(function)
+        def wrapper(*args):
+            return function(*args)
+
+        return wrapper
+
+    @ray.remote
+    class Plain:
+        @traced
+        def count(self, n):
+            for number in range(n):  # noqa: UP028 - Ray sends values in
+                yield number
+
+    @ray.remote
+    class Async:
+        async def idle(self):
+            pass
+
+        @traced
+        async def count(self, n):
+            for number in range(n):
+                yield number
+
+    for actor in (Plain.remote(), Async.remote()):
+        assert [ray.get(item) for item in actor.count.remote(3)] == [0, 1, 2]

@@ -16,8 +16,10 @@ from runtime.control.membership import (
     messages,
     pending,
     reconcile,
+    reservation_messages,
     room,
     strategies,
+    temporary_role_messages,
     temporary_roles,
     user_reservations,
 )
@@ -72,7 +74,7 @@ class BusyJob(Job):
         alias = random.choice([None, "a", "b"])
         owned = random.random() < 0.7
         bundles = [random.choice(_NEEDS[1:]) for _ in range(random.randint(1, 3))]
-        reservation = messages.AddReservation(
+        reservation = reservation_messages.AddReservation(
             f"{random.getrandbits(64):x}", bundles, random.choice(_STRATEGIES), alias, "", owned
         )
         weighted = [
@@ -80,16 +82,16 @@ class BusyJob(Job):
             (4, reservation),
             (
                 2,
-                messages.OfferAmounts(
+                reservation_messages.OfferAmounts(
                     f"h{random.randint(0, 2)}", {"licence": random.randint(0, 2)}
                 ),
             ),
             (3, messages.RemoveRole(name, kill=random.random() < 0.7)),
-            (2, messages.KillWorkers(name)),
-            (1, messages.ReleaseNeeds(name)),
-            (1, messages.ReleaseReservation(key)),
+            (2, temporary_role_messages.KillWorkers(name)),
+            (1, temporary_role_messages.ReleaseNeeds(name)),
+            (1, reservation_messages.ReleaseReservation(key)),
             (3, messages.ResolveActor(f"{name}-0")),
-            (2, messages.WaitForReservation(key)),
+            (2, reservation_messages.WaitForReservation(key)),
         ]
         weights, requests = zip(*weighted, strict=True)
         return random.choices(requests, weights)[0]
@@ -106,7 +108,7 @@ class BusyJob(Job):
         elif place > 0.8:
             options.host = f"h{random.randint(0, 2)}"
             options.soft_host = random.random() < 0.5
-        return messages.AddTemporaryRole(role, b"", options, owned, exist_ok=True)
+        return temporary_role_messages.AddTemporaryRole(role, b"", options, owned, exist_ok=True)
 
     def _settled(self) -> bool:
         """Return whether all runs that is to run. A temporary role may wait for a host for ever."""

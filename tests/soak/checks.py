@@ -271,13 +271,28 @@ def check_queue(outcome, site):
                 yield f"item {put.token} of {put.process} is lost"
 
     # An item may come twice only if it was put twice, since its first owner did not answer.
+    last_held = {got.token: got.time for got in _list_gets_that_count(history)}
     for ack in history.find("acked item"):
         put = puts.get(ack.token)
-        if put is None or last_got.get(ack.token, 0) <= ack.time:
+        if put is None or last_held.get(ack.token, 0) <= ack.time:
             continue
         has_met_successor = any(put.began < at < put.time + 1 for at in successors)
         if put.attempts == 1 and not has_met_successor:
             yield f"item {ack.token} came again after its ack"
+
+
+def _list_gets_that_count(history):
+    """Leave out the items that a process could not ack, because it had been declared lost.
+
+    A frozen process records such an item when it wakes, which may be after its successor's ack.
+    """
+    lost = {crash.process for crash in history.find("crash") if "was declared lost" in crash.text}
+    acked = {(ack.process, ack.token) for ack in history.find("acked item")}
+    return [
+        got
+        for got in history.find("got item")
+        if got.process not in lost or (got.process, got.token) in acked
+    ]
 
 
 def check_group(outcome, site):

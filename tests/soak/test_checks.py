@@ -35,6 +35,16 @@ CASES = {
         [{"kind": "refused write", "token": "a"}, READ],
         ["p saw a write that was refused"],
     ),
+    "a lost process wakes with an item": (
+        checks.check_queue,
+        [
+            PUT | {"attempts": 1},
+            {"kind": "acked item", "token": "a"},
+            {"kind": "got item", "token": "a", "process": "frozen"},
+            {"kind": "crash", "text": "frozen was declared lost", "process": "frozen"},
+        ],
+        [],
+    ),
     "an item comes again": (
         checks.check_queue,
         [PUT | {"attempts": 1}, *COMES_AGAIN],

@@ -16,7 +16,7 @@ from runtime.calls import context
 from runtime.calls.actor import RoleActor
 from runtime.calls.directory import Directory
 from runtime.calls.endpoint import Endpoint
-from runtime.calls.method import find_rpc_methods
+from runtime.calls.method import find_rpc_methods, is_generator_function
 from runtime.calls.peer_loop import refuse_blocking
 from runtime.errors import MisuseError, NotExposedError, suggest_name
 from runtime.job import ActorInfo
@@ -56,7 +56,7 @@ class UserRpcProxy:
         """Return a function that calls the remote method `name`, and is used as `function` is."""
         actor = self._actor
         mailbox = self._endpoint.mailbox
-        is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+        is_generator = is_generator_function(function)
         is_async = inspect.iscoroutinefunction(function)
 
         def forward(*args: Any, **kwargs: Any) -> Any:

@@ -26,7 +26,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from runtime.base.messages import encode
-from runtime.calls.method import RESERVED_PREFIX
+from runtime.calls.method import RESERVED_PREFIX, is_generator_function
 from runtime.calls.references.arguments import ON_ARGUMENT_FAILURE
 from runtime.cluster.collectives import CollectiveCounts, count_collectives
 from runtime.cluster.messages import PauseAnswer, StepReport
@@ -107,7 +107,7 @@ class StepGate:
 
     def wrap(self, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
         """Return `method` with this gate before it."""
-        if inspect.isgeneratorfunction(method) or inspect.isasyncgenfunction(method):
+        if is_generator_function(method):
             return self._wrap_generator(name, method)
         is_sync = not inspect.iscoroutinefunction(method)
         self._is_sync_by_method[name] = is_sync

@@ -86,7 +86,7 @@ def _launch_and_report_errors(argv: Sequence[str]) -> int:
         return spawn.start_agent(pass_fds=[stdin_fd])
 
     flag_names = {word.partition("=")[0] for word in argv}
-    if not flag_names & _FLAGS_WITHOUT_PRESTARTED_AGENT and not spawn.explain_unsupported_system():
+    if not flag_names & _FLAGS_WITHOUT_PRESTARTED_AGENT:
         _prestarted_agents.append(start_local_agent())
     from runtime.errors import RuntimeFault  # Even this import waits until the agent is started.
 

@@ -14,12 +14,10 @@ that holds the control plane also waits for the ranks of other hosts, up to the 
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import logging
 import os
 import pickle
 import signal
-import struct
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -28,6 +26,7 @@ from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
 
+from runtime.agent.exits import read_exit_status
 from runtime.agent.history import HostHistory
 from runtime.agent.inspected import InspectedWorker
 from runtime.agent.inspector import HostInspector
@@ -44,7 +43,7 @@ from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, ControlAccess
 from runtime.agent.starting import create_arena, make_basic_spec
-from runtime.base import aio, syscalls
+from runtime.base import aio
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.membership.messages import (
@@ -57,8 +56,10 @@ from runtime.control.membership.messages import (
 from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes import proctable, spawn
 from runtime.processes.jobdir import locate_arena_socket, locate_spec_file
 from runtime.processes.spawn import ExitStatus
+from runtime.processes.watch import ExitWatcher
 from runtime.status.event_log import EventLog
 from runtime.status.progress import read_steps
 from runtime.transport.unix_listener import UnixListener
@@ -66,14 +67,6 @@ from runtime.transport.unix_listener import UnixListener
 logger = logging.getLogger(__name__)
 
 _EXIT_REPORT_TIMEOUT_S = 5.0
-
-_STAT_EXIT_CODE_INDEX = 49
-"""The index of the exit code in /proc/PID/stat, counted from the field after the name."""
-
-# These three come from linux/pidfd.h.
-_PIDFD_GET_INFO = 0xC040FF0B
-_PIDFD_INFO_STRUCT = struct.Struct("=Q52xi")
-_PIDFD_INFO_EXIT = 8
 
 
 async def run(
@@ -138,8 +131,8 @@ class _AdoptedRank(NamedTuple):
 
     spec: WorkerSpec
     pid: int
-    pidfd: int
-    """A pidfd for the process, or -1 if it was gone before one could be opened."""
+    process: proctable.ProcessInfo | None
+    """What /proc said about it when it was adopted, or None if it said nothing."""
     arena_slot: int
 
 
@@ -168,6 +161,7 @@ class AdoptedRanks(aio.Service):
         self._arena = create_arena(assignment, len(local_actors))
         self._arena_listener: UnixListener | None = None
         self._ranks: dict[str, _AdoptedRank] = {}
+        self._exit_watchers: dict[str, ExitWatcher] = {}
         self._exited_names: set[str] = set()
         self._adopted_at = time.monotonic()
         self._kill_causes: dict[str, str] = {}
@@ -193,7 +187,7 @@ class AdoptedRanks(aio.Service):
             )
             if self._arena:
                 spec = replace(spec, arena=self._arena.make_spec(slot))
-            self._watch_for_exit(_AdoptedRank(spec, pid, _open_pidfd(pid), slot))
+            self._watch_for_exit(_AdoptedRank(spec, pid, proctable.read_process(pid), slot))
             _write_worker_spec(locate_spec_file(self._assignment.job_dir, info.local_rank), spec)
         self._send_event(ReadyEvent())
 
@@ -214,9 +208,7 @@ class AdoptedRanks(aio.Service):
         rank = self._ranks.get(name)
         if rank is None or rank.spec.incarnation != incarnation or name in self._exited_names:
             return False
-        try:
-            syscalls.pidfd_send_signal(rank.pidfd, signal.SIGKILL)
-        except OSError:
+        if rank.process is None or not spawn.kill_exact_process(rank.process):
             return False
         self._kill_causes[name] = cause
         # The other launcher can only report the signal.
@@ -230,23 +222,25 @@ class AdoptedRanks(aio.Service):
         await asyncio.wait({self.ended})
 
     def _watch_for_exit(self, rank: _AdoptedRank) -> None:
-        self._ranks[rank.spec.info.name] = rank
+        name = rank.spec.info.name
+        self._ranks[name] = rank
         self._history.note_start(rank.spec, rank.pid)
-        loop = asyncio.get_running_loop()
-        if rank.pidfd >= 0:
-            loop.add_reader(rank.pidfd, self._handle_exit, rank)
-        else:
-            loop.call_soon(self._handle_exit, rank)
+        try:
+            self._exit_watchers[name] = ExitWatcher(rank.pid, partial(self._handle_exit, rank))
+        except ProcessLookupError:
+            asyncio.get_running_loop().call_soon(self._handle_exit, rank)
 
     def _handle_exit(self, rank: _AdoptedRank) -> None:
-        self._exited_names.add(rank.spec.info.name)
-        status = read_exit_status(rank.pid, rank.pidfd)
-        if rank.pidfd >= 0:
-            asyncio.get_running_loop().remove_reader(rank.pidfd)
-            os.close(rank.pidfd)
+        name = rank.spec.info.name
+        self._exited_names.add(name)
+        status = None
+        watcher = self._exit_watchers.pop(name, None)
+        if watcher is not None:
+            status = read_exit_status(rank.process, watcher.pidfd)
+            watcher.close()
         if self._arena is not None:
             self._arena.release_slot(rank.arena_slot)
-        self.spawn(self._report_exit(rank, status), f"end of {rank.spec.info.name}")
+        self.spawn(self._report_exit(rank, status), f"end of {name}")
 
     async def _report_exit(self, rank: _AdoptedRank, status: ExitStatus | None) -> None:
         """Tell the master that a rank has exited, and set `ended` if it was the last one."""
@@ -275,41 +269,10 @@ class AdoptedRanks(aio.Service):
     async def _on_close(self) -> None:
         if self._arena_listener is not None:
             self._arena_listener.close()
-        loop = asyncio.get_running_loop()
-        for rank in self._ranks.values():
-            if rank.pidfd >= 0 and loop.remove_reader(rank.pidfd):
-                os.close(rank.pidfd)
-
-
-def _open_pidfd(pid: int) -> int:
-    """Return a pidfd for a process, or -1 if the process is gone."""
-    try:
-        return syscalls.pidfd_open(pid)
-    except ProcessLookupError:
-        return -1
+        for watcher in self._exit_watchers.values():
+            watcher.close()
 
 
 def _write_worker_spec(path: str, spec: WorkerSpec) -> None:
     with open(path, "xb", opener=partial(os.open, mode=0o600)) as file:
         pickle.dump(spec, file)
-
-
-def read_exit_status(pid: int, pidfd: int) -> ExitStatus | None:
-    """Return how a process that is not our child has ended, or None if that cannot be known."""
-    # /proc has the status until the process's parent has reaped it.
-    with suppress(OSError, IndexError):
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            fields = file.read().rpartition(b")")[2].split()
-        if fields[0] in (b"Z", b"X"):
-            return ExitStatus.from_status(int(fields[_STAT_EXIT_CODE_INDEX]))
-
-    # After that the pidfd has it, from Linux 6.15 on.
-    info = bytearray(_PIDFD_INFO_STRUCT.pack(_PIDFD_INFO_EXIT, 0))
-    try:
-        fcntl.ioctl(pidfd, _PIDFD_GET_INFO, info)
-    except (OSError, ValueError):
-        return None
-    filled_fields, status = _PIDFD_INFO_STRUCT.unpack(info)
-    if not filled_fields & _PIDFD_INFO_EXIT:
-        return None
-    return ExitStatus.from_status(status)

@@ -1,11 +1,13 @@
-"""Collect evidence about a worker's death beyond its exit status: its error file, and /proc."""
+"""Collect what `waitpid` does not tell about a worker's death, from its error file and /proc."""
 
 from __future__ import annotations
 
+import fcntl
 import json
 import logging
 import os
 import re
+import struct
 import time
 from contextlib import suppress
 from dataclasses import replace
@@ -18,6 +20,9 @@ from runtime.control.failures import Death
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
 from runtime.plan.worker_spec import WorkerSpec
+from runtime.processes import proctable
+from runtime.processes.proctable import ProcessInfo
+from runtime.processes.spawn import ExitStatus
 
 logger = logging.getLogger(__name__)
 
@@ -27,10 +32,19 @@ _ERROR_DETAIL_TYPES = {"stage": str, "timed_out": bool}
 _MSGPACK_INTEGER_RANGE = range(-(1 << 63), 1 << 64)
 """The integers that msgpack can encode."""
 
+# These are indices in /proc/PID/stat, counted from the field after the name.
+_STAT_STATE_INDEX = 0
 _STAT_FLAGS_INDEX = 6
-"""The index of the kernel's flags in /proc/PID/stat, counted from the field after the name."""
+_STAT_START_TIME_INDEX = 19
+_STAT_EXIT_CODE_INDEX = 49
 
+_EXITED_STATES = (b"Z", b"X")
 _PF_EXITING = 0x4
+
+# These three come from linux/pidfd.h.
+_PIDFD_GET_INFO = 0xC040FF0B
+_PIDFD_INFO_STRUCT = struct.Struct("=Q52xi")
+_PIDFD_INFO_EXIT = 8
 
 _MEMORY_CGROUP_LINE = re.compile(r"^\d+:(memory|):(.*)", re.MULTILINE)
 """Matches the controller ("memory" in version 1, empty in version 2) and the cgroup's path."""
@@ -48,12 +62,72 @@ def is_exiting(pid: int) -> bool:
 
     That takes long for a large one, and others can see its connections close before it is gone.
     """
+    fields = _read_stat_fields(pid)
+    if not fields:
+        return proctable.is_gone(pid)
+    # gVisor shows no flags, so there the state has to tell.
+    return _has_exiting_flag(fields) or fields[_STAT_STATE_INDEX] in _EXITED_STATES
+
+
+def read_exit_status(process: ProcessInfo | None, pidfd: int | None) -> ExitStatus | None:
+    """Return how a process that is not our child has ended, or None if that cannot be known."""
+    # /proc has the status until the process's parent has reaped it.
+    if process is not None:
+        status = _read_status_of_zombie(process)
+        if status is not None:
+            return status
+
+    # After that the pidfd has it, from Linux 6.15 on.
+    if pidfd is None:
+        return None
+    info = bytearray(_PIDFD_INFO_STRUCT.pack(_PIDFD_INFO_EXIT, 0))
+    try:
+        fcntl.ioctl(pidfd, _PIDFD_GET_INFO, info)
+    except OSError:
+        return None
+    filled_fields, wait_status = _PIDFD_INFO_STRUCT.unpack(info)
+    if not filled_fields & _PIDFD_INFO_EXIT:
+        return None
+    return ExitStatus.from_status(wait_status)
+
+
+def _read_status_of_zombie(process: ProcessInfo) -> ExitStatus | None:
+    """Return the status that /proc shows for a process that is not reaped yet, if it is true."""
+    fields = _read_stat_fields(process.pid)
+    if len(fields) <= _STAT_EXIT_CODE_INDEX or fields[_STAT_STATE_INDEX] not in _EXITED_STATES:
+        return None
+    if int(fields[_STAT_START_TIME_INDEX]) != process.started:
+        return None  # Another process has got the pid.
+
+    # A 0 may only fill the field. gVisor does that, and fills the flags likewise. Linux does it
+    # for a process that we may not trace.
+    wait_status = int(fields[_STAT_EXIT_CODE_INDEX])
+    if wait_status == 0 and not (_has_exiting_flag(fields) and _may_trace_zombie(process.pid)):
+        return None
+    return ExitStatus.from_status(wait_status)
+
+
+def _may_trace_zombie(pid: int) -> bool:
+    try:
+        os.readlink(f"/proc/{pid}/exe")
+    except OSError as error:
+        # Linux checks the permission first, and only then finds that a zombie has no program.
+        # The link is missing as well if the zombie has been reaped just now.
+        return isinstance(error, FileNotFoundError) and os.path.exists(f"/proc/{pid}")
+    return True
+
+
+def _has_exiting_flag(stat_fields: list[bytes]) -> bool:
+    return bool(int(stat_fields[_STAT_FLAGS_INDEX]) & _PF_EXITING)
+
+
+def _read_stat_fields(pid: int) -> list[bytes]:
+    """Return the fields of /proc/PID/stat after the name, or none if the file cannot be read."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_bytes()
     except OSError:
-        return True
-    fields_after_name = stat.rpartition(b")")[2].split()
-    return bool(int(fields_after_name[_STAT_FLAGS_INDEX]) & _PF_EXITING)
+        return []
+    return stat.rpartition(b")")[2].split()
 
 
 def add_error_file(death: Death, path: str) -> Death:

@@ -20,7 +20,7 @@ from runtime.agent.messages import GreetCommand, Hello
 from runtime.base.version import VERSION
 from runtime.errors import WireError
 from runtime.plan.hosts import HostFailure
-from runtime.processes import proctable, spawn
+from runtime.processes import proctable
 from runtime.processes.channel import Channel, Frame, FrameKind
 from runtime.processes.jobdir import choose_job_dir
 from runtime.wire import frames
@@ -73,10 +73,6 @@ def _read_torch_version() -> str | None:
 def _find_unmet_requirements(greeting: GreetCommand) -> list[str]:
     """Return one text for each thing that the job needs and this host lacks."""
     problems = []
-    unsupported = spawn.explain_unsupported_system()
-    if unsupported:
-        problems.append(unsupported)
-
     workdir = greeting.workdir
     if workdir:
         reason = _explain_unusable_path(workdir, must_be_folder=True)

@@ -7,10 +7,12 @@ import os
 import signal
 import socket
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
-from runtime.base import aio, syscalls
+from runtime.base import aio
 from runtime.processes import descriptors
+from runtime.processes.watch import ExitWatcher
 
 _EXIT_POLL_INTERVAL_S = 0.005
 
@@ -39,20 +41,20 @@ class IdleWriters(aio.Service):
 
     def __init__(self) -> None:
         super().__init__("idle writers")
-        self._writers_by_trainer: dict[int, tuple[WriterProcess, int]] = {}
-        """By the trainer's pid: its writer, and a pidfd of the trainer."""
+        self._writers_by_trainer: dict[int, tuple[WriterProcess, ExitWatcher]] = {}
+        """By the trainer's pid: its writer, and the watcher of the trainer."""
 
     def keep(self, writer: WriterProcess) -> None:
         """Keep a writer process that has finished a save, for its trainer's next save."""
         self._kill_writer_of_trainer(writer.trainer)
+        # A restore waits for all writers of dead trainers (`has_orphan`), so none may stay.
+        kill_writer = partial(self._kill_writer_of_trainer, writer.trainer)
         try:
-            pidfd = syscalls.pidfd_open(writer.trainer)
+            watcher = ExitWatcher(writer.trainer, kill_writer)
         except OSError:  # The trainer has exited.
             self._kill_writer(writer)
             return
-        # A restore waits for all writers of dead trainers (`has_orphan`), so none may stay.
-        asyncio.get_running_loop().add_reader(pidfd, self._kill_writer_of_trainer, writer.trainer)
-        self._writers_by_trainer[writer.trainer] = writer, pidfd
+        self._writers_by_trainer[writer.trainer] = writer, watcher
 
     def take(self, memory: int, path: str, trainer: int) -> WriterProcess | None:
         """Send `memory` to the trainer's writer for `path`, and return that writer, if any."""
@@ -80,9 +82,8 @@ class IdleWriters(aio.Service):
             self._kill_writer(self._pop_writer(trainer))
 
     def _pop_writer(self, trainer: int) -> WriterProcess:
-        writer, pidfd = self._writers_by_trainer.pop(trainer)
-        asyncio.get_running_loop().remove_reader(pidfd)
-        os.close(pidfd)
+        writer, watcher = self._writers_by_trainer.pop(trainer)
+        watcher.close()
         return writer
 
     def _kill_writer(self, writer: WriterProcess) -> None:

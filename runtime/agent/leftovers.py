@@ -92,7 +92,7 @@ class Leftovers:
 def _reap_family_members(members: Sequence[proctable.ProcessInfo]) -> None:
     for info in members:
         with suppress(ChildProcessError):  # Its parent has not exited yet.
-            os.waitpid(info.pid, os.WNOHANG)
+            spawn.reap(info.pid, os.WNOHANG)
 
 
 def _describe_unkillable_processes(

@@ -94,8 +94,7 @@ async def _run_agent(timeout_s: int, first_zygote: zygote.StartedZygote | None) 
     """Wait for the assignment, carry it out, and send the final report."""
     starter = Starter()
     cleanup_plan_fd = None
-    # On an unsupported system, the handshake reports what is missing.
-    if first_zygote is not None and not spawn.explain_unsupported_system():
+    if first_zygote is not None:
         starter.adopt(first_zygote)
         cleanup_plan_fd = first_zygote.cleanup_plan_fd
     launcher = await LauncherConnection.take_standard_streams()

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import functools
+import logging
 import os
 import signal
 import time
@@ -18,6 +20,8 @@ from runtime.processes.family import Family
 from runtime.processes.jobdir import locate_stop_note
 from runtime.processes.output import Capture
 from runtime.processes.watch import ChildWatcher
+
+logger = logging.getLogger(__name__)
 
 
 @dataclass
@@ -65,6 +69,8 @@ class SupervisedProcess:
         number = code - 128
         if number not in spawn.WARNING_SIGNALS:
             number = signal.SIGTERM
+        elif spawn.has_signal_handler(self.exit_watcher.pid, number) is None:
+            _warn_of_unknown_handlers(number)
         self.signalled = spawn.ask_to_stop(self.exit_watcher.pid, number)
 
     def kill(self) -> None:
@@ -146,3 +152,11 @@ class SupervisedProcess:
         with suppress(OSError):
             os.symlink(f"{deadline} {code}", f"{path}.new")
             os.replace(f"{path}.new", path)
+
+
+@functools.cache  # It is said once, and not for each worker.
+def _warn_of_unknown_handlers(number: int) -> None:
+    logger.warning(
+        "/proc does not show whether a worker has a handler for %s here, so it gets SIGTERM",
+        spawn.name_signal(number),
+    )

@@ -5,7 +5,7 @@ SIGTERM, and SIGKILL after a while. An exit becomes a report to the master.
 
 A worker's death takes this path:
 
-1. `_handle_exit` sees it through a pidfd, and makes a `Death`.
+1. `_handle_exit` sees it through a `ChildWatcher`, and makes a `Death`.
 2. `_report_queued_exits` adds the worker's error file. It orders the exits that were seen
    together, with causes before their consequences.
 3. `_report_exit` sends a `ReportExit` to the master, through `AgentSession.ask`. The report says

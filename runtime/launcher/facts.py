@@ -12,14 +12,10 @@ from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import list_needed_files
 from runtime.plan.hostinfo import count_gpus, list_own_names
 from runtime.plan.plan import Facts
-from runtime.processes import spawn
 
 
 def gather_facts(options: LaunchOptions) -> Facts:
     """Inspect this machine, and read the files that `options` name. Raise `ConfigError`."""
-    unsupported = spawn.explain_unsupported_system()
-    if unsupported:
-        raise ConfigError(unsupported)
     try:
         cwd = os.getcwd()
     except FileNotFoundError:

@@ -9,6 +9,7 @@ Starting and ending processes:
     starter.py      starts workers by fork or by exec; it is the agent's side of the zygote
     zygote.py       the fork server, which imports torch once
     child.py        what a new worker process does before its `main`
+    exit_handlers.py  runs the exit handlers of C libraries when a worker ends
     titles.py       what `ps` shows for a worker
     tunables.py     the C library's settings for workers
     reaper.py       the agent's parent, which cleans up if the agent is killed
@@ -16,7 +17,7 @@ Starting and ending processes:
     writers.py      starts checkpoint writers
 
 Watching processes:
-    watch.py        reports a child's exit to the event loop
+    watch.py        reports a process's exit to the event loop
     family.py       finds and kills everything that a process has started
     proctable.py    reads /proc
     process_stats.py  reads the state, CPU time and memory of a process and its threads

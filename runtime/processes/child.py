@@ -27,7 +27,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
 from runtime.base import syscalls
-from runtime.processes import family, proctable, spawn, titles
+from runtime.processes import exit_handlers, family, proctable, spawn, titles
 
 _REPARENTING_TIMEOUT_S = 10.0
 _REPARENTING_POLL_INTERVAL_S = 0.0005
@@ -100,9 +100,9 @@ def main(spec_fd: int) -> None:
 def exit_quickly(code: int) -> NoReturn:
     """Exit as `sys.exit` would, but without tearing the interpreter down.
 
-    Non-daemon threads are joined, `atexit` functions run, and streams are flushed. The teardown
-    would write to nearly every page that a forked worker shares with its zygote, which takes most
-    of a second with torch loaded. `multiprocessing` ends its children in this way, too.
+    Non-daemon threads are joined, `atexit` functions run, streams are flushed, and the exit
+    handlers of C libraries run. The teardown would write to nearly every page that a forked worker
+    shares with its zygote, which takes most of a second with torch loaded.
     """
     threading._shutdown()  # type: ignore[attr-defined,unused-ignore]
     atexit._run_exitfuncs()
@@ -110,7 +110,7 @@ def exit_quickly(code: int) -> NoReturn:
         # Nobody may read the stream any more, or the program may have closed or replaced it.
         with suppress(OSError, ValueError, AttributeError):
             stream.flush()
-    os._exit(code & 0xFF)
+    exit_handlers.run_and_exit(code & 0xFF)
 
 
 def detach_from_zygote(agent_pid: int, streams: Sequence[int]) -> None:

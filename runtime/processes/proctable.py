@@ -32,7 +32,7 @@ class ProcessInfo(NamedTuple):
 
 
 def read_process(pid: int) -> ProcessInfo | None:
-    """Return what /proc says about a process, or None if the process is gone."""
+    """Return what /proc says about a process, or None if the process is gone or hidden."""
     try:
         with open(f"/proc/{pid}/stat", "rb") as file:
             line = file.read().decode(errors="replace")
@@ -61,13 +61,30 @@ def identify_own_process() -> tuple[int, int]:
 def is_gone(pid: int) -> bool:
     """Return whether a process has exited, no matter whether it has been reaped."""
     info = read_process(pid)
-    return info is None or info.has_exited
+    if info is None:
+        return not _can_be_signalled(pid)
+    return info.has_exited
 
 
 def is_alive(info: ProcessInfo) -> bool:
     """Return whether a process still runs. A later process with the same pid does not count."""
     current = read_process(info.pid)
-    return current is not None and current.started == info.started and not current.has_exited
+    if current is None:
+        return _can_be_signalled(info.pid)
+    return current.started == info.started and not current.has_exited
+
+
+def _can_be_signalled(pid: int) -> bool:
+    """Return whether this user has a process with that pid, without asking /proc.
+
+    With `hidepid`, /proc hides a process that forbids tracing. And at the limit of open files,
+    nothing in it can be read. Neither means that the process is gone.
+    """
+    try:
+        os.kill(pid, 0)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
 
 
 def iter_processes() -> Iterator[ProcessInfo]:

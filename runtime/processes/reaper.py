@@ -78,7 +78,7 @@ def _wait_for_agent_exit(agent_pid: int) -> spawn.ExitStatus:
     os.dup2(null, 1)
 
     while True:
-        pid, status = os.wait()
+        pid, status = spawn.reap(-1)
         if pid == agent_pid:
             break
     for number in (spawn.KILL_AGENT_SIGNAL, *forwarded):

@@ -16,6 +16,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from runtime.base import limits, syscalls
@@ -96,18 +97,6 @@ def name_signal(number: int) -> str:
 
 
 # -- settings of this process ---------------------------------------------------------------------
-
-
-def explain_unsupported_system() -> str:
-    """Return why processes cannot be watched on this system, or "" if they can."""
-    try:
-        os.close(syscalls.pidfd_open(os.getpid()))
-    except OSError as error:
-        return (
-            f"pidfd_open: {error.strerror}; Linux 5.3 or newer is needed, "
-            "and a container must allow this system call"
-        )
-    return ""
 
 
 def fill_standard_streams() -> None:
@@ -287,22 +276,31 @@ def send_signal(pid: int, number: int) -> None:
         pass
 
 
+def kill_exact_process(process: proctable.ProcessInfo) -> bool:
+    """Kill a process that need not be our child. Return False if it has exited, no matter whether
+    another process has got its pid since.
+    """
+    # Linux gives pids out in a cycle, so none is used again between the check and the signal.
+    if not proctable.is_alive(process):
+        return False
+    send_signal(process.pid, signal.SIGKILL)
+    return True
+
+
 def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[proctable.ProcessInfo]:
-    """Send a process the signal `number` if it has a handler for that, and else SIGTERM.
+    """Send a process the signal `number` if it is known to have a handler for that, and else
+    SIGTERM.
 
     A shell forwards no signals, so its children are signalled as well. Return all processes that
     were signalled.
     """
     info = proctable.read_process(pid)
     shell_children = []
-    try:
-        has_handler = _has_signal_handler(pid, number)
+    with suppress(OSError):  # The process has exited, or does not let us inspect it.
         if os.path.basename(os.readlink(f"/proc/{pid}/exe")) in _SHELL_NAMES:
             shell_children = proctable.list_children(pid)
-        os.kill(pid, number if has_handler else signal.SIGTERM)
-        os.kill(pid, signal.SIGCONT)  # A suspended process could not act on the signal.
-    except OSError:  # The process has exited, or does not let us inspect it.
-        send_signal(pid, signal.SIGTERM)
+    send_signal(pid, number if has_signal_handler(pid, number) else signal.SIGTERM)
+    send_signal(pid, signal.SIGCONT)  # A suspended process could not act on the signal.
 
     signalled = [info] if info else []
     for child in shell_children:
@@ -310,13 +308,30 @@ def ask_to_stop(pid: int, number: int = signal.SIGTERM) -> list[proctable.Proces
     return signalled
 
 
-def _has_signal_handler(pid: int, number: int) -> bool:
-    """Return whether a process catches a signal. Raise `OSError` if that cannot be read."""
-    with open(f"/proc/{pid}/status", "rb") as file:
-        status = file.read()
-    hex_mask = status.partition(b"SigCgt:")[2].partition(b"\n")[0]
-    caught_signals = int(hex_mask or b"0", 16)
-    return bool(caught_signals & (1 << (number - 1)))
+def has_signal_handler(pid: int, number: int) -> bool | None:
+    """Return whether a process catches a signal, or None if /proc does not tell, as in gVisor."""
+    try:
+        with open(f"/proc/{pid}/status", "rb") as file:
+            status = file.read()
+    except OSError:
+        return None
+    hex_mask = status.partition(b"\nSigCgt:")[2].partition(b"\n")[0]
+    if not hex_mask:
+        return None
+    return bool(int(hex_mask, 16) & (1 << (number - 1)))
+
+
+def reap(pid: int, options: int = 0) -> tuple[int, int]:
+    """Do what `os.waitpid` does, and remove the file that OpenMP has kept for the reaped child.
+
+    The OpenMP of LLVM and Intel, which conda's torch uses, makes one in every fork. It removes the
+    file only at the very end of `exit`, which a killed process and a zygote's forks never reach.
+    """
+    reaped_pid, status = os.waitpid(pid, options)
+    if reaped_pid:
+        with suppress(OSError):
+            os.unlink(f"/dev/shm/__KMP_REGISTERED_LIB_{reaped_pid}_{os.getuid()}")
+    return reaped_pid, status
 
 
 def reap_orphans(known: Iterable[int] = ()) -> None:
@@ -332,7 +347,7 @@ def reap_orphans(known: Iterable[int] = ()) -> None:
         if pid in watched:
             continue
         try:
-            os.waitpid(pid, os.WNOHANG)
+            reap(pid, os.WNOHANG)
         except ChildProcessError:
             pass
 

@@ -1,6 +1,7 @@
-"""Report the exit of a child process to the event loop.
+"""Report the exit of a process to the event loop.
 
-A pidfd makes this take well under a millisecond, and needs no thread.
+A pidfd makes this take well under a millisecond. On a system without pidfds the loop polls. Neither
+way needs a thread or a handler for SIGCHLD, which would disturb a program that hosts the loop.
 """
 
 from __future__ import annotations
@@ -10,10 +11,77 @@ import os
 import signal
 from collections.abc import Callable
 from contextlib import suppress
+from weakref import WeakSet
 
 from runtime.base import syscalls, threads
-from runtime.processes import spawn
+from runtime.processes import process_stats, proctable, spawn
 from runtime.processes.family import Family
+
+_MIN_POLL_INTERVAL_S = 0.01
+_MAX_POLLS_PER_SECOND = 2000
+"""The bound for all watchers together. Each of a thousand workers is polled twice a second."""
+
+_polling_watchers: WeakSet[ExitWatcher] = WeakSet()
+
+
+class ExitWatcher:
+    """Calls `on_exit` on the event loop's thread when a process has exited, and does not reap it.
+
+    The process need not be our child. `on_exit` must call `close`. The constructor raises
+    `ProcessLookupError` if the process is gone.
+    """
+
+    def __init__(self, pid: int, on_exit: Callable[[], object]) -> None:
+        self._pid = pid
+        self._on_exit = on_exit
+        self._loop = asyncio.get_running_loop()
+        self._poll_timer: asyncio.TimerHandle | None = None
+        self.pidfd = syscalls.pidfd_open(pid)
+        """The process's pidfd, or None after `close` and on a system that has none."""
+        if self.pidfd is not None:
+            self._loop.add_reader(self.pidfd, on_exit)
+            return
+
+        with suppress(PermissionError):
+            os.kill(pid, 0)  # This raises for a process that is gone, as `pidfd_open` does.
+        self._process = proctable.read_process(pid)
+        _polling_watchers.add(self)
+        self._schedule_poll()
+
+    def close(self) -> None:
+        """Stop watching. This is idempotent."""
+        if self.pidfd is not None:
+            self._loop.remove_reader(self.pidfd)
+            os.close(self.pidfd)
+            self.pidfd = None
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
+            _polling_watchers.discard(self)
+
+    def _schedule_poll(self) -> None:
+        interval_s = max(_MIN_POLL_INTERVAL_S, len(_polling_watchers) / _MAX_POLLS_PER_SECOND)
+        # All watchers poll at the multiples of the interval, so the loop wakes once for all.
+        delay_s = interval_s - self._loop.time() % interval_s
+        self._poll_timer = self._loop.call_later(delay_s, self._poll)
+
+    def _poll(self) -> None:
+        self._schedule_poll()
+        if self._has_exited():
+            self._on_exit()
+
+    def _has_exited(self) -> bool:
+        """Return whether a pidfd of the process would be readable."""
+        with suppress(ChildProcessError):
+            return os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is not None
+
+        # It is not our child, so its parent may have reaped it, and its pid may be another's.
+        current = proctable.read_process(self._pid)
+        if current is None:
+            return proctable.is_gone(self._pid)
+        if self._process is not None and current.started != self._process.started:
+            return True
+        # A process looks like a zombie as soon as its first thread has ended.
+        return current.has_exited and len(process_stats.list_thread_ids(self._pid)) <= 1
 
 
 class ChildWatcher:
@@ -27,16 +95,14 @@ class ChildWatcher:
         self.exit: spawn.ExitStatus | None = None
         """The child's exit status, or None while it runs."""
         self._on_exit = on_exit
-        self._loop = asyncio.get_running_loop()
-        self._pidfd = syscalls.pidfd_open(pid)
-        self._loop.add_reader(self._pidfd, self.poll)
+        self._exit_watcher = ExitWatcher(pid, self.poll)
 
     def poll(self) -> spawn.ExitStatus | None:
         """Return None while the child runs, and else its status, after `on_exit` has run."""
         if self.exit is not None:
             return self.exit
         try:
-            reaped_pid, status = os.waitpid(self.pid, os.WNOHANG)
+            reaped_pid, status = spawn.reap(self.pid, os.WNOHANG)
         except ChildProcessError:
             status = 0  # Somebody else has reaped it, so we only know that it is gone.
         else:
@@ -70,7 +136,4 @@ class ChildWatcher:
 
     def close(self) -> None:
         """Stop watching, and leave the child running. This is idempotent."""
-        if self._pidfd >= 0:
-            self._loop.remove_reader(self._pidfd)
-            os.close(self._pidfd)
-            self._pidfd = -1
+        self._exit_watcher.close()

@@ -32,7 +32,7 @@ import warnings
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from runtime.processes import child, spawn, titles
+from runtime.processes import child, exit_handlers, spawn, titles
 from runtime.processes.tunables import make_tunables
 
 WORKER_MODULES = (
@@ -169,6 +169,8 @@ class _ZygoteServer:
         child.replace_environment(spec.env)
         for name in spec.preload:
             child.try_to_import(name)
+        if spec.preload:
+            exit_handlers.leave_out_existing_handlers()
         fork_hazard = find_fork_hazard({self._control_socket.fileno()})
         # The collector does not touch frozen objects, so workers go on sharing their pages.
         gc.collect()
@@ -188,7 +190,7 @@ class _ZygoteServer:
             os.close(fd)
         with open(pids_read) as pipe:
             pids = [int(word) for word in pipe.read().split()]
-        os.waitpid(intermediate_pid, 0)
+        spawn.reap(intermediate_pid)
         self._send_answer(ForkAnswer(pids))
         return None
 
@@ -264,7 +266,7 @@ def _fork_throwaway_child() -> None:
         pid = os.fork()
     if pid == 0:
         os._exit(0)
-    os.waitpid(pid, 0)
+    spawn.reap(pid)
 
 
 def _has_open_zmq_context() -> bool:

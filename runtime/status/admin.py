@@ -9,16 +9,14 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import socket
 from contextlib import suppress
 from dataclasses import asdict
 from typing import Any, get_args
 
-from runtime.base import syscalls
 from runtime.base.messages import Payload, decode, encode, get_tag
 from runtime.errors import RuntimeFault, WireError
-from runtime.processes import proctable
+from runtime.processes import proctable, spawn
 from runtime.processes.awake import timeout_awake
 from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.disks import find_log_folder, run_on_disk
@@ -125,9 +123,9 @@ class AdminEndpoint:
             self._processes = tree
         if tree and request.kill:
             # The agent's reaper ends the rest. If the reaper hangs too, we do that.
-            _kill_exact_process(tree[0])
+            spawn.kill_exact_process(tree[0])
             for process in await self._wait_for_exits(_REAPER_TIMEOUT_S):
-                _kill_exact_process(process)
+                spawn.kill_exact_process(process)
         survivors = await self._wait_for_exits(request.wait_s)
         return ProcessesAnswer([(process.pid, process.name) for process in survivors])
 
@@ -198,13 +196,3 @@ def _find_agent_process_tree(pid: int, start_time: int) -> list[ProcessInfo]:
     if parent and proctable.read_command_line(parent.pid) == proctable.read_command_line(pid):
         tree.append(parent)
     return [*tree, *proctable.list_descendants(pid)]
-
-
-def _kill_exact_process(process: ProcessInfo) -> None:
-    """Kill a process, unless it has exited and another process has reused its pid."""
-    with (
-        suppress(ProcessLookupError),
-        open(syscalls.pidfd_open(process.pid), "rb", buffering=0) as pidfd,
-    ):
-        if proctable.is_alive(process):
-            syscalls.pidfd_send_signal(pidfd.fileno(), signal.SIGKILL)

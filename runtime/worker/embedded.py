@@ -18,10 +18,10 @@ from contextlib import suppress
 from typing import Literal, NamedTuple
 
 from runtime.base import alarms, messages
-from runtime.errors import ConfigError, MisuseError, RuntimeFault
+from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.worker_spec import WorkerSpec
-from runtime.processes import proctable, spawn
+from runtime.processes import proctable
 from runtime.processes.jobdir import locate_spec_file, remove_job_dir
 from runtime.transport.address import parse
 from runtime.transport.security import Security
@@ -108,9 +108,6 @@ def init(
             return current_worker()
 
         me = _identify_rank()
-        problem = spawn.explain_unsupported_system()
-        if problem:
-            raise ConfigError(problem)
         rendezvous = StoreRendezvous(me, timeout)
         set_identity(_form_job(me, settings, rendezvous))
         worker = current_worker()

@@ -1,6 +1,6 @@
 """Do for a worker's program what the interpreter does at a normal exit, within a time limit.
 
-A worker ends by `os._exit`, because taking a forked interpreter apart costs most of a second. So
+A worker ends without taking its forked interpreter apart, which would cost most of a second. So
 this module joins the program's threads, runs its exit handlers, and finishes its open files.
 """
 

@@ -1,10 +1,9 @@
 """Programs in all their forms, on systems that lack something, and on full or hanging disks."""
 
-import shutil
-
 import pytest
 
-from tests.support.needs import need, need_root
+from tests.support import without_pidfd
+from tests.support.needs import need_root
 
 LOUD = "for n in range(30_000): print(n, 'x' * 100)"
 AFTER_END = "peer-runtime status --watch > /dev/null"
@@ -64,13 +63,24 @@ def test_a_python_as_condas_runs_a_job(write, shell):
     assert shell("PYTHONPATH=$PWD peer-runtime launch -q t.py") == "[default 0] False\n"
 
 
-def test_a_kernel_without_pidfd_is_one_line(write, shell):
-    need(shutil.which("strace"), "strace")
-    write("t.py", "")
-    [line] = shell(
-        "strace -fo /dev/null -e inject=pidfd_open:error=ENOSYS peer-runtime launch t.py", 2
-    ).splitlines()
-    assert "Linux 5.3" in line
+@pytest.mark.parametrize("error_name", ["ENOSYS", "EPERM"])
+def test_without_pidfds_a_crashed_worker_is_restarted_and_resumes(write, shell, error_name):
+    write(
+        "t.py",
+        """
+        import os, runtime
+        saves = runtime.CheckpointManager("saves")
+        if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
+            saves.save("saved", 1).committed.result()
+            os.kill(os.getpid(), 9)
+        print(saves.restore())
+        os._exit(7)
+        """,
+    )
+    launch = "peer-runtime launch --max-restarts 1 t.py"
+    out = shell(f"python {without_pidfd.__file__} {error_name} {launch}", 7)
+    assert "SIGKILL" in out
+    assert "[default 0] saved" in out
 
 
 def test_a_container_has_the_gpus_whose_files_it_has(write, shell):

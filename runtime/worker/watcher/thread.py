@@ -139,7 +139,7 @@ class Watcher:
         """End the watcher, and remove its files.
 
         This must come before the interpreter is taken apart: a thread that is inside torch at
-        that moment can abort the process. A worker that ends by `os._exit` need not call it.
+        that moment can abort the process. A worker skips that, and need not call it.
         """
         self._is_stopped = True
         self._abandon_closed_descriptors()

@@ -78,7 +78,11 @@ class Link(Protocol):
         ...
 
     def close(self) -> None:
-        """Send what is queued, for at most the transport's linger time, and end the link."""
+        """Send what is queued, and end the link.
+
+        That may take any time while the peer goes on taking bytes. Once it has taken none for the
+        transport's linger time, the rest is dropped.
+        """
         ...
 
 
@@ -163,7 +167,7 @@ class Transport(Protocol):
         ...
 
     async def close(self, linger: float = 1.0) -> None:
-        """Send what is queued for at most `linger` seconds, and end all links. It is idempotent."""
+        """Close all links with the linger time `linger`, and wait for them. It is idempotent."""
         ...
 
     def statistics(self) -> TransportStatistics:

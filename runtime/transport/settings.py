@@ -16,7 +16,7 @@ class SocketSettings:
     connect_s: float = 5.0
     """How long a dial waits for a peer that does not listen yet."""
     linger_s: float = 1.0
-    """How long a closed link goes on sending what it has queued."""
+    """How long a closing link waits for a peer that takes nothing of what is left to send."""
     high_water_bytes: int = 8 * 1024 * 1024
     """How much of a link's large buffers ZeroMQ may hold. Further records wait in the link."""
     batch_bytes: int = 64 * 1024

@@ -90,6 +90,9 @@ class UnixConnection:
         """Is held from a write until `unsent_bytes` includes what that write has left over."""
         self._loop.add_reader(sock.fileno(), on_readable)
 
+    def fileno(self) -> int:
+        return self._socket.fileno()
+
     def read_peer_uid(self) -> int:
         """Return the id of the user who runs the process at the other end."""
         raw = self._socket.getsockopt(

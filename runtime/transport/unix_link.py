@@ -226,6 +226,9 @@ class UnixLink(LinkTimer):
             return self._outbox.queued_bytes
         return self._outbox.queued_bytes + self.connection.unsent_bytes
 
+    def get_socket_fd(self) -> int:
+        return -1 if self.connection is None else self.connection.fileno()
+
     def _write_records(
         self, connection: UnixConnection, records: Sequence[Record], size: int
     ) -> None:
@@ -441,12 +444,11 @@ class UnixLink(LinkTimer):
             self.end(reason)
 
     def close(self) -> None:
-        """Send what is queued and end the link, at the latest after the linger time."""
+        """Send what is queued and end the link, or end it when it stalls for the linger time."""
         if self.closing or self.ended:
             return
         self.closing = True
-        self.stop_timer()
-        self.timer = self._hub.loop.call_later(self._hub.linger_s, self.drop)
+        self.start_lingering(self._hub.linger_s, self.drop)
         if self.up:
             self.flush()
         elif not self.count_queued_bytes():

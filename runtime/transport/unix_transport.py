@@ -115,7 +115,7 @@ class UnixTransport:
         return self._pool.stage(buffers, broadcast)
 
     async def close(self, linger: float = 1.0) -> None:
-        """Send what is queued for at most `linger` seconds, and end all links. It is idempotent."""
+        """Close all links with the linger time `linger`, and wait for them. It is idempotent."""
         was_closed = self._closed
         self._closed = True
         if was_closed or self._hub is None:
@@ -127,12 +127,9 @@ class UnixTransport:
         for link in list(self._links):
             link.close()
         try:
-            async with asyncio.timeout(linger):
-                while self._links:
-                    self._link_ended.clear()
-                    await self._link_ended.wait()
-        except TimeoutError:
-            pass  # The time is up, and the remaining links end now.
+            while self._links:
+                self._link_ended.clear()
+                await self._link_ended.wait()
         finally:
             for link in list(self._links):
                 link.drop()

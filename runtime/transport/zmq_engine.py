@@ -59,6 +59,8 @@ class ZmqHub:
         self.rejected: Counter[str] = Counter()
         self.link_ended = asyncio.Event()
         """Is set whenever a link has ended."""
+        self.is_closing = False
+        """Whether the transport waits for its links to end."""
         self._receiver = receiver
         self._pool = pool
         self._next_log_at: dict[str, float] = {}
@@ -218,6 +220,9 @@ class SocketEngine(ABC):
                     link.reassembler = Reassembler(self.settings.limits, self.hub.reserve)
                 records = link.reassembler.accept(batch) if link.reassembler else batch.records
                 self._deliver_records(link, records)
+                if link.draining is not None:
+                    reason, _ = link.draining
+                    link.keep_draining(reason)
             else:
                 self.on_link_message(link, route, batch)
         except WireError as error:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from typing import Protocol
 
@@ -13,6 +14,9 @@ from runtime.transport.pieces import Reassembler, SendQueue
 from runtime.transport.settings import SocketSettings
 from runtime.transport.zmq_socket import Tracker
 from runtime.wire import frames
+
+_DRAIN_TIMEOUT_S = 0.25
+"""How long the next message of a lost connection is waited for, if the socket never runs empty."""
 
 
 class LinkOwner(Protocol):
@@ -58,7 +62,7 @@ class ZmqLink(LinkTimer):
         self.flushed = False
         """Whether ZeroMQ has the link's last message, and needs time to write it."""
         self.draining: tuple[str, float] | None = None
-        """Once the connection is gone: why, and until when its last messages are still read."""
+        """Once the connection is gone: why, and until when its next message is waited for."""
         self.ended = False
 
         self.send_queue = SendQueue(router.settings)
@@ -100,6 +104,9 @@ class ZmqLink(LinkTimer):
         self.forget_sent_buffers()
         return self.send_queue.queued_bytes + self.tracked_bytes
 
+    def get_socket_fd(self) -> int:
+        return self.fd
+
     def close(self) -> None:
         if not self.closing and not self.ended:
             self.closing = True
@@ -113,6 +120,10 @@ class ZmqLink(LinkTimer):
                 return
             self.trackers.popleft()
             self.tracked_bytes -= size
+
+    def keep_draining(self, reason: str) -> None:
+        """Wait for one more message of the connection, which has ended for `reason`."""
+        self.draining = (reason, asyncio.get_running_loop().time() + _DRAIN_TIMEOUT_S)
 
     def mark_ended(self) -> None:
         """Mark the link as ended, and drop all that it holds."""

@@ -15,8 +15,11 @@ Records wait until then, so a link that never came up has delivered nothing.
 A link ends with a BYE, or with its connection. The socket's monitor reports a connection's end by
 its file descriptor, which is known from the message that made the link. An event of the monitor is
 older than any message that is read after it. But what a dead peer has sent may still lie in the
-socket, so its link is ended only when the socket is drained. A dialler that closes a link waits for
-a BYE in return, because what libzmq has not read when a connection ends can be lost.
+socket, so its link is ended only when the socket is drained.
+
+What libzmq has not written or read when a connection ends can be lost. So a closing link lasts
+until the peer has read its BYE, which a listener shows by a BYE in return, and a dialler by
+disconnecting. It ends earlier only if the peer takes nothing for the linger time.
 """
 
 from __future__ import annotations
@@ -35,8 +38,6 @@ from runtime.transport.zmq_socket import ACCEPTED, CONNECTED, DISCONNECTED, Rout
 from runtime.wire import frames
 
 _TRAFFIC_CLASSES_BY_NAME = {traffic_class.name: traffic_class for traffic_class in TrafficClass}
-_DRAIN_TIMEOUT_S = 0.25
-"""How long a lost connection's messages are still read, if the socket never runs empty."""
 
 
 class LinkRouter(SocketEngine):
@@ -79,28 +80,25 @@ class LinkRouter(SocketEngine):
         self.end(link, describe_bye(batch))
 
     def close_link(self, link: ZmqLink) -> None:
-        """Send what a link has queued and end it, at the latest after the linger time."""
-        link.stop_timer()
-        link.timer = self.loop.call_later(self.linger_s, self.drop, link)
+        """Send what a link has queued and end it, or end it when it stalls for the linger time."""
+        link.start_lingering(self.linger_s, functools.partial(self._drop_stalled_link, link))
         if link.up:
             self.schedule_poll()
             self.flush(link)
         elif not link.send_queue.queued_bytes:
             self.drop(link)
 
+    def _drop_stalled_link(self, link: ZmqLink) -> None:
+        link.flushed = False  # ZeroMQ is not to wait for this peer once more.
+        self.drop(link)
+
     def on_flushed(self, link: ZmqLink) -> None:
         """Send the BYE of a closing link, now that its records have left."""
-        if not link.closing or not link.up:
+        if not link.closing or not link.up or link.flushed:
             return
+        link.flushed = self.send_link_message(link.route, frames.BYE, "closed by the peer")
         if not link.flushed:
-            was_sent = self.send_link_message(link.route, frames.BYE, "closed by the peer")
-            if not was_sent:
-                self.mark_blocked(link)
-                return
-        link.flushed = True
-        if not link.outbound:
-            # The dialler disconnects when it has read all. Until then its messages are ignored.
-            self.drop(link)
+            self.mark_blocked(link)
 
     def end(self, link: ZmqLink, reason: str) -> None:
         """End a link, and tell the receiver that it is lost, unless the receiver has closed it."""
@@ -127,7 +125,7 @@ class LinkRouter(SocketEngine):
     def on_connection_lost(self, link: ZmqLink, reason: str) -> None:
         """Have the link ended when the last messages of its connection are read."""
         if not link.ended and link.draining is None:
-            link.draining = (reason, self.loop.time() + _DRAIN_TIMEOUT_S)
+            link.keep_draining(reason)
             self._has_draining_links = True
             link.send_queue.clear()
             self.pump_soon()
@@ -209,7 +207,7 @@ class BoundRouter(LinkRouter):
 
         self.read_monitor()  # The peer's earlier connection may just have ended.
         earlier_link = self._links_by_peer.get((peer, traffic_class))
-        if earlier_link is not None and earlier_link.draining is None:
+        if earlier_link is not None and earlier_link.draining is None and not earlier_link.closing:
             raise WireError("duplicate peer", f"{peer} has a link here")
 
         link = ZmqLink(self, peer, route, traffic_class)
@@ -220,6 +218,8 @@ class BoundRouter(LinkRouter):
             return
         self._links_by_peer[peer, traffic_class] = link
         link.fd = self.socket.get_sender_fd()
+        if self.hub.is_closing:  # Nobody else would close this link, and the transport waits.
+            link.close()
 
     def reject(self, link: ZmqLink | None, route: bytes, error: WireError) -> None:
         if link is not None:

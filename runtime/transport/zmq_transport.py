@@ -200,24 +200,24 @@ class ZmqTransport:
         return copy_buffers(buffers)
 
     async def close(self, linger: float = 1.0) -> None:
-        """Send what is queued for at most `linger` seconds, and end all links. It is idempotent."""
+        """Close all links with the linger time `linger`, and wait for them. It is idempotent."""
         if self._closed or self._hub is None:
             self._closed = True
             return
         self._closed = True
         loop = asyncio.get_running_loop()
+        # A link lasts until its peer has read all. What ZeroMQ may hold after that is a BYE in
+        # return, or the messages for a peer that has stalled. Those get no time of their own.
         deadline = loop.time() + linger
+        self._hub.is_closing = True
         try:
             for router in self._list_routers():
                 router.linger_s = linger
                 for link in router.list_links():
                     link.close()
-            async with asyncio.timeout_at(deadline):
-                while any(router.list_links() for router in self._list_routers()):
-                    self._hub.link_ended.clear()
-                    await self._hub.link_ended.wait()
-        except TimeoutError:
-            pass  # The time is up, and the remaining links end now.
+            while any(router.list_links() for router in self._list_routers()):
+                self._hub.link_ended.clear()
+                await self._hub.link_ended.wait()
         finally:
             await self._shut_down(max(0.0, deadline - loop.time()))
 

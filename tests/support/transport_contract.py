@@ -238,7 +238,7 @@ class LanesContract:
         for side in (link, met):
             for _ in range(8):
                 side.send(Record(b"large", [bytes(32 * 1024 * 1024)]))
-        await b.close(0.01)
+        await b.close(0)
         await at_a.until(lambda: at_a.lost)
         await asyncio.sleep(0.2)
         assert [lost for lost, _ in at_a.lost] == [link]

@@ -6,12 +6,15 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from runtime.base.annotations import read_signature
 from runtime.calls.method import find_generator_function
 
 READY_METHOD = "__ray_ready__"
 CALL_METHOD = "__ray_call__"
 
 _METHODS_NEVER_CALLED_REMOTELY = ("__init__", "__new__", "__del__", "__init_subclass__")
+_ANNOTATION_ATTRIBUTES = ("__annotations__", "__annotate_func__")
+"""From Python 3.14 on, reading the first may raise, and the second looks like a method."""
 
 
 class ParameterOutline(NamedTuple):
@@ -35,9 +38,9 @@ class CallSignature:
     def from_function(cls, function: Callable[..., Any], *, skips_first: bool) -> CallSignature:
         """Read the parameters of `function`. With `skips_first`, its `self` is left out."""
         try:
-            signature = inspect.signature(function)
+            signature = read_signature(function)
         except (TypeError, ValueError):  # Some functions of extension modules have no signature.
-            signature = inspect.signature(lambda *args, **kwargs: None)
+            signature = read_signature(lambda *args, **kwargs: None)
         parameters = list(signature.parameters.values())
         if skips_first and parameters and parameters[0].kind != inspect.Parameter.VAR_POSITIONAL:
             del parameters[0]
@@ -82,7 +85,9 @@ def list_method_names(cls: type) -> list[str]:
     """Return the names of the methods that can be called remotely, private ones included."""
     names = []
     for name in dir(cls):
-        if name not in _METHODS_NEVER_CALLED_REMOTELY and _is_method(getattr(cls, name, None)):
+        if name in _METHODS_NEVER_CALLED_REMOTELY or name in _ANNOTATION_ATTRIBUTES:
+            continue
+        if _is_method(getattr(cls, name, None)):
             names.append(name)
     return names
 

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from inspect import Parameter, Signature, signature
+from inspect import Parameter, Signature
 from typing import Any, Self
+
+from runtime.base.annotations import read_signature
 
 
 class ExtendedTuple:
@@ -17,7 +19,7 @@ class ExtendedTuple:
     def __init_subclass__(cls) -> None:
         """Have `help` and `inspect.signature` show the fields, and not `*items, **fields`."""
         named_tuple = next(base for base in cls.__mro__ if "_fields" in vars(base))
-        parameters = list(signature(named_tuple).parameters.values())
+        parameters = list(read_signature(named_tuple).parameters.values())
         for name in cls._list_added_fields():
             parameters.append(Parameter(name, Parameter.KEYWORD_ONLY, default=getattr(cls, name)))
         cls.__signature__ = Signature(parameters)  # type: ignore[attr-defined]

@@ -15,6 +15,8 @@ from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import FunctionType, ModuleType
 from typing import Any
 
+from runtime.base.annotations import read_signature
+
 _STUB_MODULE_NAME = "remote_call"
 """The name of the modules in which programs keep their stubs."""
 
@@ -46,7 +48,7 @@ def guard(stub: object) -> None:
     constants[constants.index(_MESSAGE_PLACEHOLDER)] = message
 
     # The new code takes any arguments, so keep the signature for those who inspect the stub.
-    vars(stub)["__signature__"] = inspect.signature(stub)
+    vars(stub)["__signature__"] = read_signature(stub)
     # Change the function in place, since callers may have imported it by name.
     stub.__code__ = template.replace(co_consts=tuple(constants), co_name=name, co_qualname=name)
 

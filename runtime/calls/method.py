@@ -13,6 +13,7 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import Any, NamedTuple, TypeVar, overload
 
+from runtime.base.annotations import read_signature
 from runtime.calls import empty_stubs
 from runtime.errors import MisuseError
 
@@ -335,8 +336,8 @@ def _check_signature_against_stub(stub: StubBase, function: Any) -> None:
     Each argument must also reach the parameter of the same name.
     """
     inner = _unwrap_method(function)
-    promised = inspect.signature(stub.function)
-    provided = inspect.signature(inner)
+    promised = read_signature(stub.function)
+    provided = read_signature(inner)
     parameters = list(provided.parameters.values())
     if parameters and parameters[0].name in ("self", "cls"):
         provided = provided.replace(parameters=parameters[1:])

@@ -9,6 +9,7 @@ import inspect
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
+from runtime.base.annotations import read_signature
 from runtime.calls.method import (
     PeerLoopRpcOptions,
     RpcOptions,
@@ -130,7 +131,7 @@ def find_argument_error(
 ) -> ArgumentError | None:
     """Return the error for arguments that do not fit the method's signature, or None if they do."""
     try:
-        signature = inspect.signature(method.function)
+        signature = read_signature(method.function)
     except (TypeError, ValueError):
         return None  # This is a builtin without a signature, so whatever it raised was its own.
     try:

@@ -13,6 +13,7 @@ import inspect
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Generic, Literal, ParamSpec, Protocol, TypeVar, cast, overload
 
+from runtime.base.annotations import read_signature
 from runtime.calls import batch, context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
@@ -49,7 +50,7 @@ class Stub(StubBase, Generic[P, ValueT, FutureT]):
         self._role = role
         self._how = how
         self._options = options
-        self._signature = inspect.signature(function)
+        self._signature = read_signature(function)
         self._is_async = inspect.iscoroutinefunction(function)
         self._group: RoleGroup | None = None
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import itertools
 import logging
 import re
@@ -15,6 +14,7 @@ from msgspec.structs import asdict
 
 from runtime.api import implicit_job
 from runtime.base import program
+from runtime.base.annotations import read_signature
 from runtime.base.checks import check_choice, check_int, parse_memory_limit
 from runtime.calls import context
 from runtime.calls.future import Future
@@ -504,7 +504,7 @@ def _may_need_arguments(worker_class: Any) -> bool:
     if isinstance(worker_class, WorkerBuilder):
         return False
     try:
-        inspect.signature(worker_class).bind()
+        read_signature(worker_class).bind()
     except (TypeError, ValueError):  # It does, or only the workers know the class.
         return True
     return False

@@ -7,7 +7,6 @@ method through the `HostedObject`.
 
 from __future__ import annotations
 
-import inspect
 import logging
 import os
 import pickle
@@ -19,6 +18,7 @@ from pkgutil import resolve_name
 from typing import Any
 
 from runtime.base import gpu, ranks
+from runtime.base.annotations import read_signature
 from runtime.base.messages import decode, encode
 from runtime.calls import user_loop
 from runtime.calls.method import peer_loop_rpc, runtime_rpc
@@ -148,7 +148,7 @@ def _run_configure_worker(user_class: Any, setup: WorkerSetup) -> dict[str, Any]
         "num_gpus_per_node": setup.num_gpus_per_node,
         "bundle_indices": setup.bundle_indices,
     }
-    parameters = inspect.signature(configure).parameters
+    parameters = read_signature(configure).parameters
     if not any(parameter.kind is parameter.VAR_KEYWORD for parameter in parameters.values()):
         arguments = {name: value for name, value in arguments.items() if name in parameters}
 

@@ -10,6 +10,8 @@ from __future__ import annotations
 import inspect
 from typing import Any
 
+from runtime.base.annotations import read_signature
+
 HOOKS = ("open", "flush", "close")
 """The optional methods of an operator, which its task calls without arguments."""
 
@@ -28,7 +30,7 @@ def has_hook(operator: Any, name: str) -> bool:
     if not callable(method):
         return False
     try:
-        inspect.signature(method).bind()
+        read_signature(method).bind()
     except TypeError:
         return False
     except ValueError:

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from runtime.base.annotations import read_signature
 from runtime.dataflow import callables
 from runtime.errors import MisuseError, suggest_name
 
@@ -134,7 +135,7 @@ def check_keywords(node: GraphNode, options: Sequence[str]) -> None:
         receiver = node.operator
         if node.methods[0] and not inspect.isclass(node.operator):
             receiver = getattr(node.operator, node.methods[0])
-        inspect.signature(receiver).bind_partial(**node.kwargs)
+        read_signature(receiver).bind_partial(**node.kwargs)
     except ValueError:
         pass  # It is a builtin without a signature.
     except TypeError as error:
@@ -150,7 +151,7 @@ def warn_of_shadowed_keywords(node: GraphNode, options: Iterable[str]) -> None:
     if not (inspect.isclass(node.operator) or inspect.isfunction(node.operator)):
         return
     try:
-        parameters = inspect.signature(node.operator).parameters
+        parameters = read_signature(node.operator).parameters
     except ValueError:  # It is a builtin without a signature.
         return
 

@@ -6,13 +6,13 @@ and leave every other loader to it.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from contextlib import closing
 from typing import Any
 
 from torch.utils.data import ChainDataset, DataLoader, Dataset
 
+from runtime.base.annotations import read_signature
 from runtime.datasets.callers import list_callers
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
 from runtime.datasets.dataset import ShardedDataset
@@ -95,7 +95,7 @@ def prepare_data_loader(
     if not isinstance(dataset, ShardedDataset):
         return original(dataloader, *args, **kwargs)
 
-    settings = inspect.signature(original).bind(dataloader, *args, **kwargs).arguments
+    settings = read_signature(original).bind(dataloader, *args, **kwargs).arguments
     del settings["dataloader"]
     group, device = _probe_group_and_device(original, settings)
 

@@ -26,11 +26,13 @@ import cloudpickle
 
 from runtime.plan.code import (
     arrivals,
+    lazy_annotations,
     modules,
     reducers,
     resolvers,
     sources,
     tensorclasses,
+    type_statements,
     variables,
 )
 from runtime.plan.code.arrivals import Arrival, Edition, FunctionHeader
@@ -82,6 +84,8 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         kind: Any = type(value)
         if kind is FunctionType or issubclass(kind, type):
             return self._reduce_definition(value)
+        if kind is type_statements.ALIAS_TYPE and self._is_pickled_by_name(value):
+            return self._reduce_by_name(value.__module__, value.__name__)
         reducer = reducers.find_reducer(kind)
         if reducer is not None:
             return reducer(value)
@@ -97,14 +101,18 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """Reduce a function or a class: by name if the receiver has it, or else by value."""
         if self._is_pickled_by_name(value):
             return self._reduce_by_name(value.__module__, value.__qualname__)
+        if lazy_annotations.is_annotate_function(value):
+            return lazy_annotations.reduce_annotate_function(value)
         module = sys.modules.get(value.__module__)
         if modules.is_unimportable_module(module) and is_found_under_own_name(value):
             cloudpickle.register_pickle_by_value(module)
-        reduced = super().reducer_override(value)
+        is_function = type(value) is FunctionType
+        readable = lazy_annotations.make_readable(value) if is_function else value
+        reduced = super().reducer_override(readable)
         if reduced is NotImplemented or len(reduced) < 6:  # A built-in type, such as NoneType.
             return reduced
         arrivals.transferred_definitions.add(value)
-        if type(value) is FunctionType:
+        if is_function:
             return self._reduce_function(value, reduced)
         return self._reduce_class(value, reduced)
 
@@ -118,6 +126,9 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
             closure = tuple(map(self._find_empty_cell, function.__closure__))
             arguments = (*arguments[:-1], closure)
         slots["__globals__"] = variables.read_globals(function)
+        type_parameters = getattr(function, "__type_params__", ())
+        if type_parameters:  # cloudpickle drops them.
+            slots["__type_params__"] = type_parameters
         if slots["__defaults__"]:
             slots["__defaults__"] = tuple(
                 map(modules.refer_to_process_state, slots["__defaults__"])
@@ -162,6 +173,7 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
             attributes.update(_find_attributes_repeated_from_bases(cls))
         make, arguments, state, _, _, fill = reduced
         attributes, _ = state
+        lazy_annotations.evaluate_in_class_attributes(cls, attributes)
         for name, value in attributes.items():
             attributes[name] = modules.refer_to_process_state(value)
         own = {

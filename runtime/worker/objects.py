@@ -16,6 +16,7 @@ import types
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from runtime.base.annotations import read_signature
 from runtime.calls import method
 from runtime.errors import MisuseError
 from runtime.job import Entry
@@ -105,7 +106,7 @@ def choose_arguments(
     Raises `MisuseError` if the function needs any other arguments.
     """
     try:
-        parameters = inspect.signature(function).parameters.values()
+        parameters = read_signature(function).parameters.values()
     except (TypeError, ValueError):  # Some callables of extension modules have no signature.
         return []
 
@@ -132,7 +133,7 @@ def choose_arguments(
 def check_constructor(cls: Callable[..., Any], target: str) -> None:
     """Raise `MisuseError` if a class entry cannot be constructed without arguments."""
     try:
-        inspect.signature(cls).bind()
+        read_signature(cls).bind()
     except TypeError as error:
         raise MisuseError(
             f"entry {target!r}: a class entry is constructed without arguments, but its "
@@ -157,7 +158,7 @@ def has_stage(class_or_instance: Any, name: str) -> bool:
     needs_self = inspect.isfunction(inspect.getattr_static(cls, name))
     arguments = [class_or_instance] if needs_self else []
     try:
-        inspect.signature(getattr(cls, name)).bind(*arguments)
+        read_signature(getattr(cls, name)).bind(*arguments)
     except TypeError:
         return False
     return True

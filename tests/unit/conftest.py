@@ -1,6 +1,8 @@
 """Keep unit tests quick: they start no child process."""
 
+import re
 import resource
+import sys
 
 import pytest
 
@@ -17,3 +19,11 @@ def _no_child_process():
     yield
     if _count_page_faults_of_children() != before:
         pytest.fail("this test starts a process, so it belongs in tests/integration")
+
+
+def pytest_ignore_collect(collection_path):
+    """Leave out a file such as `test_aliases_py312.py` on a Python that is older than it names."""
+    match = re.fullmatch(r"test_.*_py3(\d+)\.py", collection_path.name)
+    if match and sys.version_info < (3, int(match[1])):
+        return True
+    return None  # False would overrule `--ignore`.

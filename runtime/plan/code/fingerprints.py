@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
-from runtime.plan.code import modules, reducers, variables
+from runtime.plan.code import lazy_annotations, modules, reducers, variables
 from runtime.wire import tensors, values
 from runtime.wire.sharded import ShardError
 
@@ -217,6 +217,8 @@ class _Hasher(cloudpickle.Pickler):  # type: ignore[misc]
             if modules.is_importable(value):
                 return NotImplemented
             return bytes, (_class_tokens.setdefault(value, uuid.uuid4().bytes),)
+        if lazy_annotations.is_annotate_function(value):
+            return lazy_annotations.reduce_annotate_function(value)
         if kind is FunctionType:
             if modules.is_importable(value):
                 return NotImplemented

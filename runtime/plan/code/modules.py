@@ -66,9 +66,10 @@ class Deferred:
 
 
 def is_found_under_own_name(value: Any) -> bool:
-    """Return whether a function or class can be found under its own name in its module."""
+    """Return whether a function, class or type alias is found under its own name in its module."""
     try:
-        return attrgetter(value.__qualname__)(sys.modules[value.__module__]) is value
+        name = getattr(value, "__qualname__", None) or value.__name__
+        return attrgetter(name)(sys.modules[value.__module__]) is value
     except (AttributeError, KeyError):
         return False
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import dataclasses
 import functools
 import io
+import typing
 import uuid
 from collections.abc import Callable
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from runtime.plan.code import modules
+from runtime.plan.code import lazy_annotations, modules, type_statements
 from runtime.wire import sharded
 from runtime.wire.sharded import Reducer
 
@@ -53,6 +54,11 @@ def _reduce_dataclasses_missing(_: object) -> Any:
     receiver's own.
     """
     return modules.get_attribute, ("dataclasses", "MISSING")
+
+
+def _reduce_part_of_param_spec(part: typing.ParamSpecArgs | typing.ParamSpecKwargs) -> Any:
+    """Reduce the `P.args` or `P.kwargs` of a `ParamSpec`."""
+    return type(part), (part.__origin__,)
 
 
 def _reduce_sentinel(sentinel: object) -> Any:
@@ -106,3 +112,14 @@ _REDUCERS_BY_TYPE: dict[type, Reducer] = {
     MethodType: modules.reduce_method,
     BuiltinMethodType: modules.reduce_method,
 }
+if type_statements.ALIAS_TYPE is not None:
+    _REDUCERS_BY_TYPE |= {
+        type_statements.ALIAS_TYPE: type_statements.reduce_alias,
+        typing.TypeVar: type_statements.reduce_parameter,
+        typing.TypeVarTuple: type_statements.reduce_parameter,
+        typing.ParamSpec: type_statements.reduce_parameter,
+        typing.ParamSpecArgs: _reduce_part_of_param_spec,
+        typing.ParamSpecKwargs: _reduce_part_of_param_spec,
+    }
+if lazy_annotations.ARE_LAZY:
+    _REDUCERS_BY_TYPE[typing.ForwardRef] = lazy_annotations.reduce_forward_reference

@@ -11,9 +11,9 @@ import copy
 import dataclasses
 import functools
 import importlib
-import inspect
 from typing import Any, NamedTuple
 
+from runtime.base.annotations import read_annotations
 from runtime.plan.code import modules, variables
 
 _DECORATOR_OPTION_ATTRIBUTES = {
@@ -59,7 +59,7 @@ def undecorate(cls: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
 
 def _read_definition(cls: Any) -> _Definition:
     """Recover from a decorated class the fields and options that it was written with."""
-    annotations = inspect.get_annotations(cls)
+    annotations = read_annotations(cls)
     body: dict[str, Any] = {"__annotations__": annotations, "__doc__": cls.__doc__}
     for name, field in cls.__dataclass_fields__.items():
         is_class_variable = field._field_type.name == "_FIELD_CLASSVAR"

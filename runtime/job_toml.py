@@ -69,7 +69,10 @@ def _make_choice_reader(literal_type: Any) -> _ValueReader:
 
 
 def _read_env(value: Any) -> dict[str, str]:
-    unquoted = [name for name, text in _read_table(value).items() if not isinstance(text, str)]
+    wrong_names = [repr(name) for name in _read_table(value) if not isinstance(name, str)]
+    if wrong_names:
+        raise ValueError(f"names must be text in quotes ({', '.join(wrong_names)})")
+    unquoted = [name for name, text in value.items() if not isinstance(text, str)]
     if unquoted:
         raise ValueError(f"values must be text in quotes ({', '.join(unquoted)})")
     return dict(value)

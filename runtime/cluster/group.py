@@ -126,7 +126,7 @@ class WorkerGroup:
         settings = GroupSettings(
             backend=cluster.communication_backend,
             monitor_memory=bool(cluster.monitor_memory),
-            env_vars={name: str(value) for name, value in (env_vars or {}).items()},
+            env_vars=_parse_env_vars(env_vars or {}),
             rank_based_gpu_selection=bool(rank_based_gpu_selection),
             compression=_choose_compression(enable_gradient_compression),
         )
@@ -497,6 +497,13 @@ def _parse_memory_limit(limit: str | int | None) -> int:
         return parse_memory_limit(limit)
     except ValueError as error:
         raise MisuseError(f"memory_limit={limit!r}: {error}") from None
+
+
+def _parse_env_vars(env_vars: Mapping[str, Any]) -> dict[str, str]:
+    """Return the variables with their values as text. Raise `MisuseError` for a wrong name."""
+    if not isinstance(env_vars, Mapping) or not all(isinstance(name, str) for name in env_vars):
+        raise MisuseError(f"env_vars={env_vars!r:.60}: must be a dict whose names are text")
+    return {name: str(value) for name, value in env_vars.items()}
 
 
 def _may_need_arguments(worker_class: Any) -> bool:

@@ -241,6 +241,13 @@ def test_what_is_no_such_command_line_is_refused(line):
     assert mistakes(JobBuilder.by_run_cmd(line))[0].startswith("by_run_cmd: ")
 
 
+@pytest.mark.parametrize("method", ["env", "global_env"])
+@pytest.mark.parametrize("env", [{1: "a"}, {None: 2}, {b"A": "a"}])
+def test_a_variable_whose_name_is_no_text_is_refused(method, env):
+    (mistake,) = mistakes(getattr(JobBuilder().train("m:f"), method)(env))
+    assert mistake.endswith(f"names must be text in quotes ({next(iter(env))!r})")
+
+
 _METHODS = (
     "dl_type node_num config global_env role run train total per_group nnodes nproc_per_node env "
     "resource restart sub_stage with_collocation with_collocation_all actor"

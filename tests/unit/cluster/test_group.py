@@ -221,3 +221,8 @@ def test_the_cluster_comes_first_and_then_a_class():
 )
 def test_the_units_of_a_memory_limit_are_powers_of_two(limit, size):
     assert _parse_memory_limit(limit) == size
+
+
+def test_a_variable_whose_name_is_no_text_is_refused():
+    with pytest.raises(MisuseError, match="names are text"):
+        WorkerGroup(VirtualCluster([1]), "models:Policy", env_vars={1: "a"})

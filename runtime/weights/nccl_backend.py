@@ -6,6 +6,8 @@ source, and has run only on the stand-in GPU of the tests.
 
 from __future__ import annotations
 
+import functools
+import logging
 import os
 import threading
 from collections.abc import Iterator, Sequence
@@ -18,6 +20,8 @@ import torch.distributed as dist
 
 from runtime.weights.group_backend import PostedWork, TensorMessage
 from runtime.weights.group_store import GroupStore
+
+logger = logging.getLogger(__name__)
 
 _OLDEST_NCCL = (2, 27)
 """Before 2.25 an abort may hang, and in 2.26 a non-blocking communicator (pytorch#153960)."""
@@ -41,7 +45,20 @@ def is_nccl_usable() -> bool:
     if not dist.is_nccl_available():
         return False
     version: tuple[int, ...] = torch.cuda.nccl.version()  # type: ignore[no-untyped-call]
-    return version >= _OLDEST_NCCL
+    if version < _OLDEST_NCCL:
+        _warn_of_old_nccl(version)
+        return False
+    return True
+
+
+@functools.cache
+def _warn_of_old_nccl(version: tuple[int, ...]) -> None:
+    logger.warning(
+        "weights go between hosts by gloo, through host memory, since this torch has NCCL %s. "
+        "Sending them by NCCL needs %s or newer, which torch has from 2.8 on",
+        ".".join(map(str, version)),
+        ".".join(map(str, _OLDEST_NCCL)),
+    )
 
 
 class NcclBackend:

@@ -6,7 +6,6 @@ import functools
 import importlib
 import logging
 import re
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -42,7 +41,7 @@ def find_used_resolvers(node: Any) -> dict[str, Any]:
     text = vars(node).get("_val", vars(node).get("_content"))
     if not isinstance(text, str):
         return {}
-    registry = sys.modules["omegaconf.basecontainer"].BaseContainer._resolvers
+    registry = _get_registry()
     names = [name for name in _RESOLVER_CALL_PATTERN.findall(text) if not name.startswith("oc.")]
     return {name: registry[name] for name in names if name in registry}
 
@@ -51,28 +50,45 @@ def make_node(resolvers: dict[str, Any], make: Callable[..., Any], arguments: An
     """Create an empty OmegaConf node during unpickling, after registering those of `resolvers` that
     this process has not defined itself.
     """
-    registry = importlib.import_module("omegaconf.basecontainer").BaseContainer._resolvers
+    registry = _get_registry()
     for name, resolver in resolvers.items():
         if registry.get(name) in (None, _received_resolvers.get(name)):
             if not _received_resolvers:
-                _let_own_resolvers_win(registry)
+                _let_own_resolvers_win()
             _received_resolvers[name] = resolver
             registry[name] = resolver
     return make(*arguments)
 
 
-def _let_own_resolvers_win(registry: dict[str, Any]) -> None:
-    """Hide received resolvers from `has_resolver`, so that a worker can still register the name.
+def _get_registry() -> dict[str, Any]:
+    """Return OmegaConf's resolvers by name. `clear_resolvers` replaces this dict."""
+    container = importlib.import_module("omegaconf.basecontainer").BaseContainer
+    registry: dict[str, Any] = container._resolvers
+    return registry
+
+
+def _is_received(name: str) -> bool:
+    """Return whether the resolver that is registered as `name` has come from another process."""
+    return name in _received_resolvers and _get_registry().get(name) is _received_resolvers[name]
+
+
+def _let_own_resolvers_win() -> None:
+    """Let a worker still register the name of a resolver that it has received.
 
     OmegaConf refuses a name that it has, and a config often arrives before the constructor runs.
     """
     omega_conf = importlib.import_module("omegaconf").OmegaConf
     has_any_resolver = omega_conf.has_resolver
+    register_unknown_name = omega_conf.legacy_register_resolver
 
     def has_resolver(name: str) -> bool:
-        is_received = (
-            name in _received_resolvers and registry.get(name) is _received_resolvers[name]
-        )
-        return has_any_resolver(name) and not is_received
+        return has_any_resolver(name) and not _is_received(name)
+
+    # This one does not ask `has_resolver`. In OmegaConf 2.3, `register_resolver` calls it.
+    def legacy_register_resolver(name: str, resolver: Any) -> None:
+        if _is_received(name):
+            del _get_registry()[name]
+        register_unknown_name(name, resolver)
 
     omega_conf.has_resolver = staticmethod(has_resolver)
+    omega_conf.legacy_register_resolver = staticmethod(legacy_register_resolver)

@@ -1,0 +1,30 @@
+"""A worker can register an OmegaConf resolver whose name has arrived with a config."""
+
+import pytest
+from omegaconf import OmegaConf
+from omegaconf.basecontainer import BaseContainer
+
+from runtime.plan.code import resolvers
+
+
+@pytest.fixture(autouse=True)
+def _omegaconf_as_it_was(monkeypatch):
+    monkeypatch.setattr(resolvers, "_received_resolvers", {})
+    monkeypatch.setattr(BaseContainer, "_resolvers", dict(BaseContainer._resolvers))
+    for name in ("has_resolver", "legacy_register_resolver"):
+        monkeypatch.setattr(OmegaConf, name, vars(OmegaConf)[name])
+
+
+@pytest.mark.filterwarnings("ignore:(?s).*deprecated")
+@pytest.mark.parametrize(
+    "way", ["register_resolver", "register_new_resolver", "legacy_register_resolver"]
+)
+def test_the_own_resolver_replaces_a_received_one_but_not_another_own(way):
+    resolvers.make_node({"where": lambda *_: "program"}, dict, ())
+    assert OmegaConf.create({"at": "${where:}"}).at == "program"
+
+    register = getattr(OmegaConf, way)
+    register("where", lambda: "worker")
+    assert OmegaConf.create({"at": "${where:}"}).at == "worker"
+    with pytest.raises((AssertionError, ValueError), match="already registered"):
+        register("where", lambda: "again")

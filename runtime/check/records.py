@@ -70,6 +70,7 @@ class Software:
 
     python: str
     torch: str
+    pyzmq: str
     cuda: str
     nccl: str
     driver: str

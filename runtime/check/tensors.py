@@ -20,6 +20,7 @@ from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import RuntimeFault
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.hostinfo import count_gpus
+from runtime.transport.zmq_transport import PYZMQ_VERSION
 from runtime.worker import rank_setup
 from runtime.worker.identity import current_worker
 
@@ -48,6 +49,7 @@ def read_software() -> Software:
     return Software(
         python=platform.python_version(),
         torch=str(torch.__version__),
+        pyzmq=PYZMQ_VERSION,
         cuda=torch.version.cuda or "",
         nccl=nccl,
         driver=host_facts.read_driver_version(),

@@ -40,6 +40,8 @@ from runtime.transport.zmq_engine import ZmqHub
 from runtime.transport.zmq_router import BoundRouter, DiallingRouter, LinkRouter
 from runtime.transport.zmq_socket import RouterSocket
 
+PYZMQ_VERSION = zmq.__version__
+
 _NOBLOCK = int(zmq.NOBLOCK)
 _MAX_PEER_ID_BYTES = 200
 _MALLOC_WARMUP_BYTES = 31 * 1024 * 1024

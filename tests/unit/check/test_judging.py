@@ -34,6 +34,7 @@ LIMITS = HostLimits(
 SOFTWARE = Software(
     python="3.11.9",
     torch="2.13.0+cu130",
+    pyzmq="27.3.0",
     cuda="13.0",
     nccl="2.29.0",
     driver="580.65.06",
@@ -94,6 +95,14 @@ def cut_short(job, last_step, **changes):
     kept = job.steps[: job.steps.index(last_step)]
     job.results = [result for result in job.results if result.step in kept]
     vars(job).update(changes)
+
+
+@pytest.mark.parametrize(("slow", "fast"), [("27.1.0", "27.10.0"), ("26.4.0", "28.0.0.dev0")])
+def test_a_slow_pyzmq_is_named_with_what_to_install(slow, fast):
+    (finding,) = remarks(cluster(host("a", pyzmq=fast), host("b", pyzmq=slow)))
+    assert (finding.check, finding.host, finding.status) == (Check.VERSIONS, "b", Status.WARNING)
+    assert f"pyzmq {slow} is slow" in finding.text
+    assert "pip install 'pyzmq>=27.3'" in finding.advice
 
 
 def test_a_healthy_cluster_passes_every_check_on_every_host():

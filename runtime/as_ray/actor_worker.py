@@ -27,6 +27,7 @@ from runtime.as_ray.actor_role import ActorSetup
 from runtime.as_ray.creation import ConstructorCall
 from runtime.as_ray.object_ref import ObjectRef
 from runtime.base import futures, program
+from runtime.base.program import can_run_exit_steps
 from runtime.calls import user_loop
 from runtime.calls.callee import OUTLIVES_CALLER
 from runtime.calls.handler_context import get_current_call
@@ -157,7 +158,8 @@ class ActorWorker:
         with finalization.exit_after_timeout("sys.exit()", _EXIT_TIMEOUT_S, exit_code):
             with suppress(RuntimeError):  # The peer loop has been closed.
                 futures.run(wait_until_sent(), endpoint.mailbox.loop)
-            atexit._run_exitfuncs()
+            if can_run_exit_steps():
+                atexit._run_exitfuncs()
             if is_final:
                 sys.stdout.flush()
                 sys.stderr.flush()

@@ -8,6 +8,7 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     the user's input    checks, textfile, toml
     the user's program  program, user_code, ranks, imports, alarms, exit_checks, start_variables
     text for the user   logs, phrases, columns, strict_json
+    libraries' insides  private_names checks them; running_loop and thread_frames read Python's
     the machine         gpu, limits, syscalls
     sharded tensors     geometry computes their boxes, local_shards finds their memory, and
                         memory_layouts finds the memory that they share

@@ -7,7 +7,6 @@ says why. The error is still raised, because other code catches it and rightly g
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]
 import itertools
 import logging
 import signal
@@ -16,9 +15,18 @@ from collections.abc import Iterator
 from functools import partial
 from typing import Any
 
+from runtime.base.private_names import PYTHON, Feature
+
 logger = logging.getLogger(__name__)
 
-_original_set_handler = _signal.signal
+_ALARM_WARNING = Feature(
+    "the warning about signal.alarm",
+    PYTHON,
+    "a grader that limits its time off the main thread may score 0 without a word",
+)
+
+_c_module: Any = getattr(signal, "_signal", None)
+_original_set_handler: Any = getattr(_c_module, "signal", None)
 
 
 def warn_off_main_thread() -> None:
@@ -26,8 +34,10 @@ def warn_off_main_thread() -> None:
 
     Each call counts the failures anew, so that each run of a pipeline has its warning.
     """
+    if not _ALARM_WARNING.finds(signal, "_signal.signal"):
+        return
     # `signal.signal` looks this name up at each call, so `from signal import signal` is seen, too.
-    _signal.signal = partial(_set_handler_or_warn, itertools.count(1))
+    _c_module.signal = partial(_set_handler_or_warn, itertools.count(1))
 
 
 def _set_handler_or_warn(failures: Iterator[int], number: int, handler: Any, /) -> Any:

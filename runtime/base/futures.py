@@ -12,15 +12,17 @@ import _thread
 import asyncio
 import concurrent.futures
 import logging
+import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from concurrent.futures import CancelledError, InvalidStateError
-from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, TypeVar
 
+from runtime.base.private_names import PYTHON, Feature
+from runtime.base.running_loop import find_running_loop
 from runtime.base.wait_records import OpenWait, unite_workers
 from runtime.base.waits import AwaitedLister, Wait
 
@@ -31,12 +33,34 @@ T = TypeVar("T")
 # The keys of `SafeFuture._decisions`, and the marks that may stand under them.
 _START_KEY = "start"
 _OUTCOME_KEY = "outcome"
+_BASE_CLASS_KEY = "base class"
 _RUNNING_MARKER = object()
 _CANCELLED_OUTCOME = (None, None)
 """It has the shape of a result of None, and is told from one by identity."""
 
 _HANDOVER_TIMEOUT_S = 1.0
 """How long a thread waits for another one that should be ready at once."""
+
+_SAFE_STANDARD_WAITS = Feature(
+    "guarding concurrent.futures.wait and as_completed",
+    PYTHON,
+    "Ctrl-C during such a wait can stall the process, and reports of hangs do not name the wait",
+)
+
+
+def _check_standard_waits() -> bool:
+    """Return whether `concurrent.futures` waits in the way that `SafeFuture` joins in."""
+    finds = _SAFE_STANDARD_WAITS.finds
+    return (
+        finds(concurrent.futures.Future(), "_condition", "_state", "_waiters")
+        and finds(_standard, "FINISHED", "CANCELLED_AND_NOTIFIED", "_Waiter")
+        and finds(_standard._Waiter(), "add_result", "add_exception", "add_cancelled")
+        and finds(_standard._Waiter(), "event._cond._lock", "event._cond._waiters")
+    )
+
+
+_standard: Any = sys.modules[concurrent.futures.Future.__module__]
+_KNOWS_STANDARD_WAITS = _check_standard_waits()
 
 
 def is_main_thread() -> bool:
@@ -47,7 +71,6 @@ def is_main_thread() -> bool:
 class SafeFuture(concurrent.futures.Future[T]):
     """A `concurrent.futures.Future` whose users take no lock that the settling thread needs."""
 
-    _done_callbacks: list[Callable[[Any], object]]
     _list_awaited: AwaitedLister = tuple
     """Returns what a wait for this pending future is a wait for."""
 
@@ -58,6 +81,7 @@ class SafeFuture(concurrent.futures.Future[T]):
 
         The outcome is `_CANCELLED_OUTCOME` or (value, error).
         """
+        self._callbacks: list[Callable[[Any], object]] = []
         self._wake_functions: list[Callable[[Any], object]] = []
         """Functions that wake waiting threads. They may be called more than once."""
 
@@ -102,11 +126,11 @@ class SafeFuture(concurrent.futures.Future[T]):
         """
         entry = partial(callback)  # an object of its own, since a callback may be added twice
         if not self.done():
-            self._done_callbacks.append(entry)
+            self._callbacks.append(entry)
             if not self.done():
                 return
             try:
-                self._done_callbacks.remove(entry)
+                self._callbacks.remove(entry)
             except ValueError:  # The settling thread has taken it.
                 return
         self._call_back(entry)
@@ -225,30 +249,48 @@ class SafeFuture(concurrent.futures.Future[T]):
 
     def _wake_waiters_and_run_callbacks(self) -> None:
         """Wake all waiters and run the callbacks. Any thread may call this again."""
-        if self._condition.acquire(blocking=False):
+        if not _KNOWS_STANDARD_WAITS:
+            self._settle_base_class()
+        elif self._condition.acquire(blocking=False):
             self._notify_standard_waiters(has_lock=True)
         else:
             _thread.start_new_thread(self._notify_standard_waiters_later, ())
         for wake in self._wake_functions.copy():
             wake(self)
-        while self._done_callbacks:
+        while self._callbacks:
             try:
-                callback = self._done_callbacks.pop(0)
+                callback = self._callbacks.pop(0)
             except IndexError:  # Another thread has taken it just now.
                 return
             self._call_back(callback)
 
+    def _settle_base_class(self) -> None:
+        """Wake the threads in `concurrent.futures.wait` and `as_completed` by public methods."""
+        own_marker = object()
+        if self._decisions.setdefault(_BASE_CLASS_KEY, own_marker) is not own_marker:
+            return
+        value, error = self._decisions[_OUTCOME_KEY]
+        if self.cancelled():
+            super().cancel()
+            super().set_running_or_notify_cancel()
+        elif error is None:
+            super().set_result(value)
+        else:
+            super().set_exception(error)
+
     # `concurrent.futures.wait` and `as_completed` read `_state` under `_condition`, and then wait
     # for an event. Where one of their locks is taken, a thread of its own waits for it, not a loop.
 
-    @property  # type: ignore[override]
-    def _waiters(self) -> _StandardWaiters:
-        """Return the object in which those two functions enter their waiters."""
-        return _StandardWaiters(self)
+    if _KNOWS_STANDARD_WAITS:
 
-    @_waiters.setter
-    def _waiters(self, _empty_list: object) -> None:
-        self._standard_waiters: dict[Any, Wait] = {}
+        @property  # type: ignore[override]
+        def _waiters(self) -> _StandardWaiters:
+            """Return the object in which those two functions enter their waiters."""
+            return _StandardWaiters(self)
+
+        @_waiters.setter
+        def _waiters(self, _empty_list: object) -> None:
+            self._standard_waiters: dict[Any, Wait] = {}
 
     def _notify_standard_waiters_later(self) -> None:
         # After this time, a signal has left the lock held.
@@ -257,8 +299,10 @@ class SafeFuture(concurrent.futures.Future[T]):
     def _notify_standard_waiters(self, has_lock: bool) -> None:
         """Wake the threads in `concurrent.futures.wait` and `as_completed`."""
         try:
-            was_notified = self._state in (FINISHED, CANCELLED_AND_NOTIFIED)
-            self._state = CANCELLED_AND_NOTIFIED if self.cancelled() else FINISHED
+            finished = _standard.FINISHED
+            cancelled = _standard.CANCELLED_AND_NOTIFIED
+            was_notified = self._state in (finished, cancelled)
+            self._state = cancelled if self.cancelled() else finished
             waiters = {} if was_notified else self._standard_waiters.copy()
         finally:
             if has_lock:
@@ -433,7 +477,7 @@ class _TaskFuture(SafeFuture[T]):
             self.settle(error=task.exception())
 
     def _hand_to_loop(self, work: Callable[[], None]) -> bool:
-        if asyncio._get_running_loop() is self._loop or not self._loop.is_running():
+        if find_running_loop() is self._loop or not self._loop.is_running():
             return False
         try:
             self._loop.call_soon_threadsafe(work)

@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any, NamedTuple
 
+from runtime.base import private_names
 from runtime.base.geometry import Box, Tile, locate_dtensor
 from runtime.errors import MisuseError
 
@@ -17,6 +18,8 @@ WRAPPED_MODULE_ATTRIBUTES = {
     "OptimizedModule": "_orig_mod",
 }
 """The attribute in which each of torch's wrappers keeps its module, by the wrapper's name."""
+
+_READING_SHARDS = "saving, restoring or sending a DTensor"
 
 _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
 
@@ -73,12 +76,38 @@ def is_torch_instance(value: Any, name: str) -> bool:
 def is_sharded(value: Any) -> bool:
     """Return whether this is a DTensor."""
     kind = type(value)
-    return hasattr(kind, "_local_tensor") and hasattr(kind, "device_mesh") and is_tensor(value)
+    if not hasattr(kind, "device_mesh") or not is_tensor(value):
+        return False
+    if hasattr(kind, "_local_tensor"):
+        return True
+    if is_torch_instance(value, "DTensor"):
+        # This rank's shard would be taken for the whole tensor.
+        private_names.require(_READING_SHARDS, "torch", kind, "_local_tensor")
+    return False
 
 
 def is_wrapper(value: Any) -> bool:
     """Return whether this is a tensor subclass that keeps its values in other tensors."""
     return hasattr(type(value), "__tensor_flatten__") and is_tensor(value) and not value.is_nested
+
+
+def _require_readable_layout(tensor: Any) -> None:
+    """Refuse a DTensor if torch has hidden a fact that `locate_dtensor` reads with a default."""
+    shards = [placement for placement in tensor.placements if hasattr(placement, "dim")]
+    for shard in shards:
+        kind = type(shard)
+        if kind.__module__.startswith("torch.") and kind.__name__ != "Shard":
+            private_names.require(_READING_SHARDS, "torch", shard, "split_factor")
+
+    # The order of the placements matters only if two of them split the same dimension.
+    split_dims = {shard.dim % tensor.ndim for shard in shards}
+    if len(split_dims) < len(shards) and _has_shard_orders():
+        private_names.require(_READING_SHARDS, "torch", tensor, "_spec.shard_order")
+
+
+def _has_shard_orders() -> bool:
+    major, minor, *_ = sys.modules["torch"].__version__.split(".")
+    return (int(major), int(minor)) >= (2, 10)
 
 
 def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:
@@ -91,6 +120,7 @@ def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:
 
     if any(placement.is_partial() for placement in tensor.placements):
         raise MisuseError(f"{label} is a DTensor with a pending sum: redistribute() it first")
+    _require_readable_layout(tensor)
     try:
         tiles = locate_dtensor(tensor)
     except ValueError as error:

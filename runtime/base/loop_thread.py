@@ -14,6 +14,7 @@ from typing import Any, Generic, TypeVar
 
 from runtime.base import futures
 from runtime.base.executors import DaemonExecutor
+from runtime.base.running_loop import find_running_loop
 from runtime.base.threads import ThreadRunner, start_daemon
 from runtime.errors import Closed, RuntimeFault
 
@@ -51,7 +52,7 @@ class LoopThread(Generic[T]):
         """Cancel the main coroutine, and wait until it has cleaned up."""
         self.call_soon(self._task.cancel)
         # A finalizer may call this on the loop's own thread, which cannot wait for itself.
-        if asyncio._get_running_loop() is not self._loop:
+        if find_running_loop() is not self._loop:
             self.future.exception()
 
     def result(self) -> T:

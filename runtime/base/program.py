@@ -20,8 +20,10 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import PurePath
 from types import FrameType
-from typing import Any, NamedTuple, NoReturn
+from typing import Any, NamedTuple, NoReturn, cast
 
+from runtime.base.private_names import PYTHON, Feature
+from runtime.base.thread_frames import get_current_frames
 from runtime.errors import RuntimeFault
 
 logger = logging.getLogger(__name__)
@@ -29,6 +31,24 @@ logger = logging.getLogger(__name__)
 PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__))) + os.sep
 """The folder of this package. A frame whose file lies elsewhere is not ours."""
 _SUSPENDABLE_CODE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+
+_RESULT_USE = Feature(
+    "seeing what a program does with a result",
+    PYTHON,
+    "an ignored exit code of submit() gets no warning, and `group = WorkerGroup(...)` does not "
+    "free the GPUs of the variable's last group first",
+)
+_NORMAL_END = Feature(
+    "recognising a program's normal end",
+    PYTHON,
+    "a program that ends without sys.exit() stops its job as unfinished",
+)
+_OWN_EXIT_STEPS = Feature(
+    "the quick exit of workers",
+    PYTHON,
+    "a worker ends more slowly, its exit handlers have no time limit, and an actor's sys.exit() "
+    "skips them",
+)
 
 
 def find_name() -> str:
@@ -57,23 +77,26 @@ def discards_result() -> bool:
 
     That is so if the call is a statement of its own.
     """
+    if not _can_see_result_use():
+        return False
     frame = inspect.currentframe()
     while frame is not None and frame.f_code.co_filename.startswith(PACKAGE_FOLDER):
         frame = frame.f_back
-    instruction = _find_next_instruction(frame)
-    return instruction is not None and instruction.opname == "POP_TOP"
+    return frame is not None and _is_discarding(frame)
 
 
 def find_assigned_variable() -> Variable | None:
     """Return `x` if the top-level statement that this thread runs is `x = call(...)`."""
+    if not _can_see_result_use():
+        return None
     frame = inspect.currentframe()
     # Only the frames of functions have this flag.
     while frame is not None and frame.f_code.co_flags & inspect.CO_OPTIMIZED:
         frame = frame.f_back
-    instruction = _find_next_instruction(frame)
-    if frame is None or instruction is None or instruction.opname != "STORE_NAME":
+    if frame is None:
         return None
-    return Variable(frame.f_locals, instruction.argval)
+    name = _find_assigned_name(frame)
+    return None if name is None else Variable(frame.f_locals, name)
 
 
 def clear_last_traceback() -> None:
@@ -108,9 +131,34 @@ def _clear_frame_if_finished(frame: FrameType) -> None:
         _ = frame.f_locals
 
 
-def _find_next_instruction(frame: FrameType | None) -> dis.Instruction | None:
-    if frame is None:
+@functools.cache
+def _can_see_result_use() -> bool:
+    def read_samples() -> bool:
+        uses = []
+
+        def call() -> None:
+            caller = cast("Any", inspect.currentframe()).f_back
+            uses.append((_is_discarding(caller), _find_assigned_name(caller)))
+
+        exec("call(); x = call(); y = [call()]", {"call": call})
+        return uses == [(True, None), (False, "x"), (False, None)]
+
+    return _RESULT_USE.understands_bytecode(read_samples)
+
+
+def _is_discarding(frame: FrameType) -> bool:
+    instruction = _find_next_instruction(frame)
+    return instruction is not None and instruction.opname == "POP_TOP"
+
+
+def _find_assigned_name(frame: FrameType) -> str | None:
+    instruction = _find_next_instruction(frame)
+    if instruction is None or instruction.opname != "STORE_NAME":
         return None
+    return str(instruction.argval)
+
+
+def _find_next_instruction(frame: FrameType) -> dis.Instruction | None:
     for instruction in dis.get_instructions(frame.f_code):
         if instruction.offset > frame.f_lasti and instruction.opname != "EXTENDED_ARG":
             return instruction
@@ -158,6 +206,12 @@ def watch_exit() -> None:
     sys.exit = record_and_exit
 
 
+def can_run_exit_steps() -> bool:
+    """Return whether a worker can join its threads and run its exit handlers by itself."""
+    finds = _OWN_EXIT_STEPS.finds
+    return finds(threading, "_shutdown") and finds(atexit, "_run_exitfuncs")
+
+
 def set_exit_code(code: int) -> None:
     """Record the program's exit code. A worker knows it before it runs the exit handlers."""
     _exit_state.code = code
@@ -171,10 +225,8 @@ def find_exit_code() -> int | None:
     if _exit_state.code is not None:
         return _exit_state.code
     frame = _exit_state.outermost_frame
-    if frame is not None:
-        last_instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
-        if last_instruction.startswith("RETURN"):
-            return 0
+    if frame is not None and _can_see_normal_end() and _has_returned(frame):
+        return 0
     # This is the last exception whose traceback was printed. It says nothing of a program that has
     # returned, since a console or a notebook goes on after an error.
     if hasattr(sys, "last_value"):
@@ -219,8 +271,25 @@ def _convert_status_to_exit_code(status: object) -> int:
     return status if isinstance(status, int) else 1
 
 
+@functools.cache
+def _can_see_normal_end() -> bool:
+    def read_samples() -> bool:
+        namespace: dict[str, Any] = {"get_frame": inspect.currentframe}
+        exec("returned = get_frame()", namespace)
+        with suppress(LookupError):
+            exec("raised = get_frame(); raise LookupError", namespace)
+        return _has_returned(namespace["returned"]) and not _has_returned(namespace["raised"])
+
+    return _NORMAL_END.understands_bytecode(read_samples)
+
+
+def _has_returned(frame: FrameType) -> bool:
+    last_instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    return last_instruction.startswith("RETURN")
+
+
 def _record_outermost_frame() -> None:
-    frame = sys._current_frames().get(threading.main_thread().ident or 0)
+    frame = get_current_frames().get(threading.main_thread().ident or 0)
     while frame is not None and frame.f_back is not None:
         frame = frame.f_back
     _exit_state.outermost_frame = frame

@@ -14,6 +14,15 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
+from runtime.base.private_names import PYTHON, Feature
+from runtime.base.running_loop import find_running_loop
+
+_WAKING = Feature(
+    "waking async code from plain methods",
+    PYTHON,
+    "a plain method must change an asyncio.Event or an asyncio.Queue by loop.call_soon_threadsafe",
+)
+
 
 class SharedLoop(Protocol):
     """The methods of `user_loop.UserLoop` that this module's asyncio wrappers need."""
@@ -45,9 +54,11 @@ shared_loops: list[SharedLoop] = []
 @functools.cache
 def install() -> None:
     """Replace asyncio's functions with this module's thread-safe wrappers, unless that is done."""
-    _replace_with_wrapper(asyncio.Event, "set", _wrap_event_set)
-    _replace_with_wrapper(asyncio.Queue, "put_nowait", _wrap_queue_method)
-    _replace_with_wrapper(asyncio.Queue, "get_nowait", _wrap_queue_method)
+    if _WAKING.finds(asyncio.Event(), "_loop", "_value", "_waiters"):
+        _replace_with_wrapper(asyncio.Event, "set", _wrap_event_set)
+    if _WAKING.finds(asyncio.Queue(), "_loop", "_getters", "_putters", "_wakeup_next"):
+        _replace_with_wrapper(asyncio.Queue, "put_nowait", _wrap_queue_method)
+        _replace_with_wrapper(asyncio.Queue, "get_nowait", _wrap_queue_method)
     _replace_with_wrapper(asyncio, "gather", _wrap_gather)
     # `asyncio.create_task` looks this name up at each call. `asyncio.get_running_loop` is left as
     # it is: libraries ask it whether they may block, and `asyncio.run` has to keep working.
@@ -67,7 +78,7 @@ def _wrap_get_running_loop(original: Callable[[], Any]) -> Callable[[], Any]:
     """Make `asyncio.create_task` work in sync code, on the user loop of its thread."""
 
     def get_running_loop() -> Any:
-        running = asyncio._get_running_loop()
+        running = find_running_loop()
         if running is not None:
             return running
         if this_thread.loop is not None and this_thread.may_create_tasks:
@@ -96,7 +107,7 @@ def _wrap_gather(original: Callable[..., Any]) -> Callable[..., Any]:
 
     def gather(*awaitables: Any, **options: Any) -> Any:
         loop = this_thread.loop
-        if loop is None or not loop.is_shared() or asyncio._get_running_loop() is not None:
+        if loop is None or not loop.is_shared() or find_running_loop() is not None:
             return original(*awaitables, **options)
         # Its future is never resolved if the children finish before `gather` has returned.
         with loop.borrow():
@@ -108,7 +119,7 @@ def _wrap_gather(original: Callable[..., Any]) -> Callable[..., Any]:
 def _find_loops_on_other_threads(primitive: Any) -> Sequence[SharedLoop]:
     """Return the loops whose tasks may be using an event or a queue on another thread."""
     owner = primitive._loop
-    running = asyncio._get_running_loop()
+    running = find_running_loop()
     if running is not None and (owner is None or owner is running):
         return ()
     # Without an owner, nobody has waited for it yet, but a task of any loop may be about to.

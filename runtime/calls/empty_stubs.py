@@ -8,6 +8,7 @@ are also looked for in each module that is called `remote_call`.
 from __future__ import annotations
 
 import dis
+import functools
 import inspect
 import sys
 from collections.abc import Sequence
@@ -16,6 +17,7 @@ from types import FunctionType, ModuleType
 from typing import Any
 
 from runtime.base.annotations import read_signature
+from runtime.base.private_names import PYTHON, Feature
 
 _STUB_MODULE_NAME = "remote_call"
 """The name of the modules in which programs keep their stubs."""
@@ -26,6 +28,10 @@ _MESSAGE_PLACEHOLDER = "the message"
 _EMPTY_BODY_OPCODES = ("RESUME", "NOP", "RETURN_GENERATOR", "POP_TOP", "RETURN_VALUE")
 """The instructions that an empty function may have, besides loading None."""
 
+_GUARDING = Feature(
+    "guarding stubs without @remote", PYTHON, "a direct call of such a stub returns None"
+)
+
 
 def guard(stub: object) -> None:
     """Make an empty stub function raise `MisuseError` when it is called, instead of returning None.
@@ -34,7 +40,7 @@ def guard(stub: object) -> None:
     """
     if not isinstance(stub, FunctionType) or not stub.__qualname__.isidentifier():
         return
-    if hasattr(stub, "__rpc__") or not _has_empty_body(stub):
+    if hasattr(stub, "__rpc__") or not _can_guard() or not _has_empty_body(stub):
         return
     name = stub.__name__
     message = (
@@ -75,6 +81,26 @@ def _guard_stubs_in_module(module: ModuleType) -> None:
     for value in list(vars(module).values()):
         if isinstance(value, FunctionType) and value.__module__ == module.__name__:
             guard(value)
+
+
+@functools.cache
+def _can_guard() -> bool:
+    def read_samples() -> bool:
+        def empty() -> None: ...
+
+        async def empty_async() -> None:
+            """Do nothing."""
+
+        def constant() -> int:
+            return 1
+
+        samples: list[Any] = [empty, empty_async, constant]
+        are_empty = [_has_empty_body(sample) for sample in samples]
+        templates = (_raise_stub_error.__code__, _raise_stub_error_async.__code__)
+        have_placeholders = all(_MESSAGE_PLACEHOLDER in code.co_consts for code in templates)
+        return are_empty == [True, True, False] and have_placeholders
+
+    return _GUARDING.understands_bytecode(read_samples)
 
 
 def _has_empty_body(function: FunctionType) -> bool:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from runtime.base.aio import Service
+from runtime.base.running_loop import find_running_loop
 from runtime.base.threads import SyncRunner, ThreadRunner
 from runtime.calls import backpressure, user_loop
 from runtime.calls.callee import Callee
@@ -336,7 +337,7 @@ class Endpoint(Service):
         Any thread may call this. It returns at once where blocking could cause a deadlock: in a
         handler, and on a thread that runs an event loop.
         """
-        if current_handler.get() is None and asyncio._get_running_loop() is None:
+        if current_handler.get() is None and find_running_loop() is None:
             backpressure.wait_for_window(self.mailbox, self.caller.routes, names, size, timeout)
 
     def check_window_for_cast(self, names: Sequence[str], method: str) -> None:

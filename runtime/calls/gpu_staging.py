@@ -7,12 +7,12 @@ each in the payload. Meanwhile a call waits on its route, and a result waits in 
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 from typing import Any, cast
 
+from runtime.base.running_loop import find_running_loop
 from runtime.base.threads import ThreadRunner
 from runtime.errors import MisuseError
 from runtime.wire.codec import Encoded
@@ -29,7 +29,7 @@ _COPY_WAITER_THREADS = 8
 
 def is_in_event_loop() -> bool:
     """Return whether the calling thread runs an event loop, and so must not wait for a GPU."""
-    return asyncio._get_running_loop() is not None
+    return find_running_loop() is not None
 
 
 class PendingBuffer:

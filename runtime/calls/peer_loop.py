@@ -13,6 +13,7 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from runtime.base import futures
+from runtime.base.running_loop import find_running_loop
 from runtime.errors import Closed, MisuseError
 
 T = TypeVar("T")
@@ -25,7 +26,7 @@ def refuse_blocking(loop: asyncio.AbstractEventLoop, what: str, instead: str) ->
 
     `what` names the blocking operation, and `instead` is the code to write in its place.
     """
-    if asyncio._get_running_loop() is loop:
+    if find_running_loop() is loop:
         raise build_refusal(what, instead)
 
 
@@ -42,7 +43,7 @@ def run_blocking(
     Raise `MisuseError` on the loop's own thread (see `refuse_blocking`), and `Closed` if the loop
     ends before the work does.
     """
-    if asyncio._get_running_loop() is loop:
+    if find_running_loop() is loop:
         work.close()
         raise build_refusal(what, instead)
     _check_loop_open(loop, work)

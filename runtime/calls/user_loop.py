@@ -30,6 +30,9 @@ from typing import Any, TypeVar, cast
 
 from runtime.base import futures, gpu, limits
 from runtime.base.executors import DaemonExecutor
+from runtime.base.private_names import PYTHON, Feature
+from runtime.base.running_loop import find_running_loop
+from runtime.base.thread_frames import get_current_frames
 from runtime.base.threads import ElasticThreadPool
 from runtime.calls import asyncio_patches
 from runtime.calls.handler_context import current_handler
@@ -37,6 +40,15 @@ from runtime.calls.mailbox import Mailbox
 from runtime.errors import MisuseError
 
 logger = logging.getLogger(__name__)
+
+_UNREAD_ERRORS = Feature(
+    "the early report of failed tasks",
+    PYTHON,
+    "an error that nobody asks for is logged only when its task is collected",
+)
+_CALLBACK_BURSTS = Feature(
+    "handing callbacks to async code in bursts", PYTHON, "async methods take a little longer"
+)
 
 T = TypeVar("T")
 
@@ -89,6 +101,7 @@ class UserLoop(_BaseEventLoop):
         self._stage_runner = asyncio.Runner(loop_factory=lambda: self)
 
         self._mailbox = Mailbox(self)
+        self._can_run_handles = _CALLBACK_BURSTS.finds(asyncio.Handle, "_run")
         self._executor = _UserLoopExecutor()
         self.set_default_executor(self._executor)
         # These are set on the instance, since nest_asyncio replaces the methods of the class.
@@ -205,7 +218,7 @@ class UserLoop(_BaseEventLoop):
 
     def format_stack(self) -> str:
         """Return the innermost frames of the thread that runs the loop, as a traceback's text."""
-        frame = sys._current_frames().get(self._running_thread_id or 0)
+        frame = get_current_frames().get(self._running_thread_id or 0)
         if frame is None:
             return ""
         return "".join(traceback.format_stack(frame, limit=6))
@@ -392,9 +405,12 @@ class UserLoop(_BaseEventLoop):
             self._start_deferred_tasks()  # The caller may be about to wait for these tasks.
         if self._is_shut_down:
             raise RuntimeError("Event loop is closed")
-        # asyncio would make a system call for each. The mailbox makes one for a whole burst.
-        handle = asyncio.Handle(callback, args, self, context)
-        self._mailbox.post(_run_unless_cancelled, handle)
+        if self._can_run_handles:
+            # asyncio would make a system call for each. The mailbox makes one for a whole burst.
+            handle = asyncio.Handle(callback, args, self, context)
+            self._mailbox.post(_run_unless_cancelled, handle)
+        else:
+            handle = _BaseEventLoop.call_soon_threadsafe(self, callback, *args, context=context)
         if self._own_thread is None and not self.is_lent:
             self._start_thread()
         return handle
@@ -432,7 +448,7 @@ def _watch_for_unread_error(task: asyncio.Task[Any]) -> None:
 
 def _has_unread_error(task: asyncio.Task[Any]) -> bool:
     # asyncio has no public way to tell whether an error has been retrieved.
-    return task._log_traceback
+    return _UNREAD_ERRORS.finds(task, "_log_traceback") and task._log_traceback
 
 
 def _log_unread_error(reference: weakref.ref[asyncio.Task[Any]]) -> None:
@@ -501,7 +517,7 @@ def restore_on_main_thread() -> None:
 
 def is_running_here() -> bool:
     """Return whether the caller is async code on a user loop."""
-    return isinstance(asyncio._get_running_loop(), UserLoop)
+    return isinstance(find_running_loop(), UserLoop)
 
 
 def adopt_main_thread() -> UserLoop:

@@ -8,10 +8,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, NamedTuple
 
+from runtime.base import private_names
 from runtime.base.local_shards import is_tensor, is_torch_instance, is_wrapper
 from runtime.checkpoint.index import SCALARS, Path, is_flat_list
-from runtime.checkpoint.snapshot import find_stateful, strip_compile_prefix
+from runtime.checkpoint.snapshot import find_stateful, make_empty_module_state, strip_compile_prefix
 from runtime.errors import join_names
+
+_BUFFERS_IN_PLACE = private_names.Feature(
+    "restoring buffers in place", "torch", "a restore holds a second copy of a module's buffers"
+)
 
 
 class Template(dict[Any, Any]):
@@ -58,6 +63,9 @@ def plan_module(module: Any, saved: Mapping[str, Any], versions: Mapping[str, An
     saved_names = {strip_compile_prefix(name): name for name in saved}
 
     # The module is told which versions of its parts have saved the state.
+    if versions:
+        operation = "restoring a module with the versions of its parts"
+        private_names.require(operation, "torch", make_empty_module_state(), "_metadata")
     own_versions = getattr(own_state, "_metadata", {})
     own_state._metadata = {
         name: versions.get(strip_compile_prefix(f"{name}."), version)
@@ -107,6 +115,8 @@ def _find_resizable_buffers(module: Any) -> set[str]:
     """Return the names of the buffers below modules that load with code of their own."""
     buffers = {name for name, _ in module.named_buffers(remove_duplicate=False)}
     if not buffers or not _is_defined_in_package(module.load_state_dict, "torch.nn."):
+        return buffers
+    if not _BUFFERS_IN_PLACE.finds(module, "_load_from_state_dict", "_load_state_dict_pre_hooks"):
         return buffers
     custom_prefixes = []
     for name, submodule in module.named_modules(remove_duplicate=False):

@@ -13,6 +13,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 from runtime.base.local_shards import identify_memory, is_sharded, is_torch_instance, is_wrapper
+from runtime.base.private_names import Feature
 from runtime.checkpoint.objects import ObjectPlan, Template
 from runtime.checkpoint.snapshot import strip_compile_prefix
 from runtime.errors import join_names
@@ -20,6 +21,14 @@ from runtime.errors import join_names
 log = logging.getLogger(__name__)
 
 _MOMENT_KEYS = ("exp_avg", "exp_avg_sq", "momentum_buffer")
+
+_LOAD_HOOK_ATTRIBUTES = (
+    "_optimizer_load_state_dict_pre_hooks",
+    "_optimizer_load_state_dict_post_hooks",
+)
+_STATE_IN_PLACE = Feature(
+    "restoring optimizers in place", "torch", "a restore may hold a second copy of their state"
+)
 
 
 class ParameterTarget(NamedTuple):
@@ -290,13 +299,11 @@ def _is_torch_optimizer(optimizer: Any) -> bool:
 
 def _has_custom_loading(optimizer: Any) -> bool:
     """Return whether user code takes part in `load_state_dict`, as to keep moments in fp32."""
-    has_hooks = any(
-        getattr(optimizer, f"_optimizer_load_state_dict_{when}_hooks", None)
-        for when in ("pre", "post")
-    )
     loader_module = getattr(optimizer.load_state_dict, "__module__", None) or ""
     is_replaced = "load_state_dict" in vars(optimizer) or not loader_module.startswith("torch.")
-    return has_hooks or is_replaced
+    if is_replaced or not _STATE_IN_PLACE.finds(optimizer, *_LOAD_HOOK_ATTRIBUTES):
+        return True
+    return any(getattr(optimizer, name) for name in _LOAD_HOOK_ATTRIBUTES)
 
 
 def _read_live_state(optimizer: Any, saved_keys: list[Any]) -> dict[str, Any]:

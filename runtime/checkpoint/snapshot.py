@@ -8,6 +8,7 @@ from what tends to differ: each top-level key has its own blobs, for large tenso
 from __future__ import annotations
 
 import base64
+import functools
 import json
 import os
 import sys
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from runtime.base import gpu
+from runtime.base.imports import get_imported
 from runtime.base.local_shards import (
     WRAPPED_MODULE_ATTRIBUTES,
     LocalShard,
@@ -27,6 +29,7 @@ from runtime.base.local_shards import (
     is_tensor,
     is_torch_instance,
 )
+from runtime.base.private_names import Feature
 from runtime.checkpoint.blobs import compute_stored_size
 from runtime.checkpoint.index import INDEX, Path, format_path
 from runtime.checkpoint.tensors import list_parts, shard_of
@@ -40,6 +43,12 @@ _MAX_KEYS_WITH_OWN_BLOBS = 16
 
 A state with more keys is one group, or the manifest would grow with ranks × tensors.
 """
+
+_MODULE_VERSIONS = Feature(
+    "saving the versions of modules",
+    "torch",
+    "a later version of a module cannot tell that it has to convert this state",
+)
 
 
 class _Copy(NamedTuple):
@@ -363,10 +372,18 @@ def _encode_versions(state: Any) -> dict[str, Any]:
     if not isinstance(state, OrderedDict):
         return {}
     metadata = getattr(state, "_metadata", None)
+    if metadata is None and get_imported("torch") is not None:
+        _MODULE_VERSIONS.finds(make_empty_module_state(), "_metadata")
     if not metadata:
         return {}
     versions = {strip_compile_prefix(f"{name}."): version for name, version in metadata.items()}
     return {"versions": versions}
+
+
+@functools.cache
+def make_empty_module_state() -> Any:
+    """Return the state dict of a module that has nothing, which shows what torch adds to one."""
+    return sys.modules["torch"].nn.Module().state_dict()
 
 
 def _encode_as_text(value: Any, path: Path) -> dict[str, str]:

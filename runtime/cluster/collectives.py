@@ -12,10 +12,17 @@ from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from runtime.base.private_names import Feature
 from runtime.worker import process_group
 
 CollectiveCounts = dict[str, int]
 """A count for each process group and backend, under a name that is the same in all ranks."""
+
+_COUNTING = Feature(
+    "counting the collectives of a worker group",
+    "torch",
+    "ranks that an error has left out of step may not be noticed, so restart the group then",
+)
 
 _count_readers_by_group: WeakKeyDictionary[Any, dict[str, Callable[[], int]]] = WeakKeyDictionary()
 """For each process group, the functions that read its counts."""
@@ -41,7 +48,7 @@ def count_collectives(group_size: int) -> CollectiveCounts | None:
         return {}
 
     counts = {}
-    with suppress(AttributeError):
+    if _COUNTING.finds(c10d, "_world.pg_map"):
         for group in list(c10d._world.pg_map):
             readers = _count_readers_by_group.get(group)
             if readers is None:
@@ -54,10 +61,14 @@ def count_collectives(group_size: int) -> CollectiveCounts | None:
 
 def _find_count_readers(group: Any) -> dict[str, Callable[[], int]]:
     """Return a function that reads the count of collectives, for each backend that keeps one."""
+    if not _COUNTING.finds(group, "_device_types", "_get_backend"):
+        return {}
     readers = {}
     for device in group._device_types:
-        with suppress(AttributeError, RuntimeError):
+        with suppress(RuntimeError):
             backend = group._get_backend(device)
+            if not _COUNTING.finds(backend, "_get_sequence_number_for_group", "name"):
+                continue
             read = backend._get_sequence_number_for_group
             read()  # A backend that cannot count raises here.
             readers[f"{group.group_name}:{backend.name()}"] = read

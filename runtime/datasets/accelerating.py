@@ -15,9 +15,20 @@ from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from typing import Any
 
+from runtime.base.private_names import Feature
 from runtime.datasets import gathering, prepared
+from runtime.datasets.callers import LOADER_MODULE, WRAPPED_FUNCTION_NAMES
 
-_ACCELERATE_LOADER_MODULE = "accelerate.data_loader"
+_PREPARING = Feature(
+    "preparing a ShardedDataset with accelerate",
+    "accelerate",
+    "accelerate's loaders are refused such a dataset, so loop over runtime.data.loader(dataset)",
+)
+_GATHERING = Feature(
+    "gathering batches of unequal length",
+    "accelerate",
+    "gather_for_metrics may hang in an epoch's last step, unless the loader has drop_last=True",
+)
 
 
 def wrap_accelerate() -> None:
@@ -26,8 +37,8 @@ def wrap_accelerate() -> None:
     This happens now, or when the program imports accelerate. It is never imported for this, since
     that takes seconds.
     """
-    if _ACCELERATE_LOADER_MODULE in sys.modules:
-        _wrap_accelerate_functions(sys.modules[_ACCELERATE_LOADER_MODULE])
+    if LOADER_MODULE in sys.modules:
+        _wrap_accelerate_functions(sys.modules[LOADER_MODULE])
     else:
         sys.meta_path.insert(0, _WrappingFinder())
 
@@ -38,7 +49,7 @@ class _WrappingFinder:
     def find_spec(
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name != _ACCELERATE_LOADER_MODULE:
+        if name != LOADER_MODULE:
             return None
         spec = PathFinder.find_spec(name, path, target)
         if spec is None or spec.loader is None:
@@ -55,14 +66,16 @@ class _WrappingFinder:
 
 
 def _wrap_accelerate_functions(module: ModuleType) -> None:
-    _wrap_in_all_modules(module.prepare_data_loader, prepared.prepare_data_loader)
-    _wrap_in_all_modules(module.skip_first_batches, prepared.skip_first_batches)
-    _wrap_in_all_modules(sys.modules["accelerate.utils"].gather, gathering.gather)
+    if _PREPARING.finds(module, *WRAPPED_FUNCTION_NAMES):
+        _wrap_in_all_modules(module, "prepare_data_loader", prepared.prepare_data_loader)
+        _wrap_in_all_modules(module, "skip_first_batches", prepared.skip_first_batches)
+    if _GATHERING.finds("accelerate.utils", "gather", "recursively_apply"):
+        _wrap_in_all_modules(sys.modules["accelerate.utils"], "gather", gathering.gather)
 
 
-def _wrap_in_all_modules(original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+def _wrap_in_all_modules(owner: ModuleType, name: str, replacement: Callable[..., Any]) -> None:
     """Wrap a function in accelerate, and in each module that has imported it by name."""
-    name = original.__name__
+    original = getattr(owner, name)
     wrapper = update_wrapper(partial(replacement, original), original)
     for module in list(sys.modules.values()):
         # Asking for the attribute itself would make lazy modules import their parts.

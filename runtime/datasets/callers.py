@@ -8,9 +8,15 @@ from __future__ import annotations
 
 import inspect
 import sys
+import traceback
 
+from runtime.base import private_names
 from runtime.datasets.cursors import Cursor
 from runtime.errors import MisuseError
+
+LOADER_MODULE = "accelerate.data_loader"
+WRAPPED_FUNCTION_NAMES = ("prepare_data_loader", "skip_first_batches")
+"""The functions of that module which `accelerating.py` wraps."""
 
 _SHARDING_CLASS_NAME = "IterableDatasetShard"
 _DISPATCHING_CLASS_NAME = "DataLoaderDispatcher"
@@ -47,13 +53,25 @@ def is_called_by_accelerate() -> bool:
 
 def list_callers() -> list[str]:
     """Return the qualified names of the functions on this thread's stack."""
-    names = []
-    frame = inspect.currentframe()
-    while frame is not None:
-        names.append(frame.f_code.co_qualname)
-        frame = frame.f_back
-    return names
+    return [frame.f_code.co_qualname for frame, _ in traceback.walk_stack(inspect.currentframe())]
+
+
+def _list_calling_modules() -> list[str | None]:
+    return [
+        frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(inspect.currentframe())
+    ]
 
 
 def _list_calling_classes() -> set[str]:
+    if LOADER_MODULE in _list_calling_modules():
+        # Under other names, a second sharding would go unnoticed.
+        private_names.require(
+            "reading a ShardedDataset through a loader of accelerate",
+            "accelerate",
+            LOADER_MODULE,
+            _SHARDING_CLASS_NAME,
+            _DISPATCHING_CLASS_NAME,
+            _READ_AHEAD_CLASS_NAME,
+            *WRAPPED_FUNCTION_NAMES,
+        )
     return {name.partition(".")[0] for name in list_callers()}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import logging
 import os
@@ -12,6 +11,8 @@ from typing import Any
 
 from runtime.base import ranks
 from runtime.base.checks import check_int
+from runtime.base.private_names import Feature
+from runtime.base.running_loop import find_running_loop
 from runtime.calls import context
 from runtime.calls.own_group import find_own_group
 from runtime.control.shard_leases.messages import ClaimDataset, RegisterDataset
@@ -21,6 +22,12 @@ from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
+
+_COMPARING = Feature(
+    "comparing the datasets of the ranks",
+    "torch",
+    "ranks whose datasets differ in length or seed are not noticed",
+)
 
 _MAX_COMPARED_SOURCES = 100
 """How many datasets are compared across ranks. Each is stored, and a program may make many."""
@@ -108,12 +115,14 @@ def _differs_from_other_ranks(key: str, value: Any, rank: int) -> bool:
     digest = str(stable_hash(json.dumps(value, sort_keys=True)))
     link = get_link(None)
     node = context.get_installed()
-    would_block = node is not None and node.loop is asyncio._get_running_loop()
+    would_block = node is not None and node.loop is find_running_loop()
     if not isinstance(link, InProcessLink) and not would_block:
         return _differs_at_master(link, key, digest, rank)
 
     distributed = _get_torch_distributed()
     if distributed is None:
+        return False
+    if not _COMPARING.finds(distributed, "distributed_c10d._get_default_store"):
         return False
     store = distributed.distributed_c10d._get_default_store()
     first: bytes = store.compare_set(f"peer-runtime/{key}", "", digest)

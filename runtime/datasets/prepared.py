@@ -12,6 +12,7 @@ from typing import Any
 
 from torch.utils.data import ChainDataset, DataLoader, Dataset
 
+from runtime.base import private_names
 from runtime.base.annotations import read_signature
 from runtime.datasets.callers import list_callers
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
@@ -95,6 +96,13 @@ def prepare_data_loader(
     if not isinstance(dataset, ShardedDataset):
         return original(dataloader, *args, **kwargs)
 
+    private_names.require(
+        "preparing a loader of a ShardedDataset",
+        "accelerate",
+        "accelerate.state",
+        "GradientState._add_dataloader",
+        "GradientState._remove_dataloader",
+    )
     settings = read_signature(original).bind(dataloader, *args, **kwargs).arguments
     del settings["dataloader"]
     group, device = _probe_group_and_device(original, settings)

@@ -11,22 +11,31 @@ import functools
 import os
 import signal
 
-from torch.utils.data.dataloader import _BaseDataLoaderIter
+from torch.utils.data import dataloader
 
+from runtime.base.private_names import Feature
 from runtime.base.threads import start_daemon
 from runtime.integrations.training import find_caller
+
+_SHIELDING = Feature(
+    "shielding DataLoader workers from SIGTERM",
+    "torch",
+    "a signal to all processes can end a rank before it has saved",
+)
 
 
 @functools.cache
 def shield_data_workers() -> None:
     """Let the `DataLoader` workers that this process forks from now on obey only its SIGTERM."""
-    if hasattr(signal, "sigwaitinfo"):  # macOS lacks it.
+    if not hasattr(signal, "sigwaitinfo"):  # macOS lacks it.
+        return
+    if _SHIELDING.finds(dataloader, "_BaseDataLoaderIter"):
         os.register_at_fork(after_in_child=_shield_if_data_worker)
 
 
 def _shield_if_data_worker() -> None:
     """Take over SIGTERM in a process that has just been forked, if a `DataLoader` has done that."""
-    if find_caller(_BaseDataLoaderIter) is None:
+    if find_caller(dataloader._BaseDataLoaderIter) is None:
         return
     # A handler would not do: torch replaces it, and Python does not tell it the sender.
     signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])

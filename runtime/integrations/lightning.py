@@ -17,6 +17,7 @@ from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
+from runtime.base import private_names
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers
 from runtime.integrations.lightning_checkpoints import RuntimeCheckpointIO, refuse_sharded_strategy
@@ -33,6 +34,12 @@ from runtime.worker.signals import STOPPED_EXIT_CODE
 __all__ = ["RuntimeCheckpointIO", "RuntimeLightningCallback"]
 
 log = logging.getLogger(__name__)
+
+_STOPPING = private_names.Feature(
+    "saving on SIGTERM",
+    "lightning",
+    "Lightning handles the signal by itself, and the steps since the last checkpoint are lost",
+)
 
 
 class RuntimeLightningCallback(Callback):  # type: ignore[misc]
@@ -51,6 +58,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._phase = CurrentPhase(phase_timeout)
         self._stop_signal = StopSignalListener()
         self._handler_before_lightning: Any = None
+        self._handles_sigterm = False
         self._is_training = False
         self._is_stopping = False
         self._step_before_batch = 0
@@ -69,13 +77,19 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             _choose_model_checkpoint(trainer)
             shield_data_workers()  # Lightning starts them before `on_train_start`.
             self._handler_before_lightning = signal.getsignal(signal.SIGTERM)
+            self._handles_sigterm = _STOPPING.finds(trainer, "_signal_connector.received_sigterm")
 
     def on_sanity_check_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         self._remove_lightnings_handler()
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
+        if trainer.ckpt_path is not None and _list_plateau_metrics(trainer):
+            # Unless `on_train_epoch_end` can set this, the learning rate takes another course.
+            operation = "resuming with a plateau scheduler"
+            private_names.require(operation, "lightning", trainer, "fit_loop._restarting")
         self._remove_lightnings_handler()
-        self._stop_signal.watch()
+        if self._handles_sigterm:
+            self._stop_signal.watch()
         self._is_training = True
         self._is_stopping = False
         self._has_just_stepped = False
@@ -102,7 +116,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         Lightning's handler starts a broadcast in the middle of whatever the rank is doing. Unless
         all ranks are signalled in the same place, they then wait in different collectives.
         """
-        if is_main_thread():
+        if self._handles_sigterm and is_main_thread():
             signal.signal(signal.SIGTERM, self._handler_before_lightning or signal.SIG_DFL)
 
     def _leave_loops(self) -> None:
@@ -135,7 +149,8 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         # In the first epoch after a resume, Lightning leaves out the step of plateau schedulers,
         # in case their metrics were logged before the checkpoint. Here they have been logged anew.
         monitored_names = _list_plateau_metrics(trainer)
-        if monitored_names and all(name in trainer.callback_metrics for name in monitored_names):
+        are_logged = all(name in trainer.callback_metrics for name in monitored_names)
+        if monitored_names and are_logged and hasattr(trainer.fit_loop, "_restarting"):
             trainer.fit_loop._restarting = False
 
     def _agree_to_stop(self, trainer: Trainer) -> bool:

@@ -20,6 +20,8 @@ from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState,
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
+from runtime.base import private_names
+from runtime.base.annotations import read_signature
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers
 from runtime.integrations.stop_signal import StopSignalListener
@@ -43,6 +45,12 @@ _FINISHING = "finishing"
 _CHECKPOINT_NAME = re.compile(rf"{PREFIX_CHECKPOINT_DIR}-(\d+)")
 _RANDOM_STATE_FILES = "rng_state*.pth"
 
+_SAVING_AT_ONCE = private_names.Feature(
+    "stopping during an evaluation",
+    "transformers",
+    "after SIGTERM, Trainer finishes the evaluation and one more step before it saves",
+)
+
 
 class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     """Reports steps and metrics to the job, and saves and stops on SIGTERM. List it last.
@@ -61,6 +69,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         """True between two optimizer steps of a training that is not at its end."""
         self._resumable_step = 0
         """The step from which a new start would go on."""
+        self._can_save_at_once = _check_private_save()
         shield_data_workers()  # An evaluation before the training may start some that persist.
 
     def on_train_begin(
@@ -115,7 +124,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     ) -> None:
         self._phase.begin(EVALUATION)
         # Trainer gathers the results of each batch, so all ranks come here equally often.
-        if self._agree_to_stop(args):
+        if self._can_exit_now(state) and self._agree_to_stop(args):
             self._save_now_and_exit(args, state)
 
     def on_evaluate(
@@ -144,7 +153,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         if state.is_world_process_zero and not state.is_hyper_param_search:
             name = f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
             report_checkpoint(state.global_step, os.path.abspath(Path(args.output_dir, name)))
-        if is_asked_to_stop and self._may_stop:
+        if is_asked_to_stop and self._may_stop and self._can_exit_now(state):
             self._save_now_and_exit(args, state)
         self._begin_next_phase(control)
 
@@ -172,6 +181,10 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
             self._phase.begin(_FINISHING)
         else:
             self._phase.end()
+
+    def _can_exit_now(self, state: TrainerState) -> bool:
+        """Return whether this step is saved or can be. If not, the next step's end saves."""
+        return self._can_save_at_once or state.global_step == self._resumable_step
 
     def _save_now_and_exit(self, args: TrainingArguments, state: TrainerState) -> None:
         """Save this step unless that is done, and end the program."""
@@ -218,6 +231,18 @@ def find_last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
             return str(folder)
         log.warning("%s was not written to its end, so it is passed over", folder)
     return None
+
+
+def _check_private_save() -> bool:
+    """Return whether Trainer has the private method that saves, with the known parameters."""
+    if not _SAVING_AT_ONCE.finds(Trainer, "_save_checkpoint"):
+        return False
+    try:
+        read_signature(Trainer._save_checkpoint).bind("self", "model", trial=None)
+    except TypeError:
+        _SAVING_AT_ONCE.say_off("has other parameters for Trainer._save_checkpoint")
+        return False
+    return True
 
 
 def _is_whole(checkpoint: Path) -> bool:

@@ -24,6 +24,7 @@ from typing import Any
 
 import cloudpickle
 
+from runtime.base import private_names
 from runtime.plan.code import (
     arrivals,
     lazy_annotations,
@@ -109,7 +110,10 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         is_function = type(value) is FunctionType
         readable = lazy_annotations.make_readable(value) if is_function else value
         reduced = super().reducer_override(readable)
-        if reduced is NotImplemented or len(reduced) < 6:  # A built-in type, such as NoneType.
+        if reduced is NotImplemented:
+            return reduced
+        _require_known_reductions()
+        if len(reduced) < 6:  # A built-in type, such as NoneType.
             return reduced
         arrivals.transferred_definitions.add(value)
         if is_function:
@@ -333,6 +337,25 @@ def enable(*, program: bool = False) -> None:
         forking_pickler.reducer_override = staticmethod(_reduce_for_child_process)
 
 
+@functools.cache
+def _require_known_reductions() -> None:
+    """Refuse to send code if cloudpickle takes it apart in a way that this module cannot adapt."""
+
+    def reduce_samples() -> bool:
+        reduce = cloudpickle.Pickler(io.BytesIO()).reducer_override
+        _, _, (_, slots), _, _, _ = reduce(lambda: None)
+        _, _, (attributes, _), _, _, _ = reduce(type("Sample", (), {"attribute": 1}))
+        used_slots = {"__globals__", "__defaults__", "_cloudpickle_submodules"}
+        return used_slots <= slots.keys() and "attribute" in attributes
+
+    if not private_names.passes(reduce_samples):
+        raise private_names.build_refusal(
+            "sending code that workers cannot import",
+            "cloudpickle",
+            "takes code apart in a way that peer-runtime does not know",
+        )
+
+
 def _begin_arrival(late_folders: modules.AddedPathFolders) -> Arrival:
     """Prepare the receiver for a pickle that has code. This runs when it is unpickled."""
     enable()
@@ -388,7 +411,7 @@ def _reduce_for_child_process(value: Any) -> Any:
 
     It is sent by value again, unless the child has inherited it and can find it by name.
     """
-    definition = value.__wrapped__ if type(value) is functools._lru_cache_wrapper else value
+    definition = value.__wrapped__ if type(value) is variables.LRU_CACHE_TYPE else value
     if (
         not isinstance(definition, type | FunctionType)
         or definition not in arrivals.transferred_definitions
@@ -415,7 +438,8 @@ def _reduce_for_child_process(value: Any) -> Any:
 
 def _has_inherited_all_received_code(child: Any) -> bool:
     """Return whether `child` was forked after this process last received new or changed code."""
-    method = getattr(child, "_start_method", None) or multiprocessing.get_start_method()
+    # If the method is unknown, the code is sent again, which is right for every child.
+    method = getattr(child, "_start_method", "unknown") or multiprocessing.get_start_method()
     return method == "fork" and child not in arrivals.outdated_children
 
 

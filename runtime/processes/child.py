@@ -26,7 +26,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
-from runtime.base import syscalls
+from runtime.base import program, syscalls
 from runtime.processes import exit_handlers, family, proctable, spawn, titles
 
 _REPARENTING_TIMEOUT_S = 10.0
@@ -104,6 +104,8 @@ def exit_quickly(code: int) -> NoReturn:
     handlers of C libraries run. The teardown would write to nearly every page that a forked worker
     shares with its zygote, which takes most of a second with torch loaded.
     """
+    if not program.can_run_exit_steps():
+        sys.exit(code)
     threading._shutdown()  # type: ignore[attr-defined,unused-ignore]
     atexit._run_exitfuncs()
     for stream in (sys.stdout, sys.stderr):

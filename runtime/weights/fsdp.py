@@ -2,24 +2,33 @@
 
 After a forward, FSDP2 may keep the gathered parameters, and the next forward then uses them without
 looking at the shards. By default the root module does so. torch has no public way to see that, or
-to find the module of a shard, so this file reads private attributes.
+to find the module of a shard, so this file reads private attributes. Where one is missing, the
+weights are refused, since the model could go on with its old ones.
 """
 
 from __future__ import annotations
 
+import functools
 import sys
 from collections.abc import Iterable, Mapping
 from typing import Any
 
 import torch
 
-from runtime.base.local_shards import find_storage
+from runtime.base import private_names
+from runtime.base.annotations import read_annotations
+from runtime.base.local_shards import find_storage, is_torch_instance
 from runtime.errors import MisuseError
 
 _FSDP1_ADVICE = (
     "whose flat shards are not boxes of the tensors: use FSDP2 (fully_shard), or publish the full "
     "state_dict() and receive with WeightReceiver(load=...)"
 )
+_FSDP2_PACKAGES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
+"""Where torch has `FSDPModule`. Version 2.5 has it only in the second."""
+
+_OPERATION = "sending or receiving the weights of an FSDP2 model"
+_require = functools.partial(private_names.require, _OPERATION, "torch")
 
 
 def reshard_modules(modules: Iterable[torch.nn.Module]) -> None:
@@ -45,8 +54,10 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
 
     Raises `MisuseError` if a value is such a gathered form, since a write to that would be lost.
     """
-    registry = sys.modules.get("torch.distributed._composable_state")
-    modules = list(registry._module_state_mapping) if registry else []
+    if not _has_sharded_any_module():
+        return
+    _require("torch.distributed._composable_state", "_module_state_mapping")
+    modules = list(sys.modules["torch.distributed._composable_state"]._module_state_mapping)
     groups = [group for module in modules for group in _list_parameter_groups(module)]
     if not groups:
         return
@@ -60,7 +71,7 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
 
     for group in groups:
         for parameter in group.fsdp_params:
-            gathered = find_storage(getattr(parameter, "_unsharded_param", None))
+            gathered = find_storage(_get_gathered_form(parameter))
             if gathered in names_by_storage:
                 name = names_by_storage[gathered]
                 raise MisuseError(
@@ -72,15 +83,43 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
             _reshard_group(group)
 
 
+def _has_sharded_any_module() -> bool:
+    """Return whether the program may have called `fully_shard`, which makes a subclass."""
+    for package in _FSDP2_PACKAGES:
+        base = getattr(sys.modules.get(package), "FSDPModule", None)
+        if base is not None and base.__subclasses__():
+            return True
+    return False
+
+
+def _get_gathered_form(parameter: Any) -> Any:
+    """Return the gathered form of one of FSDP2's parameters, or None before the first gather."""
+    gathered = getattr(parameter, "_unsharded_param", None)
+    if gathered is None and not _declares_gathered_form(parameter.__class__):
+        _require(parameter, "_unsharded_param")
+    return gathered
+
+
+@functools.cache
+def _declares_gathered_form(kind: type) -> bool:
+    return any("_unsharded_param" in read_annotations(base) for base in kind.__mro__)
+
+
 def _list_parameter_groups(module: Any) -> list[Any]:
     """Return the groups of parameters that FSDP2 gathers for this module itself."""
-    if not hasattr(type(module), "_get_fsdp_state"):
+    if not is_torch_instance(module, "FSDPModule"):
         return []
+    _require(type(module), "_get_fsdp_state")
     state = module._get_fsdp_state()
     if hasattr(state, "_fsdp_param_groups"):
-        return list(state._fsdp_param_groups)
-    # Older versions of torch have at most one group.
-    return [state._fsdp_param_group] if state._fsdp_param_group else []
+        groups = list(state._fsdp_param_groups)
+    else:
+        # Older versions of torch have at most one group.
+        _require(state, "_fsdp_param_group")
+        groups = [state._fsdp_param_group] if state._fsdp_param_group else []
+    for group in groups:
+        _require(group, "fsdp_params", "wait_for_unshard", "reshard")
+    return groups
 
 
 def _reshard_group(group: Any) -> None:

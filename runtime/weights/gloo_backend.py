@@ -11,6 +11,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from runtime.base import private_names
 from runtime.calls.context import get_identity
 from runtime.weights.group_backend import PostedWork, TensorMessage
 from runtime.weights.group_store import GroupStore
@@ -35,7 +36,11 @@ class GlooBackend:
     def connect(self) -> None:
         """Wait until this member is connected to the others."""
         gloo: Any = dist.ProcessGroupGloo
+        # Without these options, gloo would listen on an interface of its own choice.
+        operation = "moving tensors with gloo"
+        private_names.require(operation, "torch", gloo, "_Options")
         options = gloo._Options()
+        private_names.require(operation, "torch", options, "_devices", "_timeout", "_threads")
         options._devices = [gloo.create_device(**_choose_network())]
         options._timeout = self._timeout
         options._threads = 1  # Only collectives use these threads.

@@ -14,12 +14,19 @@ import torch
 from torch.nn.utils import parametrize
 
 from runtime.base.local_shards import WRAPPED_MODULE_ATTRIBUTES, find_storage
+from runtime.base.private_names import Feature
 from runtime.errors import MisuseError
 from runtime.weights import fsdp
 
 _EXTRA_STATE_KEY = "_extra_state"
 """The last part of the key under which a state dict has the result of `get_extra_state()`."""
 _ACTIVATION_WRAPPER_ATTRIBUTE = "_checkpoint_wrapped_module"
+
+_CACHE_CLEARING = Feature(
+    "clearing the cache of parametrizations",
+    "torch",
+    "inside `parametrize.cached()`, a forward goes on with the weights from before an update",
+)
 
 
 class NamedWeights(NamedTuple):
@@ -57,7 +64,8 @@ def list_weights(weights: object, *, writable: bool) -> NamedWeights:
             raise MisuseError("the receiver has no tensors: pass the model, or its state_dict()")
         # Inside `torch.autocast` and `parametrize.cached`, a forward reuses what the last computed.
         torch.clear_autocast_cache()
-        parametrize._cache.clear()
+        if _CACHE_CLEARING.finds(parametrize, "_cache"):
+            parametrize._cache.clear()
     return listed
 
 

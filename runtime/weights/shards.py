@@ -275,7 +275,7 @@ def _is_from_inference_mode(tensor: torch.Tensor) -> bool:
     # After such a change `is_inference()` is False, but the tensor still has no version counter.
     try:
         _ = tensor._version
-    except RuntimeError:
+    except (RuntimeError, AttributeError):  # Without the private name, True is the safe answer.
         return True
     return tensor.is_inference()
 

@@ -15,6 +15,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
+from runtime.base import private_names
 from runtime.wire import sharded, tensors
 from runtime.wire.sharded import Reducer
 
@@ -133,6 +134,9 @@ def rebuild_storage(content: Any, dtype: Any) -> Any:
 
 def _reduce_tensordict(tensordict: Any, reduce: Reducer) -> Any:
     """Pickle a TensorDict as if it were on the CPU. Its `cpu()` would wait for the GPU."""
+    # The other classes of tensordict ask their parts for these facts.
+    if type(tensordict).__name__ == "TensorDict" and _is_replaced_by_cpu(tensordict.device):
+        private_names.require("sending a TensorDict on a GPU", "tensordict", tensordict, "_device")
     changes_device = _is_replaced_by_cpu(vars(tensordict).get("_device"))
     consolidated = vars(tensordict).get("_consolidated")
     consolidated_on_gpu = bool(consolidated) and _is_accelerator(consolidated["storage"].device)

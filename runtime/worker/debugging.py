@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import builtins
+import inspect
 import io
 import os
 import sys
@@ -42,7 +43,8 @@ def enter_debugger(worker_name: str, *args: Any, **kwargs: Any) -> None:
     debugger = import_module("pdb").Pdb(stdout=terminal, nosigint=True)
     if terminal:
         debugger.prompt = f"[{worker_name}] (Pdb) "
-    debugger.set_trace(sys._getframe(1))
+    own_frame = inspect.currentframe()
+    debugger.set_trace(own_frame and own_frame.f_back)
 
 
 def adapt_input_to_pty() -> None:

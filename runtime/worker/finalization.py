@@ -18,7 +18,8 @@ import traceback
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from runtime.base.program import PACKAGE_FOLDER
+from runtime.base.program import PACKAGE_FOLDER, can_run_exit_steps
+from runtime.base.thread_frames import get_current_frames
 from runtime.base.threads import start_daemon
 
 logger = logging.getLogger(__name__)
@@ -34,9 +35,10 @@ def finish_program(close_loop: Callable[[], None]) -> None:
     """
     try:
         close_loop()
-        threading._shutdown()  # type: ignore[attr-defined]  # joins threads that are no daemons
-        atexit._run_exitfuncs()
-        _finalize_open_writers()
+        if can_run_exit_steps():  # If not, the worker ends through the interpreter's own exit.
+            threading._shutdown()  # type: ignore[attr-defined]  # joins threads that are no daemons
+            atexit._run_exitfuncs()
+            _finalize_open_writers()
     except BaseException as error:  # noqa: BLE001 - a Ctrl-C must not change the exit code
         logger.warning("the end of the program was interrupted: %r", error)
     _flush_files()
@@ -78,7 +80,7 @@ def exit_now(exit_code: int) -> None:
 
 def _format_thread_stacks() -> str:
     """Format the user's frames of the threads that keep the program from ending."""
-    frames_by_thread = sys._current_frames()
+    frames_by_thread = get_current_frames()
     hidden_files = (PACKAGE_FOLDER, threading.__file__)
     lines = []
     for thread in threading.enumerate():

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from types import BuiltinMethodType, FunctionType, MethodType, ModuleType
 from typing import Any
 
-from runtime.plan.code import lazy_annotations, modules, type_statements
+from runtime.plan.code import lazy_annotations, modules, type_statements, variables
 from runtime.wire import sharded
 from runtime.wire.sharded import Reducer
 
@@ -106,7 +106,7 @@ def fill_dispatcher(dispatcher: Any, description: tuple[dict[type, Any], dict[st
 
 _REDUCERS_BY_TYPE: dict[type, Reducer] = {
     functools.cached_property: _reduce_cached_property,
-    functools._lru_cache_wrapper: _reduce_lru_cache,
+    variables.LRU_CACHE_TYPE: _reduce_lru_cache,
     type(dataclasses.MISSING): _reduce_dataclasses_missing,
     object: _reduce_sentinel,
     MethodType: modules.reduce_method,

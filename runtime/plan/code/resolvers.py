@@ -9,9 +9,17 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from runtime.base.private_names import Feature
+
 log = logging.getLogger(__name__)
 
 _RESOLVER_CALL_PATTERN = re.compile(r"\$\{\s*([\w.-]+)\s*:")
+
+_SENDING = Feature(
+    "sending resolvers along with a config",
+    "omegaconf",
+    "call OmegaConf.resolve(config) first, or register the resolvers in the worker",
+)
 
 _received_resolvers: dict[str, Any] = {}
 """The resolvers that have arrived, by name."""
@@ -38,8 +46,13 @@ def warn_of_unsendable_resolver(name: str, reason: str) -> None:
 
 def find_used_resolvers(node: Any) -> dict[str, Any]:
     """Return the resolvers that a node of a config calls, without OmegaConf's own."""
+    # A value and a container keep their text under different names.
+    if "_val" not in vars(node) and "_content" not in vars(node):
+        _SENDING.say_off(f"has no {type(node).__name__}._val or _content")
     text = vars(node).get("_val", vars(node).get("_content"))
     if not isinstance(text, str):
+        return {}
+    if not _SENDING.finds("omegaconf.basecontainer", "BaseContainer._resolvers"):
         return {}
     registry = _get_registry()
     names = [name for name in _RESOLVER_CALL_PATTERN.findall(text) if not name.startswith("oc.")]
@@ -79,7 +92,8 @@ def _let_own_resolvers_win() -> None:
     """
     omega_conf = importlib.import_module("omegaconf").OmegaConf
     has_any_resolver = omega_conf.has_resolver
-    register_unknown_name = omega_conf.legacy_register_resolver
+    # It is deprecated, so a later version may lack it.
+    register_unknown_name: Any = getattr(omega_conf, "legacy_register_resolver", None)
 
     def has_resolver(name: str) -> bool:
         return has_any_resolver(name) and not _is_received(name)
@@ -91,4 +105,5 @@ def _let_own_resolvers_win() -> None:
         register_unknown_name(name, resolver)
 
     omega_conf.has_resolver = staticmethod(has_resolver)
-    omega_conf.legacy_register_resolver = staticmethod(legacy_register_resolver)
+    if register_unknown_name is not None:
+        omega_conf.legacy_register_resolver = staticmethod(legacy_register_resolver)

@@ -11,10 +11,14 @@ import copy
 import dataclasses
 import functools
 import importlib
+import sys
 from typing import Any, NamedTuple
 
-from runtime.base.annotations import read_annotations
+from runtime.base import private_names
+from runtime.base.annotations import read_annotations, read_signature
 from runtime.plan.code import modules, variables
+
+_SENDING = "sending a script's tensorclass"
 
 _DECORATOR_OPTION_ATTRIBUTES = {
     "autocast": "_autocast",
@@ -38,7 +42,25 @@ class _Definition(NamedTuple):
 
 def is_tensorclass(cls: type) -> bool:
     """Return whether `tensordict.tensorclass` has decorated `cls` itself."""
+    has_public_marks = "from_tensordict" in vars(cls) and "__dataclass_fields__" in vars(cls)
+    if has_public_marks and "tensordict" in sys.modules:
+        _require_known_decorator()
     return "_is_tensorclass" in vars(cls) and "__expected_keys__" in vars(cls)
+
+
+@functools.cache
+def _require_known_decorator() -> None:
+    """Refuse to send a class whose options, or whose being a tensorclass, could get lost."""
+    # Older versions of tensordict have fewer options.
+    offered_options = read_signature(sys.modules["tensordict"].tensorclass).parameters
+    names = ["_is_tensorclass", "__expected_keys__", "_type_hints"]
+    for option, attribute in _DECORATOR_OPTION_ATTRIBUTES.items():
+        if option in offered_options:
+            names.append(attribute)
+    private_names.require(_SENDING, "tensordict", _make_empty_tensorclass(), *names)
+    private_names.require(
+        _SENDING, private_names.PYTHON, dataclasses, "Field._field_type", "_FIELD_CLASSVAR"
+    )
 
 
 def undecorate(cls: Any, reduced: tuple[Any, ...]) -> tuple[Any, ...]:
@@ -88,9 +110,13 @@ def _is_written_by_user(name: str, value: Any) -> bool:
 @functools.cache
 def _list_attributes_added_by_decorator() -> frozenset[str]:
     """Return the names of the attributes that the decorator adds to every class."""
+    return frozenset(vars(_make_empty_tensorclass()))
+
+
+@functools.cache
+def _make_empty_tensorclass() -> Any:
     tensordict = importlib.import_module("tensordict")
-    empty = tensordict.tensorclass(type("Empty", (), {"__annotations__": {}}))
-    return frozenset(vars(empty))
+    return tensordict.tensorclass(type("EmptyTensorclass", (), {"__annotations__": {}}))
 
 
 def _make_undecorated(metaclass: type, *arguments: Any) -> type:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import dataclasses
 import dis
 import functools
-import sys
+import inspect
 import traceback
 from collections.abc import Iterator
 from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
+from runtime.base import private_names
 from runtime.plan.code import modules
 
 _GLOBAL_ASSIGNMENT_OPCODES = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _MAX_WRAPPER_DEPTH = 16
+
+LRU_CACHE_TYPE: Any = type(functools.lru_cache(repr))
 
 
 class GlobalNames(NamedTuple):
@@ -26,6 +30,28 @@ class GlobalNames(NamedTuple):
 @functools.lru_cache(maxsize=4096)
 def find_global_names(code: CodeType) -> GlobalNames:
     """Return the globals that `code` uses, and those among them that it assigns or deletes."""
+    if not _can_read_global_names():
+        # The receiver would run the function with globals that are missing, or out of date.
+        raise private_names.build_refusal(
+            "sending a function that workers cannot import",
+            private_names.PYTHON,
+            private_names.UNKNOWN_BYTECODE,
+        )
+    return _read_global_names(code)
+
+
+@functools.cache
+def _can_read_global_names() -> bool:
+    def read_sample() -> bool:
+        namespace: dict[str, Any] = {}
+        exec("def sample(): global b, c; b = a; del c; d()", namespace)
+        names = _read_global_names(namespace["sample"].__code__)
+        return names == GlobalNames(used=("a", "b", "c", "d"), assigned=frozenset("bc"))
+
+    return private_names.passes(read_sample)
+
+
+def _read_global_names(code: CodeType) -> GlobalNames:
     used = set()
     assigned = set()
     for instruction in dis.get_instructions(code):
@@ -35,7 +61,7 @@ def find_global_names(code: CodeType) -> GlobalNames:
             used.add(instruction.argval)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            inner = find_global_names(constant)
+            inner = _read_global_names(constant)
             used.update(inner.used)
             assigned.update(inner.assigned)
     return GlobalNames(tuple(sorted(used | assigned)), frozenset(assigned))
@@ -74,12 +100,21 @@ def find_assigned_globals(namespace: dict[str, Any]) -> set[str]:
 
 def _is_running(code: CodeType) -> bool:
     """Return whether the calling thread is inside of `code`."""
-    return any(frame.f_code is code for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(frame.f_code is code for frame, _ in traceback.walk_stack(inspect.currentframe()))
 
 
 def is_made_by_dataclass(member: Any) -> bool:
     """Return whether `member` is a method that `dataclasses` has compiled, or a wrapper of one."""
-    return any(part.__code__.co_qualname.startswith("__create_fn__") for part in unwrap(member))
+    prefix = _find_dataclass_method_prefix()
+    return any(part.__code__.co_qualname.startswith(prefix) for part in unwrap(member))
+
+
+@functools.cache
+def _find_dataclass_method_prefix() -> str:
+    """Return the private name of the function inside which `dataclasses` compiles its methods."""
+    sample: Any = dataclasses.make_dataclass("Sample", [])
+    qualified_name: str = sample.__init__.__code__.co_qualname
+    return qualified_name.partition(".")[0]
 
 
 def unwrap(member: Any) -> Iterator[FunctionType]:
@@ -89,7 +124,7 @@ def unwrap(member: Any) -> Iterator[FunctionType]:
         if kind is FunctionType:
             yield member
             member = vars(member).get("__wrapped__")
-        elif kind in (staticmethod, classmethod, functools._lru_cache_wrapper):
+        elif kind in (staticmethod, classmethod, LRU_CACHE_TYPE):
             member = member.__wrapped__
         elif kind is property:
             member = member.fget

@@ -19,12 +19,12 @@ import os
 import pickle
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from types import ModuleType
 from typing import Any, NamedTuple
 
 from runtime.base.imports import get_imported
+from runtime.base.private_names import Feature
 from runtime.diagnosis.worker_state import Arrivals, Collective, ProcessGroupState, StackFrame
 from runtime.worker.watcher.frames import Location
 
@@ -32,6 +32,12 @@ _DUMP_FUNCTION_BY_BACKEND = {"gloo": "_dump_fr_trace", "nccl": "_dump_nccl_trace
 
 _CHANGED_API_ERRORS = (AttributeError, LookupError, TypeError, ValueError, RuntimeError)
 """What is raised if torch's private functions or their results are not what they were."""
+
+_RECORDER = Feature(
+    "the flight recorder",
+    "torch",
+    "only stacks show which collective hangs, and no rank is reported as slow",
+)
 
 _SETTLED_AFTER_S = 1.5
 """How long counters must have stood still before the entries are sure to stand still, too."""
@@ -114,10 +120,13 @@ class FlightRecorder:
         """Return how many collectives are completed, and whether one is open. It is for pulses."""
         is_any_open = False
         for recorder in self._recorders.values():
-            # A look reports the problem.
-            with suppress(_RecorderProblem, *_CHANGED_API_ERRORS):
+            try:
                 if _has_process_group() and recorder.follow_counters():
                     is_any_open = True
+            except _RecorderProblem:
+                pass  # A look reports it.
+            except _CHANGED_API_ERRORS as error:
+                _report_change(error)
         return sum(recorder.completed for recorder in self._recorders.values()), is_any_open
 
     def describe_groups(self) -> tuple[tuple[ProcessGroupState, ...], str]:
@@ -149,7 +158,7 @@ class FlightRecorder:
             # The backends are asked last, so that they have counted all that is recorded.
             backends = _list_backends(self._worker_name, self._host_address)
         except _CHANGED_API_ERRORS as error:
-            return [], _describe_change(error)
+            return [], _report_change(error)
 
         groups = []
         for recorder_name, recording in recordings.items():
@@ -179,7 +188,7 @@ class FlightRecorder:
             except _RecorderProblem as problem:
                 problems[name] = str(problem)
             except _CHANGED_API_ERRORS as error:
-                problems[name] = _describe_change(error)
+                problems[name] = _report_change(error)
         return recordings, problems
 
     def _fill_state(
@@ -205,7 +214,11 @@ class FlightRecorder:
         )
 
 
-def _describe_change(error: Exception) -> str:
+def _report_change(error: Exception) -> str:
+    """Say that the recorder is off, and return the problem for the report of a hang."""
+    # torch also raises these two while another thread destroys a group.
+    if not isinstance(error, RuntimeError | ValueError):
+        _RECORDER.say_off(f"has changed it ({error!r:.200})")
     return f"the flight recorder of this torch has changed ({error!r:.200})"
 
 
@@ -289,15 +302,18 @@ class _BackendRecorder:
 
     def _dump(self, *, with_entries: bool = False, with_stacks: bool = False) -> Any:
         name = _DUMP_FUNCTION_BY_BACKEND[self._backend_name]
-        dump = getattr(get_imported("torch._C._distributed_c10d"), name, None)
+        bindings = get_imported("torch._C._distributed_c10d")
+        dump = getattr(bindings, name, None)
         if dump is None:
+            if _should_have_recorder(self._backend_name):
+                _RECORDER.say_off(f"has no {name}")
             raise _RecorderProblem(f"this torch has no flight recorder for {self._backend_name}")
         # The pickle takes a fifth of the time of the JSON that torch offers as well.
         data = dump(includeCollectives=with_entries, includeStackTraces=with_stacks)
         try:
             return pickle.loads(data)
         except (pickle.UnpicklingError, EOFError) as error:
-            raise _RecorderProblem(_describe_change(error)) from None
+            raise _RecorderProblem(_report_change(error)) from None
 
     def _have_settled(self, counters: _Counters) -> bool:
         """Return whether the pulses have seen these same counters for a while."""
@@ -320,6 +336,14 @@ class _BackendRecorder:
             elif completed != completed_before:
                 # NCCL numbers sends and receives apart from collectives, in the same counter.
                 self.completed += 1
+
+
+def _should_have_recorder(backend_name: str) -> bool:
+    """Return whether this version and build of torch are known to record the backend."""
+    torch: Any = get_imported("torch")
+    if backend_name == "nccl":
+        return bool(torch.distributed.is_nccl_available())
+    return not str(torch.__version__).startswith(("2.5.", "2.6.", "2.7."))
 
 
 def _parse_counters(dump: Any) -> _Counters:

@@ -11,9 +11,15 @@ import threading
 from _thread import allocate_lock, get_ident, start_new_thread
 from collections.abc import Callable
 
+from runtime.base.private_names import PYTHON, Feature
+
 _FAULT_SIGNALS = {signal.SIGSEGV, signal.SIGBUS, signal.SIGFPE, signal.SIGILL, signal.SIGABRT}
 """The signals of a thread's own crash. If they were blocked, `faulthandler` could not report it."""
 _BLOCKED_SIGNALS = signal.valid_signals() - _FAULT_SIGNALS
+
+_HIDING = Feature(
+    "hiding the runtime's threads", PYTHON, "threading.enumerate() may list some, which never end"
+)
 
 
 class HiddenThread:
@@ -54,4 +60,5 @@ def hide_again() -> None:
     `threading.current_thread()` puts it there. Logging calls that, and so may any finalizer that
     the garbage collector happens to run on this thread.
     """
-    threading._active.pop(get_ident(), None)  # type: ignore[attr-defined]
+    if _HIDING.finds(threading, "_active"):
+        threading._active.pop(get_ident(), None)  # type: ignore[attr-defined]

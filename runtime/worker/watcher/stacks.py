@@ -13,7 +13,9 @@ from typing import Any
 
 from runtime.base import user_code
 from runtime.base.imports import get_imported
+from runtime.base.private_names import PYTHON, Feature
 from runtime.base.program import PACKAGE_FOLDER
+from runtime.base.thread_frames import get_current_frames
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
 from runtime.worker.watcher import frames, hidden_threads
 from runtime.worker.watcher.frames import Location
@@ -32,6 +34,10 @@ _WAITING_FUNCTIONS = ("_run_queued_work", "_monitor_signals")
 
 _AWAITABLE_ATTRIBUTES = (("cr_frame", "cr_await"), ("gi_frame", "gi_yieldfrom"))
 """Where a coroutine and a generator have their frame, and the object that they wait for."""
+
+_TASK_STACKS = Feature(
+    "reading the stacks of asyncio tasks", PYTHON, "reports of hangs show only threads"
+)
 
 
 class StackReader:
@@ -145,9 +151,10 @@ def _list_pending_tasks() -> list[Any]:
         # There is no set of all tasks any more, so only the loops that are running can be found.
         return [task for loop in _find_running_loops() for task in asyncio.all_tasks(loop)]
 
-    all_tasks = getattr(asyncio.tasks, "_scheduled_tasks", None)
-    if all_tasks is None:
-        all_tasks = asyncio.tasks._all_tasks  # This is its name in Python 3.11.
+    name = "_scheduled_tasks" if sys.version_info >= (3, 12) else "_all_tasks"
+    if not _TASK_STACKS.finds(asyncio.tasks, name):
+        return []
+    all_tasks = getattr(asyncio.tasks, name)
     for _ in range(_COPY_ATTEMPTS):
         with suppress(RuntimeError):  # Another thread has added a task meanwhile.
             tasks = list(all_tasks)
@@ -157,7 +164,7 @@ def _list_pending_tasks() -> list[Any]:
 
 def _find_running_loops() -> set[Any]:
     loops = set()
-    for innermost in frames.get_current_frames().values():
+    for innermost in get_current_frames().values():
         for frame in frames.list_frames(innermost):
             if frame.f_code.co_qualname == "BaseEventLoop.run_forever":
                 loops.add(frame.f_locals["self"])

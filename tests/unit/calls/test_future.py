@@ -50,7 +50,7 @@ async def test_giving_up_the_wait_is_not_giving_up_the_call(job: World) -> None:
             Timeout, match=r"no result within 0\.01 s: .*gated\(\) of w-0.*w-0 runs it"
         ):
             await blocking(future.result, 0.01)
-    assert not future._done_callbacks, "waits that were given up leave nothing"
+    assert not future._callbacks, "waits that were given up leave nothing"
     assert not future._standard_waiters
     with pytest.raises(Timeout):
         await blocking(future.exception, 0)

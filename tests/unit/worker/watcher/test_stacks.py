@@ -10,9 +10,9 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from runtime.base.thread_frames import get_current_frames
 from runtime.base.threads import ThreadRunner
 from runtime.diagnosis.worker_state import ThreadStack
-from runtime.worker.watcher.frames import get_current_frames
 from runtime.worker.watcher.source_lines import SourceLines
 from runtime.worker.watcher.stacks import StackReader
 from tests.support.watchers import wait_for

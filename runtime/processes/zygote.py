@@ -169,7 +169,8 @@ class _ZygoteServer:
         child.replace_environment(spec.env)
         for name in spec.preload:
             child.try_to_import(name)
-        if spec.preload:
+        has_foreign_modules = any(name not in WORKER_MODULES for name in spec.preload)
+        if has_foreign_modules:
             exit_handlers.leave_out_existing_handlers()
         fork_hazard = find_fork_hazard({self._control_socket.fileno()})
         # The collector does not touch frozen objects, so workers go on sharing their pages.

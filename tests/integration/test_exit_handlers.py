@@ -47,6 +47,16 @@ def test_a_worker_runs_its_own_handlers_and_not_those_of_the_zygote(write, shell
     assert (tmp_path / "log").read_text() == "preloaded worker"
 
 
+def test_without_preloaded_modules_a_worker_runs_even_the_earliest_handler(write, shell):
+    # The C library's own first handler is the one that runs the destructors of all libraries.
+    write(
+        "sitecustomize.py",
+        C_LIBRARY + "at_c_exit(libc.puts, ctypes.c_void_p(libc.strdup(b'earliest')), None)",
+    )
+    write("t.py", "")
+    assert "[default 0] earliest" in shell("PYTHONPATH=$PYTHONPATH:$PWD peer-runtime launch t.py")
+
+
 @pytest.mark.parametrize(
     ("handler", "code", "problem"),
     [

@@ -28,7 +28,7 @@ def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> N
         if not (folder / "bin" / "pip").exists():
             subprocess.run([sys.executable, "-m", "venv", folder], check=True)
         # Most modules of torch are never imported. Python compiles the others on first use.
-        pip = [folder / "bin" / "python", "-m", "pip", "install", "--quiet", "--no-compile"]
+        pip = [folder / "bin" / "python", "-m", "pip", "install", "--no-compile"]
         subprocess.run([*pip, *arguments], check=True)
         # This installation may have replaced versions that one of other inputs had put there.
         for other in folder.glob("installed-*"):

@@ -2,6 +2,7 @@
 
 import copy
 import pickle
+import sys
 
 import pytest
 
@@ -34,5 +35,6 @@ def test_copies_keep_the_added_fields():
 def test_an_unknown_field_is_refused():
     with pytest.raises(TypeError, match="cpu"):
         WorkerStatus(*ITEMS, cpu=1)
-    with pytest.raises(ValueError, match="cpu"):
+    # As with any named tuple, the kind of error depends on Python's version.
+    with pytest.raises(TypeError if sys.version_info >= (3, 13) else ValueError, match="cpu"):
         WorkerStatus(*ITEMS)._replace(cpu=1)

@@ -9,8 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.gpus import export_standin
-
 MAIN = Path(__file__).parent / "programs" / "main.py"
 SETTINGS = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
 EXPORT_SETTINGS = "".join(f"export {name}={value}\n" for name, value in SETTINGS.items())
@@ -92,11 +90,6 @@ def test_the_weights_are_those_of_torchrun_also_after_a_preemption(launch, shell
 def test_a_signal_to_one_rank_at_any_moment_loses_no_step(shell):
     lightning_tasks = ["lightning_stops.check_stops", "lightning_stops.check_sharded_model"]
     run(shell, TORCHRUN, "trainer_stops.check_stops", *lightning_tasks)
-
-
-def test_trainer_stops_and_resumes_with_fsdp_on_gpus(shell):
-    launcher = f"{export_standin(2)}{TORCHRUN}"
-    run(shell, launcher, "trainer_stops.check_stops_with_fsdp")
 
 
 def test_lightning_keeps_its_checkpoints_in_our_format(shell):

@@ -19,6 +19,14 @@ def use_asyncio():
     loop = asyncio.get_event_loop()
     assert loop.run_until_complete(asyncio.gather(asyncio.sleep(0, 1))) == [1]
 
+def use_asyncio_after_fork():
+    if sys.version_info >= (3, 14):
+        # The parent's loop is gone, and asyncio no longer makes a new one unasked.
+        with raises(RuntimeError, match="no current event loop"):
+            asyncio.get_event_loop()
+        asyncio.set_event_loop(asyncio.new_event_loop())
+    use_asyncio()
+
 class Engine:
     def __init__(self):
         self.loops = [asyncio.get_event_loop()]
@@ -117,7 +125,7 @@ def test_a_role_has_one_loop_and_answers_are_unpickled_beside_the_connections(ru
         @rpc
         def fork(self):
             use_asyncio()
-            child = multiprocessing.get_context("fork").Process(target=use_asyncio)
+            child = multiprocessing.get_context("fork").Process(target=use_asyncio_after_fork)
             child.start()
             child.join()
             return child.exitcode

@@ -30,7 +30,7 @@ def export(out, *options):
     """Export, and return what the usual reader of that form finds."""
     assert run_export(out, *options) == 0
     if out.endswith(".pt"):
-        return torch.load(out)
+        return torch.load(out, weights_only=True)
     files = Path(out).glob("*.safetensors") if out.endswith("/") else [out]
     return {name: tensor for file in files for name, tensor in load_file(file).items()}
 

@@ -127,6 +127,7 @@ def test_the_state_of_another_algorithm_is_refused(assert_refused):
     ("dtype", "is_warned_of"),
     [(torch.float32, True), (torch.int64, True), (torch.bfloat16, False), (torch.bool, False)],
 )
+@pytest.mark.filterwarnings("ignore:Optimizer.load_state_dict currently casts")  # as in torch 2.16
 def test_state_that_torch_converts_with_a_loss_is_warned_of(
     round_trip, caplog, dtype, is_warned_of
 ):
@@ -213,7 +214,8 @@ def test_a_value_that_its_new_dtype_cannot_hold_is_refused(
     tmp_path, library, saved, dtype, kept, lost
 ):
     def make(value, name):
-        return library.asarray([value], dtype=getattr(library, name))
+        library_dtype = getattr(torch, name) if library is torch else np.dtype(name)
+        return library.asarray([value], dtype=library_dtype)
 
     save(tmp_path, {"kept": make(kept, saved), "lost": make(lost, saved)})
     state = {"kept": make(7, dtype), "lost": make(7, dtype)}

@@ -52,7 +52,7 @@ def _assert_same_tensor(got: torch.Tensor, sent: torch.Tensor) -> None:
     assert (got.dtype, got.shape, got.requires_grad) == (sent.dtype, sent.shape, sent.requires_grad)
     assert _bits(got) == _bits(sent)
     if got.numel():
-        got.detach().reshape(-1)[0] = 0  # writable, or this warns
+        got.detach().reshape(-1).view(torch.uint8)[0] = 0  # writable, or this warns
 
 
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)

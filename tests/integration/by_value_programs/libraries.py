@@ -4,6 +4,7 @@ import dataclasses
 import functools
 import os
 
+import omegaconf
 import torch
 from omegaconf import OmegaConf
 from tensordict import TensorClass, is_tensorclass, tensorclass
@@ -77,9 +78,12 @@ def check_resolvers():
     assert do(lambda it: it.rank, config) == "0"
 
 
-OmegaConf.register_resolver("scaled", lambda value: value * SCALE)
-OmegaConf.register_resolver("where", lambda: "program")
-OmegaConf.register_resolver("rank", lambda: os.environ["RANK"])
+register_resolver = OmegaConf.register_resolver
+if omegaconf.__version__.startswith("2.3."):  # There, that name takes no nested interpolation.
+    register_resolver = OmegaConf.register_new_resolver
+register_resolver("scaled", lambda value: value * SCALE)
+register_resolver("where", lambda: "program")
+register_resolver("rank", lambda: os.environ["RANK"])
 config = OmegaConf.create(
     {"n": 4, "size": "${scaled:${n}}", "where": "${where:}", "rank": "${rank:}"}
 )

@@ -29,7 +29,7 @@ def look_at_waiting_rank(operation, description="the default group", waiting_ran
     state = watchers.wait_for_state(
         specs[waiting_rank],
         lambda state: any(
-            collective.operation == operation
+            collective.operation.startswith(operation)  # torch 2.16 says all_gather_single.
             for group in state.groups
             if group.description == description
             for collective in group.open_collectives
@@ -59,7 +59,9 @@ def check_plain_collective():
             (collective,) = seen.open_collectives
             assert (collective.input_sizes, collective.input_types) == (((4, 5),), ("Float",))
             pulse = watchers.wait_for_pulse(specs[0], lambda pulse: pulse.is_waiting)
-            assert (pulse.waiting_for, pulse.collectives_done) == ("a collective", 2), pulse
+            assert pulse.waiting_for == "a collective", pulse
+            # Two are done. torch 2.16 counts from zero, and only changes of the count are used.
+            assert pulse.collectives_done in (1, 2), pulse
             assert not watchers.wait_for_next_pulse(own_spec).is_waiting
         dist.all_reduce(torch.ones(4, 5))
     assert not [name for name in set(sys.modules) - modules_before if name.startswith("torch")]

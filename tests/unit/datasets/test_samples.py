@@ -106,7 +106,8 @@ def test_a_resume_and_a_second_registration_read_nothing_again(tmp_path):
     resumed = ShardedDataset("again")
     resumed.load_state_dict(dataset.state_dict())
     sample = next(iter(resumed))
-    assert count_bytes_read() - before < path.stat().st_size / 10
+    one_buffer = 128 * 1024  # Newer Pythons read this much at once.
+    assert count_bytes_read() - before < one_buffer + path.stat().st_size / 10
     assert sample == next(samples)
 
 

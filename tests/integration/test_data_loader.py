@@ -8,9 +8,11 @@ from pathlib import Path
 from tests.support.job import Job
 
 PROGRAM = """
-import os
+import multiprocessing, os
 from torch.utils.data import DataLoader, Dataset, IterableDataset
 from runtime import DataLoaderIter
+
+multiprocessing.set_start_method("fork")  # Python 3.14's default would run this script again.
 
 class Squares(Dataset):
     def __len__(self): return 10

@@ -60,7 +60,7 @@ def check_plain_collective():
             assert (collective.input_sizes, collective.input_types) == (((4, 5),), ("Float",))
             pulse = watchers.wait_for_pulse(specs[0], lambda pulse: pulse.is_waiting)
             assert pulse.waiting_for == "a collective", pulse
-            # Two are done. torch 2.16 counts from zero, and only changes of the count are used.
+            # Two are done. torch 2.16's counter is one lower.
             assert pulse.collectives_done in (1, 2), pulse
             assert not watchers.wait_for_next_pulse(own_spec).is_waiting
         dist.all_reduce(torch.ones(4, 5))

@@ -30,11 +30,16 @@ def write(table, new_writer=pa.ipc.new_stream, **options):
     return sink.getvalue().to_pybytes()
 
 
+def describe(rows):
+    # The class of a time zone is left out, since older versions of pyarrow take it from pytz.
+    return repr([row | {"moment": str(row["moment"])} for row in rows])
+
+
 @pytest.mark.parametrize("new_writer", [pa.ipc.new_stream, pa.ipc.new_file])
 @pytest.mark.parametrize("compression", [None, "zstd"])
 def test_values_equal_those_of_pyarrow(read, caplog, new_writer, compression):
     data = write(TABLE, new_writer, compression=compression)
-    assert repr(read(data, "a.arrow")) == repr(TABLE.to_pylist())
+    assert describe(read(data, "a.arrow")) == describe(TABLE.to_pylist())
     assert read(data, "a.arrow", columns=["label"]) == [{"label": "a"}, {"label": "ü"}]
     assert not caplog.text
 

@@ -29,7 +29,7 @@ def look_at_waiting_rank(operation, description="the default group", waiting_ran
     state = watchers.wait_for_state(
         specs[waiting_rank],
         lambda state: any(
-            collective.operation.startswith(operation)  # torch 2.16 says all_gather_single.
+            operation in collective.operation  # torch 2.16 says _all_gather_base.
             for group in state.groups
             if group.description == description
             for collective in group.open_collectives

@@ -52,7 +52,7 @@ def check_tensorclasses():
         assert do(lambda it: it[:1].total(), batch) == 3 * SCALE
     joined = do(lambda it: torch.cat([it, Batch(torch.zeros(1, 3), batch_size=[1])]), batch)
     assert (type(joined), joined.batch_size, joined.source) == (Batch, (3,), "train")
-    assert do(lambda it: is_tensorclass(it) and not pytree.tree_is_leaf(it), batch)
+    assert do(lambda it: is_tensorclass(it) and type(it) in pytree.SUPPORTED_NODES, batch)
     rollout = do(lambda it: Rollout(batch=it, batch_size=[2]), batch)
     assert (type(rollout), rollout.rewards.tolist()) == (Rollout, [1, 1])
     assert do(lambda it: (it[0].batch.total(), it.is_locked), rollout) == (6, True)

@@ -5,6 +5,7 @@ import functools
 import os
 
 import omegaconf
+import tensordict
 import torch
 from omegaconf import OmegaConf
 from tensordict import TensorClass, is_tensorclass, tensorclass
@@ -16,6 +17,8 @@ from runtime import VirtualCluster, WorkerGroup
 
 SCALE = 1
 OFFSET = torch.zeros(1024)
+# Even plain pickle cannot load a frozen tensorclass of tensordict 0.11.
+IS_FROZEN = not tensordict.__version__.startswith("0.11.")
 
 
 @tensorclass
@@ -27,7 +30,7 @@ class Batch:
         return float(self.tokens.sum()) * SCALE
 
 
-class Rollout(TensorClass, frozen=True):
+class Rollout(TensorClass, frozen=IS_FROZEN):
     batch: Batch
     rewards: torch.Tensor = dataclasses.field(default_factory=lambda: torch.ones(2))
 
@@ -55,7 +58,7 @@ def check_tensorclasses():
     assert do(lambda it: is_tensorclass(it) and type(it) in pytree.SUPPORTED_NODES, batch)
     rollout = do(lambda it: Rollout(batch=it, batch_size=[2]), batch)
     assert (type(rollout), rollout.rewards.tolist()) == (Rollout, [1, 1])
-    assert do(lambda it: (it[0].batch.total(), it.is_locked), rollout) == (6, True)
+    assert do(lambda it: (it[0].batch.total(), it.is_locked), rollout) == (6, IS_FROZEN)
 
 
 @torch.no_grad()

@@ -27,16 +27,11 @@ import pytest
 from blockbuster import BlockBuster
 from hypothesis import HealthCheck, settings
 
+from tests.support import shared_memory
 from tests.support.fixtures import launch, shell, write
 from tests.support.folders import TIMEOUTS, find_folder, starts_processes
 from tests.support.hosts import hosts, own_homes, testbed
-from tests.support.processes import (
-    Process,
-    all_pids,
-    look_at,
-    orphaned_shared_memory,
-    shared_memory,
-)
+from tests.support.processes import Process, all_pids, look_at
 from tests.support.s3 import s3, s3_server
 
 __all__ = ["hosts", "launch", "own_homes", "s3", "s3_server", "shell", "testbed", "write"]
@@ -65,6 +60,7 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's `&` ignores it
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # and nohup this one
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 asks no server but the test's
+    shared_memory.make_private()
     config.addinivalue_line("markers", "may_block: this asynchronous test may block its event loop")
 
 
@@ -149,14 +145,15 @@ def _nothing_left_behind(_runtime_dir: Path, _idle_loop: None) -> Iterator[None]
     memory.
     """
     threads, sockets, others = set(threading.enumerate()), _sockets(), frozenset(all_pids())
-    files, memory = _runtime_entries(_runtime_dir), shared_memory()
+    files = _runtime_entries(_runtime_dir)
+    memory = shared_memory.list_names()
     yield
     left = {
         "threads": lambda: {t.name for t in set(threading.enumerate()) - threads if not _lasts(t)},
         "sockets": lambda: _sockets() - sockets,
         "child processes": lambda: _children(besides=others),
         "runtime directories": lambda: _runtime_entries(_runtime_dir) - files,
-        "shared memory": lambda: orphaned_shared_memory(since=memory),
+        "shared memory": lambda: shared_memory.find_orphans(since=memory),
     }
     found = _still_there(left)
     assert not found, "the test left behind: " + "; ".join(f"{k}: {v}" for k, v in found.items())

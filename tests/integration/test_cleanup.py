@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import processes
+from tests.support import processes, shared_memory
 from tests.support.job import Job
 from tests.support.programs import SLEEP_FOR_LONG, WRITE_PID
 
@@ -53,7 +53,7 @@ def test_the_runtime_directory_is_private_and_its_sockets_have_short_paths(
     directories = [path for path in job.runtime_dir.rglob("*") if path.is_dir()]
     assert directories
     assert {stat.S_IMODE(path.stat().st_mode) for path in directories} == {0o700}
-    assert not (processes.shared_memory() - job._memory), "a job without tensors shares no memory"
+    assert not (shared_memory.list_names() - job._memory), "a job without tensors shares no memory"
     write("go", "")
     assert job.wait() == 0
     job.assert_nothing_left()

@@ -8,7 +8,9 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from tests.support import shared_memory
 from tests.support.job import ROOT
+from tests.support.needs import need
 
 LEAKS = """
     import asyncio, os, socket, subprocess, threading, time
@@ -38,6 +40,10 @@ LEAKS = """
     def test_memory():
         open("/dev/shm/left-by-test-guard", "w").close()
 
+    def test_memory_of_another_program():
+        # The parent of this pytest sees the /dev/shm that was there before.
+        open(f"/proc/{os.getppid()}/root/dev/shm/of-another-program", "w").close()
+
     async def test_blocking():
         # Compiled as a file of the package: blocking is looked for in the package's code only.
         exec(compile("time.sleep(0.01)", "PACKAGE/blocks.py", "exec"))
@@ -47,20 +53,18 @@ LEAKS = """
 def test_the_guard_fails_every_test_that_leaves_something(
     write: Callable[[str, str], Path], tmp_path: Path
 ) -> None:
+    need(shared_memory.is_private(), "the right to mount")
     leaks = write("test_leaks.py", LEAKS.replace("PACKAGE", str(ROOT / "runtime")))
     settings = ["-p", "tests.conftest", "-p", "no:cacheprovider", "-o", "asyncio_mode=auto"]
-    try:
-        run = subprocess.run(
-            [sys.executable, "-m", "pytest", "-q", "-rA", *settings, str(leaks)],
-            cwd=tmp_path,
-            env=os.environ | {"PYTHONPATH": str(ROOT), "RUNTIME_TEST_GRACE_S": "0.1"},
-            capture_output=True,
-            text=True,
-            timeout=50,
-            check=False,
-        )
-    finally:
-        Path("/dev/shm/left-by-test-guard").unlink(missing_ok=True)
+    run = subprocess.run(
+        [sys.executable, "-m", "pytest", "-q", "-rA", *settings, str(leaks)],
+        cwd=tmp_path,
+        env=os.environ | {"PYTHONPATH": str(ROOT), "RUNTIME_TEST_GRACE_S": "0.1"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    Path("/dev/shm/of-another-program").unlink()
     text = run.stdout
     errors = {line.split("::")[1].split()[0] for line in text.splitlines() if line[:5] == "ERROR"}
     failed = {line.split("::")[1].split()[0] for line in text.splitlines() if line[:6] == "FAILED"}

@@ -26,7 +26,7 @@ from glob import glob
 from pathlib import Path
 
 from bench.offline import wrap as wrap_offline
-from tests.support import processes
+from tests.support import processes, shared_memory
 from tests.support.processes import Process
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -112,7 +112,7 @@ class Job:
         self.temp_dir.mkdir(mode=0o700)
         self.home = self._base / "home"
         self.home.mkdir()
-        self._memory = processes.shared_memory()
+        self._memory = shared_memory.list_names()
         self._seen: dict[tuple[int, int], Process] = {}
         self._master = -1
         self.argv = [sys.executable, "-m", program, "--log-dir", str(self.logs)]
@@ -324,7 +324,7 @@ class Job:
             "temporary files": glob(
                 "**", root_dir=self.temp_dir, recursive=True, include_hidden=True
             ),
-            "shared memory": sorted(processes.orphaned_shared_memory(since=self._memory)),
+            "shared memory": sorted(shared_memory.find_orphans(since=self._memory)),
         }
         return {what: names for what, names in found.items() if names}
 

@@ -1,4 +1,4 @@
-"""Looking at the processes, sockets and shared memory of this machine by way of /proc (Linux).
+"""Looking at the processes and sockets of this machine by way of /proc (Linux).
 
 A process belongs to a job when its environment holds the job's marker; a process that cannot be
 read (it ended, or it is another user's) belongs to nobody. Zombies count as gone.
@@ -6,13 +6,9 @@ read (it ended, or it is another user's) belongs to nobody. Zombies count as gon
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Collection
 from dataclasses import dataclass
 from pathlib import Path
-
-_SHM = Path("/dev/shm")
 
 
 @dataclass(frozen=True)
@@ -75,40 +71,3 @@ def unix_sockets(under: str) -> list[str]:
     lines = Path("/proc/net/unix").read_text().splitlines()[1:]
     paths = (line.split(maxsplit=7)[7] for line in lines if len(line.split()) > 7)
     return sorted({p for p in paths if p.startswith(under)})
-
-
-def shared_memory() -> frozenset[str]:
-    """Names in /dev/shm."""
-    return frozenset(os.listdir(_SHM)) if _SHM.exists() else frozenset()
-
-
-def orphaned_shared_memory(*, since: Collection[str]) -> set[str]:
-    """Names that came to /dev/shm after `since` and that no living process maps or holds open.
-
-    Other programs of the machine use shared memory, too; theirs is in use, a leak is not.
-    """
-    inodes = {}
-    for name in shared_memory() - set(since):
-        with contextlib.suppress(OSError):
-            inodes[name] = (_SHM / name).stat().st_ino
-    used = _inodes_in_use() if inodes else set()
-    return {name for name, inode in inodes.items() if inode not in used}
-
-
-def _inodes_in_use() -> set[int]:
-    """Files of /dev/shm that some process maps or holds open; by inode, since a semaphore is mapped
-    under the temporary name that it was made with.
-    """
-    used = set()
-    for pid in all_pids():
-        with contextlib.suppress(OSError):
-            for line in Path(f"/proc/{pid}/maps").read_text(errors="replace").splitlines():
-                fields = line.split(maxsplit=5)
-                if len(fields) == 6 and fields[5].startswith(f"{_SHM}/"):
-                    used.add(int(fields[4]))
-        with contextlib.suppress(OSError):
-            for fd in os.scandir(f"/proc/{pid}/fd"):
-                with contextlib.suppress(OSError):
-                    if os.readlink(fd.path).startswith(f"{_SHM}/"):
-                        used.add(os.stat(fd.path).st_ino)
-    return used

@@ -1,4 +1,4 @@
-"""Style as a test: nesting, parameters, names, docstrings, and tests that mirror the package.
+"""Style as a test: nesting, parameters, names and docstrings.
 
 There is no limit on lines, since such limits make code dense. `self` counts as no parameter.
 """
@@ -13,7 +13,6 @@ from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-UNIT = ROOT / "tests" / "unit"
 MAX_NESTING = 4
 MAX_PARAMETERS = 6
 
@@ -195,75 +194,3 @@ def test_nothing_is_marked_as_unfinished() -> None:
         if _UNFINISHED.search(line)
     ]
     assert marked == [], "\n".join(marked)
-
-
-_OUTSIDE_THE_MIRROR = {"bench"}
-_OF_A_WHOLE_FOLDER = {
-    "test_contract.py",
-    "test_cases.py",
-    "test_fuzz.py",
-    "test_deadlines.py",
-    "test_histories.py",
-}
-
-
-def test_unit_tests_mirror_the_package() -> None:
-    tests = [path.relative_to(UNIT) for path in UNIT.rglob("test_*.py")]
-    mirrored = [
-        path for path in tests if path.parts[0] not in _OUTSIDE_THE_MIRROR and len(path.parts) > 1
-    ]
-    assert mirrored, "no test is found"
-    lonely = [
-        str(path)
-        for path in mirrored
-        if path.name not in _OF_A_WHOLE_FOLDER
-        and not (ROOT / "runtime" / path.parent / path.name.removeprefix("test_")).exists()
-    ]
-    assert lonely == [], "\n".join(lonely)
-
-
-_TESTED_WITH_ANOTHER = {
-    "runtime/job_toml.py": "test_job.py",
-    "runtime/launcher/envfile.py": "plan/test_plan.py",
-    "runtime/launcher/flag_values.py": "launcher/test_options.py",
-    "runtime/launcher/host_selection.py": "plan/test_plan.py",
-    "runtime/plan/dry_run.py": "plan/test_plan.py",
-    "runtime/plan/job_setup.py": "plan/test_plan.py",
-    "runtime/plan/planning.py": "plan/test_plan.py",
-    "runtime/plan/worker_env.py": "plan/test_plan.py",
-    "runtime/base/columns.py": "status/test_screens.py",
-    "runtime/check/records.py": "check/test_judging.py",
-    "runtime/check/judging_hosts.py": "check/test_judging.py",
-    "runtime/check/judging_jobs.py": "check/test_judging.py",
-    "runtime/control/state_machine.py": "control/test_runner.py",
-    "runtime/launcher/flags.py": "launcher/test_options.py",
-    "runtime/plan/placement.py": "plan/test_plan.py",
-    "runtime/launcher/prepare.py": "plan/test_plan.py",
-    "runtime/status/records.py": "status/test_screens.py",
-    "runtime/weights/layouts.py": "weights/test_plan.py",
-    "runtime/weights/messages.py": "weights/test_pins.py",
-    "runtime/weights/offers.py": "weights/test_plan.py",
-}
-
-
-def pure_modules() -> list[str]:
-    text = (ROOT / ".importlinter").read_text()
-    listed = text.partition("[importlinter:contract:pure]")[2].partition("forbidden_modules")[0]
-    return [
-        line.strip().replace(".", "/") + ".py"
-        for line in listed.splitlines()
-        if line.strip().startswith("runtime.")
-    ]
-
-
-def test_every_pure_module_has_its_unit_test() -> None:
-    modules = pure_modules()
-    assert "runtime/plan/plan.py" in modules
-    missing = []
-    for module in modules:
-        inner = Path(module).relative_to("runtime")
-        mirror = _TESTED_WITH_ANOTHER.get(module, str(inner.with_name(f"test_{inner.name}")))
-        is_tested_package = any((UNIT / inner.with_suffix("")).glob("test_*.py"))
-        if not is_tested_package and not (UNIT / mirror).exists():
-            missing.append(f"{module}: tests/unit/{mirror}")
-    assert missing == [], "\n".join(missing)

@@ -10,6 +10,7 @@ Three rules keep a replica from reporting a version that it does not wholly have
 from __future__ import annotations
 
 import time
+import traceback
 
 import torch
 
@@ -91,8 +92,13 @@ class UpdateAttempt:
         with self._connections.lock, torch.no_grad():
             try:
                 return self._fetch()
-            except AttemptFailed as failure:
-                return ConfirmUpdate(self._name, self._order.attempt, failure.report)
+            except (AttemptFailed, Closed) as error:
+                # Such errors form cycles with the frames that hold the tensors. Those would keep
+                # the model's memory until the next garbage collection, also after it was moved.
+                traceback.clear_frames(error.__traceback__)
+                if isinstance(error, Closed):
+                    raise
+                return ConfirmUpdate(self._name, self._order.attempt, error.report)
             finally:
                 self._let_go()
 

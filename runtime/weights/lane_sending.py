@@ -55,7 +55,9 @@ class LaneSender:
             with use_own_stream(tensors.device, self._group.device):
                 self._send_rounds(tensors)
         except Exception as error:  # noqa: BLE001 - the receivers are told, and the source goes on
-            self._fail(error)
+            # The error and its future form a cycle with the frames that hold the tensors. It would
+            # keep the memory of a twin's model until the next garbage collection.
+            self._fail(error.with_traceback(None))
         else:
             self.failure.settle("")
 

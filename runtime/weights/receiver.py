@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from functools import partial
 from typing import NoReturn, Self
 
+from runtime.base import futures
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.geometry import Box
 from runtime.calls import context
@@ -145,6 +146,11 @@ class WeightReceiver:
             running_update.interrupt(self._build_closed_error())
         with self._update_lock:
             self._state.close()
+
+        # Another rank may name this worker in a new replica as soon as this returns. The master
+        # would refuse that while it still knows the old one.
+        if not self._context.endpoint.mailbox.is_loop_thread():
+            futures.wait_for_all([self._state.closing_notice])
 
     def __enter__(self) -> Self:
         return self

@@ -7,6 +7,7 @@ from typing import NamedTuple
 import torch
 
 from runtime.base import gpu
+from runtime.base.futures import SafeFuture
 from runtime.base.threads import start_daemon
 from runtime.calls.context import Context
 from runtime.calls.directory import CAUSE_LEFT, get_actor_name
@@ -69,6 +70,8 @@ class ReceiverState:
         """What this rank has. It is None from before the first write until all have confirmed."""
         self.received_bytes = 0
         self.is_closed = False
+        self.closing_notice: SafeFuture[None]
+        """It is set by `close`, and is done when the master knows of that."""
         self.identity: ReceiverIdentity
         """It is set by `locate_tensors`."""
         self._cause_by_ended_peer: dict[str, str] = {}
@@ -107,7 +110,7 @@ class ReceiverState:
         self.is_closed = True
         if self._twin_server is not None:
             self._twin_server.close()
-        tell_master(self.context, CloseReceiver(self.options.name))
+        self.closing_notice = tell_master(self.context, CloseReceiver(self.options.name))
         self.plans.clear()
         # The garbage collector may call this on any thread, also on one that holds the lock.
         start_daemon("runtime-weights-cleanup", self._close_connections)

@@ -197,10 +197,14 @@ class AttemptWaiter:
                 raise AttemptFailed(f"nothing came from {names} for {limit_s:.3g} s")
 
 
-def tell_master(context: Context, request: ControlRequest[Any]) -> None:
-    """Send a request to the master from any thread, and ignore what becomes of it."""
-    with suppress(Closed):  # The master learns that the process has left.
-        _submit_to_master(context, request, math.inf)
+def tell_master(context: Context, request: ControlRequest[Any]) -> SafeFuture[Any]:
+    """Send a request to the master from any thread. Return a future that need not be read."""
+    try:
+        return _submit_to_master(context, request, math.inf)
+    except Closed:  # The master learns that the process has left.
+        unsent: SafeFuture[None] = SafeFuture()
+        unsent.settle()
+        return unsent
 
 
 def _submit_to_master(

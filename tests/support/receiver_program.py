@@ -5,6 +5,7 @@ With hosts of 4, 2 and 2 slots, each role has a host of its own.
 """
 
 import asyncio
+import gc
 import os
 import signal
 import sys
@@ -12,6 +13,7 @@ import threading
 import time
 import weakref
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
@@ -22,6 +24,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import runtime
 from runtime.base import waits
+from runtime.weights.lane_sending import LaneSender
 
 WAIT_S = 120
 WIDTH = 1100
@@ -116,6 +119,7 @@ class TensorParallelEngine(Receiver):
 
 class PlainEngine(Receiver):
     def __init__(self):
+        gc.disable()  # A moved model's memory must be freed without the collector's help.
         # vLLM makes its parameters in this mode.
         with torch.inference_mode():
             self.model = build_model()
@@ -129,6 +133,13 @@ def reopen(engine, tensors=None, **options):
 
 def reopen_with_model(engine, **options):
     reopen(engine, engine.model, **options)
+
+
+def move_model_and_back(engine):
+    old_memory = weakref.ref(engine.model[0].weight.untyped_storage())
+    with torch.inference_mode():
+        engine.model.double().float()
+    wait_until(lambda: old_memory() is None)
 
 
 class Checks:
@@ -289,16 +300,39 @@ class Checks:
 
         self.do(self.plain[0], close_while_waiting)
 
+    def check_an_interrupted_update_keeps_no_memory(self):
+        def close_in_update(engine):
+            def begin_to_close(*_):
+                update = engine.receiver._running_update
+                threading.Thread(target=engine.receiver.close).start()
+                wait_until(lambda: update.is_interrupted)
+
+            hook = engine.model.register_state_dict_pre_hook(begin_to_close)
+            with hook, pytest.raises(runtime.Closed):
+                engine.receiver.update()
+            move_model_and_back(engine)
+            reopen_with_model(engine, verify=True)
+
+        self.do(self.plain[0], close_in_update)
+
     def check_twins_are_sources_unless_they_were_changed(self):
         def change_weight(engine):
             with torch.inference_mode():
                 engine.model[0].weight[5, 5] += 1
 
-        def move_model_and_back(engine):
-            old_memory = weakref.ref(engine.model[0].weight.untyped_storage())
-            with torch.inference_mode():
-                engine.model.double().float()
-            wait_until(lambda: old_memory() is None)
+        def fail_next_transfer_at_its_end(engine):
+            """Act as if the receiver's unpin had overtaken the end of the last round."""
+            wait_for_round = LaneSender._wait_for_round
+
+            def wait_or_fail(transfer, sent):
+                wait_for_round(transfer, sent)
+                if transfer.reading_ended.done():
+                    patch.stop()
+                    wait_until(lambda: not transfer._group.is_open)
+                    wait_for_round(transfer, transfer._group.exchange([], []))
+
+            patch = mock.patch.object(LaneSender, "_wait_for_round", wait_or_fail)
+            patch.start()
 
         def wait_in_vain(engine):
             reopen_with_model(engine)
@@ -315,6 +349,7 @@ class Checks:
         assert [answer[0] for answer in self.update(self.parallel[2:])] == [version] * 2
 
         self.do(self.plain[0], change_weight)
+        self.do(self.plain[0], fail_next_transfer_at_its_end)
         self.do(self.plain[1], wait_in_vain)
 
         # A twin that has been a source does not keep the memory of a model that is moved.
@@ -331,6 +366,18 @@ class Checks:
         def join_replica(engine):
             reopen_with_model(engine, replica=["plain-0", "plain-1"])
 
+        def tell_master_late(engine):
+            """Let the next request, which says that the old receiver is closed, be overtaken."""
+            control = engine.receiver._context.control
+
+            async def ask_late(*arguments):
+                del control.ask
+                await asyncio.sleep(1)
+                return await control.ask(*arguments)
+
+            control.ask = ask_late
+
+        self.do(self.plain[0], tell_master_late)
         self.do(self.plain, join_replica)
         self.update(self.plain)
         with pytest.raises(runtime.PeerLostError):
@@ -375,7 +422,9 @@ def main(hosts=None):
     builder.role("trainer").train(Trainer).total(2).resource(resource).restart(1).not_driver()
     builder.role("plain").run(PlainEngine).total(2).resource(resource).not_driver()
     options = {} if hosts is None else {"hosts": hosts}
-    with runtime.start(builder.build(), log_dir="logs", **options) as run:
+    # Otherwise each worker would import these, which takes longer than all checks.
+    preload = "torch.distributed.fsdp,torch._dynamo,pytest"
+    with runtime.start(builder.build(), log_dir="logs", preload=preload, **options) as run:
         checks = Checks(run, is_on_one_host=hosts is None)
         for name in vars(Checks):
             if name.startswith("check_"):

@@ -29,7 +29,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.support import shared_memory
 from tests.support.fixtures import launch, shell, write
-from tests.support.folders import TIMEOUTS, find_folder, starts_processes
+from tests.support.folders import TIMEOUTS, find_folder, is_in_long_file, starts_processes
 from tests.support.hosts import hosts, own_homes, testbed
 from tests.support.processes import Process, all_pids, look_at
 from tests.support.s3 import s3, s3_server
@@ -65,6 +65,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    items.sort(key=is_in_long_file, reverse=True)
     for test in filter(starts_processes, items):
         if test.get_closest_marker("timeout") is None:
             test.add_marker(pytest.mark.timeout(TIMEOUTS[find_folder(test)]))

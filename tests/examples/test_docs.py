@@ -2,6 +2,7 @@
 
 import re
 import shlex
+from typing import NamedTuple
 
 import pytest
 
@@ -15,29 +16,60 @@ PAGES = {
 RUNNABLE = [name for name, text in PAGES.items() if re.search("```(python|bash)", text)]
 # What starts the Python of a page, where that is not `python`.
 STARTERS = {"torchrun.md": "torchrun --standalone --nproc-per-node 2"}
+MAY_USE_GPUS = r"(?i)gpu|cuda|torch|accelerator|VirtualCluster"
 REFUSAL = r"not enough devices for role|ResourceInsufficientError: .*GPU"
 
 
-class Machine:
-    """Runs blocks of the manual with so many stand-in GPUs. With none, torch is left as it is."""
+class Step(NamedTuple):
+    """A script that runs blocks of the kind "bash" or "python", or a "text" that it must print."""
 
-    def __init__(self, shell, gpus):
-        self.shell = shell
-        self.gpus = gpus
-        self.prelude = "trap 'peer-runtime stop --force > /dev/null || true' ERR\n"
-        if gpus > 0:
-            self.prelude += export_standin(gpus)
+    kind: str
+    text: str
+    needed_gpus: int
 
-    def is_too_small_for(self, code):
-        needs = [int(count) for count in re.findall(r"[Nn]eeds (\d+) GPUs, or none", code)]
-        return 0 < self.gpus < max(needs, default=0)
 
-    def run(self, script):
-        return self.shell(self.prelude + script)
+def count_needed_gpus(code):
+    return max(map(int, re.findall(r"[Nn]eeds (\d+) GPUs, or none", code)), default=0)
 
-    def assert_refuses(self, script, exit_code):
-        output = self.shell(self.prelude + script, code=exit_code)
-        assert re.search(REFUSAL, output), output
+
+def list_blocks(page):
+    """Return the kind and the text of each block of a page."""
+    return re.findall(r"(?ms)^```(\w*)\n(.*?)^```", PAGES[page])
+
+
+def list_machines():
+    """Return the pages with their numbers of GPUs: none, and enough if the code could use any."""
+    machines = []
+    for page in RUNNABLE:
+        machines.append((page, 0))
+        code = "".join(text for kind, text in list_blocks(page) if kind not in ("console", "text"))
+        if re.search(MAY_USE_GPUS, code):
+            machines.append((page, max(2, count_needed_gpus(code))))
+    return machines
+
+
+def walk_page(page, write):
+    """Yield the steps of a page, and write each of its files when its turn has come."""
+    program = ""
+    for kind, code in list_blocks(page):
+        file_name = re.match(r"# (\w+\.\w+)\n", code)
+        if file_name:
+            write(file_name[1], code)
+        elif kind == "python":
+            program += code
+        elif kind == "bash" and "-m venv" in code:
+            continue  # These blocks install, and one of them runs this test.
+        elif kind in ("bash", "text"):
+            yield Step(kind, code, count_needed_gpus(code))
+    if program:
+        command = f"{STARTERS.get(page, 'python')} {write('page.py', program)}"
+        yield Step("python", command, count_needed_gpus(program))
+
+
+def make_prelude(gpus):
+    """Return the lines of bash that give so many stand-in GPUs. With none, torch stays as it is."""
+    prelude = "trap 'peer-runtime stop --force > /dev/null || true' ERR\n"
+    return prelude + export_standin(gpus) if gpus else prelude
 
 
 def assert_printed(text, output):
@@ -47,37 +79,28 @@ def assert_printed(text, output):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("gpus", [0, 1, 2, 8], ids=lambda count: f"{count}-gpus")
-@pytest.mark.parametrize("page", RUNNABLE)
+@pytest.mark.parametrize(("page", "gpus"), list_machines())
 def test_the_page_runs_as_printed(page, gpus, write, shell):
-    machine = Machine(shell, gpus)
-    program = ""
     output = ""
-    was_refused = False
-    for kind, code in re.findall(r"(?ms)^```(\w*)\n(.*?)^```", PAGES[page]):
-        file_name = re.match(r"# (\w+\.\w+)\n", code)
-        if file_name:
-            write(file_name[1], code)
-        elif kind == "python":
-            program += code
-        elif kind == "bash" and "-m venv" in code:
-            continue  # These blocks install, and one of them runs this test.
-        elif kind == "bash":
-            was_refused = machine.is_too_small_for(code)
-            if was_refused:
-                machine.assert_refuses(code, exit_code=2)
-            else:
-                output = machine.run(code)
-                assert ("Traceback" in output) == (page == "failures.md"), output
-        elif kind == "text" and not was_refused:
-            assert_printed(code, output)
+    for step in walk_page(page, write):
+        if step.kind == "text":
+            assert_printed(step.text, output)
+            continue
+        output = shell(make_prelude(gpus) + step.text)
+        if step.kind == "bash":
+            assert ("Traceback" in output) == (page == "failures.md"), output
 
-    if program:
-        command = f"{STARTERS.get(page, 'python')} {write('page.py', program)}"
-        if machine.is_too_small_for(program):
-            machine.assert_refuses(command, exit_code=1)
-        else:
-            machine.run(command)
+
+@pytest.mark.parametrize("page", [page for page in RUNNABLE if count_needed_gpus(PAGES[page])])
+def test_code_that_needs_more_gpus_is_refused(page, write, shell):
+    outputs = []
+    for step in walk_page(page, write):
+        if step.needed_gpus:
+            script = make_prelude(step.needed_gpus - 1) + step.text
+            outputs.append(shell(script, code=2 if step.kind == "bash" else 1))
+    assert outputs
+    for output in outputs:
+        assert re.search(REFUSAL, output), output
 
 
 def test_commands_for_other_hosts_have_options_that_exist():

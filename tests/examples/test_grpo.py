@@ -1,12 +1,16 @@
 """The second example as a user runs it, small: the reward rises, also when its processes are
 killed.
+
+The warm-up takes longer than GRPO itself. So it runs once, and the other jobs resume after it.
 """
 
 from __future__ import annotations
 
 import csv
+import json
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -16,6 +20,7 @@ from pathlib import Path
 import pytest
 
 from examples.grpo.settings import FAST
+from tests.support.gpus import standin_env
 from tests.support.job import ROOT, Job
 
 Launch = Callable[..., Job]
@@ -69,8 +74,8 @@ class NotedRollout(Rollout):
 def write_job(cwd: Path) -> Path:
     """The example's own job file with other settings, and workers that write down what they do."""
     text = (ROOT / "examples" / "grpo" / "job.toml").read_text()
-    config = {**SETTINGS, "seed": 0, "out": str(cwd / "out")}
-    lines = "".join(f"{key} = {value!r}\n" for key, value in config.items())
+    config = {**SETTINGS, "seed": 0, "out": str(cwd / "out"), "resume": True}
+    lines = "".join(f"{key} = {json.dumps(value)}\n" for key, value in config.items())
     text = re.sub(r"\[config\].*?\n\n", f"[config]\n{lines}\n", text, flags=re.DOTALL)
     text = re.sub(r'"examples\.grpo\.\w+:(\w+)"', r'"noted:Noted\1"', text)
     (cwd / "noted.py").write_text(NOTED)
@@ -79,11 +84,28 @@ def write_job(cwd: Path) -> Path:
     return file
 
 
-def start(launch: Launch, cwd: Path) -> Job:
+@pytest.fixture(scope="module")
+def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
+    """Run the example by its own command, and return its folder and what it has printed."""
+    cwd = tmp_path_factory.mktemp("undisturbed")
+    options = ["--fast", f"--steps={STEPS}", f"--checkpoint-every={STEPS}", f"--out={cwd}/out"]
+    command = [sys.executable, ROOT / "examples/grpo/run.py", *options]
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return cwd / "out", done.stdout
+
+
+@pytest.fixture
+def start(
+    launch: Launch, shell: Callable[..., str], tmp_path: Path, undisturbed: tuple[Path, str]
+) -> Launch:
+    """Provide a function that starts the example from the checkpoint after its warm-up."""
+    out, _ = undisturbed
+    checkpoints = shutil.copytree(out / "checkpoints", tmp_path / "out" / "checkpoints")
+    shell(f"peer-runtime ckpt rm {checkpoints} {STEPS}")
     # torch keeps a cache in the temporary directory, which is to be empty after a job.
-    return launch(
-        "--job", write_job(cwd), env={"TORCHINDUCTOR_CACHE_DIR": str(cwd / "torch-cache")}
-    )
+    cache = {"TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "torch-cache")}
+    return lambda *options, **env: launch("--job", write_job(tmp_path), *options, env=cache | env)
 
 
 def noted(job: Job, what: str, timeout: float = 60.0) -> int:
@@ -115,34 +137,35 @@ def assert_learnt(out: Path) -> None:
     assert (out / "curve.png").read_bytes().startswith(b"\x89PNG")
 
 
-@pytest.mark.timeout(240)
-def test_the_example_runs_from_its_own_command_and_the_reward_rises(tmp_path: Path) -> None:
-    run = ROOT / "examples/grpo/run.py"
-    done = subprocess.run(
-        [sys.executable, run, "--fast", "--steps", str(STEPS), "--out", tmp_path / "out"],
-        cwd=tmp_path,
-        capture_output=True,
-        text=True,
-        timeout=200,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
+def test_the_example_runs_from_its_own_command_and_the_reward_rises(
+    undisturbed: tuple[Path, str],
+) -> None:
+    out, stdout = undisturbed
     assert re.search(
         (
             r"\[trainer 0\] step 40/40  samples 0\.\d+  mean reward 0\.\d+  [\d,]+ samples/s  0:00 "
             r"left"
         ),
-        done.stdout,
+        stdout,
     )
-    assert f"{STEPS * 1024:,} samples used" in done.stdout
-    assert_learnt(tmp_path / "out")
+    assert f"{STEPS * 1024:,} samples used" in stdout
+    assert_learnt(out)
 
 
-@pytest.mark.timeout(240)
+def test_the_reward_rises_on_two_gpus(tmp_path: Path, start: Launch) -> None:
+    job = start("--set", "config.steps=20", **standin_env(2))
+    assert job.wait(400) == 0, job.describe()
+    for role in ("trainer", "rollout"):
+        devices = re.findall(rf"{role}.*?the model is on (cpu|cuda:\d)", job.out)
+        assert sorted(devices) == ["cuda:0", "cuda:1"]
+    (_, before), *_, (_, after) = curve(tmp_path / "out")
+    assert WARM <= before < after
+
+
 def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_ones(
-    tmp_path: Path, launch: Launch
+    tmp_path: Path, start: Launch
 ) -> None:
-    job = start(launch, tmp_path)
+    job = start()
     at_step(job, 10)
     # Both: the trainers are soon without samples then, and publish no further version. So the new
     # rollouts have to fetch the current one.
@@ -158,11 +181,10 @@ def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_o
     job.assert_nothing_left()
 
 
-@pytest.mark.timeout(240)
 def test_after_a_killed_trainer_the_gang_goes_on_from_the_last_checkpoint(
-    tmp_path: Path, launch: Launch
+    tmp_path: Path, start: Launch
 ) -> None:
-    job = start(launch, tmp_path)
+    job = start()
     at_step(job, 20)
     kill(job, "trainer.1")
     assert job.wait(150) == 0, job.describe()

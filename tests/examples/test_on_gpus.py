@@ -1,6 +1,7 @@
-"""Every example runs on a machine with 1, 2 and 8 stand-in GPUs, and its models are on them.
+"""Every example runs on stand-in GPUs, and its models are on them.
 
-The other tests of each example run it without GPUs.
+A number of GPUs is tried where the example does something else with it. The other tests of each
+example run it without GPUs.
 """
 
 import re
@@ -9,19 +10,12 @@ import pytest
 import torch
 
 from tests.support.gpus import export_standin
+from tests.support.grpo import BRIEF_OPTIONS, BRIEF_SETTINGS
 from tests.support.job import ROOT
 
 EXAMPLES = ROOT / "examples"
-# GRPO's warm-up takes a minute, so it runs in full only on two GPUs. This one ends at the first
-# right answers, and still takes every path.
-BRIEF_GRPO = {"warm_reward": 0.002, "warm_batch": 16, "groups": 4, "sampled_groups": 4}
 
 pytestmark = pytest.mark.timeout(600)
-
-
-@pytest.fixture(params=[1, 2, 8], ids=lambda count: f"{count}-gpus")
-def gpus(request):
-    return request.param
 
 
 @pytest.fixture
@@ -41,6 +35,7 @@ def find_change(output, figure):
     return float(first), float(last)
 
 
+@pytest.mark.parametrize("gpus", [1, 2])
 def test_sft_learns_and_resumes_with_the_same_bits(run, gpus, tmp_path):
     command = f"python {EXAMPLES}/sft/run.py --fast --out out"
     output = run(command)
@@ -59,47 +54,35 @@ def test_sft_learns_and_resumes_with_the_same_bits(run, gpus, tmp_path):
         assert weights in resumed
 
 
-def test_grpo_learns(run, gpus):
-    command = f"python {EXAMPLES}/grpo/run.py --fast --out out"
-    if gpus == 2:
-        output = run(f"{command} --steps 20")
-        assert "20,480 samples used" in output
-        before, after = find_change(output, "mean reward")
-        assert 0.3 <= before < after
-    else:
-        # With eight GPUs there is room for more trainers than the usual two.
-        options = ["--trainers 4"] if gpus == 8 else []
-        options += [f"--set {name}={value}" for name, value in BRIEF_GRPO.items()]
-        output = run(f"{command} --steps 3 {' '.join(options)}")
-        assert "192 samples used" in output
-
-    trainers, rollouts = {
-        1: ([0], [0, 0]),
-        2: ([0, 1], [0, 1]),
-        8: ([0, 1, 2, 3], [6, 7]),
-    }[gpus]
+@pytest.mark.parametrize(
+    ("gpus", "options", "trainers", "rollouts"),
+    [(1, "", [0], [0, 0]), (8, "--trainers 4", [0, 1, 2, 3], [6, 7])],
+)
+def test_grpo_shares_one_gpu_or_spreads_over_many(run, options, trainers, rollouts):
+    """`test_grpo.py` shows that it learns on two."""
+    command = f"python {EXAMPLES}/grpo/run.py --fast --out out --steps 3"
+    output = run(f"{command} {options} {' '.join(BRIEF_OPTIONS)}")
+    assert "192 samples used" in output
     assert find_devices(output, "trainer") == [f"cuda:{index}" for index in trainers]
     assert find_devices(output, "rollout") == [f"cuda:{index}" for index in rollouts]
 
 
-def test_grpo_as_one_program_learns(run, gpus, write):
-    if gpus == 2:
-        output = run("python -m examples.grpo.one_program 10")
-        assert float(re.search(r"step 10: mean reward (.*)", output)[1]) > 0.2
-    else:
-        program = f"""
-            from examples.grpo import one_program, settings
+@pytest.mark.parametrize("gpus", [1, 2])
+def test_grpo_as_one_program_takes_its_steps(run, gpus, write):
+    """`tests/integration/test_worker_groups.py` shows that it learns."""
+    program = f"""
+        from examples.grpo import one_program, settings
 
-            one_program.SETTINGS = settings.Settings(**{BRIEF_GRPO})
-            one_program.main(steps=2)
-            """
-        output = run(f"python {write('brief.py', program)}")
-        assert "step 0: mean reward" in output
-
+        one_program.SETTINGS = settings.Settings(**{BRIEF_SETTINGS})
+        one_program.main(steps=2)
+        """
+    output = run(f"python {write('brief.py', program)}")
+    assert "step 0: mean reward" in output
     kinds = [device.partition(":")[0] for device in find_devices(output)]
-    assert kinds == ["cuda"] * 2 * min(gpus, 2)
+    assert kinds == ["cuda"] * 2 * gpus
 
 
+@pytest.mark.parametrize("gpus", [1, 2, 8])
 def test_fsdp_resumes_on_another_number_of_ranks(run, gpus):
     launch = f"peer-runtime launch --preload torch._dynamo -n {{}} {EXAMPLES}/fsdp/train.py"
     # With one GPU the checkpoint goes from the CPU to a GPU, and with two the other way.
@@ -113,6 +96,7 @@ def test_fsdp_resumes_on_another_number_of_ranks(run, gpus):
     assert "saved step 3" in second
 
 
+@pytest.mark.parametrize("gpus", [1, 2])
 def test_the_script_under_torchrun_learns(run, gpus):
     output = run(f"torchrun --standalone --nproc-per-node 2 {EXAMPLES}/torchrun/train.py")
     assert_a_gpu_each_or_the_cpu(output, 2, gpus)
@@ -128,6 +112,7 @@ def assert_a_gpu_each_or_the_cpu(output, ranks, gpus):
         assert "using the CPU" in output
 
 
+@pytest.mark.parametrize("gpus", [2])
 def test_the_examples_without_models_run(run):
     assert re.search(r"[\d,]+ words of \d+ files", run(f"python {EXAMPLES}/stream/words.py"))
     assert "[player 0]" in run(f"peer-runtime launch --job {EXAMPLES}/remote_call/job.toml")

@@ -23,6 +23,11 @@ PROGRAMS = Path(__file__).with_name("smollm_grpo_programs")
 WAIT_S = 240
 # Nine samples in batches of two leave the second trainer without one in the last pass.
 SETTINGS = {"prompts_per_step": 3, "group_size": 3, "micro_batch_size": 2, "learning_rate": 0.01}
+# Otherwise each of the four workers would import these, which takes longer than its work.
+SHARED_IMPORTS = [
+    f'roles.{role}.preload=["transformers.models.llama.modeling_llama"]'
+    for role in ("trainer", "generator")
+]
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -47,7 +52,7 @@ def start(launch, model, tmp_path):
 
     def start(*overrides, env=None):
         options = ["--job", "job.toml", "--set", f"config.model={model}"]
-        for override in overrides:
+        for override in (*SHARED_IMPORTS, *overrides):
             options += ["--set", override]
         return launch(*options, env=env)
 

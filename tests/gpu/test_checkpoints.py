@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.gpus import standin_env
+from tests.support.programs import SHARE_TORCH
 
 PROGRAM = Path(__file__).with_name("checkpoint_checks.py")
 CHECKS = re.findall(r"^def (check_\w+)", PROGRAM.read_text(), re.MULTILINE)
@@ -33,7 +34,7 @@ def test_one_process(failures, check):
 
 
 def test_ddp_and_fsdp2_resume_bit_for_bit_within_their_memory(launch, tmp_path):
-    job = launch("-n", "2", PROGRAM, tmp_path / "checkpoints", env=standin_env(2))
+    job = launch(*SHARE_TORCH, "-n", "2", PROGRAM, tmp_path / "checkpoints", env=standin_env(2))
     assert job.wait(500) == 0, job.describe()
     assert "resumed on cuda:0" in job.out
     assert "resumed on cuda:1" in job.out

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.gpus import standin_env
+from tests.support.programs import SHARE_TORCH
 
 PROGRAMS = Path(__file__).parent / "values_programs"
 
@@ -13,15 +14,17 @@ pytestmark = pytest.mark.timeout(300)
 
 @pytest.fixture
 def run(launch):
-    def run(program, ranks):
-        job = launch("--nproc-per-node", str(ranks), PROGRAMS / program, env=standin_env(4))
+    def run(program, ranks, options=()):
+        job = launch(
+            *options, "--nproc-per-node", str(ranks), PROGRAMS / program, env=standin_env(4)
+        )
         assert job.wait(280) == 0, job.describe()
 
     return run
 
 
 def test_whatever_holds_gpu_tensors_arrives_on_the_cpu(run):
-    run("wrapped.py", ranks=2)
+    run("wrapped.py", ranks=2, options=SHARE_TORCH)
 
 
 def test_in_a_ray_program_gpu_tensors_arrive_on_the_gpu(launch):
@@ -30,7 +33,7 @@ def test_in_a_ray_program_gpu_tensors_arrive_on_the_gpu(launch):
 
 
 def test_shards_are_refused_and_replicas_arrive_whole(run):
-    run("sharded.py", ranks=2)
+    run("sharded.py", ranks=2, options=SHARE_TORCH)
 
 
 def test_a_value_pins_no_more_than_its_limit(run):

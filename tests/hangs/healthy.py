@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 
 from tests.support.job import ROOT
+from tests.support.programs import SHARE_TORCH
 
 _DEFAULT_LIMIT_S = 60
 
@@ -39,6 +40,7 @@ def run_healthy_job(folder, pauses, limit_s=None):
     )
     (folder / "job.toml").write_text(job_file)
     command = [sys.executable, "-m", "runtime.launch", "--job", "job.toml", "--log-dir", "logs"]
+    command += SHARE_TORCH
     if limit_s is not None:
         command += ["--hang-timeout", str(limit_s)]
     env = {**os.environ, "PYTHONPATH": str(ROOT)}

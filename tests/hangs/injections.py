@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.support.job import ROOT
+from tests.support.programs import SHARE_TORCH
 
 JOB_SOURCE = Path(__file__).with_name("job.py")
 RELEASE_SIGNAL = signal.SIGVTALRM
@@ -138,7 +139,7 @@ class InjectedJob:
         folder.mkdir()
         (folder / "job.toml").write_text(_JOB_FILE)
 
-        command = [sys.executable, "-m", "runtime.launch", "--job", "job.toml"]
+        command = [sys.executable, "-m", "runtime.launch", *SHARE_TORCH, "--job", "job.toml"]
         command += ["--log-dir", str(folder / "logs"), "--shutdown-timeout", "1"]
         if limit_s is not None:
             command += ["--hang-timeout", str(limit_s)]

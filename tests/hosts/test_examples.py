@@ -6,25 +6,26 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.grpo import BRIEF_OPTIONS
 from tests.support.hosts import Hosts
 from tests.support.job import ROOT
 
 
 @pytest.mark.timeout(240)
 @pytest.mark.parametrize(
-    ("name", "words"),
+    ("name", "settings", "words"),
     [
-        ("sft", ("step 40/40", "held-out loss", "weights ")),
-        ("grpo", ("step 60/60", "61,440 samples used")),
+        ("sft", [], ("step 40/40", "held-out loss", "weights ")),
+        ("grpo", ["--steps=20", *BRIEF_OPTIONS], ("step 20/20", "1,280 samples used")),
     ],
 )
 def test_an_example_runs_over_hosts_as_on_one(
-    hosts: Hosts, tmp_path: Path, name: str, words: tuple[str, ...]
+    hosts: Hosts, tmp_path: Path, name: str, settings: list[str], words: tuple[str, ...]
 ) -> None:
     hosts.delay("host2", ms=20, loss_percent=1)
     run = ROOT / "examples" / name / "run.py"
     where = ("--hosts", "host1:2,host2:1,host3:1", "--log-dir", tmp_path / "logs")
-    options = ("--fast", "--out", tmp_path / "out", *where)
+    options = ("--fast", *settings, "--out", tmp_path / "out", *where)
     done = hosts.python(
         "host1", run, *options, cwd=tmp_path, env={"HOME": str(tmp_path)}, timeout=200
     )

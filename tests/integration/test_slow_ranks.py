@@ -6,6 +6,8 @@ import json
 
 import pytest
 
+from tests.support.programs import SHARE_TORCH
+
 pytestmark = pytest.mark.timeout(300)
 
 STEP_COUNT = 12
@@ -69,7 +71,7 @@ dist.destroy_process_group()
 
 
 def test_steps_and_the_slow_rank_are_found_with_ddp_and_fsdp(launch, write, tmp_path):
-    job = launch("-n", "2", write("train.py", TRAIN))
+    job = launch(*SHARE_TORCH, "-n", "2", write("train.py", TRAIN))
     assert job.wait(240) == 0, job.describe()
     found = json.loads((tmp_path / "found.json").read_text())
     assert list(found) == ["ddp", "fsdp"]

@@ -1,5 +1,7 @@
 """Senders of weights in a job on two pretended hosts. The checks are in `weight_sender_program`."""
 
+from tests.support.programs import SHARE_TORCH
+
 PROGRAM = "tests.integration.weight_sender_program"
 
 JOB = f"""
@@ -32,7 +34,7 @@ def test_senders_in_roles(write, launch, tmp_path):
         "RUNTIME_WEIGHTS_STALL_TIMEOUT_S": "600",
         "TORCHINDUCTOR_CACHE_DIR": str(tmp_path / "inductor"),
     }
-    job = launch("--job", "job.toml", env=env, program="tests.support.several")
+    job = launch(*SHARE_TORCH, "--job", "job.toml", env=env, program="tests.support.several")
     assert job.wait(240) == 0, job.describe()
     assert "all checks have passed" in job.out
     assert "Traceback" not in job.err

@@ -47,7 +47,8 @@ def preempt_last_task(launch, shell, folder, tasks, step):
     request = folder / tasks[-1] / "pause"
     request.parent.mkdir()
     request.touch()
-    job = launch("-n", "2", MAIN, *tasks, env=SETTINGS)
+    # The ranks share the longest import.
+    job = launch("-n", "2", "--preload", "transformers.trainer", MAIN, *tasks, env=SETTINGS)
     shown = wait_for_phase(job, shell, "evaluation")
     assert shown["step"] == step
     job.signal(signal.SIGTERM)

@@ -17,6 +17,20 @@ TIMEOUTS = {
     "libraries": 480,
 }
 
+# These files take minutes each. They begin first, so that none of them runs alone at the end.
+LONGEST_FILES = (
+    "hosts/test_soak.py",
+    "libraries/test_trainers.py",
+    "hangs/test_injections.py",
+    "examples/test_docs.py",
+    "weights/test_faults.py",
+    "sim/test_simulation.py",
+)
+
+
+def is_in_long_file(test: pytest.Item) -> bool:
+    return any(test.path == TESTS / name for name in LONGEST_FILES)
+
 
 def find_folder(test: pytest.Item) -> str | None:
     """Return the name of the folder below `tests/` that holds a test."""

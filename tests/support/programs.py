@@ -2,6 +2,12 @@
 
 from __future__ import annotations
 
+SHARE_TORCH = ("--preload", "torch._dynamo,torch.distributed.fsdp")
+"""Options with which all workers share the imports of DDP, FSDP and optimizers.
+
+Those cost as much as torch itself, and often more than the rest of a test.
+"""
+
 WRITE_PID = """
 import os, pathlib
 rank = int(os.environ["RANK"])

@@ -72,6 +72,9 @@ def survivor(start, tmp_path, spares):
 def test_a_queue_a_barrier_and_a_broadcast_outlive_a_host(hosts, start, tmp_path, spares):
     job = survivor(start, tmp_path, spares)
     says(job, "step 3 of 3")
+    # Steps are printed on the launcher's host. They can overtake the first lines of the others,
+    # which a host that loses its power takes with it.
+    job.wait_until(lambda: job.out.count("] up") == 9, "all nine workers to be seen", 120)
     hosts.kill("host2")  # it has the queue
     says(job, "host host2 is lost")
     says(job, f"step 5 of {2 + spares} in attempt 1")

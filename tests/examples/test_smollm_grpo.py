@@ -24,6 +24,7 @@ WAIT_S = 240
 # Nine samples in batches of two leave the second trainer without one in the last pass.
 SETTINGS = {"prompts_per_step": 3, "group_size": 3, "micro_batch_size": 2, "learning_rate": 0.01}
 # Otherwise each of the four workers would import these, which takes longer than its work.
+# With GPUs that import starts CUDA, so it cannot be shared there.
 SHARED_IMPORTS = [
     f'roles.{role}.preload=["transformers.models.llama.modeling_llama"]'
     for role in ("trainer", "generator")
@@ -52,7 +53,7 @@ def start(launch, model, tmp_path):
 
     def start(*overrides, env=None):
         options = ["--job", "job.toml", "--set", f"config.model={model}"]
-        for override in (*SHARED_IMPORTS, *overrides):
+        for override in overrides:
             options += ["--set", override]
         return launch(*options, env=env)
 
@@ -71,7 +72,7 @@ def kill_worker(job, name):
 def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model, shell, tmp_path):
     (tmp_path / "hold-2").touch()
     (tmp_path / "hold-3").touch()
-    job = start("config.steps=5")
+    job = start("config.steps=5", *SHARED_IMPORTS)
     job.wait_for_files("held-2", timeout=WAIT_S)
     kill_worker(job, "generator-1")
     (tmp_path / "hold-2").unlink()
@@ -82,13 +83,14 @@ def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model,
     assert not (tmp_path / "out" / "model").exists()
 
     (tmp_path / "hold-3").unlink()
-    job = start("config.steps=5", "roles.generator.total=1")
+    job = start("config.steps=5", "roles.generator.total=1", *SHARED_IMPORTS)
     assert job.wait(WAIT_S) == 0, job.describe()
     assert "resumed step 3" in job.out
     assert "replayed 5 steps" in shell(f"python {PROGRAMS}/replay.py {model} 1e-3", timeout=WAIT_S)
 
     other_model = shutil.copytree(model, tmp_path / "other-model")
-    job = start(f"config.model={other_model}", "roles.trainer.total=1", "roles.generator.total=1")
+    one_of_each = ["roles.trainer.total=1", "roles.generator.total=1"]
+    job = start(f"config.model={other_model}", *one_of_each, *SHARED_IMPORTS)
     assert job.wait(WAIT_S) == 1, job.describe()
     assert f"holds a run of {model}, but config.model is {other_model}" in job.err
 

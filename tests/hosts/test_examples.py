@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -30,8 +31,10 @@ def test_an_example_runs_over_hosts_as_on_one(
         "host1", run, *options, cwd=tmp_path, env={"HOME": str(tmp_path)}, timeout=200
     )
     assert all(word in done.stdout for word in words), done.stdout
-    # Beside the launcher's first and last line, only `register` has something to say.
+    # Beside the launcher's first and last line, only `register` has something to say. On a busy
+    # machine the launcher may also note that the rollouts have ended before the trainers.
     ours = [line for line in done.stderr.splitlines() if "runtime: " in line]
-    assert len([line for line in ours if "runtime: dataset " not in line]) == 2, done.stderr
+    harmless = r"runtime: (dataset |rollout\S+ ended with exit code 0)"
+    assert len([line for line in ours if not re.search(harmless, line)]) == 2, done.stderr
     assert len(list((tmp_path / "out").glob("curve.*"))) == 2
     hosts.assert_empty()

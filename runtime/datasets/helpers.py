@@ -33,6 +33,7 @@ from runtime.base.futures import SafeFuture, wait_for_all
 from runtime.base.threads import ThreadRunner, start_daemon
 from runtime.base.wait_records import OpenWait
 from runtime.errors import DatasetError, Timeout
+from runtime.processes import spawn
 
 log = logging.getLogger(__name__)
 
@@ -209,6 +210,7 @@ def _stop_helper(
         process.join(0.2)  # one that is idle flushes its output
         process.kill()
         process.join(5.0)
+        spawn.remove_openmp_file(process.pid)
         # The pinning thread must have let go of the pipe before its descriptor is used again.
         wait_for_all(ahead, 5.0)
 

@@ -322,16 +322,21 @@ def has_signal_handler(pid: int, number: int) -> bool | None:
 
 
 def reap(pid: int, options: int = 0) -> tuple[int, int]:
-    """Do what `os.waitpid` does, and remove the file that OpenMP has kept for the reaped child.
+    """Do what `os.waitpid` does, and remove OpenMP's file of the reaped child."""
+    reaped_pid, status = os.waitpid(pid, options)
+    if reaped_pid:
+        remove_openmp_file(reaped_pid)
+    return reaped_pid, status
+
+
+def remove_openmp_file(pid: int) -> None:
+    """Remove the file that OpenMP has kept for a process that has ended.
 
     The OpenMP of LLVM and Intel, which conda's torch uses, makes one in every fork. It removes the
     file only at the very end of `exit`, which a killed process and a zygote's forks never reach.
     """
-    reaped_pid, status = os.waitpid(pid, options)
-    if reaped_pid:
-        with suppress(OSError):
-            os.unlink(f"/dev/shm/__KMP_REGISTERED_LIB_{reaped_pid}_{os.getuid()}")
-    return reaped_pid, status
+    with suppress(OSError):
+        os.unlink(f"/dev/shm/__KMP_REGISTERED_LIB_{pid}_{os.getuid()}")
 
 
 def reap_orphans(known: Iterable[int] = ()) -> None:

@@ -208,7 +208,9 @@ class AdoptedRanks(aio.Service):
         rank = self._ranks.get(name)
         if rank is None or rank.spec.incarnation != incarnation or name in self._exited_names:
             return False
-        if rank.process is None or not spawn.kill_exact_process(rank.process):
+        if rank.process is None and name in self._exit_watchers:  # /proc hides it, but it runs.
+            spawn.send_signal(rank.pid, signal.SIGKILL)
+        elif rank.process is None or not spawn.kill_exact_process(rank.process):
             return False
         self._kill_causes[name] = cause
         # The other launcher can only report the signal.

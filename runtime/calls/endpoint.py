@@ -221,8 +221,10 @@ class Endpoint(Service):
                 self._own_runner.stop()
             self._stager.close()
             self.futures.close()
-            await self._transport.close()
-            self._mailbox.close()
+            try:
+                await self._transport.close()
+            finally:  # A slow link can outlast the time that this service has to close.
+                self._mailbox.close()
 
     # -- receiving: the `Receiver` of the transport ---------------------------------------------
 

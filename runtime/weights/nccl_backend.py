@@ -54,8 +54,8 @@ def is_nccl_usable() -> bool:
 @functools.cache
 def _warn_of_old_nccl(version: tuple[int, ...]) -> None:
     logger.warning(
-        "weights go between hosts by gloo, through host memory, since this torch has NCCL %s. "
-        "Sending them by NCCL needs %s or newer, which torch has from 2.8 on",
+        "any weights that leave this host go by gloo, through host memory, since this torch has "
+        "NCCL %s. Sending them by NCCL needs %s or newer, which torch has from 2.8 on",
         ".".join(map(str, version)),
         ".".join(map(str, _OLDEST_NCCL)),
     )

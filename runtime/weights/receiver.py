@@ -27,6 +27,9 @@ from runtime.weights.update import ReplicaUpdate
 from runtime.weights.update_thread import run_to_its_end
 from runtime.weights.update_waits import UpdateWaiter, tell_master
 
+_CLOSING_NOTICE_TIMEOUT_S = 5.0
+"""How long `close` waits for a master that may be frozen, while the process may have to stop."""
+
 _open_receivers = weakref.WeakValueDictionary[str, "WeightReceiver"]()
 
 
@@ -149,8 +152,9 @@ class WeightReceiver:
 
         # Another rank may name this worker in a new replica as soon as this returns. The master
         # would refuse that while it still knows the old one.
-        if not self._context.endpoint.mailbox.is_loop_thread():
-            futures.wait_for_all([self._state.closing_notice])
+        notice = self._state.closing_notice
+        if notice is not None and not self._context.endpoint.mailbox.is_loop_thread():
+            futures.wait_for_all([notice], _CLOSING_NOTICE_TIMEOUT_S)
 
     def __enter__(self) -> Self:
         return self

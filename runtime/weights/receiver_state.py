@@ -70,8 +70,8 @@ class ReceiverState:
         """What this rank has. It is None from before the first write until all have confirmed."""
         self.received_bytes = 0
         self.is_closed = False
-        self.closing_notice: SafeFuture[None]
-        """It is set by `close`, and is done when the master knows of that."""
+        self.closing_notice: SafeFuture[None] | None = None
+        """Is done when the master knows of `close`."""
         self.identity: ReceiverIdentity
         """It is set by `locate_tensors`."""
         self._cause_by_ended_peer: dict[str, str] = {}

@@ -8,7 +8,6 @@ job had printed.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import re
 import select
@@ -152,15 +151,15 @@ class Job:
                 )
         self._master, slave = os.openpty()
         try:
+            # A `preexec_fn` would run the fork handlers of our libraries, and conda's OpenMP
+            # makes a file in /dev/shm there.
             return subprocess.Popen(
-                self.argv,
+                ["setsid", "--ctty", *self.argv],
                 cwd=self.cwd,
                 env=env,
                 stdin=slave,
                 stdout=slave,
                 stderr=slave,
-                start_new_session=True,
-                preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
             )
         finally:
             os.close(slave)

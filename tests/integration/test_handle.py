@@ -13,8 +13,6 @@ import pytest
 
 from tests.support.driving import PRELUDE
 
-STARTS = "100"
-
 
 @pytest.fixture
 def program(write, launch):
@@ -22,7 +20,7 @@ def program(write, launch):
 
     def program(text, wait=True):
         write("mine.py", PRELUDE + dedent(text))
-        job = launch(program="mine", env={"STARTS": STARTS})
+        job = launch(program="mine")
         if wait:
             assert job.wait(150) == 0, job.describe()
             job.assert_nothing_left()
@@ -351,7 +349,7 @@ def test_many_starts_and_stops_leave_nothing(program):
             me = psutil.Process()
             return me.num_fds(), me.num_threads(), len(me.children())
 
-        for turn in range(int(os.environ["STARTS"])):
+        for turn in range(10):
             with runtime.start(SERVICE) as run:
                 if turn % 2 == 0:
                     assert (

@@ -9,7 +9,6 @@ import os
 import random
 import re
 import signal
-import subprocess
 import sys
 import time
 
@@ -112,16 +111,14 @@ def test_a_host_joins_a_detached_job_and_commands_know_it(hosts, start, tmp_path
     env = {"HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
 
     def shows(command, text):
-        for _ in range(100):
-            if text in (out := hosts.python("host1", "-m", "runtime", command, env=env).stdout):
-                return out
-        raise AssertionError(out)
+        deadline = time.monotonic() + 120
+        while text not in (out := hosts.python("host1", "-m", "runtime", command, env=env).stdout):
+            assert time.monotonic() < deadline, out
+        return out
 
     shows("logs", "1 of 2")
     hosts.kill("host2")
-    with hosts.popen(
-        "host3", sys.executable, "-m", "runtime", "join", "j", env=env, stderr=subprocess.PIPE
-    ) as new:
+    with hosts.popen("host3", sys.executable, "-m", "runtime", "join", "j", env=env) as new:
         try:
             assert "[default 1 host2] attempt 0" in shows(
                 "logs", "[default 1 host3] attempt 1: 1 of 2"

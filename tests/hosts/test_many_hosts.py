@@ -44,15 +44,16 @@ def many(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         NEIGHBOURS.write_text(before)
 
 
-def start(many: Hosts, cwd: Path, body: str) -> HostsJob:
+def start(many: Hosts, cwd: Path, body: str, heartbeat_s: int) -> HostsJob:
     (cwd / "train.py").write_text(body)
     options = ("--hosts", f"host[1-{COUNT}]", "--role", "trainer", "--connect-timeout", "120")
     beat = "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS"
-    return HostsJob(many, *options, "train.py", cwd=cwd, env={beat: str(HEARTBEAT_S * 1000)})
+    return HostsJob(many, *options, "train.py", cwd=cwd, env={beat: str(heartbeat_s * 1000)})
 
 
 def test_every_worker_of_many_hosts_reaches_every_other(many: Hosts, tmp_path: Path) -> None:
-    job = start(many, tmp_path, ALL_TO_ALL)
+    # No host is lost here, and on a busy machine one may be silent for long.
+    job = start(many, tmp_path, ALL_TO_ALL, heartbeat_s=120)
     try:
         assert job.wait(180) == 0, job.describe()
         said = {line.split("hosts ")[1] for line in job.out.splitlines()}
@@ -65,7 +66,7 @@ def test_every_worker_of_many_hosts_reaches_every_other(many: Hosts, tmp_path: P
 def test_one_of_many_hosts_that_loses_power_is_the_one_that_is_named(
     many: Hosts, tmp_path: Path
 ) -> None:
-    job = start(many, tmp_path, WRITE_PID + SLEEP_FOR_LONG)
+    job = start(many, tmp_path, WRITE_PID + SLEEP_FOR_LONG, HEARTBEAT_S)
     try:
         names = [tmp_path / f"pid.{rank}.0" for rank in range(COUNT)]
         job.wait_until(lambda: all(map(Path.exists, names)), "all workers", 150)

@@ -19,7 +19,7 @@ NAMES = sorted({path.stem for path in CASES.glob("*.py")} - HELPERS)
 @pytest.mark.parametrize("name", NAMES)
 def test_the_cases_pass(name: str, shell: Callable[..., str]) -> None:
     output = shell(f"""
-        export PYTHONPATH=$(peer-runtime ray-path):{CASES}:$PYTHONPATH PYTHONDONTWRITEBYTECODE=1
+        export PYTHONPATH=$(peer-runtime ray-path):{CASES}:$PYTHONPATH
         export PYTEST_DISABLE_PLUGIN_AUTOLOAD=1
         python -m pytest {PYTEST_OPTIONS} {CASES}/{name}.py
     """)

@@ -27,8 +27,12 @@ _BAR_SAMPLE_INTERVAL_S = 30.0
 
 _TAIL_BYTES = 64 * 1024
 
-_C_STACK_PREFIXES = (b"Current thread's C stack trace", b'  Binary file "')
-"""Python 3.14 prints these lines last at a crash. They would displace the program's own stack."""
+_CRASH_HEADLINE = "Fatal Python error: "
+"""With this, `faulthandler` begins its dump of all threads' stacks when a process crashes."""
+_CRASH_DUMP_PREFIXES = ("Thread 0x", "Current thread", "Extension modules: ", " ")
+"""How the other lines of that dump begin. Frames are indented."""
+_CRASHED_THREAD_HEADLINE = "Current thread 0x"
+_MAX_CRASH_FRAMES = 12
 
 _RESET_STYLE = b"\x1b[0m"
 _MAX_CARRIED_STYLES = 8
@@ -156,8 +160,31 @@ class OutputTail:
         output = remove_escape_sequences(b"".join([*self._chunks, unfinished]))
         raw_lines = output.rstrip().split(b"\n")
         lines = [_apply_carriage_returns(line) for line in raw_lines]
-        lines = [line for line in lines if line and not line.startswith(_C_STACK_PREFIXES)]
-        return [line.decode(errors="backslashreplace") for line in lines[-count:]]
+        texts = [line.decode(errors="backslashreplace") for line in lines if line]
+        return _shorten_crash_dump(texts)[-count:]
+
+
+def _shorten_crash_dump(lines: list[str]) -> list[str]:
+    """Keep only the headline of a crash's dump and the innermost frames of the crashed thread.
+
+    The rest would displace these, and the library's own message above them, from a report.
+    """
+    kept = []
+    is_in_dump = False
+    frames_to_keep = 0
+    for line in lines:
+        if not is_in_dump or not line.startswith(_CRASH_DUMP_PREFIXES):
+            is_in_dump = line.startswith(_CRASH_HEADLINE)
+            kept.append(line)
+        elif line.startswith(_CRASHED_THREAD_HEADLINE):
+            frames_to_keep = _MAX_CRASH_FRAMES
+            kept.append(line)
+        elif not line.startswith(" "):
+            frames_to_keep = 0
+        elif frames_to_keep > 0:
+            frames_to_keep -= 1
+            kept.append(line)
+    return kept
 
 
 def _apply_carriage_returns(line: bytes) -> bytes:

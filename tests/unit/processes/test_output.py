@@ -67,13 +67,27 @@ def test_a_prompt_is_sampled_when_it_has_stopped_growing_and_only_once() -> None
     assert [sampler.take_text(now) for now in (1, 2, 3)] == [b"", b"loading", b""]
 
 
-def test_a_tail_leaves_out_the_c_stack_of_a_crash() -> None:
+def test_a_tail_keeps_the_innermost_frames_of_the_thread_that_crashed() -> None:
+    start = ["double free or corruption", "Fatal Python error: Aborted"]
+    other_thread = ["", "Thread 0x01 (most recent call first):", '  File "w.py", line 1 in wait']
+    crashed_thread = ["Current thread 0x02 (most recent call first):"]
+    crashed_thread += [f'  File "t.py", line {number} in step' for number in range(80)]
+    c_stack = ["", "Current thread's C stack trace (most recent call first):"]
+    c_stack += ['  Binary file "/lib/libc.so.6", at +0x3c050 [0x7fce8607d050]'] * 32
+    modules = ["", "Extension modules: torch._C (total: 1)"]
+    later = ["a child says:", "  goodbye"]
+    dump = start + other_thread * 30 + crashed_thread + other_thread + c_stack + modules
+
     tail = OutputTail()
-    tail.feed(
-        b'  File "t.py", line 4\n\nCurrent thread\'s C stack trace (most recent call first):\n'
-    )
-    tail.feed(b'  Binary file "/lib/libc.so.6", at +0x3c050 [0x7fce8607d050]\n' * 32)
-    assert tail.list_lines(3) == ['  File "t.py", line 4']
+    tail.feed("\r\n".join(dump + later).encode())
+    assert tail.list_lines() == start + crashed_thread[:13] + later
+
+
+def test_a_tail_keeps_the_stacks_that_a_program_prints_without_a_crash() -> None:
+    dump = ["Timeout (0:00:05)!", "Thread 0x01 (most recent call first):", '  File "w.py", line 1']
+    tail = OutputTail()
+    tail.feed("\n".join(dump).encode())
+    assert tail.list_lines() == dump
 
 
 def test_a_tail_keeps_the_last_lines_and_little_memory() -> None:

@@ -30,7 +30,7 @@ from hypothesis import HealthCheck, settings
 from tests.support import shared_memory
 from tests.support.fixtures import launch, shell, write
 from tests.support.folders import TIMEOUTS, find_folder, is_in_long_file, starts_processes
-from tests.support.hosts import hosts, own_homes, testbed
+from tests.support.hosts import HAS_FAILED, hosts, own_homes, testbed
 from tests.support.processes import Process, all_pids, look_at
 from tests.support.s3 import s3, s3_server
 
@@ -77,6 +77,11 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     if gpus is not None and shutil.which("g++") and not session.config.option.collectonly:
         gpus.build_library()
     gc.freeze()  # or each full collection would look at torch and at all the tests again
+
+
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+    if call.when == "call":
+        item.stash[HAS_FAILED] = call.excinfo is not None
 
 
 @pytest.fixture(scope="session", autouse=True)

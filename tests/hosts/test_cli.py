@@ -18,10 +18,14 @@ class Away:
 
     def __init__(self, hosts: Hosts, cwd: Path) -> None:
         self._hosts, self._cwd = hosts, cwd
-        self._env = {"HOME": str(cwd), "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": "8000"}
+        self.heartbeat_timeout_ms = 8000
 
     def run(self, *words: str) -> subprocess.CompletedProcess[str]:
-        more: dict[str, Any] = {"env": self._env, "cwd": self._cwd, "check": False, "timeout": 60}
+        env = {
+            "HOME": str(self._cwd),
+            "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS": str(self.heartbeat_timeout_ms),
+        }
+        more: dict[str, Any] = {"env": env, "cwd": self._cwd, "check": False, "timeout": 60}
         return self._hosts.python("host1", "-m", *words, **more)
 
     def detach(self, program: str, *options: str) -> None:
@@ -41,6 +45,8 @@ def away(hosts: Hosts, tmp_path: Path) -> Away:
 def test_a_detached_job_of_three_hosts_is_seen_and_killed_though_an_agent_hangs(
     hosts: Hosts, away: Away
 ) -> None:
+    # The job must not end by itself over the agent's silence before the command comes.
+    away.heartbeat_timeout_ms = 120_000
     away.detach(STEPS, "--hosts", "host1,host2,host3")
     status = away.status()
     assert [host["problem"] for host in status["hosts"]] == ["", "", ""]

@@ -32,6 +32,9 @@ _COUNT = 5
 _SYSTEM_PROCESSES = ("/bin/sh -e ", "sshd: /usr/sbin/sshd", "sleep 86400")
 _PACKAGES = {"sshd": "openssh-server", "ip": "iproute2", "iptables": "iptables"}
 
+HAS_FAILED = pytest.StashKey[bool]()
+"""Whether the body of a test has failed. `conftest.py` stores this on the test."""
+
 
 class Hosts:
     """The hosts "host1", "host2" and so on, as a test uses them."""
@@ -89,12 +92,16 @@ class Hosts:
         self._started.clear()
         if not unfinished:
             return []
-        for pid in self.list_all_pids().difference(besides):
-            with suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        self.kill_all(besides)
         for process in unfinished:
             process.wait()
         return [process.args for process in unfinished]
+
+    def kill_all(self, besides: Collection[int]) -> None:
+        """Kill the processes of all hosts, `besides` the given pids."""
+        for pid in self.list_all_pids().difference(besides):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     # -- faults -------------------------------------------------------------------------------
 
@@ -253,12 +260,14 @@ def testbed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
 
 
 @pytest.fixture
-def hosts(testbed: Hosts) -> Iterator[Hosts]:
+def hosts(testbed: Hosts, request: pytest.FixtureRequest) -> Iterator[Hosts]:
     """Provide the hosts as they were when the test run began."""
     before = testbed.list_all_pids()
     folders_before = {folder.name for folder in testbed.list_job_folders()}
     yield testbed
     # Processes of a failed test would make the next tests fail too, and its own second run.
+    if request.node.stash.get(HAS_FAILED, False):
+        testbed.kill_all(besides=before)
     unfinished = testbed.kill_unfinished(besides=before)
     testbed.restore()
     # A host that loses its power keeps its job's folder, and a later test would be blamed for it.

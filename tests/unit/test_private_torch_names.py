@@ -190,7 +190,8 @@ def test_weights_of_fsdp2_are_refused_without_a_name(sharded_model, name):
         if name in owner_by_name:
             patch.delattr(owner_by_name[name], name)
         else:
-            parameter_class = type(parameter_group.fsdp_params[0])
-            patch.setattr(parameter_class, "__annotations__", {})
+            # The class gets a substitute, since Python 3.14 cannot restore patched annotations.
+            parameter = parameter_group.fsdp_params[0]
+            patch.setattr(parameter, "__class__", type("FSDPParam", (), {}))
         with expect_refusal(name):
             modules.list_weights(weights, writable=True)

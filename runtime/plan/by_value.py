@@ -130,6 +130,7 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
             closure = tuple(map(self._find_empty_cell, function.__closure__))
             arguments = (*arguments[:-1], closure)
         slots["__globals__"] = variables.read_globals(function)
+        lazy_annotations.add_annotate_function(slots)
         type_parameters = getattr(function, "__type_params__", ())
         if type_parameters:  # cloudpickle drops them.
             slots["__type_params__"] = type_parameters

@@ -62,6 +62,12 @@ def evaluate_in_class_attributes(cls: type, attributes: dict[str, Any]) -> None:
         attributes["__annotations__"] = annotations
 
 
+def add_annotate_function(slots: dict[str, Any]) -> None:
+    """Give the `slots` of a pickled function the `__annotate__` that `functools.wraps` copies."""
+    if ARE_LAZY and slots["__annotations__"]:
+        slots["__annotate__"] = functools.partial(_format_annotations, slots["__annotations__"])
+
+
 def is_annotate_function(value: Any) -> bool:
     """Return whether `value` is a function that Python has compiled to evaluate annotations.
 

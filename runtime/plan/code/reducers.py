@@ -56,6 +56,11 @@ def _reduce_dataclasses_missing(_: object) -> Any:
     return modules.get_attribute, ("dataclasses", "MISSING")
 
 
+def _reduce_dataclasses_kw_only(_: object) -> Any:
+    """Pickle `dataclasses.KW_ONLY` as a reference, since a copy would be taken for a field."""
+    return modules.get_attribute, ("dataclasses", "KW_ONLY")
+
+
 def _reduce_part_of_param_spec(part: typing.ParamSpecArgs | typing.ParamSpecKwargs) -> Any:
     """Reduce the `P.args` or `P.kwargs` of a `ParamSpec`."""
     return type(part), (part.__origin__,)
@@ -108,6 +113,7 @@ _REDUCERS_BY_TYPE: dict[type, Reducer] = {
     functools.cached_property: _reduce_cached_property,
     variables.LRU_CACHE_TYPE: _reduce_lru_cache,
     type(dataclasses.MISSING): _reduce_dataclasses_missing,
+    type(dataclasses.KW_ONLY): _reduce_dataclasses_kw_only,
     object: _reduce_sentinel,
     MethodType: modules.reduce_method,
     BuiltinMethodType: modules.reduce_method,

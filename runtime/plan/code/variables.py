@@ -15,13 +15,15 @@ from runtime.base import private_names
 from runtime.plan.code import modules
 
 _GLOBAL_ASSIGNMENT_OPCODES = ("STORE_GLOBAL", "DELETE_GLOBAL")
+_CLASS_LOAD_OPCODES = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
+"""These look in the namespace of a class that is being defined, and then in the globals."""
 _MAX_WRAPPER_DEPTH = 16
 
 LRU_CACHE_TYPE: Any = type(functools.lru_cache(repr))
 
 
 class GlobalNames(NamedTuple):
-    """The globals that a function names, including those of the functions inside it."""
+    """The globals that a function names, also in the functions and classes inside it."""
 
     used: tuple[str, ...]
     assigned: frozenset[str]
@@ -54,10 +56,16 @@ def _can_read_global_names() -> bool:
 def _read_global_names(code: CodeType) -> GlobalNames:
     used = set()
     assigned = set()
+    # Python itself reads these two in the body of a class.
+    class_names = {"__name__", "__annotations__"}
     for instruction in dis.get_instructions(code):
         if instruction.opname in _GLOBAL_ASSIGNMENT_OPCODES:
             assigned.add(instruction.argval)
         elif instruction.opname == "LOAD_GLOBAL":
+            used.add(instruction.argval)
+        elif instruction.opname == "STORE_NAME":
+            class_names.add(instruction.argval)
+        elif instruction.opname in _CLASS_LOAD_OPCODES and instruction.argval not in class_names:
             used.add(instruction.argval)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):

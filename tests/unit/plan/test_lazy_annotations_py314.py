@@ -1,6 +1,7 @@
 """An annotation that cannot be evaluated stops nothing on Python 3.14."""
 
 import dataclasses
+import functools
 import inspect
 import typing
 from decimal import Decimal
@@ -117,6 +118,12 @@ def test_functions_travel_and_stay_as_they_were_in_the_sender(script):
     assert list(inspect.signature(odd).parameters) == ["first", "second", "third"]
     with pytest.raises(NameError, match="Decimal"):
         _ = script.scale.__annotations__
+
+
+def test_a_wrapper_that_the_receiver_makes_has_the_annotations():
+    search = send(send(run_script("def search(query: str) -> int: ...").search))
+    wrapper = functools.wraps(search)(lambda *arguments: None)
+    assert typing.get_type_hints(wrapper) == {"query": str, "return": int}
 
 
 def test_a_class_travels_with_its_annotations(script):

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from runtime.base import gpu
 from runtime.calls import context, method
+from runtime.errors import Closed
 from runtime.worker import rank_setup
 from runtime.worker.handlers import HandlerRunner
 from runtime.worker.signals import StopRequest
@@ -110,14 +111,19 @@ class JobConnection:
     # -- the end ------------------------------------------------------------------------------
 
     def drain(self, timeout: float | None = None) -> None:
-        """Wait until others have fetched what this process keeps for them, such as queued items.
+        """Wait until this process's one-way calls have arrived. Then wait until others have fetched
+        what it keeps for them, such as queued items.
 
-        The wait also ends when all drivers have returned, at a stop request, and after `timeout`
-        seconds. Only a rank that no agent of ours can stop gives a timeout.
+        The second wait also ends when all drivers have returned, at a stop request, and after
+        `timeout` seconds. Only a rank that no agent of ours can stop gives a timeout.
         """
         node_thread = self._node_thread
         if node_thread is None or os.getpid() != self._pid:
             return
+        # This comes first, since the job stops the callees once its drivers have returned.
+        with contextlib.suppress(Closed):
+            node_thread.run(node_thread.node.wait_for_last_casts())
+
         running_context = context.get_installed()
         if running_context is None or not running_context.before_leaving:
             return

@@ -10,7 +10,9 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from types import TracebackType
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from runtime.base.aio import Service, background
@@ -18,6 +20,7 @@ from runtime.base.threads import SyncRunner
 from runtime.calls import context
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
+from runtime.calls.last_casts import wait_for_last_casts
 from runtime.control.broadcasts import ListLoadMethods
 from runtime.control.client import ControlClient
 from runtime.control.wait_warnings import RoleWarningFilter
@@ -179,6 +182,11 @@ class Node(Service):
         """Call `join` after `seconds`. Use this only on the thread of the node's loop."""
         self.spawn(self._join_after_delay(seconds), "join later")
 
+    async def wait_for_last_casts(self) -> None:
+        """Wait until the one-way calls of this process have arrived, or have stopped moving."""
+        with suppress(Closed):
+            await wait_for_last_casts(self.endpoint.caller, self.endpoint.mailbox)
+
     def see_through(self, over: Callable[[], object]) -> None:
         """Call `over` once this process, whose program has returned, is no longer needed.
 
@@ -195,6 +203,18 @@ class Node(Service):
             await self.close()
             raise
         return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        try:
+            if error is None:
+                await self.wait_for_last_casts()
+        finally:
+            await super().__aexit__(kind, error, traceback)
 
     async def _join_after_delay(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -339,6 +339,39 @@ def test_a_serving_worker_finishes_what_waits_before_it_leaves(
     assert _lines(job)[-1] == "torn down"
 
 
+def test_the_last_casts_of_a_worker_reach_a_callee_that_holds_the_gil(
+    write: Write, launch: Launch
+) -> None:
+    write(
+        "app.py",
+        """
+        import ctypes, os, time
+        from runtime import RoleGroup, rpc
+        class Sink:
+            count = 0
+            @rpc
+            def note(self, data): self.count += 1
+            def run(self):
+                while not os.path.exists("connected"): time.sleep(0.01)
+                open("busy", "w").close()
+                # A function of a PyDLL keeps the GIL, so the peer thread reads only in between.
+                for _ in range(20): ctypes.PyDLL(None).usleep(200_000)
+                deadline = time.monotonic() + 20
+                while self.count < 1001 and time.monotonic() < deadline: time.sleep(0.01)
+                print(self.count)
+        def send():
+            RoleGroup("sink").call("note", b"").result(60)
+            open("connected", "w").close()
+            while not os.path.exists("busy"): time.sleep(0.01)
+            for _ in range(1000): RoleGroup("sink").cast("note", bytes(4000))
+        """,
+    )
+    write("job.toml", _role("app:Sink", name="sink") + _role("app:send"))
+    job = launch("--job", "job.toml")
+    assert job.wait() == 0, job.describe()
+    assert _lines(job) == ["1001"]
+
+
 def test_a_helper_that_fills_the_queue_of_a_driver_ends_quietly_with_the_job(
     write: Write, launch: Launch
 ) -> None:

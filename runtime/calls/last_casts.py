@@ -1,0 +1,60 @@
+"""Wait for the casts (one-way calls) that are still under way when a program ends.
+
+Nobody waits for a cast, so a program can end long before a busy callee has read its last ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+
+from runtime.calls.caller import Caller
+from runtime.calls.locator import PING
+from runtime.calls.mailbox import Mailbox
+from runtime.calls.method import is_internal
+from runtime.errors import RuntimeFault
+from runtime.wire import codec, messages
+
+logger = logging.getLogger(__name__)
+
+_STALL_LIMIT_S = 5.0
+"""This is half of the default `--shutdown-timeout`, so that a stopped worker ends within that."""
+
+
+async def wait_for_last_casts(caller: Caller, mailbox: Mailbox) -> None:
+    """Wait until all casts have reached their callees, or warn once they have stopped moving."""
+    # The casts of other threads may still lie in the mailbox.
+    mailbox_is_read = asyncio.Event()
+    mailbox.post(mailbox_is_read.set)
+    await mailbox_is_read.wait()
+
+    targets = {
+        call.target
+        for call in caller.list_open_calls()
+        if call.options.kind == messages.CAST
+        and not call.route.is_fixed
+        and not is_internal(call.method)
+    }
+
+    # Calls keep their order, so a callee that answers a ping has the casts that came before it.
+    no_arguments = codec.encode_arguments((), None)
+    pings = {target: caller.call_async(target, PING, no_arguments) for target in sorted(targets)}
+    while not all(ping.done() for ping in pings.values()):
+        unsent_bytes = caller.routes.count_unsent_bytes()
+        await asyncio.wait(pings.values(), timeout=_STALL_LIMIT_S)
+        if caller.routes.count_unsent_bytes() >= unsent_bytes:
+            break
+
+    for target, ping in pings.items():
+        if ping.done():
+            # If the callee is gone, each of its casts has logged that already.
+            with suppress(RuntimeFault):
+                ping.result()
+        else:
+            ping.cancel()
+            logger.warning(
+                "the last one-way calls to %s may be lost: it has taken nothing for %g s",
+                target,
+                _STALL_LIMIT_S,
+            )

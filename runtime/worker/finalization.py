@@ -27,6 +27,14 @@ logger = logging.getLogger(__name__)
 _FLUSH_TIMEOUT_S = 0.3
 """How long `exit_now` waits for files to be flushed."""
 
+_freeze_markers: list[list[None]] = []
+"""Holds an object that was made after the fork. If that is frozen, the program has frozen it."""
+
+
+def mark_program_start() -> None:
+    """Prepare to notice a `gc.freeze()` of the program, which hides its files from this module."""
+    _freeze_markers.append([])
+
 
 def finish_program(close_loop: Callable[[], None]) -> None:
     """Close the program's loop, join its threads, run its exit handlers, and finish its files.
@@ -98,11 +106,21 @@ def _format_thread_stacks() -> str:
 # -- files that the program has left open -----------------------------------------------------
 
 
+def _list_objects_of_program() -> list[Any]:
+    """Return the objects that the collector tracks, among them all that the program has made."""
+    objects = gc.get_objects()
+    # The fork server's objects are frozen, and looking at them would copy all their pages.
+    if all(id(marker) in map(id, objects) for marker in _freeze_markers):
+        return objects
+    gc.unfreeze()
+    return gc.get_objects()
+
+
 def _finalize_open_writers() -> None:
     """Run the destructors of file writers that are still open, so that gzip, zip and Parquet files
     are completed.
     """
-    all_objects = gc.get_objects()
+    all_objects = _list_objects_of_program()
     all_types = set(map(type, all_objects))
     writer_types = set(filter(_is_writer_type, all_types))
     writers = {id(writer): writer for writer in all_objects if type(writer) in writer_types}
@@ -162,7 +180,7 @@ def _flush_files() -> None:
     """Flush all ordinary files that are open, since the process ends without their destructors."""
     # Types are compared exactly: `isinstance` is slow here, and runs code of proxy objects.
     file_types = {io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom}
-    files = [file for file in gc.get_objects() if type(file) in file_types]
+    files = [file for file in _list_objects_of_program() if type(file) in file_types]
     for file in files:
         with contextlib.suppress(OSError, ValueError):
             if not file.closed:

@@ -44,6 +44,7 @@ _STOP_WAIT_AFTER_QUEUE_CLOSE_S = 2.0
 def main(spec: WorkerSpec) -> int:
     """Run the worker that `spec` describes, and return its exit code."""
     set_identity(spec)
+    finalization.mark_program_start()
     _extend_import_path(spec.path)
     # multiprocessing's tracker cleans up after a worker that was killed, which needs no warning.
     sys.warnoptions.append("ignore:resource_tracker:UserWarning")

@@ -270,6 +270,20 @@ def test_files_that_a_program_left_open_get_their_end(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("passing*"))
 
 
+def test_open_files_get_their_end_after_the_program_has_frozen_them(tmp_path: Path) -> None:
+    text = """
+        import gc, gzip
+        plain = open("a.txt", "w")
+        packed = gzip.open("a.gz", "wt")
+        gc.freeze()
+        plain.write("plain")
+        packed.write("packed")
+    """
+    assert run_script(tmp_path, text).code == 0
+    assert (tmp_path / "a.txt").read_text() == "plain"
+    assert gzip.decompress((tmp_path / "a.gz").read_bytes()) == b"packed"
+
+
 # -- stop requests ----------------------------------------------------------------------------
 
 

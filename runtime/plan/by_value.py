@@ -173,7 +173,9 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         """
         if tensorclasses.is_tensorclass(cls):
             reduced = tensorclasses.undecorate(cls, reduced)
-        elif not issubclass(cls, enum.Enum):
+        elif issubclass(cls, enum.Enum):
+            _add_enum_aliases(cls, reduced)
+        else:
             attributes, _ = reduced[2]
             attributes.update(_find_attributes_repeated_from_bases(cls))
         make, arguments, state, _, _, fill = reduced
@@ -346,8 +348,10 @@ def _require_known_reductions() -> None:
         reduce = cloudpickle.Pickler(io.BytesIO()).reducer_override
         _, _, (_, slots), _, _, _ = reduce(lambda: None)
         _, _, (attributes, _), _, _, _ = reduce(type("Sample", (), {"attribute": 1}))
+        _, (_, _, _, members, *_), *_ = reduce(enum.Enum("Sample", {"MEMBER": 1}))
         used_slots = {"__globals__", "__defaults__", "_cloudpickle_submodules"}
-        return used_slots <= slots.keys() and "attribute" in attributes
+        has_known_state = used_slots <= slots.keys() and "attribute" in attributes
+        return has_known_state and members == {"MEMBER": 1}
 
     if not private_names.passes(reduce_samples):
         raise private_names.build_refusal(
@@ -364,6 +368,15 @@ def _begin_arrival(late_folders: modules.AddedPathFolders) -> Arrival:
         late_folders
     )  # For the `import` statements inside of functions.
     return Arrival(_get_unique_process_name(os.getpid()), is_program=values.PICKLER is Pickler)
+
+
+def _add_enum_aliases(cls: type[enum.Enum], reduced: _ReduceTuple) -> None:
+    """Make members of the aliases and combined flags, which cloudpickle sends as attributes."""
+    _, (_, _, _, members, *_), (attributes, _), *_ = reduced
+    members.clear()
+    for name, member in cls.__members__.items():
+        members[name] = member.value
+        attributes.pop(name, None)
 
 
 def _find_attributes_repeated_from_bases(cls: type) -> dict[str, Any]:

@@ -49,16 +49,10 @@ def _make_lru_cache(function: Callable[..., Any], parameters: dict[str, Any]) ->
     return functools.lru_cache(**parameters)(function)
 
 
-def _reduce_dataclasses_missing(_: object) -> Any:
-    """Pickle `dataclasses.MISSING`, which marks a field without a default, as a reference to the
-    receiver's own.
-    """
-    return modules.get_attribute, ("dataclasses", "MISSING")
-
-
-def _reduce_dataclasses_kw_only(_: object) -> Any:
-    """Pickle `dataclasses.KW_ONLY` as a reference, since a copy would be taken for a field."""
-    return modules.get_attribute, ("dataclasses", "KW_ONLY")
+def _reduce_dataclasses_marker(marker: object) -> Any:
+    """Pickle `MISSING` or `KW_ONLY` by name, since `dataclasses` knows them by their identity."""
+    name = "MISSING" if marker is dataclasses.MISSING else "KW_ONLY"
+    return modules.get_attribute, ("dataclasses", name)
 
 
 def _reduce_part_of_param_spec(part: typing.ParamSpecArgs | typing.ParamSpecKwargs) -> Any:
@@ -112,8 +106,8 @@ def fill_dispatcher(dispatcher: Any, description: tuple[dict[type, Any], dict[st
 _REDUCERS_BY_TYPE: dict[type, Reducer] = {
     functools.cached_property: _reduce_cached_property,
     variables.LRU_CACHE_TYPE: _reduce_lru_cache,
-    type(dataclasses.MISSING): _reduce_dataclasses_missing,
-    type(dataclasses.KW_ONLY): _reduce_dataclasses_kw_only,
+    type(dataclasses.MISSING): _reduce_dataclasses_marker,
+    type(dataclasses.KW_ONLY): _reduce_dataclasses_marker,
     object: _reduce_sentinel,
     MethodType: modules.reduce_method,
     BuiltinMethodType: modules.reduce_method,

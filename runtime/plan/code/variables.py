@@ -18,6 +18,16 @@ _GLOBAL_ASSIGNMENT_OPCODES = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _CLASS_LOAD_OPCODES = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 """These look in the namespace of a class that is being defined, and then in the globals."""
 _MAX_WRAPPER_DEPTH = 16
+_SAMPLE_SOURCE = """
+def sample():
+    global b, c
+    b = a
+    del c
+    d()
+    class Local:
+        attribute = e
+"""
+"""A function that names globals in each of the ways that this module looks for."""
 
 LRU_CACHE_TYPE: Any = type(functools.lru_cache(repr))
 
@@ -46,9 +56,9 @@ def find_global_names(code: CodeType) -> GlobalNames:
 def _can_read_global_names() -> bool:
     def read_sample() -> bool:
         namespace: dict[str, Any] = {}
-        exec("def sample(): global b, c; b = a; del c; d()", namespace)
+        exec(_SAMPLE_SOURCE, namespace)
         names = _read_global_names(namespace["sample"].__code__)
-        return names == GlobalNames(used=("a", "b", "c", "d"), assigned=frozenset("bc"))
+        return names == GlobalNames(used=("a", "b", "c", "d", "e"), assigned=frozenset("bc"))
 
     return private_names.passes(read_sample)
 

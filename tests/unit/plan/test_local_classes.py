@@ -1,4 +1,4 @@
-"""A function that travels takes along the globals of the classes that it defines."""
+"""A function that travels takes along its classes whole, with their globals."""
 
 from tests.support.by_value import run_script, send
 
@@ -25,6 +25,30 @@ SCRIPT = """
 
         return Settings(0.5)
 """
+
+
+ENUMS = """
+    import enum
+
+    class Precision(enum.Enum):
+        BFLOAT16 = 1
+        BF16 = 1
+        FLOAT32 = 2
+
+    class Offload(enum.Flag):
+        NONE = 0
+        WEIGHTS = 1
+        OPTIMIZER = 2
+        ALL = 3
+
+    def describe():
+        return [[*kind.__members__] for kind in (Precision, Offload)], Precision["BF16"].name
+"""
+
+
+def test_an_enum_keeps_its_aliases():
+    describe = run_script(ENUMS).describe
+    assert send(describe)() == describe()
 
 
 def test_the_body_of_a_local_class_has_its_globals_and_no_others():

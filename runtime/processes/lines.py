@@ -33,6 +33,7 @@ _CRASH_DUMP_PREFIXES = ("Thread 0x", "Current thread", "Extension modules: ", " 
 """How the other lines of that dump begin. Frames are indented."""
 _CRASHED_THREAD_HEADLINE = "Current thread 0x"
 _MAX_CRASH_FRAMES = 12
+_MORE_FRAMES_MARK = "  ... (the log has the other frames)"
 
 _RESET_STYLE = b"\x1b[0m"
 _MAX_CARRIED_STYLES = 8
@@ -177,13 +178,13 @@ def _shorten_crash_dump(lines: list[str]) -> list[str]:
             is_in_dump = line.startswith(_CRASH_HEADLINE)
             kept.append(line)
         elif line.startswith(_CRASHED_THREAD_HEADLINE):
-            frames_to_keep = _MAX_CRASH_FRAMES
+            frames_to_keep = _MAX_CRASH_FRAMES + 1
             kept.append(line)
         elif not line.startswith(" "):
             frames_to_keep = 0
         elif frames_to_keep > 0:
             frames_to_keep -= 1
-            kept.append(line)
+            kept.append(line if frames_to_keep else _MORE_FRAMES_MARK)
     return kept
 
 

@@ -80,7 +80,8 @@ def test_a_tail_keeps_the_innermost_frames_of_the_thread_that_crashed() -> None:
 
     tail = OutputTail()
     tail.feed("\r\n".join(dump + later).encode())
-    assert tail.list_lines() == start + crashed_thread[:13] + later
+    mark = ["  ... (the log has the other frames)"]
+    assert tail.list_lines() == start + crashed_thread[:13] + mark + later
 
 
 def test_a_tail_keeps_the_stacks_that_a_program_prints_without_a_crash() -> None:

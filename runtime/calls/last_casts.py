@@ -9,9 +9,8 @@ import asyncio
 import logging
 from contextlib import suppress
 
-from runtime.calls.caller import Caller
+from runtime.calls.endpoint import Endpoint
 from runtime.calls.locator import PING
-from runtime.calls.mailbox import Mailbox
 from runtime.calls.method import is_internal
 from runtime.errors import RuntimeFault
 from runtime.wire import codec, messages
@@ -22,13 +21,14 @@ _STALL_LIMIT_S = 5.0
 """This is half of the default `--shutdown-timeout`, so that a stopped worker ends within that."""
 
 
-async def wait_for_last_casts(caller: Caller, mailbox: Mailbox) -> None:
+async def wait_for_last_casts(endpoint: Endpoint) -> None:
     """Wait until all casts have reached their callees, or warn once they have stopped moving."""
     # The casts of other threads may still lie in the mailbox.
     mailbox_is_read = asyncio.Event()
-    mailbox.post(mailbox_is_read.set)
+    endpoint.mailbox.post(mailbox_is_read.set)
     await mailbox_is_read.wait()
 
+    caller = endpoint.caller
     targets = {
         call.target
         for call in caller.list_open_calls()

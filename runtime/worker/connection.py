@@ -120,9 +120,11 @@ class JobConnection:
         node_thread = self._node_thread
         if node_thread is None or os.getpid() != self._pid:
             return
+        from runtime.calls.last_casts import wait_for_last_casts  # It imports asyncio.
+
         # This comes first, since the job stops the callees once its drivers have returned.
         with contextlib.suppress(Closed):
-            node_thread.run(node_thread.node.wait_for_last_casts())
+            node_thread.run(wait_for_last_casts(node_thread.node.endpoint))
 
         running_context = context.get_installed()
         if running_context is None or not running_context.before_leaving:

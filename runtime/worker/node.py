@@ -182,11 +182,6 @@ class Node(Service):
         """Call `join` after `seconds`. Use this only on the thread of the node's loop."""
         self.spawn(self._join_after_delay(seconds), "join later")
 
-    async def wait_for_last_casts(self) -> None:
-        """Wait until the one-way calls of this process have arrived, or have stopped moving."""
-        with suppress(Closed):
-            await wait_for_last_casts(self.endpoint.caller, self.endpoint.mailbox)
-
     def see_through(self, over: Callable[[], object]) -> None:
         """Call `over` once this process, whose program has returned, is no longer needed.
 
@@ -212,7 +207,8 @@ class Node(Service):
     ) -> None:
         try:
             if error is None:
-                await self.wait_for_last_casts()
+                with suppress(Closed):
+                    await wait_for_last_casts(self.endpoint)
         finally:
             await super().__aexit__(kind, error, traceback)
 

@@ -13,7 +13,7 @@ async def test_a_cast_from_another_thread_is_awaited_until_its_callee_has_starte
         sender = await job.start("a-0")
         arguments = codec.encode_arguments(("cast",), None)
         sender.mailbox.post(sender.caller.cast, "b-0", "wait", arguments)
-        waiting = asyncio.create_task(wait_for_last_casts(sender.caller, sender.mailbox))
+        waiting = asyncio.create_task(wait_for_last_casts(sender))
         await asyncio.sleep(1)
         assert not waiting.done()
 
@@ -29,7 +29,7 @@ async def test_a_callee_that_takes_nothing_is_named(caplog):
         await job.start("b-0", wait=Handlers().wait)
         sender.cast("b-0", "wait", ("cast",))
         sender.cast("b-1", "wait", ("cast",))
-        await wait_for_last_casts(sender.caller, sender.mailbox)
+        await wait_for_last_casts(sender)
         assert caplog.messages == [
             "the last one-way calls to b-1 may be lost: it has taken nothing for 5 s"
         ]

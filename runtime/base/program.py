@@ -140,7 +140,7 @@ def _can_see_result_use() -> bool:
             caller = cast("Any", inspect.currentframe()).f_back
             uses.append((_is_discarding(caller), _find_assigned_name(caller)))
 
-        exec("call(); x = call(); y = [call()]", {"call": call})
+        _run_sample("call(); x = call(); y = [call()]", {"call": call})
         return uses == [(True, None), (False, "x"), (False, None)]
 
     return _RESULT_USE.understands_bytecode(read_samples)
@@ -275,12 +275,17 @@ def _convert_status_to_exit_code(status: object) -> int:
 def _can_see_normal_end() -> bool:
     def read_samples() -> bool:
         namespace: dict[str, Any] = {"get_frame": inspect.currentframe}
-        exec("returned = get_frame()", namespace)
+        _run_sample("returned = get_frame()", namespace)
         with suppress(LookupError):
-            exec("raised = get_frame(); raise LookupError", namespace)
+            _run_sample("raised = get_frame(); raise LookupError", namespace)
         return _has_returned(namespace["returned"]) and not _has_returned(namespace["raised"])
 
     return _NORMAL_END.understands_bytecode(read_samples)
+
+
+def _run_sample(source: str, namespace: dict[str, Any]) -> None:
+    # Given a text, `exec` makes Python forget an unhandled Ctrl-C, and exit with 1 and not 130.
+    exec(compile(source, "<sample>", "exec"), namespace)
 
 
 def _has_returned(frame: FrameType) -> bool:

@@ -1,6 +1,7 @@
 """How long groups and jobs live, and what their end does with work that is not finished."""
 
 import json
+import signal
 from textwrap import dedent
 
 import pytest
@@ -251,6 +252,10 @@ def test_the_end_of_a_program_finishes_its_work_or_is_a_failure(
     assert "handler has run" in run(earlier_handler + text, code)
     assert outcomes() == [("mine", job_code)]
     assert (tmp_path / "saved").exists() == is_saved
+
+
+def test_a_program_that_ctrl_c_has_ended_dies_of_sigint(run):
+    run(GROUP + "raise KeyboardInterrupt", code=-signal.SIGINT, how="exec python")
 
 
 def test_a_launched_program_fails_its_job_if_its_end_cuts_off_a_call(run, tmp_path):

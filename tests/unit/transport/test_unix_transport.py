@@ -129,8 +129,10 @@ async def given_back(link: UnixLink) -> None:
             await asyncio.sleep(0.001)
 
 
-def open_descriptors() -> int:
-    return len(os.listdir("/proc/self/fd"))
+def list_open_sockets() -> set[str]:
+    """Name the sockets by their inodes. A count would fall whenever the collector frees one."""
+    targets = {os.path.realpath(path) for path in Path("/proc/self/fd").iterdir()}
+    return {target for target in targets if "socket:" in target}
 
 
 async def connected(peers: Peers, inbox_answer=None) -> tuple[UnixLink, Inbox, Inbox]:
@@ -440,7 +442,7 @@ async def test_garbage_ends_its_own_link_only_and_is_counted(
     peers: Peers, directory: Path, stranger, hello, data: bytes, phrase: str
 ) -> None:
     friend, _, inbox = await connected(peers)
-    before = open_descriptors()
+    before = list_open_sockets()
     one = stranger(directory / "b.1.u")
     if hello is not None:
         await one.say(frames.HELLO, *hello)
@@ -451,7 +453,7 @@ async def test_garbage_ends_its_own_link_only_and_is_counted(
     friend.send(Record(b"still fine"))
     await inbox.until_count(2)
     assert len(inbox.lost) == (1 if hello == HELLO else 0)
-    assert open_descriptors() == before + 1
+    assert len(list_open_sockets() - before) == 1
 
 
 async def test_whoever_does_not_say_who_he_is_is_turned_away(

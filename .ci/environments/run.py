@@ -28,6 +28,7 @@ class Recipe(NamedTuple):
     resolution: str = "highest"
     conda_torch: str | None = None
     left_out: tuple[str, ...] = ()
+    limits: tuple[str, ...] = ()
 
 
 RECIPES = {
@@ -39,7 +40,8 @@ RECIPES = {
         left_out=("torch", "torchao", "datasets", "trl"),
     ),
     "newest": Recipe(python="3.12"),
-    "python314": Recipe(python="3.14"),
+    # From 2.15 on, torch has another backend for NCCL. This keeps the old one under test.
+    "python314": Recipe(python="3.14", limits=("torch<2.15",)),
 }
 
 
@@ -117,9 +119,12 @@ def renew_pins(name: str, recipe: Recipe) -> None:
 
         excludes = Path(temporary) / "excludes.txt"
         excludes.write_text("\n".join(recipe.left_out))
+        limits = Path(temporary) / "limits.txt"
+        limits.write_text("\n".join(recipe.limits))
         command = ["uv", "pip", "compile", "--quiet", "--no-header", "--no-annotate"]
         command += ["--python", sys.executable, "--python-version", versions["python"]]
         command += ["--resolution", recipe.resolution, "--excludes", str(excludes)]
+        command += ["--constraints", str(limits)]
         pip_pins = read_output(*command, "--extra", "test", ROOT / "pyproject.toml")
 
     header = "# Written by `tox run -e renew-pins`.\n"

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from runtime.base import private_names
+from runtime.base import private_names, torch_versions
 from runtime.base.geometry import Box, Tile, locate_dtensor
 from runtime.errors import MisuseError
 
@@ -101,13 +101,8 @@ def _require_readable_layout(tensor: Any) -> None:
 
     # The order of the placements matters only if two of them split the same dimension.
     split_dims = {shard.dim % tensor.ndim for shard in shards}
-    if len(split_dims) < len(shards) and _has_shard_orders():
+    if len(split_dims) < len(shards) and torch_versions.has_shard_orders():
         private_names.require(_READING_SHARDS, "torch", tensor, "_spec.shard_order")
-
-
-def _has_shard_orders() -> bool:
-    major, minor, *_ = sys.modules["torch"].__version__.split(".")
-    return (int(major), int(minor)) >= (2, 10)
 
 
 def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:

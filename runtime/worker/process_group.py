@@ -4,8 +4,9 @@ On GPUs the group has gloo for CPU tensors and NCCL for CUDA tensors. It is conn
 code sees it, within a time limit: torch's own watchdog does not notice when NCCL hangs as it
 connects.
 
-`device_id` is not passed to torch. With it, `DeviceMesh` makes sub-groups by `split_group`, which
-has open faults for groups that also have gloo (pytorch#145376, pytorch#192106).
+`device_id` is passed only where torch would otherwise choose a GPU by itself. With it, `DeviceMesh`
+makes sub-groups by `split_group`, which has open faults for groups that also have gloo
+(pytorch#145376, pytorch#192106).
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
 
-from runtime.base import gpu
+from runtime.base import gpu, torch_versions
 from runtime.base.imports import get_imported
 from runtime.base.threads import run_on_thread, run_with_timeout
 from runtime.config import GROUP_LIMIT_VARIABLE, read_config
@@ -28,6 +29,11 @@ logger = logging.getLogger(__name__)
 _GPU_BACKEND = "cpu:gloo,cuda:nccl"
 _WARN_AFTER_S = 60.0
 _DESTROY_TIMEOUT_S = 5.0
+_NCCL_ADVICE = (
+    "NCCL needs a different GPU for each rank, and open ports between the hosts. "
+    "Launch with -x NCCL_DEBUG=INFO to see what it tries, choose the network with "
+    "--iface, and run `peer-runtime check` on these hosts."
+)
 
 _group_creation_begun = threading.Event()
 """Set while `create` runs, and after it has failed."""
@@ -83,7 +89,7 @@ def check_all_reduce(rank_name: str, device: str, size: int) -> None:
     import torch
     import torch.distributed as dist
 
-    values = torch.full((size,), dist.get_rank() + 1, dtype=torch.int64, device=device)
+    values = torch.full((size,), dist.get_rank() + 1, dtype=torch.int64, device="cpu").to(device)
     dist.all_reduce(values)
     world_size = dist.get_world_size()
     expected = world_size * (world_size + 1) // 2
@@ -108,7 +114,7 @@ class _GroupFormation:
         self._backend = _GPU_BACKEND if on_gpu else "gloo"
         self._master = f"{os.environ.get('MASTER_ADDR')}:{os.environ.get('MASTER_PORT')}"
         self._stage = "store"
-        """The current step as code reads it: "store", "gloo" or "nccl"."""
+        """The current step as code reads it: "store", "gloo", "nccl", or "gloo and nccl"."""
         self._step = f"meeting the other ranks at {self._master}"
         self._advice = (
             "Check that all ranks are running and have come this far, and that no firewall "
@@ -151,6 +157,7 @@ class _GroupFormation:
 
     def form(self) -> None:
         """Meet the other ranks, and connect all backends."""
+        import torch
         import torch.distributed as dist
 
         # A limit given to `init_process_group` would be that of every later collective, too.
@@ -166,20 +173,25 @@ class _GroupFormation:
             "Check that all ranks are running and have come this far, and that the hosts reach "
             "each other on any port. --iface or GLOO_SOCKET_IFNAME chooses another network."
         )
-        dist.init_process_group(self._backend, store=store, rank=rank, world_size=size)
+        device = None
+        if self._on_gpu and torch_versions.takes_gpu_from_local_rank():
+            # This torch connects both backends in one call, and nothing tells which one hangs.
+            device = torch.device("cuda", torch.cuda.current_device())
+            self._stage = "gloo and nccl"
+            self._step += " and NCCL"
+            self._advice += f" {_NCCL_ADVICE}"
+        dist.init_process_group(
+            self._backend, store=store, rank=rank, world_size=size, device_id=device
+        )
 
         if self._on_gpu:
             self.connect_nccl()
 
     def connect_nccl(self) -> None:
-        """Make the group's first collective on the GPU, in which NCCL connects."""
+        """Make the group's first collective on the GPU, in which NCCL connects at the latest."""
         self._stage = "nccl"
         self._step = "connecting to the other ranks with NCCL"
-        self._advice = (
-            "NCCL needs a different GPU for each rank, and open ports between the hosts. "
-            "Launch with -x NCCL_DEBUG=INFO to see what it tries, choose the network with "
-            "--iface, and run `peer-runtime check` on these hosts."
-        )
+        self._advice = _NCCL_ADVICE
         check_all_reduce(self._rank_name, "cuda", size=1)
 
     def _build_rendezvous_error(

@@ -1,14 +1,14 @@
 """Read which collectives this rank has entered and completed, from torch's flight recorder.
 
 All of this is private API of torch. Where it is missing or has changed, the result names a problem
-and has no numbers. torch has one recorder for NCCL and, from version 2.8 on, one for gloo. Each
+and has no numbers. torch has one recorder for each backend (see `base/torch_versions.py`). Each
 gives two things, and holds the GIL meanwhile:
 
 - *Counters*: for each group, the last operation that was entered and the last that was completed.
   Reading them takes microseconds, no lock and no call to CUDA. They do not name their groups.
-- *Entries*: the last 2,000 operations. Reading them takes some 30 ms. For NCCL it also asks CUDA
-  about each unfinished one, which blocks if the driver is stuck. So a pulse never reads NCCL's
-  entries, and they are not read again while the counters stand still.
+- *Entries*: the last 2,000 operations. Reading them takes some 30 ms. The old backend for NCCL
+  also asks CUDA about each unfinished one, which blocks if the driver is stuck. So a pulse never
+  reads its entries, and they are not read again while the counters stand still.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ import os
 import pickle
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from runtime.base import torch_versions
 from runtime.base.imports import get_imported
 from runtime.base.private_names import Feature
 from runtime.diagnosis.worker_state import Arrivals, Collective, ProcessGroupState, StackFrame
 from runtime.worker.watcher.frames import Location
-
-_DUMP_FUNCTION_BY_BACKEND = {"gloo": "_dump_fr_trace", "nccl": "_dump_nccl_trace"}
 
 _CHANGED_API_ERRORS = (AttributeError, LookupError, TypeError, ValueError, RuntimeError)
 """What is raised if torch's private functions or their results are not what they were."""
@@ -41,8 +41,8 @@ _RECORDER = Feature(
 
 _SETTLED_AFTER_S = 1.5
 """How long counters must have stood still before the entries are sure to stand still, too."""
-_GLOO_CHECK_INTERVAL_S = 20.0
-"""The least time between two pulses that read gloo's entries."""
+_ENTRY_CHECK_INTERVAL_S = 20.0
+"""The least time between two pulses that read a recorder's entries."""
 _MAX_OPEN_COLLECTIVES = 16
 _MAX_INPUTS = 16
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1", "0.0.0.0", "::")
@@ -62,7 +62,7 @@ class _RecordedOperation(NamedTuple):
     number: int
     """Its place among the group's collectives, which is the same on all members."""
     backend_count: int
-    """What its backend had counted when it was entered. gloo also counts sends and receives."""
+    """The least that its backend has counted since it was entered."""
     name: str
     input_sizes: tuple[tuple[int, ...], ...]
     input_types: tuple[str, ...]
@@ -98,8 +98,8 @@ class _GroupBackend(NamedTuple):
     recorder_name: str
     state: ProcessGroupState
     """The fields that do not depend on the recorder."""
-    begun: int
-    """How many operations the backend has begun."""
+    begun: int | None
+    """How many operations the backend has begun, or None if it cannot tell."""
 
 
 class FlightRecorder:
@@ -114,20 +114,48 @@ class FlightRecorder:
         self._worker_name = worker_name
         self._host_address = host_address
         self._find_user_frame = find_user_frame
-        self._recorders = {name: _BackendRecorder(name) for name in _DUMP_FUNCTION_BY_BACKEND}
+        self._recorders = {
+            name: _BackendRecorder(name) for name in torch_versions.RECORDED_BACKENDS
+        }
+        self._unrecorded_begun = 0
+        """What the backends without a usable recorder had begun at the last pulse."""
+        self._unrecorded_count = 0
 
     def count_collectives(self) -> tuple[int, bool]:
         """Return how many collectives are completed, and whether one is open. It is for pulses."""
         is_any_open = False
-        for recorder in self._recorders.values():
+        followed = set()
+        for name, recorder in self._recorders.items():
             try:
-                if _has_process_group() and recorder.follow_counters():
-                    is_any_open = True
+                if _has_process_group():
+                    is_any_open |= recorder.follow_counters()
+                    if recorder.has_counted():
+                        followed.add(name)
             except _RecorderProblem:
                 pass  # A look reports it.
             except _CHANGED_API_ERRORS as error:
                 _report_change(error)
-        return sum(recorder.completed for recorder in self._recorders.values()), is_any_open
+
+        self._count_unrecorded(followed)
+        recorded_count = sum(recorder.completed for recorder in self._recorders.values())
+        return recorded_count + self._unrecorded_count, is_any_open
+
+    def _count_unrecorded(self, followed: set[str]) -> None:
+        """Count what the other backends than `followed` have begun.
+
+        Otherwise a healthy job whose recorder cannot be read would seem to stand still.
+        """
+        try:
+            # Each call to a backend gives up the GIL, so a pulse avoids them where it can.
+            if not _has_process_group() or _are_main_backends_among(followed):
+                return
+            backends = _list_backends(self._worker_name, self._host_address)
+        except _CHANGED_API_ERRORS:
+            return  # A look reports it.
+        begun = sum(each.begun or 0 for each in backends if each.recorder_name not in followed)
+        # The sum falls when a group is destroyed.
+        self._unrecorded_count += max(0, begun - self._unrecorded_begun)
+        self._unrecorded_begun = begun
 
     def describe_groups(self) -> tuple[tuple[ProcessGroupState, ...], str]:
         """Return where this rank stands in each process group, and what is wrong, if anything."""
@@ -173,7 +201,8 @@ class FlightRecorder:
                 )
 
         # A recorder that no backend needs is no problem.
-        needed = {backend.recorder_name for backend in backends if backend.begun} | set(recordings)
+        needed = {backend.recorder_name for backend in backends if backend.begun != 0}
+        needed |= set(recordings)
         for name in needed - set(self._recorders):
             problems[name] = f"torch's flight recorder cannot be read for the backend {name}"
         return groups, "; ".join(problems[name] for name in sorted(needed) if name in problems)
@@ -226,12 +255,14 @@ def _report_change(error: Exception) -> str:
 
 
 class _BackendRecorder:
-    """The recorder of all gloo groups, or that of all NCCL groups."""
+    """The recorder of all groups of one backend."""
 
     def __init__(self, backend_name: str) -> None:
         self.completed = 0
         """How many operations have been completed. It grows whenever one is."""
         self._backend_name = backend_name
+        self._asks_cuda = backend_name == "nccl"
+        """Whether reading the entries queries CUDA's events."""
         self._counters: _Counters = {}
         self._counters_since = time.monotonic()
         self._highest_completed: dict[str, int] = {}
@@ -248,18 +279,21 @@ class _BackendRecorder:
             self._counters_since = now
             self._counters = counters
 
-        # gloo completes operations out of order, so its counters can mislead in both ways.
-        is_check_due = self._backend_name == "gloo" and (
-            now - self._checked_at >= _GLOO_CHECK_INTERVAL_S
-        )
+        # Operations of gloo, and those of two backends that share their counters, complete out of
+        # order. So the counters can mislead in both ways.
+        is_check_due = not self._asks_cuda and now - self._checked_at >= _ENTRY_CHECK_INTERVAL_S
         if is_check_due and self._have_settled(counters) and not self._get_settled(counters):
             self._checked_at = now
             self.read_recording()
 
         recording = self._get_settled(counters)
-        if recording is not None and self._backend_name == "gloo":
+        if recording is not None and not self._asks_cuda:
             return recording.count_open_operations() > 0
         return _is_any_behind(counters)
+
+    def has_counted(self) -> bool:
+        """Return whether the counters have shown any operation at the last pulse."""
+        return any(entered >= 0 for entered, _ in self._counters.values())
 
     def read_counters(self) -> _Counters:
         """Return the counters of all groups that have ever had an operation."""
@@ -282,7 +316,7 @@ class _BackendRecorder:
 
         recording = self._get_settled(counters)
         if recording is None:
-            if self._backend_name == "nccl":
+            if self._asks_cuda:
                 self._prepare_event_queries(counters)
             dump = self._dump(with_entries=True, with_stacks=_can_read_stacks())
             recording = _parse_entries(dump["entries"], self._backend_name)
@@ -293,7 +327,7 @@ class _BackendRecorder:
     def _prepare_event_queries(self, counters: _Counters) -> None:
         """Make it safe for torch to query the entries' CUDA events, or raise `_RecorderProblem`."""
         # torch queries them without a lock, while its watchdog may be releasing them.
-        if not _are_cuda_events_cached() and not self._have_settled(counters):
+        if not torch_versions.caches_cuda_events() and not self._have_settled(counters):
             raise _RecorderProblem(
                 "NCCL's flight recorder is read only at a standstill, unless you set "
                 "TORCH_NCCL_CUDA_EVENT_CACHE=1"
@@ -301,12 +335,10 @@ class _BackendRecorder:
         _ignore_graph_captures_of_other_threads()
 
     def _dump(self, *, with_entries: bool = False, with_stacks: bool = False) -> Any:
-        name = _DUMP_FUNCTION_BY_BACKEND[self._backend_name]
-        bindings = get_imported("torch._C._distributed_c10d")
-        dump = getattr(bindings, name, None)
+        dump = torch_versions.find_dump_function(self._backend_name)
         if dump is None:
-            if _should_have_recorder(self._backend_name):
-                _RECORDER.say_off(f"has no {name}")
+            if torch_versions.should_record(self._backend_name):
+                _RECORDER.say_off(f"has no function that dumps it for {self._backend_name}")
             raise _RecorderProblem(f"this torch has no flight recorder for {self._backend_name}")
         # The pickle takes a fifth of the time of the JSON that torch offers as well.
         data = dump(includeCollectives=with_entries, includeStackTraces=with_stacks)
@@ -338,14 +370,6 @@ class _BackendRecorder:
                 self.completed += 1
 
 
-def _should_have_recorder(backend_name: str) -> bool:
-    """Return whether this version and build of torch are known to record the backend."""
-    torch: Any = get_imported("torch")
-    if backend_name == "nccl":
-        return bool(torch.distributed.is_nccl_available())
-    return not str(torch.__version__).startswith(("2.5.", "2.6.", "2.7."))
-
-
 def _parse_counters(dump: Any) -> _Counters:
     return {
         group_id: (
@@ -358,15 +382,6 @@ def _parse_counters(dump: Any) -> _Counters:
 
 def _is_any_behind(counters: _Counters) -> bool:
     return any(entered != completed for entered, completed in counters.values())
-
-
-def _are_cuda_events_cached() -> bool:
-    """Return whether torch keeps the CUDA events of completed collectives, and never frees them."""
-    setting = os.environ.get("TORCH_NCCL_CUDA_EVENT_CACHE")
-    if setting is not None:
-        return setting.lower() in ("1", "y", "yes", "t", "true")
-    version = str(getattr(get_imported("torch"), "__version__", ""))
-    return not version.startswith("2.5.")
 
 
 def _ignore_graph_captures_of_other_threads() -> None:
@@ -427,9 +442,15 @@ def _parse_entry(entry: dict[str, Any], backend_name: str) -> _RecordedOperation
     # For gloo the state stays "scheduled". NCCL retires an entry a moment after its completion.
     is_open = not entry["retired"] and entry["state"] != "completed"
     stack = entry.get("frames", []) if is_open else []
+    if torch_versions.is_recorded_by_hook(backend_name):
+        backend_count = 1  # The hook's numbers include the collectives of the other backend.
+    elif backend_name == "gloo":
+        backend_count = int(entry["op_id"])  # gloo also counts sends and receives.
+    else:
+        backend_count = number
     return _RecordedOperation(
         number=number,
-        backend_count=int(entry["op_id"]) if backend_name == "gloo" else number,
+        backend_count=backend_count,
         name=str(entry["profiling_name"]),
         input_sizes=tuple(tuple(map(int, sizes)) for sizes in entry["input_sizes"]),
         input_types=tuple(map(str, entry["input_dtypes"])),
@@ -454,7 +475,7 @@ def _match_backends(
     for backend in reversed(backends):
         unmatched = unmatched_by_group.get(backend.group_name)
         operations = []
-        if unmatched and unmatched[-1][-1].backend_count <= backend.begun:
+        if unmatched and unmatched[-1][-1].backend_count <= (backend.begun or 0):
             operations = unmatched.pop()
         matches.append((backend, operations))
     return matches[::-1]
@@ -474,6 +495,18 @@ def _has_process_group() -> bool:
     # Before the first group, the recorder must not be touched: it reads its settings only once.
     c10d = _get_c10d()
     return c10d is not None and bool(c10d._world.pg_map)
+
+
+def _are_main_backends_among(recorder_names: set[str]) -> bool:
+    """Return whether these recorders cover all groups. Beside another backend, gloo may be idle."""
+    c10d: Any = _get_c10d()
+    configs = c10d._world.pg_backend_config.copy().values()
+    names = {part.partition(":")[2] for config in configs for part in config.split(",")}
+    if len(names) > 1:
+        names.discard("gloo")
+    if "nccl2" in recorder_names:
+        names.discard("nccl")
+    return names <= recorder_names
 
 
 def _list_backends(worker_name: str, host_address: str) -> list[_GroupBackend]:
@@ -509,24 +542,29 @@ def _list_backends_of_group(
 
     backends = []
     for name, device in device_by_backend.items():
-        if name not in _DUMP_FUNCTION_BY_BACKEND:
-            # Other backends may be unable to count, so they are taken to be in use.
-            backends.append(_GroupBackend(state.name, name, state, begun=1))
+        if name not in torch_versions.RECORDED_BACKENDS:
+            begun = None
+            with suppress(RuntimeError):  # Other backends may be unable to count.
+                begun = _count_begun(group._get_backend(torch.device(device)))
+            backends.append(_GroupBackend(state.name, name, state, begun))
             continue
         backend = group._get_backend(torch.device(device))
         if hasattr(backend, "wrapped_pg"):
             # The wrapper adds collectives of its own, and the entries name no group.
             wrapped_name = f"{name} under TORCH_DISTRIBUTED_DEBUG=DETAIL"
-            backends.append(_GroupBackend(state.name, wrapped_name, state, begun=1))
+            backends.append(_GroupBackend(state.name, wrapped_name, state, begun=None))
             continue
         own_state = state
         if len(device_by_backend) > 1 and device == "cpu":
             own_state = replace(
                 state, name=f"{state.name}:{name}", description=f"{state.description} on the CPU"
             )
-        begun = int(backend._get_sequence_number_for_group())
-        backends.append(_GroupBackend(state.name, backend.name(), own_state, begun))
+        backends.append(_GroupBackend(state.name, backend.name(), own_state, _count_begun(backend)))
     return backends
+
+
+def _count_begun(backend: Any) -> int:
+    return int(backend._get_sequence_number_for_group())
 
 
 def _describe_group(group: Any) -> str:

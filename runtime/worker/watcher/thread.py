@@ -18,7 +18,7 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from runtime.base.imports import get_imported
+from runtime.base import torch_versions
 from runtime.status import watcher_protocol
 from runtime.status.pulse import PULSE_INTERVAL_S, PulseCounters, PulseFile
 from runtime.worker.watcher import frames
@@ -68,8 +68,7 @@ def _turn_on_flight_recorder() -> None:
         return
     os.environ["TORCH_FR_BUFFER_SIZE"] = _RECORDED_COLLECTIVES
     # Older versions know only the other name. Newer ones print a warning if that is set.
-    version = str(getattr(get_imported("torch"), "__version__", ""))
-    if version.startswith(("2.5.", "2.6.", "2.7.")):
+    if torch_versions.needs_old_recorder_variable():
         os.environ["TORCH_NCCL_TRACE_BUFFER_SIZE"] = _RECORDED_COLLECTIVES
 
 

@@ -33,7 +33,9 @@ class Dump:
     def set_counters(self, entered: int, completed: int) -> None:
         self.status = {"last_enqueued_collective": entered, "last_completed_collective": completed}
 
-    def __call__(self, **options: bool) -> bytes:
+    def __call__(self, backend: str = "gloo", **options: bool) -> bytes:
+        if backend != "gloo":
+            return pickle.dumps({"pg_config": {}, "pg_status": {}})
         dump: dict[str, Any] = {"pg_config": {"0": {}}, "pg_status": {"0": self.status}}
         if options["includeCollectives"]:
             self.entry_reads += 1
@@ -190,7 +192,13 @@ def test_a_missing_changed_or_disabled_recorder_gives_a_problem_and_no_numbers(
     assert groups == ()
     assert expected in problem
     assert recorder.list_arrivals() == []
-    assert not recorder.count_collectives()[1]
+
+    # A job that goes on must not seem to stand still.
+    count, is_open = recorder.count_collectives()
+    assert not is_open
+    dist.barrier()
+    if not isinstance(dump, Dump) or dump.status["last_enqueued_collective"] < 0:
+        assert recorder.count_collectives() == (count + 1, False)
 
 
 def test_a_group_that_torchs_debug_mode_has_wrapped_gives_no_numbers(

@@ -35,6 +35,7 @@ from runtime.weights.messages import GetChecksums, GetOffer, PinReceipt, SendLan
 from runtime.weights.receiver_state import HeldVersion, ReceiverState, WatchedPeers
 from runtime.weights.receiving import GroupLanes, IncomingTransfer, MappedLane, WrittenPiece
 from runtime.weights.shards import LocalTensors
+from runtime.weights.side_group import SideGroup
 from runtime.weights.update_waits import (
     AttemptFailed,
     AttemptWaiter,
@@ -62,6 +63,8 @@ class UpdateAttempt:
         self._replica_peers = tuple(member.peer for member in order.replica)
         self._group_id = ""
         """The side group that must be closed if the attempt fails, since it may be in mid-round."""
+        self._group: SideGroup | None = None
+        """The side group that this attempt has used."""
         self._has_begun_writing = False
         self._reported_at = time.monotonic()
         """When the sources and the master have last heard that this rank makes progress."""
@@ -78,6 +81,8 @@ class UpdateAttempt:
             self._give_up(error)
             raise
 
+        if self._group is not None:
+            self._state.note_use_of_group(self._group, report.reason)
         if report.outcome == "refused":
             error_class = RuntimeFault if self._has_begun_writing else MisuseError
             raise error_class(report.reason)
@@ -281,11 +286,16 @@ class UpdateAttempt:
         self._group_id = spec.id
         device = self._state.identity.device
         group = self._connections.join_group(spec, device, self._update.stall_timeout_s)
+        self._group = group
+        buffers = self._connections.provide_buffers(group.device)
+        group_lanes = GroupLanes(lane_by_peer, group, buffers, destination, self._waiter)
+        # If memory is short, this fails before any source waits in NCCL for its first message.
+        group_lanes.post_first_rounds()
+
         for peer in lane_by_peer:
             sending = self._pins.ask(peer, SendLanes(self._order.attempt, spec))
             self._waiter.fail_on_error(sending, peer)
-        buffers = self._connections.provide_buffers(group.device)
-        return GroupLanes(lane_by_peer, group, buffers, destination, self._waiter)
+        return group_lanes
 
     def _note_progress(self) -> None:
         """Keep the hang monitor, the sources and the master from taking this rank for stalled."""

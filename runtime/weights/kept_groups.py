@@ -24,7 +24,8 @@ class _SendingGroup(NamedTuple):
 class KeptGroups:
     """The side groups of one source, by id. Use it on one thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, use_relay: bool) -> None:
+        self._use_relay = use_relay
         self._groups: dict[str, _SendingGroup] = {}
         """The group that was used last comes last."""
 
@@ -41,7 +42,8 @@ class KeptGroups:
             # Each NCCL group costs GPU memory, so only one is kept for each receiver.
             for receiver in receivers:
                 self.close_groups_of(receiver, "a new side group has replaced it")
-            kept = _SendingGroup(SideGroup(spec, device, stall_timeout_s), frozenset(receivers))
+            group = SideGroup(spec, device, stall_timeout_s, use_relay=self._use_relay)
+            kept = _SendingGroup(group, frozenset(receivers))
         self._groups[spec.id] = kept
         return kept.group
 

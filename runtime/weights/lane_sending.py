@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -124,6 +125,11 @@ def use_own_stream(*devices: torch.device) -> Iterator[None]:
         yield
         return
     torch.cuda.set_device(gpus[0])
-    stream = torch.cuda.Stream(gpus[0])  # type: ignore[no-untyped-call]
-    with torch.cuda.stream(stream):
+    with torch.cuda.stream(_provide_stream(gpus[0])):
         yield
+
+
+@functools.cache
+def _provide_stream(device: torch.device) -> torch.cuda.Stream:
+    """Return the one stream of all transfers, since torch caches GPU memory for each stream."""
+    return torch.cuda.Stream(device)  # type: ignore[no-untyped-call]

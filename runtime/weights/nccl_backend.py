@@ -1,13 +1,14 @@
 """Move the tensors of a side group from GPU to GPU, with NCCL.
 
-All that this package assumes about torch's `ProcessGroupNCCL` is in this file. It follows torch's
-source, and has run only on the stand-in GPU of the tests.
+All that side groups assume about torch's `ProcessGroupNCCL` is in this file. It has run with both
+of torch's backends above the tests' mock of NCCL, and never on a real GPU.
 """
 
 from __future__ import annotations
 
 import functools
 import logging
+import math
 import os
 import threading
 from collections.abc import Iterator, Sequence
@@ -17,9 +18,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch.distributed import Store  # type: ignore[attr-defined]
 
+from runtime.base import torch_versions
 from runtime.weights.group_backend import PostedWork, TensorMessage
-from runtime.weights.group_store import GroupStore
 
 logger = logging.getLogger(__name__)
 
@@ -65,7 +67,7 @@ class NcclBackend:
     """A `SideGroupBackend` for tensors on `device`, which no other member may use."""
 
     def __init__(
-        self, store: GroupStore, rank: int, size: int, timeout_s: float, device: torch.device
+        self, store: Store, rank: int, size: int, timeout_s: float, device: torch.device
     ) -> None:
         self._store = store
         self._rank = rank
@@ -84,8 +86,11 @@ class NcclBackend:
         options._timeout = self._timeout
         options.config.blocking = 0  # Only such a communicator can be aborted inside a call.
         options.config.max_ctas = _MAX_CHANNELS
+        _limit_polling(self._timeout)
         with _set_group_variables():
-            self._group = nccl(self._store, self._rank, self._size, options)
+            self._group = torch_versions.construct_nccl_group(
+                self._store, self._rank, self._size, options, self._device
+            )
         self._group.eager_connect_single_device(self._device)
 
         # NCCL goes on connecting in the background. The first operation waits for that, under a
@@ -132,6 +137,17 @@ class NcclBackend:
                 begin([tensor], rank, 0)  # NCCL has no tags.
             work = self._group._end_coalescing()
         return PostedWork(work, tuple(message.rank for message in messages))
+
+
+def _limit_polling(timeout: timedelta) -> None:
+    """Limit how long torch polls for the end of a call to a non-blocking communicator.
+
+    The old backend goes on polling after an abort, on a whole core and by default for 30 minutes.
+    It reads the limit once, for all communicators, so a user who has such ones keeps the default.
+    """
+    names = ("TORCH_NCCL_NONBLOCKING_TIMEOUT", "TORCH_NCCL_USE_COMM_NONBLOCKING")
+    if not any(name in os.environ for name in names):
+        os.putenv("TORCH_NCCL_NONBLOCKING_TIMEOUT", str(math.ceil(timeout.total_seconds())))
 
 
 @contextmanager

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import NamedTuple
 
 import torch
@@ -16,11 +17,15 @@ from runtime.weights.connections import SourceConnections
 from runtime.weights.destinations import WeightLoader
 from runtime.weights.kept_plans import KeptPlans
 from runtime.weights.shards import LocalTensors, Weights, locate_tensors
-from runtime.weights.side_group import describe_participant
+from runtime.weights.side_group import SideGroup, describe_participant
 from runtime.weights.source import SourceServer
 from runtime.weights.update_waits import AttemptWaiter, tell_master
 
+logger = logging.getLogger(__name__)
+
 _CLEAN_EXIT_CAUSES = (CAUSE_LEFT, "exit 0")
+_MAX_FAILED_CONNECTS = 2
+"""After so many NCCL groups in a row have carried nothing, a receiver uses gloo."""
 
 
 class ReceiverOptions(NamedTuple):
@@ -69,11 +74,14 @@ class ReceiverState:
         self.held: HeldVersion | None = None
         """What this rank has. It is None from before the first write until all have confirmed."""
         self.received_bytes = 0
+        self.backend_name = ""
+        """The backend of the side group that was used last: "NCCL", "gloo", or "" for none."""
         self.is_closed = False
         self.closing_notice: SafeFuture[None] | None = None
         """Is done when the master knows of `close`."""
         self.identity: ReceiverIdentity
         """It is set by `locate_tensors`."""
+        self._failed_connects = 0
         self._cause_by_ended_peer: dict[str, str] = {}
         self._watched: WatchedPeers | None = None
         self._twin_server: SourceServer | None = None
@@ -100,8 +108,38 @@ class ReceiverState:
             tensors = locate_tensors(self.options.weights, writable=True)
             device = tensors.device
             digest = tensors.digest
-        self.identity = ReceiverIdentity(describe_participant(device), device, digest)
+        self._set_identity(device, digest)
         return tensors
+
+    def note_use_of_group(self, group: SideGroup, failure: str) -> None:
+        """Take note of an attempt's side group, and turn to gloo if NCCL cannot connect."""
+        self.backend_name = group.backend_name
+        if group.backend_name != "NCCL":
+            return
+        # NCCL connects two members only at their first message.
+        if group.has_finished_round:
+            self._failed_connects = 0
+            return
+        if any(member.peer in self._cause_by_ended_peer for member in group.spec.members):
+            return
+
+        self._failed_connects += 1
+        if self._failed_connects == _MAX_FAILED_CONNECTS:
+            self._set_identity(self.identity.device, self.identity.layout_digest)
+            logger.warning(
+                "the weights %r come by gloo from now on, which is slower, since NCCL has failed "
+                "to connect %d times: %s. Launch with -x NCCL_DEBUG=INFO to see why. Raise "
+                "RUNTIME_WEIGHTS_STALL_TIMEOUT_S if it is only slow, or set "
+                "RUNTIME_WEIGHTS_BACKEND=gloo to go without it",
+                self.options.name,
+                _MAX_FAILED_CONNECTS,
+                failure.strip().rstrip("."),
+            )
+
+    def _set_identity(self, device: torch.device, layout_digest: str) -> None:
+        may_use_nccl = self._failed_connects < _MAX_FAILED_CONNECTS
+        participant = describe_participant(device, may_use_nccl=may_use_nccl)
+        self.identity = ReceiverIdentity(participant, device, layout_digest)
 
     def close(self) -> None:
         """Stop receiving and being a source, and free all that is kept. No update may run."""

@@ -50,6 +50,10 @@ class GroupLanes:
         self._posted_rounds: dict[int, SafeFuture[None]] = {}
         self._has_received = False
 
+    def post_first_rounds(self) -> None:
+        for number in range(ROUNDS_UNDER_WAY):
+            self.post_round(number)
+
     def post_round(self, number: int) -> None:
         """Begin to receive the buckets of a round, if it has any."""
         receives = []
@@ -105,11 +109,10 @@ class IncomingTransfer:
         mapped_lanes: Mapping[str, MappedLane],
         group_lanes: GroupLanes | None,
     ) -> None:
-        """Receive all rounds. Mapped pieces are copied while the side group's are on the wire."""
-        if group_lanes is not None:
-            for number in range(ROUNDS_UNDER_WAY):
-                group_lanes.post_round(number)
+        """Receive all rounds. Mapped pieces are copied while the side group's are on the wire.
 
+        The first rounds of `group_lanes` must have been posted.
+        """
         self._destination.complete_rounds(0)
         for number in range(round_count):
             for peer, mapped in mapped_lanes.items():

@@ -40,6 +40,7 @@ from runtime.weights.gloo_backend import GlooBackend
 from runtime.weights.group_backend import PostedWork, SideGroupBackend, TensorMessage
 from runtime.weights.group_store import GroupStore
 from runtime.weights.nccl_backend import NcclBackend, is_nccl_usable
+from runtime.weights.relay_backend import RelayBackend
 from runtime.worker.watcher.hidden_threads import HiddenThread
 
 logger = logging.getLogger(__name__)
@@ -54,11 +55,11 @@ _running_groups: set[SideGroup] = set()
 _watched_endpoints: weakref.WeakSet[Endpoint] = weakref.WeakSet()
 
 
-def describe_participant(device: torch.device) -> Participant:
+def describe_participant(device: torch.device, *, may_use_nccl: bool = True) -> Participant:
     """Describe this process as a member of side groups whose tensors are on `device`."""
     endpoint = get_current().endpoint
     gpu = ""
-    if device.type == "cuda" and _is_nccl_allowed() and is_nccl_usable():
+    if device.type == "cuda" and may_use_nccl and _is_nccl_allowed() and is_nccl_usable():
         # A device's number depends on the process's mask. Its UUID does not.
         gpu = str(torch.cuda.get_device_properties(device).uuid)
     return Participant(
@@ -103,13 +104,24 @@ class SideGroup:
     `device` is the one that this process has given to `describe_participant`. The group closes
     itself when a member dies, and when connecting or a message takes longer than `stall_timeout_s`.
     An idle group has no time limit. Its owner must close it.
+
+    With `use_relay`, this end only sends, from host memory, and leaves NCCL to a child process.
     """
 
-    def __init__(self, spec: SideGroupSpec, device: torch.device, stall_timeout_s: float) -> None:
+    def __init__(
+        self,
+        spec: SideGroupSpec,
+        device: torch.device,
+        stall_timeout_s: float,
+        *,
+        use_relay: bool = False,
+    ) -> None:
         context = get_current()
         self.spec = spec
         self.device = torch.device("cpu")
         """Where the tensors of `exchange` must lie."""
+        self.backend_name = "NCCL" if uses_nccl(spec.members) else "gloo"
+        self.has_finished_round = False
         self._endpoint = context.endpoint
         self._stall_timeout_s = stall_timeout_s
         self._ranks = {member.peer: rank for rank, member in enumerate(spec.members)}
@@ -132,13 +144,16 @@ class SideGroup:
 
         # Members connect within the time limit or not at all, so nobody needs an older key.
         self._store = GroupStore(context, spec.id, self._closed, lifetime_s=2 * stall_timeout_s)
-        backend_arguments = (self._store, self._ranks[self._endpoint.peer], len(spec.members))
+        own_rank = self._ranks[self._endpoint.peer]
+        backend_arguments = (self._store, own_rank, len(spec.members), stall_timeout_s)
         self._backend: SideGroupBackend
-        if uses_nccl(spec.members):
-            self.device = device
-            self._backend = NcclBackend(*backend_arguments, stall_timeout_s, self.device)
+        if self.backend_name == "gloo":
+            self._backend = GlooBackend(*backend_arguments)
+        elif use_relay:
+            self._backend = RelayBackend(*backend_arguments, spec.members[own_rank].gpu)
         else:
-            self._backend = GlooBackend(*backend_arguments, stall_timeout_s)
+            self.device = device
+            self._backend = NcclBackend(*backend_arguments, device)
 
         self._poster_and_waiter: list[HiddenThread] = []
         self._start()
@@ -278,6 +293,7 @@ class SideGroup:
             if not self.is_open:
                 return
         self._open_rounds.pop(round_, None)
+        self.has_finished_round = True
         round_.finished.settle()
 
     def _await_poster(self, step: SafeFuture[Any], ranks: Iterable[int], problem: str) -> None:
@@ -297,8 +313,7 @@ class SideGroup:
         members = [self.spec.members[rank] for rank in sorted(set(ranks))]
         suspects = [member for member in members if member.peer != self._endpoint.peer]
         names = fold_names(get_actor_name(member.peer) for member in suspects)
-        backend_name = "NCCL" if self.device.type == "cuda" else "gloo"
-        reason = f"the {backend_name} group with {names} {problem}"
+        reason = f"the {self.backend_name} group with {names} {problem}"
         if len(suspects) == 1:
             self._closed.settle(build_loss_error(suspects[0], reason, CAUSE_UNKNOWN))
         else:

@@ -1,0 +1,166 @@
+"""Run a sender's relay: the child process that owns its NCCL communicators.
+
+`relay_backend.py` says why it exists. Each side group has a connection to the sender, and two
+threads: one carries out the requests, and the other aborts NCCL when the connection is shut.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import select
+import signal
+import socket
+from contextlib import suppress
+from datetime import timedelta
+
+import torch
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+from runtime.base.threads import start_daemon
+from runtime.weights.group_backend import TensorMessage
+from runtime.weights.nccl_backend import NcclBackend
+from runtime.weights.relay_messages import (
+    Connect,
+    GetKey,
+    Outcome,
+    RelayConnection,
+    SendRound,
+    SetKey,
+    UseMemory,
+    receive_descriptor,
+)
+from runtime.wire.pinned_memory import pin_memory, unpin_memory
+
+
+def main(lifeline_descriptor: int) -> None:
+    """Serve the connections that the sender hands over, until the sender has ended."""
+    # A sender that is asked to stop may still serve its last version.
+    for number in (signal.SIGINT, signal.SIGTERM):
+        signal.signal(number, signal.SIG_IGN)
+
+    lifeline = socket.socket(fileno=lifeline_descriptor)
+    with suppress(OSError):
+        while True:
+            end = socket.socket(fileno=receive_descriptor(lifeline))
+            start_daemon("runtime-relay-group", _RelayedGroup(RelayConnection(end)).run)
+    # The other threads may be inside NCCL, where Python's own exit would crash or hang.
+    os._exit(0)
+
+
+def _find_gpu(uuid: str) -> torch.device:
+    for index in range(torch.cuda.device_count()):
+        if str(torch.cuda.get_device_properties(index).uuid) == uuid:
+            return torch.device("cuda", index)
+    raise RuntimeError("the sender's CUDA_VISIBLE_DEVICES no longer has its GPU")
+
+
+class _SendersStore(Store):
+    """The part of torch's `Store` that NCCL uses while it connects. The sender does the work."""
+
+    def __init__(self, connection: RelayConnection) -> None:
+        super().__init__()
+        self._connection = connection
+
+    def set(self, key: str, value: bytes) -> None:  # type: ignore[override]
+        self._connection.send(SetKey(key, value))
+
+    def get(self, key: str) -> bytes:
+        self._connection.send(GetKey(key))
+        answer = self._connection.receive()
+        assert isinstance(answer, SetKey)
+        return answer.value
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        for key in keys:
+            self.get(key)
+
+
+class _RelayedGroup:
+    """The sender's end of one side group."""
+
+    def __init__(self, connection: RelayConnection) -> None:
+        self._connection = connection
+        self._store = _SendersStore(connection)
+        self._backend: NcclBackend | None = None
+        self._device = torch.device("cuda")
+        self._pinned_memory: memoryview | None = None
+        self._host_bytes = torch.empty(0, dtype=torch.uint8)
+        self._gpu_bytes = self._host_bytes
+
+    def run(self) -> None:
+        """Carry out the sender's requests until one fails, or the connection is shut."""
+        aborter = start_daemon("runtime-relay-abort", self._abort_when_shut)
+        try:
+            while True:
+                self._serve_next_request()
+        except Exception as error:  # noqa: BLE001 - the sender is told, and other groups go on
+            with suppress(OSError):
+                self._connection.send(Outcome(failure=str(error) or repr(error)))
+
+        # The sender shuts the connection when it learns of a failure.
+        aborter.join()
+        if self._backend is not None:
+            self._backend.destroy()
+        self._unpin_memory()
+        self._connection.close()
+
+    def _serve_next_request(self) -> None:
+        match self._connection.receive():
+            case Connect() as request:
+                self._connect(request)
+                self._connection.send(Outcome())
+            case UseMemory(size_bytes):
+                self._map_memory(size_bytes)
+            case SendRound() as request:
+                self._send_round(request)
+                self._connection.send(Outcome())
+
+    def _connect(self, request: Connect) -> None:
+        self._device = _find_gpu(request.gpu)
+        torch.cuda.set_device(self._device)
+        self._backend = NcclBackend(
+            self._store, request.rank, request.size, request.timeout_s, self._device
+        )
+        self._backend.connect()
+
+    def _map_memory(self, size_bytes: int) -> None:
+        self._unpin_memory()
+        descriptor = receive_descriptor(self._connection.socket)
+        try:
+            memory = memoryview(mmap.mmap(descriptor, size_bytes))
+        finally:
+            os.close(descriptor)
+        with suppress(RuntimeError):  # Pageable memory is only slower.
+            pin_memory(memory, self._device)
+            self._pinned_memory = memory
+        self._host_bytes = torch.frombuffer(memory, dtype=torch.uint8)
+        self._gpu_bytes = torch.empty(size_bytes, dtype=torch.uint8, device=self._device)
+
+    def _unpin_memory(self) -> None:
+        if self._pinned_memory is not None:
+            unpin_memory(self._pinned_memory, self._device)
+            self._pinned_memory = None
+
+    def _send_round(self, request: SendRound) -> None:
+        assert self._backend is not None
+        total_bytes = sum(request.sizes)
+        gpu_bytes = self._gpu_bytes[:total_bytes]
+        gpu_bytes.copy_(self._host_bytes[:total_bytes])
+        copied = torch.cuda.current_stream(self._device).record_event()
+
+        parts = gpu_bytes.split_with_sizes(request.sizes)
+        messages = [
+            TensorMessage(rank, part, is_send=True)
+            for rank, part in zip(request.ranks, parts, strict=True)
+        ]
+        for posted in self._backend.post(messages, copied):
+            self._backend.wait(posted)
+
+    def _abort_when_shut(self) -> None:
+        poller = select.poll()
+        poller.register(self._connection.socket, select.POLLRDHUP)
+        poller.poll()
+        if self._backend is not None:
+            with suppress(RuntimeError):
+                self._backend.abort()

@@ -1,0 +1,163 @@
+"""Send a side group's tensors by NCCL from a child process, the *relay*, and not from this one.
+
+A trainer serves its weights while it trains. NCCL does not allow several threads to use
+communicators of one GPU at a time (its guide, "Thread Safety"), and a send that waits for its
+receiver holds up every `cudaFree` of its process. So a sender hands the bytes over in shared
+memory, and calls neither CUDA nor NCCL for them. `relay.py` is the other side.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Sequence
+from contextlib import suppress
+
+import torch
+
+from runtime.base import syscalls
+from runtime.processes.spawn import make_bootstrap_code
+from runtime.weights.group_backend import PostedWork, TensorMessage
+from runtime.weights.group_store import GroupStore
+from runtime.weights.packing import view_bytes
+from runtime.weights.relay_messages import (
+    Connect,
+    GetKey,
+    Outcome,
+    RelayConnection,
+    SendRound,
+    SetKey,
+    UseMemory,
+    send_descriptor,
+)
+
+
+class RelayBackend:
+    """A `SideGroupBackend` that sends tensors in host memory through the GPU with the UUID `gpu`.
+
+    It cannot receive. A round has ended when `post` returns.
+    """
+
+    def __init__(self, store: GroupStore, rank: int, size: int, timeout_s: float, gpu: str) -> None:
+        self._store = store
+        self._connect_request = Connect(rank, size, timeout_s, gpu)
+        own_end, self._relays_end = _make_socket_pair()
+        self._connection = RelayConnection(own_end)
+        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
+        self._copy_lock = threading.Lock()
+        """Is held while the caller's tensors are read."""
+        self._is_aborted = False
+
+    def connect(self) -> None:
+        """Wait until the relay is connected to the other members."""
+        with self._relays_end:
+            _relay.hand_over(self._relays_end)
+        self._ask(self._connect_request)
+
+    def post(self, messages: Sequence[TensorMessage], ready: None) -> list[PostedWork]:
+        """Copy the tensors to the relay, and wait until it has sent them."""
+        assert all(message.is_send for message in messages)
+        sizes = [message.tensor.nbytes for message in messages]
+        total_bytes = sum(sizes)
+        if len(self._memory) < total_bytes:
+            self._grow_memory(total_bytes)
+
+        parts = self._memory[:total_bytes].split_with_sizes(sizes)
+        with self._copy_lock:
+            if self._is_aborted:
+                raise RuntimeError("the group was aborted")
+            for message, part in zip(messages, parts, strict=True):
+                part.copy_(view_bytes(message.tensor))
+        self._ask(SendRound([message.rank for message in messages], sizes))
+        return []
+
+    def wait(self, posted: PostedWork) -> None:
+        """Do nothing, since `post` leaves nothing to wait for."""
+
+    def abort(self) -> None:
+        """Shut the connection, upon which the relay aborts its communicator."""
+        with self._copy_lock:
+            self._is_aborted = True
+        # Unlike `close`, this also works if a forked child has inherited the socket.
+        with suppress(OSError):
+            self._connection.socket.shutdown(socket.SHUT_RDWR)
+
+    def destroy(self) -> None:
+        """Free the connection and the shared memory."""
+        self._connection.close()
+        self._memory = self._memory.new_empty(0)
+
+    def _grow_memory(self, needed_bytes: int) -> None:
+        # With powers of two, the memory grows only a few times.
+        size_bytes = 1 << (needed_bytes - 1).bit_length()
+        descriptor = syscalls.memfd_create("runtime-relay")
+        try:
+            os.ftruncate(descriptor, size_bytes)
+            self._memory = torch.frombuffer(mmap.mmap(descriptor, size_bytes), dtype=torch.uint8)
+            self._connection.send(UseMemory(size_bytes))
+            send_descriptor(self._connection.socket, descriptor)
+        finally:
+            os.close(descriptor)
+
+    def _ask(self, request: Connect | SendRound) -> None:
+        """Send a request, and serve the relay's uses of the store until it has answered."""
+        self._connection.send(request)
+        while True:
+            match self._connection.receive():
+                case SetKey(key, value):
+                    self._store.set(key, value)
+                case GetKey(key):
+                    self._connection.send(SetKey(key, self._store.get(key)))
+                case Outcome(failure):
+                    if failure:
+                        raise RuntimeError(failure)
+                    return
+
+
+class _RelayProcess:
+    """This process's relay. It starts at its first use, and ends when this process does."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._process: subprocess.Popen[bytes] | None = None
+        self._lifeline: socket.socket | None = None
+        """The socket on which the relay gets connections. It exits when this is closed."""
+
+    def hand_over(self, connection: socket.socket) -> None:
+        """Give the relay its end of a side group's connection. Start one if none runs."""
+        with self._lock:
+            if self._process is None or self._process.poll() is not None:
+                self._start()
+            assert self._lifeline is not None
+            send_descriptor(self._lifeline, connection.fileno())
+
+    def close_lifeline(self) -> None:
+        if self._lifeline is not None:
+            self._lifeline.close()
+
+    def _start(self) -> None:
+        self.close_lifeline()
+        self._lifeline, relays_end = _make_socket_pair()
+        with relays_end:
+            code = make_bootstrap_code("runtime.weights.relay", relays_end.fileno())
+            self._process = subprocess.Popen(
+                [sys.executable, "-c", code],
+                stdin=subprocess.DEVNULL,
+                pass_fds=[relays_end.fileno()],
+            )
+
+
+def _make_socket_pair() -> tuple[socket.socket, socket.socket]:
+    ends = socket.socketpair()
+    for end in ends:
+        end.setblocking(True)  # The program may have called `socket.setdefaulttimeout`.
+    return ends
+
+
+_relay = _RelayProcess()
+# A forked child, such as a DataLoader's, must not keep the relay alive.
+os.register_at_fork(after_in_child=_relay.close_lifeline)

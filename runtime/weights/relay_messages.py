@@ -1,0 +1,93 @@
+"""Declare what a sender and its relay say to each other, on the connection of one side group.
+
+The sender asks, and the relay answers with an `Outcome`. While the relay connects, it also uses the
+sender's store.
+"""
+
+from __future__ import annotations
+
+import socket
+from multiprocessing.connection import Connection
+
+import msgspec
+
+from runtime.base.messages import Message
+
+
+class Connect(Message, tag="connect"):
+    """Has the relay join the group in the sender's place."""
+
+    rank: int
+    size: int
+    timeout_s: float
+    gpu: str
+    """The UUID of the sender's GPU. Its number depends on a mask that the program may change."""
+
+
+class UseMemory(Message, tag="memory"):
+    """Replaces the memory in which the bytes of a round lie. The descriptor of its file follows."""
+
+    size_bytes: int
+
+
+class SendRound(Message, tag="round"):
+    """Has the relay send the bytes that lie one after the other in the memory."""
+
+    ranks: list[int]
+    sizes: list[int]
+
+
+class SetKey(Message, tag="set"):
+    """Sets a key of the group's store. It is not answered."""
+
+    key: str
+    value: bytes
+
+
+class GetKey(Message, tag="get"):
+    """Asks for a key of the group's store. It is answered with a `SetKey`."""
+
+    key: str
+
+
+class Outcome(Message, tag="outcome"):
+    """Says that the relay has done what it was asked, or why not."""
+
+    failure: str = ""
+
+
+RelayMessage = Connect | UseMemory | SendRound | SetKey | GetKey | Outcome
+
+
+class RelayConnection:
+    """One end of a side group's connection. Once that is shut, its methods raise `OSError`."""
+
+    def __init__(self, end: socket.socket) -> None:
+        self.socket = end
+        self._framing = Connection(end.dup().detach())
+
+    def send(self, message: RelayMessage) -> None:
+        self._framing.send_bytes(msgspec.msgpack.encode(message))
+
+    def receive(self) -> RelayMessage:
+        try:
+            data = self._framing.recv_bytes()
+        except EOFError:
+            raise ConnectionResetError("the connection between sender and relay is shut") from None
+        message: RelayMessage = msgspec.msgpack.decode(data, type=RelayMessage)
+        return message
+
+    def close(self) -> None:
+        self._framing.close()
+        self.socket.close()
+
+
+def send_descriptor(end: socket.socket, descriptor: int) -> None:
+    socket.send_fds(end, [b"\0"], [descriptor])
+
+
+def receive_descriptor(end: socket.socket) -> int:
+    _, descriptors, _, _ = socket.recv_fds(end, 1, 1)
+    if not descriptors:
+        raise ConnectionResetError("the connection between sender and relay is shut")
+    return descriptors[0]

@@ -17,6 +17,7 @@ from runtime.transport.arena import read_memory_limit
 
 _NVIDIA_PCI_VENDOR_ID = "0x10de"
 _PCI_DISPLAY_CLASS = "0x03"
+_RDMA_DEVICES = Path("/sys/class/infiniband")
 _RELEVANT_VARIABLE_PREFIXES = (
     "NCCL_",
     "CUDA_",
@@ -44,10 +45,23 @@ def read_limits() -> HostLimits:
         cgroup_memory=allowed_memory if allowed_memory < memory else None,
         locked_memory=None if locked_memory == resource.RLIM_INFINITY else locked_memory,
         descriptors=descriptors,
-        rdma_devices=sorted(path.name for path in Path("/sys/class/infiniband").glob("*")),
+        rdma_devices=sorted(path.name for path in _RDMA_DEVICES.glob("*")),
         kernel=platform.release(),
         variables=select_relevant_variables(os.environ),
+        rdma_gigabits=read_rdma_rate(_RDMA_DEVICES),
     )
+
+
+def read_rdma_rate(devices: Path) -> float:
+    """Return the rate of the slowest active port of the RDMA `devices` in Gb/s, or 0 for none."""
+    rates = []
+    for port in devices.glob("*/ports/*"):
+        # The files hold texts such as "4: ACTIVE" and "400 Gb/sec (4X NDR)".
+        is_active = _read_text_or_empty(port / "state").split()[-1:] == ["ACTIVE"]
+        rate = re.match(r"(\d+(\.\d+)?) Gb/sec", _read_text_or_empty(port / "rate"))
+        if is_active and rate:
+            rates.append(float(rate[1]))
+    return min(rates, default=0.0)
 
 
 def select_relevant_variables(env: Mapping[str, str]) -> dict[str, str]:

@@ -13,6 +13,7 @@ from runtime.check.records import (
     CheckJobRecord,
     CheckStep,
     Finding,
+    HostLimits,
     HostRecord,
     Status,
     StepResult,
@@ -77,6 +78,11 @@ _WEIGHTS_DURING_ALL_REDUCE_ADVICE = (
     "The transfer alone has passed. Let trainers wait for it with publish(version, wait=ROLE), so "
     "that none of their collectives runs meanwhile, and report this with the output of --json."
 )
+_GLOO_ON_GPUS_ADVICE = (
+    "The weights went through host memory and TCP, which is slower than NCCL. That happens with "
+    "RUNTIME_WEIGHTS_BACKEND=gloo, with an NCCL before 2.27, and if NCCL cannot connect. "
+    "-x NCCL_DEBUG=INFO --log-dir DIR keeps what the workers say."
+)
 _HANG_BY_STEP = {
     CheckStep.GROUP: "the process group did not form",
     CheckStep.ALL_REDUCE: "the process group formed, but the all-reduce hangs",
@@ -98,6 +104,10 @@ _UNKNOWN_STEP_ADVICE = (
 _SLOW_ALL_REDUCE_ADVICE = (
     "Compare `nvidia-smi topo -m` and `nvidia-smi nvlink --status` with another host's, and look "
     "for other processes on the GPUs."
+)
+_SLOW_LINK_ADVICE = (
+    "NCCL may be using TCP instead of RDMA. Run again with -x NCCL_DEBUG=INFO --log-dir DIR, and "
+    "look for NET/IB or NET/Socket. A container needs /dev/infiniband and libibverbs."
 )
 _PASSED_WITH_WARNINGS_ADVICE = (
     "The result was right, but jobs will meet the same. --json has all warnings."
@@ -125,7 +135,8 @@ def judge_jobs(survey: Survey) -> Iterator[Finding]:
         if len(survey.hosts) > 1:
             yield _judge_call_between_hosts(survey.calls_between, host.name)
             between = survey.all_reduce_between
-            yield _judge_all_reduce(Check.ALL_REDUCE_BETWEEN, between, host.name, on_gpus)
+            finding = _judge_all_reduce(Check.ALL_REDUCE_BETWEEN, between, host.name, on_gpus)
+            yield _compare_with_link(finding, host.limits) if on_gpus else finding
             yield _judge_weights(Check.WEIGHTS_BETWEEN, between, host.name)
 
 
@@ -237,6 +248,17 @@ def _judge_all_reduce(
     return finding(Status.OK, text, value=bandwidth, unit="GB/s bus bandwidth")
 
 
+def _compare_with_link(finding: Finding, limits: HostLimits | None) -> Finding:
+    """Make a warning of an all-reduce between hosts that is far slower than the host's link."""
+    if finding.status is not Status.OK or finding.value is None or limits is None:
+        return finding
+    link_gigabytes = limits.rdma_gigabits / 8
+    if finding.value >= link_gigabytes / 10:
+        return finding
+    text = f"{finding.text}, less than a tenth of the link's {link_gigabytes:g} GB/s"
+    return replace(finding, status=Status.WARNING, text=text, advice=_SLOW_LINK_ADVICE)
+
+
 def _judge_weights(check: Check, job: CheckJobRecord | None, host: str) -> Finding:
     """Judge one host's part in the transfers of weights, which follow the job's all-reduce."""
     if job is None or host not in job.ranks or not job.has_finished(CheckStep.ALL_REDUCE):
@@ -252,11 +274,15 @@ def _judge_weights(check: Check, job: CheckJobRecord | None, host: str) -> Findi
         return _judge_unfinished_step(check, job, host, advice)
 
     text = f"{values['bytes'] / 2**20:.0f} MiB, bit for bit"
+    status = Status.OK
+    advice = ""
     if check is Check.WEIGHTS_BETWEEN:
-        backend = "gloo" if values["device"] == "cpu" else "NCCL"
-        text = f"{backend}, {text}"
+        text = f"{values['backend']}, {text}"
+        if values["backend"] == "gloo" and values["device"] != "cpu":
+            status = Status.WARNING
+            advice = _GLOO_ON_GPUS_ADVICE
     speed = values["bytes"] / values["seconds"] / 1e9
-    return Finding(check, host, Status.OK, text, value=speed, unit="GB/s a receiver")
+    return Finding(check, host, status, text, advice, value=speed, unit="GB/s a receiver")
 
 
 def _choose_all_reduce_advice(check: Check, job: CheckJobRecord, on_gpus: bool) -> str:

@@ -62,6 +62,8 @@ class HostLimits:
     rdma_devices: list[str]
     kernel: str
     variables: dict[str, str]
+    rdma_gigabits: float = 0.0
+    """The rate of the slowest active RDMA port, in Gb/s. It is 0 if there is none."""
 
 
 @dataclass(frozen=True)

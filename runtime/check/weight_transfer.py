@@ -39,14 +39,20 @@ def measure_transfer(size: int) -> dict[str, Any]:
         seconds = transfer.receive(version=2)
         transfer.verify(version=2)
     slowest_s = collectives.find_maximum(seconds, transfer.device)
-    return {"device": str(transfer.device), "bytes": transfer.size, "seconds": slowest_s}
+    # On GPUs, an old NCCL, a setting or a failure to connect can make a receiver use gloo.
+    has_used_gloo = collectives.find_maximum(transfer.has_used_gloo(), transfer.device) > 0
+    return {
+        "device": str(transfer.device),
+        "backend": "gloo" if has_used_gloo else "NCCL",
+        "bytes": transfer.size,
+        "seconds": slowest_s,
+    }
 
 
 def transfer_during_all_reduces(size: int) -> None:
     """Connect anew and transfer a version, while all ranks run one all-reduce after the other.
 
-    Trainers serve their weights while they train, and two NCCL communicators that use a GPU at the
-    same time can block each other.
+    Trainers serve their weights while they train, so their relays use the same GPUs meanwhile.
     """
     with _open_transfer("check-during-all-reduces", size) as transfer:
         tensor = collectives.allocate_tensor(_ALL_REDUCE_BYTES, transfer.device)
@@ -121,6 +127,10 @@ class _Transfer:
         began = time.perf_counter()
         self._receiver.update(min_version=version)
         return time.perf_counter() - began
+
+    def has_used_gloo(self) -> bool:
+        """Return whether this rank's last version has come by gloo."""
+        return self._receiver is not None and self._receiver._state.backend_name == "gloo"
 
     def verify(self, version: int) -> None:
         """Raise `RuntimeFault` if this rank receives and lacks any value of `version`."""

@@ -5,6 +5,7 @@ from dataclasses import asdict, replace
 import pytest
 
 from runtime.check import workers
+from runtime.check.host_facts import read_rdma_rate
 from runtime.check.judging import has_failed, judge
 from runtime.check.judging_jobs import compute_bus_bandwidth
 from runtime.check.records import (
@@ -57,7 +58,7 @@ def finished_job(ranks, values_by_step):
 
 
 def all_reduce_job(ranks, seconds=0.001):
-    measured = {"device": "cuda:0", "bytes": 10**8, "seconds": seconds}
+    measured = {"device": "cuda:0", "backend": "NCCL", "bytes": 10**8, "seconds": seconds}
     return finished_job(ranks, dict.fromkeys(workers.ALL_REDUCE_STEPS, measured))
 
 
@@ -273,6 +274,40 @@ def test_a_transfer_is_shown_with_its_speed():
 
     finding = next(finding for finding in findings if finding.check is Check.WEIGHTS_BETWEEN)
     assert (finding.text, finding.value) == ("NCCL, 95 MiB, bit for bit", pytest.approx(100))
+
+
+def test_weights_that_went_by_gloo_between_gpus_are_a_warning():
+    survey = cluster(host("a"), host("b"))
+    for result in survey.all_reduce_between.results:
+        result.values["backend"] = "gloo"
+
+    first, second = remarks(survey)
+    assert first.check is second.check is Check.WEIGHTS_BETWEEN
+    assert (first.status, first.text) == (Status.WARNING, "gloo, 95 MiB, bit for bit")
+
+
+@pytest.mark.parametrize(("seconds", "is_slow"), [(0.029, False), (0.031, True)])
+def test_an_all_reduce_below_a_tenth_of_the_links_rate_is_a_warning(seconds, is_slow):
+    survey = cluster(host("a", limits={"rdma_gigabits": 400}), host("b"))
+    survey.all_reduce_between = all_reduce_job({"a": 2, "b": 2}, seconds)
+
+    warnings = [(each.host, each.text.partition("MiB, ")[2]) for each in remarks(survey)]
+    assert warnings == ([("a", "less than a tenth of the link's 50 GB/s")] if is_slow else [])
+
+
+def test_the_links_rate_is_that_of_the_slowest_active_port(tmp_path):
+    assert read_rdma_rate(tmp_path) == 0
+    ports = {
+        "mlx5_0": ("4: ACTIVE", "400 Gb/sec (4X NDR)"),
+        "mlx5_1": ("4: ACTIVE", "100 Gb/sec (4X EDR)"),
+        "mlx5_2": ("1: DOWN", "2.5 Gb/sec (1X SDR)"),
+    }
+    for device, (state, rate) in ports.items():
+        port = tmp_path / device / "ports" / "1"
+        port.mkdir(parents=True)
+        (port / "state").write_text(f"{state}\n")
+        (port / "rate").write_text(f"{rate}\n")
+    assert read_rdma_rate(tmp_path) == 100
 
 
 def test_a_step_that_was_interrupted_has_not_failed():

@@ -15,6 +15,7 @@ TIMEOUTS = {
     "examples": 480,
     "gpu": 480,
     "libraries": 480,
+    "mock_cuda": 480,
 }
 
 # These files take minutes each. They begin first, so that none of them runs alone at the end.

@@ -1,0 +1,21 @@
+"""A script for torchrun, which reports no steps. Rank 1 hangs in its loader."""
+
+import os
+import time
+
+import torch
+import torch.distributed as dist
+
+
+def load_batch(step):
+    time.sleep(1000 if (step, dist.get_rank()) == (30, 1) else 0.1)
+
+
+torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))
+dist.init_process_group("cpu:gloo,cuda:nccl")
+loss = torch.zeros(1).cuda()
+for step in range(40):
+    dist.all_reduce(torch.zeros(1))
+    load_batch(step)
+    dist.all_reduce(loss)
+    loss.item()

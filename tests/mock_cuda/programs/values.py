@@ -1,0 +1,91 @@
+"""Move GPU tensors in calls, checkpoints, tensor groups and from a twin, while streams lag.
+
+Each source is overwritten as soon as its call has returned. The role has three ranks.
+"""
+
+import asyncio
+
+import common
+import torch
+
+import runtime
+
+common.fetch_as_from_another_host()
+weights = common.make_gpu_weights(99)
+
+
+@runtime.rpc
+def compare(tensors, version):
+    common.assert_version(tensors, version)
+
+
+def set_weights(version):
+    for name, values in common.make_weights(version).items():
+        weights[name].copy_(values.pin_memory(), non_blocking=True)
+
+
+async def call(version):
+    set_weights(version)
+    answer = runtime.RoleGroup(common.ME.role)[1].call("compare", weights, version)
+    set_weights(99)
+    await answer
+
+
+def save_and_restore(checkpoints, version):
+    set_weights(version)
+    checkpoints.save({"weights": weights}, version)
+    set_weights(99)
+    checkpoints.wait_sync()
+    checkpoints.restore({"weights": weights}, version)
+    common.assert_version(weights, version)
+
+
+def pass_on_in_tensor_group(group, version):
+    if common.ME.rank == 0:
+        set_weights(version)
+        for tensor in weights.values():
+            group.send(tensor, to="worker-1")
+        set_weights(99)
+    elif common.ME.rank == 1:
+        for tensor in weights.values():
+            group.recv(tensor, src="worker-0")
+        common.assert_version(weights, version)
+
+
+def fetch_from_twin(receiver, version):
+    """Have rank 1 fetch from rank 0, and then rank 2 from rank 1, since rank 0 has no copy left."""
+    if common.ME.rank == 0:
+        set_weights(version)
+        sender.publish(version)
+    runtime.barrier("published")
+    if common.ME.rank == 1:
+        common.assert_version(weights, receiver.update(min_version=version))
+    runtime.barrier("fetched")
+    if common.ME.rank == 0:
+        sender.release()
+    runtime.barrier("released")
+    if common.ME.rank == 2:
+        common.assert_version(weights, receiver.update(min_version=version, timeout=60))
+    runtime.barrier("passed on")
+
+
+checkpoints = runtime.CheckpointManager("saves")
+with runtime.TensorGroup("ring", [common.ME.role]) as group:
+    for version in range(3):
+        if common.ME.rank == 0:
+            asyncio.run(call(version))
+        save_and_restore(checkpoints, version)
+        pass_on_in_tensor_group(group, version)
+
+receiver = None
+if common.ME.rank == 0:
+    sender = runtime.WeightSender("policy", weights, ranks=[0])
+else:
+    receiver = runtime.WeightReceiver("policy", weights, replica=[common.ME.rank])
+reserved = []
+for version in range(6):
+    fetch_from_twin(receiver, version)
+    reserved.append(torch.cuda.memory_reserved())
+assert reserved[-1] == reserved[2], reserved
+assert receiver is None or receiver._state.backend_name == "NCCL"
+print("passed")

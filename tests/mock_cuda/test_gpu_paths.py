@@ -1,0 +1,72 @@
+"""Run the GPU paths under torch's real CUDA code. The programs hold most of the checks."""
+
+import os
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.support.mock_cuda import mock_cuda_env
+
+PROGRAMS = Path(__file__).parent / "programs"
+VERSIONS = os.environ.get("RUNTIME_TEST_VERSIONS", "12")
+KILLS = os.environ.get("RUNTIME_TEST_KILLS", "3")
+
+
+@pytest.fixture
+def env(tmp_path):
+    return mock_cuda_env(4, tmp_path) | {"MOCK_CUDA_LAG_S": "0.002"}
+
+
+def describe_role(name, total, program, kind="simple", restarts=0):
+    return f"""
+        [roles.{name}]
+        entry = "{PROGRAMS / program}"
+        kind = "{kind}"
+        total = {total}
+        preload = ["torch"]
+        resource = {{ accelerator = 1 }}
+        restart = {{ max = {restarts} }}
+    """
+
+
+def test_versions_arrive_while_trainers_empty_their_caches_and_engines_die(write, launch, env):
+    trainers = describe_role("trainer", 2, "training.py", kind="elastic")
+    engines = describe_role("engine", 2, "training.py", restarts=KILLS)
+    write("job.toml", trainers + engines)
+    job = launch("--job", "job.toml", env=env | {"VERSIONS": VERSIONS, "KILLS": KILLS})
+    assert job.wait(450) == 0, job.describe()
+    assert job.out.count("passed") == 4
+    # A transfer that stalls says so, and is then repeated.
+    assert "could not be fetched" not in job.err
+    job.assert_nothing_left()
+
+
+def test_values_are_exact_in_calls_checkpoints_tensor_groups_and_twins(write, launch, env):
+    write("job.toml", describe_role("worker", 3, "values.py", kind="elastic"))
+    job = launch("--job", "job.toml", env=env)
+    assert job.wait(300) == 0, job.describe()
+    assert job.out.count("passed") == 3
+
+
+def test_weights_go_by_gloo_with_one_warning_if_nccl_cannot_connect(write, launch, env):
+    roles = [describe_role(name, 1, "failing_nccl.py") for name in ("trainer", "engine")]
+    write("job.toml", "".join(roles))
+    job = launch("--job", "job.toml", env=env | {"MOCK_CUDA_SIDE_GROUPS_FAIL": "1"})
+    assert job.wait(300) == 0, job.describe()
+    assert job.out.count("passed") == 2
+    assert job.err.count("come by gloo from now on") == 1
+
+
+def test_a_hang_behind_a_collective_names_the_late_rank(launch, env):
+    options = ["--hang-timeout", "8", "--on-hang", "fail", "--shutdown-timeout", "1"]
+    job = launch("-n", "2", *options, PROGRAMS / "hanging.py", env=env)
+    assert job.wait(300) != 0
+    assert "waited for  default-1" in job.err, job.describe()
+    assert "all_reduce #" in job.err, job.describe()
+    assert "in load_batch" in job.err, job.describe()
+
+
+def test_tied_workers_form_their_group_on_their_own_gpus(shell, env):
+    variables = shlex.join(f"{name}={value}" for name, value in env.items())
+    assert "passed" in shell(f"env {variables} python {PROGRAMS / 'tied_workers.py'}")

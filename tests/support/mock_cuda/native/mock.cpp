@@ -1,0 +1,31 @@
+// A mock of CUDA's runtime and of NCCL, which is preloaded below torch's real CUDA build.
+//
+// Each rule names its source: CUDA's "Runtime API" or "Programming Guide", NCCL's "User Guide" or
+// "API", or a file of NCCL's source.
+#include "operations.h"
+
+// Define a function that succeeds without doing anything, whatever its arguments are.
+#define DO_NOTHING(name)                     \
+  extern "C" int ignore_##name() asm(#name); \
+  int ignore_##name() {                      \
+    return cudaSuccess;                      \
+  }
+
+// Kernels are not run.
+DO_NOTHING(__cudaGetKernel)
+DO_NOTHING(__cudaLaunchKernel)
+DO_NOTHING(__cudaPopCallConfiguration)
+DO_NOTHING(__cudaPushCallConfiguration)
+DO_NOTHING(cudaFuncSetAttribute)
+DO_NOTHING(cudaLaunchKernel)
+DO_NOTHING(cudaLaunchKernelExC)
+
+// No error is kept for later, and no graph is captured.
+DO_NOTHING(cudaGetLastError)
+DO_NOTHING(cudaPeekAtLastError)
+DO_NOTHING(cudaThreadExchangeStreamCaptureMode)
+DO_NOTHING(cuThreadExchangeStreamCaptureMode)
+
+// Queued work may still refer to these, so they are never freed.
+DO_NOTHING(cudaEventDestroy)
+DO_NOTHING(cudaStreamDestroy)

@@ -9,6 +9,7 @@ import asyncio
 import logging
 from contextlib import suppress
 
+from runtime.calls.caller import Caller
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.locator import PING
 from runtime.calls.method import is_internal
@@ -19,6 +20,7 @@ logger = logging.getLogger(__name__)
 
 _STALL_LIMIT_S = 5.0
 """This is half of the default `--shutdown-timeout`, so that a stopped worker ends within that."""
+_POLL_INTERVAL_S = 0.01
 
 
 async def wait_for_last_casts(endpoint: Endpoint) -> None:
@@ -37,24 +39,28 @@ async def wait_for_last_casts(endpoint: Endpoint) -> None:
         and not is_internal(call.method)
     }
 
-    # Calls keep their order, so a callee that answers a ping has the casts that came before it.
-    no_arguments = codec.encode_arguments((), None)
-    pings = {target: caller.call_async(target, PING, no_arguments) for target in sorted(targets)}
+    pings = {target: asyncio.create_task(_ping_behind_casts(caller, target)) for target in targets}
     while not all(ping.done() for ping in pings.values()):
         unsent_bytes = caller.routes.count_unsent_bytes()
         await asyncio.wait(pings.values(), timeout=_STALL_LIMIT_S)
         if caller.routes.count_unsent_bytes() >= unsent_bytes:
             break
 
-    for target, ping in pings.items():
-        if ping.done():
-            # If the callee is gone, each of its casts has logged that already.
-            with suppress(RuntimeFault):
-                ping.result()
-        else:
-            ping.cancel()
+    for target in sorted(targets):
+        if pings[target].cancel():
             logger.warning(
                 "the last one-way calls to %s may be lost: it has taken nothing for %g s",
                 target,
                 _STALL_LIMIT_S,
             )
+
+
+async def _ping_behind_casts(caller: Caller, target: str) -> None:
+    """Return when `target` has all casts to it, or is gone."""
+    # A ping would pass the casts that wait for a broadcast, or for a future among their arguments.
+    route = caller.routes.get_or_create(target)
+    while route.list_waiting_casts():
+        await asyncio.sleep(_POLL_INTERVAL_S)
+    # A link keeps its order. If the callee is gone, each of its casts has logged that already.
+    with suppress(RuntimeFault):
+        await caller.call_async(target, PING, codec.encode_arguments((), None))

@@ -36,11 +36,11 @@ from runtime.calls.endpoint import Endpoint
 from runtime.config import read_config
 from runtime.control.weights.messages import Participant, SideGroupSpec
 from runtime.errors import MisuseError, PeerLostError
+from runtime.weights.courier_backend import CourierBackend
 from runtime.weights.gloo_backend import GlooBackend
 from runtime.weights.group_backend import PostedWork, SideGroupBackend, TensorMessage
 from runtime.weights.group_store import GroupStore
 from runtime.weights.nccl_backend import NcclBackend, is_nccl_usable
-from runtime.weights.relay_backend import RelayBackend
 from runtime.worker.watcher.hidden_threads import HiddenThread
 
 logger = logging.getLogger(__name__)
@@ -105,7 +105,7 @@ class SideGroup:
     itself when a member dies, and when connecting or a message takes longer than `stall_timeout_s`.
     An idle group has no time limit. Its owner must close it.
 
-    With `use_relay`, this end only sends, from host memory, and leaves NCCL to a child process.
+    With `use_courier`, this end only sends, from host memory, and leaves NCCL to a child process.
     """
 
     def __init__(
@@ -114,7 +114,7 @@ class SideGroup:
         device: torch.device,
         stall_timeout_s: float,
         *,
-        use_relay: bool = False,
+        use_courier: bool = False,
     ) -> None:
         context = get_current()
         self.spec = spec
@@ -149,8 +149,8 @@ class SideGroup:
         self._backend: SideGroupBackend
         if self.backend_name == "gloo":
             self._backend = GlooBackend(*backend_arguments)
-        elif use_relay:
-            self._backend = RelayBackend(*backend_arguments, spec.members[own_rank].gpu)
+        elif use_courier:
+            self._backend = CourierBackend(*backend_arguments, spec.members[own_rank].gpu)
         else:
             self.device = device
             self._backend = NcclBackend(*backend_arguments, device)

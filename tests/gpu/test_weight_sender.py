@@ -66,6 +66,9 @@ class Engine:
         with mock.patch("runtime.weights.connections.map_copy", return_value=None):
             self.fetch(version)
 
+    def get_backend_name(self):
+        return self.receiver._state.backend_name
+
     def find_senders_gone(self):
         with raises((runtime.Closed, runtime.PeerLostError), match="no further version"):
             self.receiver.update(min_version=10)
@@ -89,7 +92,9 @@ with VirtualCluster([1]) as small, WorkerGroup(small, Engine) as engine:
             for version in (3, 4):
                 each(trainers, "publish", version)
                 each(engine, "fetch_as_in_a_container", version)
-                assert each(trainers, "count_bytes_sent_by_gpu") == [(SHARD_BYTES, 0)] * 2
+                # The couriers copy the bytes to the GPUs, and the trainers do not.
+                assert each(trainers, "count_bytes_sent_by_gpu") == [(0, 0)] * 2
+                assert each(engine, "get_backend_name") == ["NCCL"]
     each(engine, "find_senders_gone")
 print("all checks have passed")
 """

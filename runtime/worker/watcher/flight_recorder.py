@@ -504,6 +504,7 @@ def _are_main_backends_among(recorder_names: set[str]) -> bool:
     names = {part.partition(":")[2] for config in configs for part in config.split(",")}
     if len(names) > 1:
         names.discard("gloo")
+    # Users ask for the new backend as "nccl", too.
     if "nccl2" in recorder_names:
         names.discard("nccl")
     return names <= recorder_names

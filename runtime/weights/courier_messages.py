@@ -1,6 +1,6 @@
-"""Declare what a sender and its relay say to each other, on the connection of one side group.
+"""Declare what a sender and its courier say to each other, on the connection of one side group.
 
-The sender asks, and the relay answers with an `Outcome`. While the relay connects, it also uses the
+The sender asks, and the courier answers with an `Outcome`. While the courier connects, it also uses the
 sender's store.
 """
 
@@ -15,7 +15,7 @@ from runtime.base.messages import Message
 
 
 class Connect(Message, tag="connect"):
-    """Has the relay join the group in the sender's place."""
+    """Has the courier join the group in the sender's place."""
 
     rank: int
     size: int
@@ -31,7 +31,7 @@ class UseMemory(Message, tag="memory"):
 
 
 class SendRound(Message, tag="round"):
-    """Has the relay send the bytes that lie one after the other in the memory."""
+    """Has the courier send the bytes that lie one after the other in the memory."""
 
     ranks: list[int]
     sizes: list[int]
@@ -51,30 +51,32 @@ class GetKey(Message, tag="get"):
 
 
 class Outcome(Message, tag="outcome"):
-    """Says that the relay has done what it was asked, or why not."""
+    """Says that the courier has done what it was asked, or why not."""
 
     failure: str = ""
 
 
-RelayMessage = Connect | UseMemory | SendRound | SetKey | GetKey | Outcome
+CourierMessage = Connect | UseMemory | SendRound | SetKey | GetKey | Outcome
 
 
-class RelayConnection:
+class CourierConnection:
     """One end of a side group's connection. Once that is shut, its methods raise `OSError`."""
 
     def __init__(self, end: socket.socket) -> None:
         self.socket = end
         self._framing = Connection(end.dup().detach())
 
-    def send(self, message: RelayMessage) -> None:
+    def send(self, message: CourierMessage) -> None:
         self._framing.send_bytes(msgspec.msgpack.encode(message))
 
-    def receive(self) -> RelayMessage:
+    def receive(self) -> CourierMessage:
         try:
             data = self._framing.recv_bytes()
         except EOFError:
-            raise ConnectionResetError("the connection between sender and relay is shut") from None
-        message: RelayMessage = msgspec.msgpack.decode(data, type=RelayMessage)
+            raise ConnectionResetError(
+                "the connection between sender and courier is shut"
+            ) from None
+        message: CourierMessage = msgspec.msgpack.decode(data, type=CourierMessage)
         return message
 
     def close(self) -> None:
@@ -89,5 +91,5 @@ def send_descriptor(end: socket.socket, descriptor: int) -> None:
 def receive_descriptor(end: socket.socket) -> int:
     _, descriptors, _, _ = socket.recv_fds(end, 1, 1)
     if not descriptors:
-        raise ConnectionResetError("the connection between sender and relay is shut")
+        raise ConnectionResetError("the connection between sender and courier is shut")
     return descriptors[0]

@@ -1,6 +1,6 @@
-"""Run a sender's relay: the child process that owns its NCCL communicators.
+"""Run a sender's courier: the child process that owns its NCCL communicators.
 
-`relay_backend.py` says why it exists. Each side group has a connection to the sender, and two
+`courier_backend.py` says why it exists. Each side group has a connection to the sender, and two
 threads: one carries out the requests, and the other aborts NCCL when the connection is shut.
 """
 
@@ -18,32 +18,35 @@ import torch
 from torch.distributed import Store  # type: ignore[attr-defined]
 
 from runtime.base.threads import start_daemon
-from runtime.weights.group_backend import TensorMessage
-from runtime.weights.nccl_backend import NcclBackend
-from runtime.weights.relay_messages import (
+from runtime.processes.spawn import WARNING_SIGNALS
+from runtime.weights.courier_messages import (
     Connect,
+    CourierConnection,
     GetKey,
     Outcome,
-    RelayConnection,
     SendRound,
     SetKey,
     UseMemory,
     receive_descriptor,
 )
+from runtime.weights.group_backend import TensorMessage
+from runtime.weights.nccl_backend import NcclBackend
 from runtime.wire.pinned_memory import pin_memory, unpin_memory
 
 
 def main(lifeline_descriptor: int) -> None:
     """Serve the connections that the sender hands over, until the sender has ended."""
     # A sender that is asked to stop may still serve its last version.
-    for number in (signal.SIGINT, signal.SIGTERM):
+    for number in (signal.SIGINT, signal.SIGTERM, *WARNING_SIGNALS):
         signal.signal(number, signal.SIG_IGN)
+    # The thread that has started this process blocks all signals, and that is inherited.
+    signal.pthread_sigmask(signal.SIG_SETMASK, [])
 
     lifeline = socket.socket(fileno=lifeline_descriptor)
     with suppress(OSError):
         while True:
             end = socket.socket(fileno=receive_descriptor(lifeline))
-            start_daemon("runtime-relay-group", _RelayedGroup(RelayConnection(end)).run)
+            start_daemon("runtime-courier-group", _CourierGroup(CourierConnection(end)).run)
     # The other threads may be inside NCCL, where Python's own exit would crash or hang.
     os._exit(0)
 
@@ -58,7 +61,7 @@ def _find_gpu(uuid: str) -> torch.device:
 class _SendersStore(Store):
     """The part of torch's `Store` that NCCL uses while it connects. The sender does the work."""
 
-    def __init__(self, connection: RelayConnection) -> None:
+    def __init__(self, connection: CourierConnection) -> None:
         super().__init__()
         self._connection = connection
 
@@ -76,10 +79,10 @@ class _SendersStore(Store):
             self.get(key)
 
 
-class _RelayedGroup:
+class _CourierGroup:
     """The sender's end of one side group."""
 
-    def __init__(self, connection: RelayConnection) -> None:
+    def __init__(self, connection: CourierConnection) -> None:
         self._connection = connection
         self._store = _SendersStore(connection)
         self._backend: NcclBackend | None = None
@@ -90,7 +93,7 @@ class _RelayedGroup:
 
     def run(self) -> None:
         """Carry out the sender's requests until one fails, or the connection is shut."""
-        aborter = start_daemon("runtime-relay-abort", self._abort_when_shut)
+        aborter = start_daemon("runtime-courier-abort", self._abort_when_shut)
         try:
             while True:
                 self._serve_next_request()

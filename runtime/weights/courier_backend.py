@@ -1,9 +1,9 @@
-"""Send a side group's tensors by NCCL from a child process, the *relay*, and not from this one.
+"""Send a side group's tensors by NCCL from a child process, the *courier*, and not from this one.
 
 A trainer serves its weights while it trains. NCCL does not allow several threads to use
 communicators of one GPU at a time (its guide, "Thread Safety"), and a send that waits for its
 receiver holds up every `cudaFree` of its process. So a sender hands the bytes over in shared
-memory, and calls neither CUDA nor NCCL for them. `relay.py` is the other side.
+memory, and calls neither CUDA nor NCCL for them. `courier.py` is the other side.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ import torch
 
 from runtime.base import syscalls
 from runtime.processes.spawn import make_bootstrap_code
-from runtime.weights.group_backend import PostedWork, TensorMessage
-from runtime.weights.group_store import GroupStore
-from runtime.weights.packing import view_bytes
-from runtime.weights.relay_messages import (
+from runtime.weights.courier_messages import (
     Connect,
+    CourierConnection,
     GetKey,
     Outcome,
-    RelayConnection,
     SendRound,
     SetKey,
     UseMemory,
     send_descriptor,
 )
+from runtime.weights.group_backend import PostedWork, TensorMessage
+from runtime.weights.group_store import GroupStore
+from runtime.weights.packing import view_bytes
 
 
-class RelayBackend:
+class CourierBackend:
     """A `SideGroupBackend` that sends tensors in host memory through the GPU with the UUID `gpu`.
 
     It cannot receive. A round has ended when `post` returns.
@@ -45,21 +45,21 @@ class RelayBackend:
     def __init__(self, store: GroupStore, rank: int, size: int, timeout_s: float, gpu: str) -> None:
         self._store = store
         self._connect_request = Connect(rank, size, timeout_s, gpu)
-        own_end, self._relays_end = _make_socket_pair()
-        self._connection = RelayConnection(own_end)
+        own_end, self._couriers_end = _make_socket_pair()
+        self._connection = CourierConnection(own_end)
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._copy_lock = threading.Lock()
         """Is held while the caller's tensors are read."""
         self._is_aborted = False
 
     def connect(self) -> None:
-        """Wait until the relay is connected to the other members."""
-        with self._relays_end:
-            _relay.hand_over(self._relays_end)
+        """Wait until the courier is connected to the other members."""
+        with self._couriers_end:
+            _courier.hand_over(self._couriers_end)
         self._ask(self._connect_request)
 
     def post(self, messages: Sequence[TensorMessage], ready: None) -> list[PostedWork]:
-        """Copy the tensors to the relay, and wait until it has sent them."""
+        """Copy the tensors to the courier, and wait until it has sent them."""
         assert all(message.is_send for message in messages)
         sizes = [message.tensor.nbytes for message in messages]
         total_bytes = sum(sizes)
@@ -79,7 +79,7 @@ class RelayBackend:
         """Do nothing, since `post` leaves nothing to wait for."""
 
     def abort(self) -> None:
-        """Shut the connection, upon which the relay aborts its communicator."""
+        """Shut the connection, upon which the courier aborts its communicator."""
         with self._copy_lock:
             self._is_aborted = True
         # Unlike `close`, this also works if a forked child has inherited the socket.
@@ -94,7 +94,7 @@ class RelayBackend:
     def _grow_memory(self, needed_bytes: int) -> None:
         # With powers of two, the memory grows only a few times.
         size_bytes = 1 << (needed_bytes - 1).bit_length()
-        descriptor = syscalls.memfd_create("runtime-relay")
+        descriptor = syscalls.memfd_create("runtime-courier")
         try:
             os.ftruncate(descriptor, size_bytes)
             self._memory = torch.frombuffer(mmap.mmap(descriptor, size_bytes), dtype=torch.uint8)
@@ -104,7 +104,7 @@ class RelayBackend:
             os.close(descriptor)
 
     def _ask(self, request: Connect | SendRound) -> None:
-        """Send a request, and serve the relay's uses of the store until it has answered."""
+        """Send a request, and serve the courier's uses of the store until it has answered."""
         self._connection.send(request)
         while True:
             match self._connection.receive():
@@ -118,17 +118,17 @@ class RelayBackend:
                     return
 
 
-class _RelayProcess:
-    """This process's relay. It starts at its first use, and ends when this process does."""
+class _CourierProcess:
+    """This process's courier. It starts at its first use, and ends when this process does."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._process: subprocess.Popen[bytes] | None = None
         self._lifeline: socket.socket | None = None
-        """The socket on which the relay gets connections. It exits when this is closed."""
+        """The socket on which the courier gets connections. It exits when this is closed."""
 
     def hand_over(self, connection: socket.socket) -> None:
-        """Give the relay its end of a side group's connection. Start one if none runs."""
+        """Give the courier its end of a side group's connection. Start one if none runs."""
         with self._lock:
             if self._process is None or self._process.poll() is not None:
                 self._start()
@@ -141,13 +141,13 @@ class _RelayProcess:
 
     def _start(self) -> None:
         self.close_lifeline()
-        self._lifeline, relays_end = _make_socket_pair()
-        with relays_end:
-            code = make_bootstrap_code("runtime.weights.relay", relays_end.fileno())
+        self._lifeline, couriers_end = _make_socket_pair()
+        with couriers_end:
+            code = make_bootstrap_code("runtime.weights.courier", couriers_end.fileno())
             self._process = subprocess.Popen(
                 [sys.executable, "-c", code],
                 stdin=subprocess.DEVNULL,
-                pass_fds=[relays_end.fileno()],
+                pass_fds=[couriers_end.fileno()],
             )
 
 
@@ -158,6 +158,6 @@ def _make_socket_pair() -> tuple[socket.socket, socket.socket]:
     return ends
 
 
-_relay = _RelayProcess()
-# A forked child, such as a DataLoader's, must not keep the relay alive.
-os.register_at_fork(after_in_child=_relay.close_lifeline)
+_courier = _CourierProcess()
+# A forked child, such as a DataLoader's, must not keep the courier alive.
+os.register_at_fork(after_in_child=_courier.close_lifeline)

@@ -39,27 +39,28 @@ async def wait_for_last_casts(endpoint: Endpoint) -> None:
         and not is_internal(call.method)
     }
 
-    pings = {target: asyncio.create_task(_ping_behind_casts(caller, target)) for target in targets}
-    while not all(ping.done() for ping in pings.values()):
-        unsent_bytes = caller.routes.count_unsent_bytes()
-        await asyncio.wait(pings.values(), timeout=_STALL_LIMIT_S)
-        if caller.routes.count_unsent_bytes() >= unsent_bytes:
-            break
+    async with asyncio.TaskGroup() as group:
+        pings = {name: group.create_task(_ping_behind_casts(caller, name)) for name in targets}
+        while not all(ping.done() for ping in pings.values()):
+            unsent_bytes = caller.routes.count_unsent_bytes()
+            await asyncio.wait(pings.values(), timeout=_STALL_LIMIT_S)
+            if caller.routes.count_unsent_bytes() >= unsent_bytes:
+                break
+        stalled_targets = [name for name, ping in pings.items() if ping.cancel()]
 
-    for target in sorted(targets):
-        if pings[target].cancel():
-            logger.warning(
-                "the last one-way calls to %s may be lost: it has taken nothing for %g s",
-                target,
-                _STALL_LIMIT_S,
-            )
+    for target in sorted(stalled_targets):
+        logger.warning(
+            "the last one-way calls to %s may be lost: it has taken nothing for %g s",
+            target,
+            _STALL_LIMIT_S,
+        )
 
 
 async def _ping_behind_casts(caller: Caller, target: str) -> None:
     """Return when `target` has all casts to it, or is gone."""
     # A ping would pass the casts that wait for a broadcast, or for a future among their arguments.
     route = caller.routes.get_or_create(target)
-    while route.list_waiting_casts():
+    while route.list_waiting_casts():  # noqa: ASYNC110 - an event would cost every call
         await asyncio.sleep(_POLL_INTERVAL_S)
     # A link keeps its order. If the callee is gone, each of its casts has logged that already.
     with suppress(RuntimeFault):

@@ -1,7 +1,7 @@
 """Declare what a sender and its courier say to each other, on the connection of one side group.
 
-The sender asks, and the courier answers with an `Outcome`. While the courier connects, it also uses the
-sender's store.
+The sender asks, and the courier answers with an `Outcome`. While the courier connects, it also
+uses the sender's store.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class CourierConnection:
             data = self._framing.recv_bytes()
         except EOFError:
             raise ConnectionResetError(
-                "the connection between sender and courier is shut"
+                "the courier's connection is shut"
             ) from None
         message: CourierMessage = msgspec.msgpack.decode(data, type=CourierMessage)
         return message
@@ -91,5 +91,5 @@ def send_descriptor(end: socket.socket, descriptor: int) -> None:
 def receive_descriptor(end: socket.socket) -> int:
     _, descriptors, _, _ = socket.recv_fds(end, 1, 1)
     if not descriptors:
-        raise ConnectionResetError("the connection between sender and courier is shut")
+        raise ConnectionResetError("the courier's connection is shut")
     return descriptors[0]

@@ -73,9 +73,7 @@ class CourierConnection:
         try:
             data = self._framing.recv_bytes()
         except EOFError:
-            raise ConnectionResetError(
-                "the courier's connection is shut"
-            ) from None
+            raise ConnectionResetError("the courier's connection is shut") from None
         message: CourierMessage = msgspec.msgpack.decode(data, type=CourierMessage)
         return message
 

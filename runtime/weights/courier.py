@@ -21,11 +21,11 @@ from runtime.base.threads import start_daemon
 from runtime.processes.spawn import WARNING_SIGNALS
 from runtime.weights.courier_messages import (
     Connect,
+    CourierAnswer,
     CourierConnection,
-    GetKey,
-    Outcome,
+    GetStoreKey,
     SendRound,
-    SetKey,
+    SetStoreKey,
     UseMemory,
     receive_descriptor,
 )
@@ -66,12 +66,12 @@ class _SendersStore(Store):
         self._connection = connection
 
     def set(self, key: str, value: bytes) -> None:  # type: ignore[override]
-        self._connection.send(SetKey(key, value))
+        self._connection.send(SetStoreKey(key, value))
 
     def get(self, key: str) -> bytes:
-        self._connection.send(GetKey(key))
+        self._connection.send(GetStoreKey(key))
         answer = self._connection.receive()
-        assert isinstance(answer, SetKey)
+        assert isinstance(answer, SetStoreKey)
         return answer.value
 
     def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
@@ -99,7 +99,7 @@ class _CourierGroup:
                 self._serve_next_request()
         except Exception as error:  # noqa: BLE001 - the sender is told, and other groups go on
             with suppress(OSError):
-                self._connection.send(Outcome(failure=str(error) or repr(error)))
+                self._connection.send(CourierAnswer(failure=str(error) or repr(error)))
 
         # The sender shuts the connection when it learns of a failure.
         aborter.join()
@@ -112,12 +112,12 @@ class _CourierGroup:
         match self._connection.receive():
             case Connect() as request:
                 self._connect(request)
-                self._connection.send(Outcome())
+                self._connection.send(CourierAnswer())
             case UseMemory(size_bytes):
                 self._map_memory(size_bytes)
             case SendRound() as request:
                 self._send_round(request)
-                self._connection.send(Outcome())
+                self._connection.send(CourierAnswer())
 
     def _connect(self, request: Connect) -> None:
         self._device = _find_gpu(request.gpu)

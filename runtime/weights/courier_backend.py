@@ -23,11 +23,11 @@ from runtime.base import syscalls
 from runtime.processes.spawn import make_bootstrap_code
 from runtime.weights.courier_messages import (
     Connect,
+    CourierAnswer,
     CourierConnection,
-    GetKey,
-    Outcome,
+    GetStoreKey,
     SendRound,
-    SetKey,
+    SetStoreKey,
     UseMemory,
     send_descriptor,
 )
@@ -108,11 +108,11 @@ class CourierBackend:
         self._connection.send(request)
         while True:
             match self._connection.receive():
-                case SetKey(key, value):
+                case SetStoreKey(key, value):
                     self._store.set(key, value)
-                case GetKey(key):
-                    self._connection.send(SetKey(key, self._store.get(key)))
-                case Outcome(failure):
+                case GetStoreKey(key):
+                    self._connection.send(SetStoreKey(key, self._store.get(key)))
+                case CourierAnswer(failure):
                     if failure:
                         raise RuntimeError(failure)
                     return

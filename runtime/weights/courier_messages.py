@@ -1,6 +1,6 @@
 """Declare what a sender and its courier say to each other, on the connection of one side group.
 
-The sender asks, and the courier answers with an `Outcome`. While the courier connects, it also
+The sender asks, and the courier answers with a `CourierAnswer`. While the courier connects, it also
 uses the sender's store.
 """
 
@@ -37,26 +37,26 @@ class SendRound(Message, tag="round"):
     sizes: list[int]
 
 
-class SetKey(Message, tag="set"):
+class SetStoreKey(Message, tag="set"):
     """Sets a key of the group's store. It is not answered."""
 
     key: str
     value: bytes
 
 
-class GetKey(Message, tag="get"):
-    """Asks for a key of the group's store. It is answered with a `SetKey`."""
+class GetStoreKey(Message, tag="get"):
+    """Asks for a key of the group's store. It is answered with a `SetStoreKey`."""
 
     key: str
 
 
-class Outcome(Message, tag="outcome"):
+class CourierAnswer(Message, tag="outcome"):
     """Says that the courier has done what it was asked, or why not."""
 
     failure: str = ""
 
 
-CourierMessage = Connect | UseMemory | SendRound | SetKey | GetKey | Outcome
+CourierMessage = Connect | UseMemory | SendRound | SetStoreKey | GetStoreKey | CourierAnswer
 
 
 class CourierConnection:

@@ -9,7 +9,7 @@ from runtime.weights.kept_groups import MAX_IDLE_GROUPS, KeptGroups
 
 
 class FakeGroup:
-    def __init__(self, spec, device, stall_timeout_s):
+    def __init__(self, spec, device, stall_timeout_s, use_courier):
         self.is_open = True
 
     def close(self, reason):
@@ -19,7 +19,7 @@ class FakeGroup:
 @pytest.fixture
 def groups(monkeypatch):
     monkeypatch.setattr(kept_groups, "SideGroup", FakeGroup)
-    return KeptGroups()
+    return KeptGroups(use_courier=True)
 
 
 def use(groups, group_id, *receivers):

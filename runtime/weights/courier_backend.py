@@ -20,6 +20,7 @@ from contextlib import suppress
 import torch
 
 from runtime.base import syscalls
+from runtime.processes import descriptors
 from runtime.processes.spawn import make_bootstrap_code
 from runtime.weights.courier_messages import (
     Connect,
@@ -29,7 +30,6 @@ from runtime.weights.courier_messages import (
     SendRound,
     SetStoreKey,
     UseMemory,
-    send_descriptor,
 )
 from runtime.weights.group_backend import PostedWork, TensorMessage
 from runtime.weights.group_store import GroupStore
@@ -99,7 +99,7 @@ class CourierBackend:
             os.ftruncate(descriptor, size_bytes)
             self._memory = torch.frombuffer(mmap.mmap(descriptor, size_bytes), dtype=torch.uint8)
             self._connection.send(UseMemory(size_bytes))
-            send_descriptor(self._connection.socket, descriptor)
+            descriptors.send(self._connection.socket, descriptor)
         finally:
             os.close(descriptor)
 
@@ -133,7 +133,7 @@ class _CourierProcess:
             if self._process is None or self._process.poll() is not None:
                 self._start()
             assert self._lifeline is not None
-            send_descriptor(self._lifeline, connection.fileno())
+            descriptors.send(self._lifeline, connection.fileno())
 
     def close_lifeline(self) -> None:
         if self._lifeline is not None:

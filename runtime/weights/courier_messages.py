@@ -12,6 +12,7 @@ from multiprocessing.connection import Connection
 import msgspec
 
 from runtime.base.messages import Message
+from runtime.processes import descriptors
 
 
 class Connect(Message, tag="connect"):
@@ -82,12 +83,8 @@ class CourierConnection:
         self.socket.close()
 
 
-def send_descriptor(end: socket.socket, descriptor: int) -> None:
-    socket.send_fds(end, [b"\0"], [descriptor])
-
-
 def receive_descriptor(end: socket.socket) -> int:
-    _, descriptors, _, _ = socket.recv_fds(end, 1, 1)
-    if not descriptors:
+    descriptor = descriptors.receive(end)
+    if descriptor is None:
         raise ConnectionResetError("the courier's connection is shut")
-    return descriptors[0]
+    return descriptor

@@ -20,8 +20,9 @@ from runtime.calls.outgoing import OutgoingCall
 def choose_member(endpoint: Endpoint, members: Sequence[str], method: str) -> str:
     """Return the first of the least busy `members`, but avoid those that keep failing `method`."""
     caller = endpoint.caller
-    usable = caller.failing_members.select_usable(members, method, endpoint.mailbox.loop.time())
-    return min(usable, key=caller.get_load)
+    now = endpoint.mailbox.loop.time()
+    usable = [name for name in members if not caller.failing_members.is_paused(name, method, now)]
+    return min(usable or members, key=caller.get_load)
 
 
 class BalancedCall:
@@ -69,14 +70,10 @@ class BalancedCall:
 
     def _on_answer(self, call: OutgoingCall, value: Any, error: Exception | None) -> None:
         """Settle the future, or try another member if this one was lost."""
-        if error is None:
-            self._failing_members.record_result(call)
-        else:
-            self._failing_members.record_failure(call, self._clock())
-
-        was_lost = error is not None and is_callee_lost(error)
+        self._failing_members.record_answer(call, error, self._clock())
         may_repeat = self._prepared_call.options.idempotent or call.link is None
-        if was_lost and may_repeat and self._untried_targets and not self._future.done():
+        is_wanted = not self._future.done()
+        if is_callee_lost(error) and may_repeat and self._untried_targets and is_wanted:
             self.start()
         else:
             self._future.settle(value, error)

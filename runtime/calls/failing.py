@@ -1,4 +1,4 @@
-"""Remember which members keep failing a method, so that `call_any` avoids them for a while.
+"""Remember which members keep failing a method, so that balancers avoid them for a while.
 
 A member that fails at once is always the least busy, and would attract nearly all calls. So after
 a few failures in a row it is *paused*. When the pause is over it gets one *trial* call. A result
@@ -9,7 +9,6 @@ The caller passes the time in. Only the peer loop changes this state, and any th
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
 
 from runtime.calls.outgoing import OutgoingCall
@@ -43,16 +42,10 @@ class FailingMembers:
     def __init__(self) -> None:
         self._streaks: dict[tuple[str, str], _FailureStreak] = {}
 
-    def select_usable(self, members: Sequence[str], method: str, now: float) -> Sequence[str]:
-        """Return those of `members` that are not paused, or all of them if each one is."""
-        if not self._streaks:
-            return members
-        usable = []
-        for member in members:
-            streak = self._streaks.get((member, method))
-            if streak is None or not streak.is_paused(now):
-                usable.append(member)
-        return usable or members
+    def is_paused(self, member: str, method: str, now: float) -> bool:
+        """Return whether calls of `method` should go to other members, if any are not paused."""
+        streak = self._streaks.get((member, method))
+        return streak is not None and streak.is_paused(now)
 
     def record_start(self, call: OutgoingCall, now: float) -> None:
         """Make `call` the trial of its member, if that member's pause is over."""
@@ -60,12 +53,11 @@ class FailingMembers:
         if streak is not None and streak.pause_s and not streak.is_paused(now):
             streak.trial = call
 
-    def record_result(self, call: OutgoingCall) -> None:
-        """Forget the failures of a member that has returned a result."""
-        self._streaks.pop((call.target, call.method), None)
-
-    def record_failure(self, call: OutgoingCall, now: float) -> None:
-        """Count a failure, and pause the member if it has failed too often or in its trial."""
+    def record_answer(self, call: OutgoingCall, error: Exception | None, now: float) -> None:
+        """Pause a member that has failed too often or in its trial. A result clears its record."""
+        if error is None:
+            self._streaks.pop((call.target, call.method), None)
+            return
         streak = self._streaks.setdefault((call.target, call.method), _FailureStreak())
         streak.count += 1
         # Calls that were under way when a pause began do not lengthen it.

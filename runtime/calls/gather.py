@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from functools import partial
+from typing import Any, cast
 
 from runtime.calls.directory import CAUSE_UNKNOWN
 from runtime.calls.future import Future
@@ -43,6 +44,17 @@ class GroupAnswers:
         """Return the callback for the call to the member `index`."""
         return lambda _, value, error: self.record(index, value, error)
 
+    def record_when_done(self, futures: Sequence[Future[Any]]) -> None:
+        """Record the outcome of each member's future when it comes, unless it is cancelled."""
+
+        def record_outcome(index: int, future: Future[Any]) -> None:
+            if not future.cancelled():
+                error = cast(Exception | None, future.exception())
+                self.record(index, None if error else future.result(), error)
+
+        for index, future in enumerate(futures):
+            future.add_done_callback(partial(record_outcome, index))
+
     def record(self, index: int, value: Any, error: Exception | None = None) -> None:
         """Record the result or the error of the member `index`."""
         if error is None:
@@ -67,7 +79,7 @@ class GroupAnswers:
         self._future.settle(error=error)
 
 
-def is_callee_lost(error: Exception) -> bool:
+def is_callee_lost(error: BaseException | None) -> bool:
     """Return whether the callee itself was lost, and not a process that its handler called."""
     return isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
 

@@ -1,7 +1,8 @@
 """Choose which worker of a group gets an item, when load balancing is on.
 
 A *target* is a list of ranks that get an item together: one worker, or several tied ones. The load
-of a target is the number of unanswered calls to its first rank.
+of a target is the number of unanswered calls to its first rank. A worker that fails at once has no
+load, so "least_loaded" avoids it by the rule of `calls/failing.py`, as `RoleGroup.call_any` does.
 """
 
 from __future__ import annotations
@@ -26,9 +27,11 @@ class Balancer:
         self._strategy = strategy
         self._turns = itertools.count()
 
-    def assign(self, items: list[CallPart], targets: list[list[int]]) -> list[CallPart]:
+    def assign(
+        self, method: str, items: list[CallPart], targets: list[list[int]]
+    ) -> list[CallPart]:
         """Return the items, each with the ranks of the target that is to get it."""
-        targets = self._select_living_targets(targets)
+        targets = self._select_usable_targets(method, targets)
         loads = Counter({target[0]: len(self._caller.open_calls[target[0]]) for target in targets})
         parts = []
         for item in items:
@@ -50,10 +53,10 @@ class Balancer:
             dead_at_start = set(self._caller.dead_ranks)
             # After a death the rest is sent at once, so that the caller soon gets its error.
             while sent_count < len(items) and self._caller.dead_ranks == dead_at_start:
-                self._wait_for_answer_unless_idle(targets)
-                sent += self._caller.send(method, self.assign([items[sent_count]], targets))
+                self._wait_for_answer_unless_idle(self._select_usable_targets(method, targets))
+                sent += self._caller.send(method, self.assign(method, [items[sent_count]], targets))
                 sent_count += 1
-        return sent + self._caller.send(method, self.assign(items[sent_count:], targets))
+        return sent + self._caller.send(method, self.assign(method, items[sent_count:], targets))
 
     def _choose_target(self, targets: list[list[int]], loads: Counter[int]) -> list[int]:
         """Return the target for the next item. `loads` is by the first rank of each target."""
@@ -69,14 +72,16 @@ class Balancer:
 
     def _wait_for_answer_unless_idle(self, targets: list[list[int]]) -> None:
         """Wait for the next answer from any target, unless one of them has nothing to do."""
-        open_calls = self._caller.open_calls
-        calls_by_target = [
-            list(open_calls[target[0]]) for target in self._select_living_targets(targets)
-        ]
+        calls_by_target = [list(self._caller.open_calls[target[0]]) for target in targets]
         if all(calls_by_target):
             wait_for_any(list(itertools.chain(*calls_by_target)))
 
-    def _select_living_targets(self, targets: list[list[int]]) -> list[list[int]]:
-        """Return the targets without a dead rank. If none is left, return all, whose calls fail."""
+    def _select_usable_targets(self, method: str, targets: list[list[int]]) -> list[list[int]]:
+        """Return the targets that are not to be avoided. If none is left, return all."""
         living = [target for target in targets if self._caller.dead_ranks.isdisjoint(target)]
-        return living or targets
+        healthy = []
+        # The other strategies give a failing worker no more than its share.
+        if self._strategy == "least_loaded":
+            paused_ranks = self._caller.find_paused_ranks(method)
+            healthy = [target for target in living if paused_ranks.isdisjoint(target)]
+        return healthy or living or targets

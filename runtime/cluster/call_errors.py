@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from runtime.calls.gather import is_callee_lost
 from runtime.cluster import messages
-from runtime.errors import Failure, PeerLostError, RemoteError, WorkerFailureError
+from runtime.errors import Failure, RemoteError, WorkerFailureError
 
 _MAX_CAUSES_SHOWN = 4
 _MAX_LINES_SHOWN = 10
@@ -13,11 +14,6 @@ _START_METHOD_NAMES = {
     messages.JOIN_METHOD: "forming the process group",
 }
 """What messages call the methods with which a worker is started."""
-
-
-def is_death(error: Exception | None) -> bool:
-    """Return whether the called worker has died, and has not merely raised a `PeerLostError`."""
-    return isinstance(error, PeerLostError) and not isinstance(error, RemoteError)
 
 
 def describe_error(error: Exception) -> str:
@@ -30,7 +26,7 @@ def describe_error(error: Exception) -> str:
 def build_group_error(method: str, failures: list[Failure], remark: str = "") -> WorkerFailureError:
     """Build the error of a call that has failed in some ranks. `remark` ends its first line."""
     # A death comes first, since it has probably caused what the other ranks have raised.
-    failures = sorted(failures, key=lambda failure: not is_death(failure.error))
+    failures = sorted(failures, key=lambda failure: not is_callee_lost(failure.error))
     subject = _START_METHOD_NAMES.get(method, f"{method}()")
     failed_ranks = sorted({failure.rank for failure in failures})
     ranks_text = ", ".join(map(str, failed_ranks))

@@ -2,6 +2,9 @@
 
 Arguments that several ranks share are serialized once. Each call carries the ticket of its step,
 with which `lockstep.py` keeps the ranks of a process group together.
+
+A rank's error is the same as in a `RoleGroup`. `_fail_call` wraps it in a `WorkerFailureError` only
+for the methods of `WorkerGroup` itself.
 """
 
 from __future__ import annotations
@@ -19,10 +22,13 @@ from runtime.base.messages import decode_answer, encode
 from runtime.calls import context, submit
 from runtime.calls.awaited import list_awaited_calls
 from runtime.calls.directory import PeerAddress
+from runtime.calls.failing import FailingMembers
 from runtime.calls.future import Future
+from runtime.calls.gather import is_callee_lost
 from runtime.calls.outgoing import DEFAULT_OPTIONS, CallOptions, OutgoingCall
-from runtime.cluster.call_errors import build_group_error, describe_error, is_death
+from runtime.cluster.call_errors import build_group_error, describe_error
 from runtime.cluster.lockstep import GroupStep, Lockstep
+from runtime.cluster.multi_future import signal_all_done_or_failed
 from runtime.cluster.step_gate import TICKET_KEYWORD
 from runtime.errors import Failure
 from runtime.job import format_actor_name
@@ -63,13 +69,30 @@ class GroupCaller:
         self.dead_ranks: set[int] = set()
         """The ranks that a call has found dead."""
         self.lockstep = Lockstep(role, self._endpoint, self.open_calls)
+        self._failing_members = FailingMembers()
+        self._clock = self._endpoint.mailbox.loop.time
+
+    def find_paused_ranks(self, method: str) -> set[int]:
+        """Return the ranks that are to be avoided for now, since they keep failing `method`."""
+        now = self._clock()
+        return {
+            rank
+            for rank, name in enumerate(self._actor_names)
+            if self._failing_members.is_paused(name, method, now)
+        }
 
     def send(
-        self, method: str, parts: Sequence[CallPart], options: CallOptions = DEFAULT_OPTIONS
+        self,
+        method: str,
+        parts: Sequence[CallPart],
+        options: CallOptions = DEFAULT_OPTIONS,
+        *,
+        wraps_errors: bool = True,
     ) -> list[tuple[int, Future[Any]]]:
         """Call the ranks of `parts`, and return the rank and the future of each call.
 
-        Nothing is sent unless all parts can be serialized.
+        Nothing is sent unless all parts can be serialized. With `wraps_errors`, a future fails with
+        a `WorkerFailureError`, and otherwise with the rank's own error.
         """
         steps = self._divide_into_steps(method, parts)
         tickets = {step: self.lockstep.encode_ticket(step) for step in set(steps) if step}
@@ -89,7 +112,7 @@ class GroupCaller:
             now = time.monotonic()
             for rank, future in sent:
                 self.open_calls[rank][future] = now
-            self._endpoint.mailbox.run(self._start_calls, calls)
+            self._endpoint.mailbox.run(self._start_calls, calls, wraps_errors)
         except BaseException:  # After a signal nobody has the futures, though they may be sent.
             futures.cancel_all([future for _, future in sent])
             raise
@@ -97,34 +120,36 @@ class GroupCaller:
             self.lockstep.note_sent(step)
         return sent
 
+    def create_joint_future(self, method: str, rank_futures: list[Future[Any]]) -> Future[Any]:
+        """Create a future that stands for `rank_futures`. Cancelling it cancels them."""
+        endpoint = self._endpoint
+        describe = partial(submit.describe_wait, endpoint.caller, method, f"role {self._role}", ())
+        list_awaited = partial(futures.list_awaited, rank_futures)
+        joint: Future[Any] = Future(endpoint.mailbox, (), describe, lambda _: None, list_awaited)
+
+        # A callback has run when `cancel` returns, so no later call overtakes the cancellation.
+        def pass_on_cancellation(done: Future[Any]) -> None:
+            if done.cancelled():
+                futures.cancel_all(rank_futures)
+
+        joint.add_done_callback(pass_on_cancellation)
+        return joint
+
     def combine(self, method: str, tied_futures: list[Future[Any]]) -> Future[Any]:
         """Return one future for tied workers: the first's result once all have answered.
 
-        It fails with the first error of any of them, and cancelling it cancels all.
+        It fails with the first error of any of them.
         """
-        describe = partial(submit.describe_wait, self._endpoint.caller, method, self._role, ())
-        list_awaited = partial(futures.list_awaited, tied_futures)
-        combined: Future[Any] = Future(
-            self._endpoint.mailbox, (), describe, lambda _: None, list_awaited
-        )
+        joint = self.create_joint_future(method, tied_futures)
 
-        def on_done(future: Future[Any]) -> None:
-            """Settle `combined` if this future decides it."""
-            if combined.cancelled() or future.cancelled():
-                futures.cancel_all([combined, *tied_futures])
-            elif future is not combined and future.exception():
-                combined.settle(error=future.exception())
-            elif all(other.done() for other in tied_futures) and not combined.done():
-                # The callback of a future that has failed may not have run yet.
-                errors = [other.exception() for other in tied_futures if other.exception()]
-                if errors:
-                    combined.settle(error=errors[0])
-                else:
-                    combined.settle(tied_futures[0].result())
+        def settle(signal: futures.SafeFuture[Any]) -> None:
+            deciding = signal.result()
+            if not deciding.cancelled():
+                error = deciding.exception()
+                joint.settle(None if error else deciding.result(), error)
 
-        for future in (combined, *tied_futures):
-            future.add_done_callback(on_done)
-        return combined
+        signal_all_done_or_failed(tied_futures).add_done_callback(settle)
+        return joint
 
     def _divide_into_steps(self, method: str, parts: Sequence[CallPart]) -> list[GroupStep | None]:
         """Assign each part of a call to a step, so that no rank has two parts in one step."""
@@ -166,32 +191,46 @@ class GroupCaller:
 
     # -- on the peer loop ---------------------------------------------------------------------
 
-    def _start_calls(self, calls: list[tuple[_RankCall, submit.PreparedCall]]) -> None:
+    def _start_calls(
+        self, calls: list[tuple[_RankCall, submit.PreparedCall]], wraps_errors: bool
+    ) -> None:
         """Send the calls to their ranks, all in one iteration of the event loop."""
         for call, prepared in calls:
             if call.step is not None and self.lockstep.fault and not call.step.is_rescue:
                 call.future.settle(error=self.lockstep.build_refusal())
                 continue
-            on_answer = partial(self._handle_answer, prepared.method, call)
+            on_answer = partial(self._handle_answer, call, wraps_errors)
             name = self._actor_names[call.rank]
             submit.start_call(self._endpoint, name, prepared, on_answer, call.outgoing)
+            for outgoing in call.outgoing:  # There is none if it could not be sent.
+                self._failing_members.record_start(outgoing, self._clock())
 
     def _handle_answer(
-        self, method: str, call: _RankCall, _: object, value: Any, error: Exception | None
+        self,
+        call: _RankCall,
+        wraps_errors: bool,
+        outgoing: OutgoingCall,
+        value: Any,
+        error: Exception | None,
     ) -> None:
-        """Tell the lockstep of a rank's answer, and settle the call's future."""
+        """Tell the balancer and the lockstep of a rank's answer, and settle the call's future."""
         rank, step, future, _ = call
-        self._forget_call(rank, future)  # This comes before anybody sees the answer.
+        # All of this comes before anybody sees the answer, or finds the rank idle.
+        self._failing_members.record_answer(outgoing, error, self._clock())
+        has_died = is_callee_lost(error) and self._endpoint.running
+        if has_died:
+            self.dead_ranks.add(rank)
+        self._forget_call(rank, future)
         if step is not None:
             failure = None if error is None else describe_error(error)
             self.lockstep.note_answer(step, rank, failure)
-        if error is None:
-            future.settle(value)
-        elif is_death(error) and self._endpoint.running:
-            self.dead_ranks.add(rank)
-            self._fail_with_stderr_tail(method, call, error)
+
+        if error is None or not wraps_errors:
+            future.settle(value, error)
+        elif has_died:
+            self._fail_with_stderr_tail(outgoing.method, call, error)
         else:
-            self._fail_call(method, call, error, describe_error(error))
+            self._fail_call(outgoing.method, call, error, describe_error(error))
 
     def _fail_with_stderr_tail(self, method: str, call: _RankCall, error: Exception) -> None:
         """Fail the call to a dead worker, after asking its agent for its last lines."""

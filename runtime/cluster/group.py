@@ -291,9 +291,10 @@ class WorkerGroup:
     def submit(self, method_name: str, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the worker or tied group that `load_balancing_strategy` chooses; return a future.
 
-        The strategies are "round_robin" (the default), "least_loaded" and "random".
+        The strategies are "round_robin" (the default), "least_loaded" and "random". "least_loaded"
+        avoids a worker that keeps failing, as `RoleGroup.call_any` does.
         """
-        parts = self._balancer.assign([CallPart((), args, kwargs)], self._tied_ranks)
+        parts = self._balancer.assign(method_name, [CallPart((), args, kwargs)], self._tied_ranks)
         futures = self._send_call_parts(method_name, parts, result_ranks=()).futures
         if len(futures) == 1:
             return futures[0]

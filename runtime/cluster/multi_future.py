@@ -12,8 +12,9 @@ from typing import Any
 from runtime.base import futures, waits
 from runtime.base.aio import signal_first_done
 from runtime.calls.future import Future
+from runtime.calls.gather import is_callee_lost
 from runtime.cluster import lockstep
-from runtime.cluster.call_errors import build_group_error, is_death
+from runtime.cluster.call_errors import build_group_error
 from runtime.errors import Failure, Timeout, WorkerFailureError
 
 _ANSWER_TIMEOUT_AFTER_DEATH_S = 0.5
@@ -91,20 +92,9 @@ class MultiWorkerFuture(list[Future[Any]]):
 
     async def _wait_async(self) -> list[Any]:
         """Wait for all results without blocking the loop. Cancelling the task cancels the calls."""
-        all_done_or_failed: futures.SafeFuture[None] = futures.SafeFuture()
-        pending = set(self.futures)
-
-        def on_done(future: Future[Any]) -> None:
-            pending.discard(future)
-            if not pending or future.cancelled() or future.exception():
-                all_done_or_failed.settle()  # A second call does nothing.
-
-        for future in self.futures:
-            future.add_done_callback(on_done)
         try:
-            if self.futures:
-                with waits.Wait(partial(futures.list_awaited, self.futures), is_task=True):
-                    await signal_first_done(all_done_or_failed).wait()
+            with waits.Wait(partial(futures.list_awaited, self.futures), is_task=True):
+                await signal_first_done(signal_all_done_or_failed(self.futures)).wait()
             if self.done():
                 return self.result()
             # After a failure, `result` may block while it waits for the other ranks.
@@ -120,7 +110,7 @@ class MultiWorkerFuture(list[Future[Any]]):
             if not pending:
                 return
             time_left = max(0.0, deadline - time.monotonic())
-            if any(is_death(failure.error) for failure in self._list_failures()):
+            if any(is_callee_lost(failure.error) for failure in self._list_failures()):
                 futures.wait_for_all(pending, min(time_left, _ANSWER_TIMEOUT_AFTER_DEATH_S))
                 return
             if futures.wait_for_any(pending, min(time_left, lockstep.AFTER_ERROR_S)):
@@ -161,6 +151,28 @@ class MultiWorkerFuture(list[Future[Any]]):
         for key, future in keyed_futures:
             future.add_done_callback(partial(_store_result, error.partial, key))
         return error
+
+
+def signal_all_done_or_failed(calls: list[Future[Any]]) -> futures.SafeFuture[Any]:
+    """Return a future that is done when all `calls` have succeeded, or as soon as one has not.
+
+    Its result is that call, or else the first. It is None if there are no calls.
+    """
+    signal: futures.SafeFuture[Any] = futures.SafeFuture()
+    pending = set(calls)
+
+    def on_done(call: Future[Any]) -> None:
+        if _has_failed(call):
+            signal.settle(call)  # A second one does nothing.
+        pending.discard(call)
+        if not pending:
+            signal.settle(calls[0])
+
+    for call in calls:
+        call.add_done_callback(on_done)
+    if not calls:
+        signal.settle()
+    return signal
 
 
 def _has_failed(future: futures.SafeFuture[Any]) -> bool:

@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from runtime.calls import failing
 from runtime.cluster.balancing import STRATEGIES, Balancer
 from runtime.cluster.calls import CallPart
 from runtime.errors import WorkerFailureError
@@ -18,9 +19,9 @@ def items_of(arguments):
     return [CallPart((), [argument], {}) for argument in arguments]
 
 
-def choose(balancer, count, targets=SINGLE):
+def choose(balancer, count, targets=SINGLE, method="echo"):
     """Return the ranks that would get each of so many items."""
-    return [part.ranks for part in balancer.assign(items_of(range(count)), targets)]
+    return [part.ranks for part in balancer.assign(method, items_of(range(count)), targets)]
 
 
 def kill_and_notice(ranks, rank):
@@ -105,3 +106,37 @@ def test_if_all_workers_are_dead_the_item_fails_with_the_cause(ranks):
     ((_, future),) = balancer.send("echo", items_of([1]), [[0]], may_block=True)
     with pytest.raises(WorkerFailureError, match="SIGKILL"):
         future.result(PATIENCE_S)
+
+
+def fail_three_times(ranks, rank, monkeypatch, pause_s=3600):
+    monkeypatch.setattr(failing, "_FIRST_PAUSE_S", pause_s)
+    monkeypatch.setattr(failing, "_MAX_PAUSE_S", pause_s)
+    for _, future in ranks.caller.send("divide_or_hold", [CallPart([rank], [0], {})] * 3):
+        assert isinstance(future.exception(PATIENCE_S), WorkerFailureError)
+
+
+def test_least_loaded_avoids_a_failing_worker_and_those_tied_to_it(ranks, monkeypatch):
+    fail_three_times(ranks, 1, monkeypatch)
+    balancer = Balancer(ranks.caller, "least_loaded")
+    assert sorted(choose(balancer, 6, SINGLE, "divide_or_hold")) == [[0], [0], [2], [2], [3], [3]]
+    assert choose(balancer, 2, TIED, "divide_or_hold") == [[2, 3]] * 2
+    assert choose(balancer, 1, [[1]], "divide_or_hold") == [[1]], "there is no other"
+    assert [1] in choose(balancer, 4, SINGLE, "echo")
+    assert choose(Balancer(ranks.caller, "round_robin"), 4, SINGLE, "divide_or_hold") == SINGLE
+
+
+def test_a_blocking_call_with_least_loaded_does_not_feed_a_failing_worker(ranks, monkeypatch):
+    fail_three_times(ranks, 0, monkeypatch)
+    balancer = Balancer(ranks.caller, "least_loaded")
+    sent = balancer.send("divide_or_hold", items_of([1] * 9), [[0], [1]], may_block=True)
+    assert [rank for rank, _ in sent] == [1] * 9
+
+
+def test_after_its_pause_a_worker_gets_one_trial_and_a_result_brings_it_back(ranks, monkeypatch):
+    fail_three_times(ranks, 0, monkeypatch, pause_s=1e-300)
+    ((_, trial),) = ranks.caller.send("divide_or_hold", [CallPart([0], [None], {})])
+    ranks.wait_until_held(1)
+    assert ranks.caller.find_paused_ranks("divide_or_hold") == {0}
+    ranks.release(0)
+    trial.result(PATIENCE_S)
+    assert not ranks.caller.find_paused_ranks("divide_or_hold")

@@ -116,6 +116,15 @@ def test_workers_that_raise_give_one_error_with_the_results_of_the_others(ranks)
     assert not ranks.caller.dead_ranks
 
 
+def test_without_wrapping_a_future_fails_with_the_error_of_its_rank(ranks):
+    ranks.kill(1)
+    sent = ranks.caller.send("divide", [CallPart([0, 1], [0], {})], wraps_errors=False)
+    raised, lost = [future.exception(PATIENCE_S) for _, future in sent]
+    assert isinstance(raised, ZeroDivisionError)
+    assert isinstance(lost, PeerLostError)
+    assert ranks.caller.dead_ranks == {1}
+
+
 def test_after_a_worker_has_raised_the_others_are_awaited(ranks):
     def release_and_wait_on(silent_ranks):
         ranks.release(*silent_ranks)

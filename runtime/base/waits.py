@@ -72,7 +72,6 @@ class Wait:
         "_reference",
         "_started_at",
         "_thread",
-        "on_end",
         "subject",
     )
 
@@ -84,8 +83,6 @@ class Wait:
         self._handler = current_handler.get()
         self.subject: str | None = None
         """What was passed to `warn`. It is None until the wait has become long."""
-        self.on_end: Callable[[], None] | None = None
-        """A function that the warning filter wants to be called when the wait ends."""
         self._reference = weakref.ref(self)
         _open_waits[self._reference] = None
 
@@ -133,13 +130,8 @@ class Wait:
     def end(self) -> None:
         """Take the wait out of the registry. A second call does nothing."""
         _open_waits.pop(self._reference, None)
-        if self.subject is None:
-            return
-        _long_waits.pop(self._reference, None)
-        on_end = self.on_end
-        if on_end is not None:
-            self.on_end = None
-            on_end()
+        if self.subject is not None:
+            _long_waits.pop(self._reference, None)
 
     def __enter__(self) -> Self:
         return self

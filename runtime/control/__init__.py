@@ -13,7 +13,6 @@ The state machines:
   `failures.py` finds the root cause among several deaths.
 - `barrier.py`, `locks.py`, `kv.py`: what users call through `public.py`.
 - `directory.py`: names that a process owns, such as those of queues.
-- `warning_claims.py`: which rank of a role warns about a long wait.
 - `broadcasts.py`: to which actors weights were broadcast, for a warning after a restart.
 - `commits/`: checkpoints that several ranks write. `shard_leases/`: which rank reads which shard.
 - `weights/`: which version of a model each replica has, and from where it fetches the next.

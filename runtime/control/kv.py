@@ -3,6 +3,8 @@
 All versions come from one counter, so none is used twice, not even for a key that was deleted in
 between. A condition on a version therefore cannot be met by accident. Version 0 means that the key
 does not exist.
+
+The runtime's own keys begin with "@". Nothing lists keys, so a program does not meet them.
 """
 
 from __future__ import annotations

@@ -51,7 +51,6 @@ from runtime.control.state_machine import (
     WaitReason,
     decode_request,
 )
-from runtime.control.warning_claims import WarningClaims
 from runtime.control.weights.state_machine import WeightUpdates
 from runtime.errors import MisuseError, join_names
 
@@ -71,7 +70,6 @@ def build_state_machines(visitors: str = "") -> dict[str, StateMachine]:
         "directory": NameDirectory(),
         "commits": Commits(),
         "shard_leases": ShardLeases(),
-        "warning_claims": WarningClaims(),
         "weights": WeightUpdates(),
         "broadcasts": Broadcasts(),
     }

@@ -1,7 +1,8 @@
 """Let only one rank of a role warn about a long wait that all its ranks share.
 
-`RoleWarningFilter` runs in each worker, and asks the master (`warning_claims.py`) for the right to
-warn. The first rank to ask has that right until its own wait ends. `base/waits.py` has the waits.
+`RoleWarningFilter` runs in each worker. The rank that creates a warning's key in `kv` logs it. The
+key expires by itself, so nothing is left to release when that rank's wait ends or its process dies.
+`base/waits.py` has the waits.
 """
 
 from __future__ import annotations
@@ -14,8 +15,8 @@ from contextlib import suppress
 from runtime.base import waits
 from runtime.base.aio import Service
 from runtime.control.client import ControlClient
-from runtime.control.warning_claims import ClaimWarning, ReleaseWarning
-from runtime.errors import Closed, RuntimeFault
+from runtime.control.kv import PutKey
+from runtime.errors import Closed, RuntimeFault, VersionConflict
 
 _MASTER_TIMEOUT_S = 2.0
 _LOOP_TIMEOUT_S = 1.0
@@ -23,10 +24,14 @@ _LOOP_TIMEOUT_S = 1.0
 whether another rank has logged it.
 """
 _MAX_SUBJECT_CHARACTERS = 500
+_CLAIM_LIFETIME_S = 10.0
+"""How long the other ranks keep silent. A later wait lasts this long before it warns, so the claim
+of an earlier one cannot silence it.
+"""
 
 
 class RoleWarningFilter(Service):
-    """The filter that drops a warning which another rank of `role` has given."""
+    """The filter that drops a warning which another rank of `role` has just given."""
 
     def __init__(self, client: ControlClient, role: str) -> None:
         super().__init__("wait warnings")
@@ -44,10 +49,6 @@ class RoleWarningFilter(Service):
         """Let the node's loop decide whether a warning is logged. This runs on the thread that
         waits.
         """
-        has_ended = asyncio.Event()
-        wait.on_end = lambda: self._call_on_loop(has_ended.set)
-        if not wait.is_open:  # Another thread has ended it just now.
-            return
         subject = str(wait.subject)[:_MAX_SUBJECT_CHARACTERS]
 
         # The loop may never get to it: with `Node.from_env`, the wait can block that very loop.
@@ -68,31 +69,21 @@ class RoleWarningFilter(Service):
             if not is_handled.acquire(blocking=False):
                 return
             try:
-                self.spawn(self._warn_if_first_in_role(subject, log_warning, has_ended), "warn")
+                self.spawn(self._warn_if_first_in_role(subject, log_warning), "warn")
             except Closed:
                 log_warning()
 
-        self._call_on_loop(start_task)
-
-    def _call_on_loop(self, function: Callable[[], None]) -> None:
         with suppress(RuntimeError):  # The loop has been closed.
-            self._loop.call_soon_threadsafe(function)
+            self._loop.call_soon_threadsafe(start_task)
 
-    async def _warn_if_first_in_role(
-        self, subject: str, log_warning: Callable[[], None], has_ended: asyncio.Event
-    ) -> None:
-        """Log the warning if no other rank has, and keep the others from logging it until the wait
-        ends.
-        """
-        claim = ClaimWarning(self._role, subject)
+    async def _warn_if_first_in_role(self, subject: str, log_warning: Callable[[], None]) -> None:
+        """Log the warning, unless another rank has claimed it."""
+        key = f"@wait-warning/{self._role}/{subject}"
+        claim = PutKey(key, if_version=0, ttl_s=_CLAIM_LIFETIME_S)
         try:
-            is_first = await self._client.ask(claim, _MASTER_TIMEOUT_S, quiet=True)
-        except RuntimeFault:
-            # A silent master may be the very reason for the wait, so the warning must not be lost.
-            is_first = True
-        if not is_first:
+            await self._client.ask(claim, _MASTER_TIMEOUT_S, quiet=True)
+        except VersionConflict:
             return
+        except RuntimeFault:
+            pass  # A silent master may be the very reason for the wait, so warn all the same.
         log_warning()
-        await has_ended.wait()
-        with suppress(RuntimeFault):
-            await self._client.ask(ReleaseWarning(self._role, subject), quiet=True)

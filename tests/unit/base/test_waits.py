@@ -31,11 +31,8 @@ def test_equal_waits_warn_once_while_they_last(caplog):
     ]
 
 
-def test_a_filter_decides_about_the_warning_and_learns_of_the_end(caplog):
-    ends = []
-
+def test_a_filter_decides_about_the_warning(caplog):
     def let_only_a_warn(wait, log_warning):
-        wait.on_end = lambda: ends.append(wait.subject)
         if wait.subject == "a":
             log_warning()
 
@@ -44,11 +41,9 @@ def test_a_filter_decides_about_the_warning_and_learns_of_the_end(caplog):
         with Wait() as first, Wait() as second:
             first.warn("a")
             second.warn("b")
-        first.end()
     finally:
         waits.remove_warning_filter(let_only_a_warn)
     assert caplog.messages == ["still waiting after 10 s: a"]
-    assert ends == ["b", "a"]
 
 
 def test_a_wait_in_the_background_shows_only_through_who_waits_for_its_thread():

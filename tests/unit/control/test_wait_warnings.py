@@ -1,4 +1,4 @@
-"""Warnings about long waits when the node's loop cannot ask the master."""
+"""Which rank warns about a long wait, also when the node's loop cannot ask the master."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import logging
 import threading
 from collections.abc import Iterator
+from functools import partial
 from typing import Any, cast
 
 import pytest
 
 from runtime.base import waits
 from runtime.control import wait_warnings
+from tests.unit.control.cluster import actors, running
 
 
 class WarningRecorder(logging.Handler):
@@ -49,3 +51,22 @@ def test_a_wait_that_blocks_the_nodes_loop_warns_once_while_it_lasts(
 
     asyncio.run(block_the_loop())
     assert recorder.messages == ["still waiting after 10 s: step 3 to be saved"]
+
+
+@pytest.mark.looptime
+async def test_one_rank_of_a_role_warns_and_a_later_wait_warns_again() -> None:
+    async with running(actors(("trainer", 2), ("rollout", 1))) as (_, workers):
+
+        async def list_warning_workers(subject: str) -> list[str]:
+            names: list[str] = []
+            for worker in workers:
+                role_filter = wait_warnings.RoleWarningFilter(worker.client, worker.info.role)
+                log_warning = partial(names.append, worker.info.name)
+                await role_filter._warn_if_first_in_role(subject, log_warning)
+            return names
+
+        assert await list_warning_workers("a") == ["trainer-0", "rollout-0"]
+        assert await list_warning_workers("a") == []
+        assert await list_warning_workers("b") == ["trainer-0", "rollout-0"]
+        await asyncio.sleep(waits.WARN_AFTER_S)
+        assert await list_warning_workers("a") == ["trainer-0", "rollout-0"]

@@ -9,7 +9,7 @@ one replica. A *packet* is an item together with the key and the strategy that r
     running it              dispatcher; remote gives each replica a process
     one replica             tasks (the common part), operator_task, service_task, factory,
                             contexts (`self.ctx`)
-    between operators       packets, router, connection, queues
+    between operators       packets, router, connection, queues, failing_replicas
     calling services        service_calls
 
 The names below are the parts that a program can use or replace one by one.

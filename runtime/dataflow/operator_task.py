@@ -17,7 +17,7 @@ from typing import Any
 
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
-from runtime.dataflow import callables
+from runtime.dataflow import callables, failing_replicas
 from runtime.dataflow.contexts import TaskContext
 from runtime.dataflow.items import iterate_results, iterate_rows
 from runtime.dataflow.nodes import SOURCE_KINDS
@@ -221,6 +221,7 @@ class BaseTask(ReplicaTask):
         functions = self._bind_input_functions()
         stop_signals: set[StopSignal] = set()
         list_awaited = partial(self._list_awaited_input, threading.get_ident(), stop_signals)
+        is_flagged = ctx.restart_count > 0  # The earlier process may have left its flag.
         while len(stop_signals) < ctx.wiring.producers:
             # The gets of a lease time out again and again, but they are one wait.
             with waits.Wait(list_awaited), waits.in_background():
@@ -231,7 +232,13 @@ class BaseTask(ReplicaTask):
                 continue
 
             input_index, pickled_packets = batch
-            self._process_batch(functions[input_index], input_index, pickle.loads(pickled_packets))
+            packets = pickle.loads(pickled_packets)
+            errors_before = self._error_count
+            self._process_batch(functions[input_index], input_index, packets)
+            have_all_failed = self._error_count - errors_before >= len(packets)
+            if have_all_failed != is_flagged and self._node.parallelism > 1:
+                is_flagged = have_all_failed
+                failing_replicas.set_flag(ctx.input_qd, is_flagged)
             ctx.router.offer()
             if ctx.input_qd.shared and not self._node.replay:
                 ctx.wait_for_calls()  # Their callbacks may send results of this batch.
@@ -244,6 +251,8 @@ class BaseTask(ReplicaTask):
                 self._unacknowledged_batches.append((ctx.router.mark(), acknowledge))
                 self._acknowledge_delivered_batches()
         self._late_acks += [acknowledge for _, acknowledge in self._unacknowledged_batches]
+        if is_flagged:
+            failing_replicas.set_flag(ctx.input_qd, False)
 
     def _acknowledge_delivered_batches(self) -> None:
         """Acknowledge each batch whose results no longer wait for room in a queue."""

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from runtime.base import waits
 from runtime.base.wait_records import OpenWait
+from runtime.dataflow import failing_replicas
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.packets import STRATEGIES, hash_key, normalize_key, pack
 from runtime.dataflow.queues import Aborted, QueueDescriptor, name_other_end
@@ -18,6 +19,10 @@ from runtime.errors import MisuseError
 
 _SKIP_FULL_REPLICA_AFTER_S = 1.0
 """How long a sender waits for a replica with a full queue, before it sends to other replicas."""
+_TRY_FAILING_REPLICA_AFTER_S = 30.0
+"""How long an item waits before even a failing replica gets it, which may have recovered."""
+_FLAG_CHECK_INTERVAL_S = 1.0
+"""How long a sender remembers whether a replica is failing."""
 _ABORT_CHECK_INTERVAL_S = 0.1
 """How long a blocked sender waits before it checks whether the pipeline has ended."""
 
@@ -54,6 +59,8 @@ class Router:
         for edge, connections in zip(edges, self._connections_by_edge, strict=True):
             self._reader_by_connection.update(zip(connections, edge.workers, strict=False))
         self._added_at_last_mark = dict.fromkeys(self.connections, 0)
+        self._flags: dict[Connection, tuple[bool, float]] = {}
+        """Whether the replica of a connection was failing, and until when that is believed."""
         self._round_robin_counter = itertools.count(first_turn)
         self._spare_round_robin_counter = itertools.count(first_turn)
         self._has_ended = False
@@ -149,19 +156,30 @@ class Router:
     def _wait_for_room(self, preferred: Connection, spares: Sequence[Connection]) -> Connection:
         """Wait for room in the connection `preferred`, and return it.
 
-        If it stays full for `_SKIP_FULL_REPLICA_AFTER_S`, return one of `spares` that has room.
+        If it stays full for `_SKIP_FULL_REPLICA_AFTER_S`, return one of `spares` that has room
+        and is not failing.
         """
         preferred.offer()
+        trial_at = time.monotonic() + _TRY_FAILING_REPLICA_AFTER_S
         with waits.Wait(partial(self._list_awaited, [preferred])):
             while preferred.is_full:
                 if time.monotonic() - preferred.blocked_since >= _SKIP_FULL_REPLICA_AFTER_S:
                     free = [spare for spare in spares if not spare.is_full]
+                    if time.monotonic() < trial_at:
+                        free = [spare for spare in free if not self._is_failing(spare)]
                     if free:
                         return free[next(self._spare_round_robin_counter) % len(free)]
                 self._wait_for_delivery_progress()
                 if self._has_ended:
                     raise self._make_ended_error()
         return preferred
+
+    def _is_failing(self, connection: Connection) -> bool:
+        is_failing, valid_until = self._flags.get(connection, (False, 0.0))
+        if time.monotonic() >= valid_until:
+            is_failing = failing_replicas.is_flagged(connection.queue)
+            self._flags[connection] = (is_failing, time.monotonic() + _FLAG_CHECK_INTERVAL_S)
+        return is_failing
 
     def _wait_for_delivery_progress(self) -> None:
         self._changed.wait(_ABORT_CHECK_INTERVAL_S)

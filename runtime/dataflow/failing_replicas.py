@@ -1,0 +1,47 @@
+"""Tell senders which replicas fail all their items, so that these get only their own share.
+
+Under `on_error="skip"` a broken replica always has room, and would get all items for which the
+healthy ones are too slow. So it flags its queue. The flag of a `DataQueue` is a key in `kv`.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from runtime.control.kv import DeleteKey, GetKey, PutKey
+from runtime.control.public import ask_sync
+from runtime.control.state_machine import ControlRequest
+from runtime.dataflow.queues import QueueDescriptor
+from runtime.errors import RuntimeFault
+
+_MASTER_TIMEOUT_S = 1.0
+"""A flag is only advice, so a pipeline goes on without it while the master is silent."""
+
+_local_flags: set[str] = set()
+
+
+def set_flag(queue: QueueDescriptor, is_failing: bool) -> None:
+    """Record whether the replica that reads `queue` is failing."""
+    key = _make_key(queue)
+    if queue.redelivers:
+        request: ControlRequest[Any] = PutKey(key) if is_failing else DeleteKey(key)
+        with suppress(RuntimeFault):
+            ask_sync(request, _MASTER_TIMEOUT_S, quiet=True)
+    elif is_failing:
+        _local_flags.add(key)
+    else:
+        _local_flags.discard(key)
+
+
+def is_flagged(queue: QueueDescriptor) -> bool:
+    """Return whether the replica that reads `queue` is known to be failing."""
+    key = _make_key(queue)
+    if queue.redelivers:
+        with suppress(RuntimeFault):
+            return ask_sync(GetKey(key), _MASTER_TIMEOUT_S, quiet=True).version != 0
+    return key in _local_flags
+
+
+def _make_key(queue: QueueDescriptor) -> str:
+    return f"@failing-replica/{queue.queue_id}"

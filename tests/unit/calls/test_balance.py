@@ -155,6 +155,9 @@ async def test_a_member_that_keeps_failing_is_avoided_and_tried_again(
             failure_count += 1
     assert failure_count == 3
 
+    with pytest.raises(RuntimeError, match="the engine is dead"):
+        await group[:1].call_any("generate")  # A paused member is called if there is no other.
+
     broken_ranks.clear()
     for streak in group._endpoint.caller.failing_members._streaks.values():
         streak.paused_until = 0.0

@@ -13,7 +13,7 @@ from runtime.agent.inspected import InspectedWorker
 from runtime.base import threads
 from runtime.base.user_code import is_user_file
 from runtime.diagnosis.looks import ProcessState
-from runtime.diagnosis.worker_state import StackFrame, ThreadStack
+from runtime.diagnosis.worker_state import StackFrame, ThreadStack, trim_stack
 from runtime.processes import process_stats, py_spy
 from runtime.processes.disks import run_on_disk
 
@@ -26,8 +26,6 @@ _MAX_SOURCE_READERS = 32
 """The most threads that may read source files. Those on a disk that hangs never return."""
 
 _MAX_CODE_LENGTH = 200
-_KEPT_FRAMES_AT_EACH_END = 100
-"""A deeper stack loses its middle, as in a watcher's answer."""
 
 _STATES_BY_LETTER: dict[str, ProcessState] = {
     "R": "running",
@@ -122,14 +120,10 @@ def _run_py_spy(pid: int, timeout_s: float) -> list[py_spy.SpiedThread]:
 
 
 def _convert_thread(pid: int, thread: py_spy.SpiedThread) -> ThreadStack:
-    spied_frames = thread.frames
-    kept = _KEPT_FRAMES_AT_EACH_END
-    if len(spied_frames) > 2 * kept:
-        spied_frames = spied_frames[:kept] + spied_frames[-kept:]
     # Some versions of py-spy put the class before a method's name. The other sources never do.
     frames = tuple(
         StackFrame(frame.filename, frame.line, frame.name.rpartition(".")[2])
-        for frame in spied_frames
+        for frame in trim_stack(thread.frames)
     )
     return ThreadStack(
         name=thread.thread_name or str(thread.os_thread_id or thread.thread_id),

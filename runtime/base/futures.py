@@ -170,13 +170,12 @@ class SafeFuture(concurrent.futures.Future[T]):
         return cancel_all([self]) or self.cancelled()
 
     def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self._name_state()}>"
+
+    def _name_state(self) -> str:
         if self.cancelled():
-            state = "cancelled"
-        elif self.done():
-            state = "done"
-        else:
-            state = "pending"
-        return f"<{type(self).__name__} {state}>"
+            return "cancelled"
+        return "done" if self.done() else "pending"
 
     def _get_snapshot(self) -> tuple[bool, bool, Any, BaseException | None]:
         """Return whether it is done, whether it is cancelled, its result and its error.

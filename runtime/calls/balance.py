@@ -55,9 +55,7 @@ class BalancedCall:
         target = choose_member(self._endpoint, self._untried_targets, method)
         self._untried_targets.remove(target)
 
-        if options.timeout is not None:
-            seconds_left = options.timeout - (self._clock() - self._started_at)
-            options = options._replace(timeout=max(0.0, seconds_left))
+        options = options.shorten_timeout(self._clock() - self._started_at)
         if self._untried_targets:
             # If this member dies, another one can answer sooner than its next process.
             options = options._replace(retry=0)

@@ -83,11 +83,8 @@ class Broadcast:
 
     def _build_options_with_time_left(self) -> CallOptions:
         """Return the options for a call that is made now, with what is left of the timeout."""
-        options = self._prepared_call.options
-        if options.timeout is None:
-            return options
         elapsed_s = self._endpoint.mailbox.loop.time() - self._started_at
-        return options._replace(timeout=max(0.0, options.timeout - elapsed_s))
+        return self._prepared_call.options.shorten_timeout(elapsed_s)
 
     def _call_member_directly(self, index: int, info: ActorInfo) -> None:
         prepared = self._prepared_call._replace(options=self._build_options_with_time_left())

@@ -223,12 +223,7 @@ class Future(SafeFuture[T], SharedAwaitable[T]):
             del self  # See `result`.
 
     def __repr__(self) -> str:
-        state = "pending"
-        if self.cancelled():
-            state = "cancelled"
-        elif self.done():
-            state = "done"
-        return f"<Future {state}: {self._describe()}>"
+        return f"<Future {self._name_state()}: {self._describe()}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
         return carried.reduce_future(self)

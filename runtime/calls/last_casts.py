@@ -26,9 +26,7 @@ _POLL_INTERVAL_S = 0.01
 async def wait_for_last_casts(endpoint: Endpoint) -> None:
     """Wait until all casts have reached their callees, or warn once they have stopped moving."""
     # The casts of other threads may still lie in the mailbox.
-    mailbox_is_read = asyncio.Event()
-    endpoint.mailbox.post(mailbox_is_read.set)
-    await mailbox_is_read.wait()
+    await endpoint.mailbox.wait_for_posted_work()
 
     caller = endpoint.caller
     targets = {

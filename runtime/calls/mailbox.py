@@ -85,6 +85,12 @@ class Mailbox:
         else:
             self.post(work, *args)
 
+    async def wait_for_posted_work(self) -> None:
+        """Return on the loop once all that has been posted so far has run."""
+        has_run = asyncio.Event()
+        self.post(has_run.set)
+        await has_run.wait()
+
     def close(self) -> None:
         """Run the work that was posted, and accept no more. Call this on the loop."""
         self._is_closed = True

@@ -48,6 +48,12 @@ class CallOptions(NamedTuple):
     keeps_order: bool = True
     """False if later calls may pass this one while it waits for futures among its arguments."""
 
+    def shorten_timeout(self, elapsed_s: float) -> CallOptions:
+        """Return the options for a further try, when `elapsed_s` of the timeout have passed."""
+        if self.timeout is None:
+            return self
+        return self._replace(timeout=max(0.0, self.timeout - elapsed_s))
+
 
 DEFAULT_OPTIONS = CallOptions()
 

@@ -52,9 +52,7 @@ async def finish_calls(
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     # Calls that other threads have just made still lie in the mailbox.
-    delivered = asyncio.Event()
-    endpoint.mailbox.post(delivered.set)
-    await delivered.wait()
+    await endpoint.mailbox.wait_for_posted_work()
 
     if at_exit:
         for call in list_calls(endpoint, roles):

@@ -13,6 +13,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
+from runtime.datasets.permutation import mix_bits
 from runtime.datasets.ring import stable_hash
 
 
@@ -30,10 +31,7 @@ def _sort_by_hash(count: int, seed: int, *key: int) -> NDArray[np.intp]:
     hashes = np.arange(count, dtype=np.uint64)
     hashes *= np.uint64(0x9E3779B97F4A7C15)
     hashes += np.uint64(stable_hash(str((seed, *key))))
-    for shift, factor in ((30, 0xBF58476D1CE4E5B9), (27, 0x94D049BB133111EB), (31, 1)):
-        hashes ^= hashes >> np.uint64(shift)
-        hashes *= np.uint64(factor)
-    return np.argsort(hashes)
+    return np.argsort(mix_bits(hashes))
 
 
 @dataclass(frozen=True, eq=False)

@@ -65,13 +65,13 @@ class Permutation:
         right = numbers & mask
         for key in self._keys:
             # One Feistel round: the halves swap places, and the old right one scrambles the other.
-            scrambled_left = left ^ (_mix_bits(right + key) & mask)
+            scrambled_left = left ^ (mix_bits(right + key) & mask)
             left = right
             right = scrambled_left
         return (left << shift) | right
 
 
-def _mix_bits(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
+def mix_bits(values: NDArray[np.uint64]) -> NDArray[np.uint64]:
     """Apply the final step of SplitMix64, in which each bit affects all others."""
     values = (values ^ (values >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     values = (values ^ (values >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)

@@ -5,9 +5,15 @@ These are dataclasses and not messages, since a plain script must not have to im
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TypeVar
 
 from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
+
+T = TypeVar("T")
+
+_KEPT_FRAMES_AT_EACH_END = 100
 
 SOME_COLLECTIVE = "a collective"
 """What a pulse says that a rank in a collective waits for. Only a look tells which one it is."""
@@ -130,3 +136,11 @@ class Arrivals:
     """The number of each collective, and the time of day on the worker's host in seconds."""
     operations: tuple[tuple[str, int], ...] = ()
     """For each of those, its name, such as "gloo:all_reduce", and the elements in its input."""
+
+
+def trim_stack(frames: Sequence[T]) -> Sequence[T]:
+    """Cut out the middle of a very deep stack, as of a runaway recursion."""
+    kept = _KEPT_FRAMES_AT_EACH_END
+    if len(frames) > 2 * kept:
+        return [*frames[:kept], *frames[-kept:]]
+    return frames

@@ -194,10 +194,7 @@ class DataQueue(Generic[T]):
 
     def put_nowait(self, *objs: T, version: int | None = None, group: object = None) -> None:
         """Put what there is room for now. Raise `Full`, with `.taken`, if that was not all."""
-        self._refuse_on_peer_loop("put_async")
-        if objs:
-            reply = peer_loop.wait_or_cancel(self._start_put(objs, 0, version, group))
-            _raise_unless_all_items_put(0, reply)
+        self.put(*objs, timeout=0, version=version, group=group)
 
     def _start_put(
         self, objs: tuple[T, ...], timeout: float | None, version: int | None, group: object

@@ -16,13 +16,11 @@ from runtime.base.imports import get_imported
 from runtime.base.private_names import PYTHON, Feature
 from runtime.base.program import PACKAGE_FOLDER
 from runtime.base.thread_frames import get_current_frames
-from runtime.diagnosis.worker_state import StackFrame, ThreadStack
+from runtime.diagnosis.worker_state import StackFrame, ThreadStack, trim_stack
 from runtime.worker.watcher import frames, hidden_threads
 from runtime.worker.watcher.frames import Location
 from runtime.worker.watcher.source_lines import SourceLines
 
-_KEPT_FRAMES_AT_EACH_END = 100
-"""A deeper stack, as of a runaway recursion, loses its middle."""
 _MAX_TASKS_READ = 10_000
 _MAX_TASK_STACKS = 50
 _COPY_ATTEMPTS = 10
@@ -129,10 +127,7 @@ class StackReader:
         self._source_lines.load([file for file in files if self._is_user_file(file)])
 
     def _describe_frames(self, locations: Sequence[Location]) -> tuple[StackFrame, ...]:
-        kept = _KEPT_FRAMES_AT_EACH_END
-        if len(locations) > 2 * kept:
-            locations = [*locations[:kept], *locations[-kept:]]
-        return tuple(self._describe_frame(location) for location in locations)
+        return tuple(self._describe_frame(location) for location in trim_stack(locations))
 
     def _describe_frame(self, location: Location) -> StackFrame:
         file, line, function = location

@@ -11,7 +11,7 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     text for the user   logs, phrases, columns, strict_json
     libraries' insides  private_names checks them; running_loop and thread_frames read Python's
     the machine         gpu, limits, syscalls
-    sharded tensors     geometry computes their boxes, local_shards finds their memory, and
-                        memory_layouts finds the memory that they share
+    sharded tensors     geometry computes their boxes, local_shards finds their memory,
+                        memory_layouts the memory that they share, and fsdp_groups those of FSDP2
     others              exports (that are imported on first use)
 """

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 import weakref
 from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from runtime.base import private_names, torch_versions
+from runtime.base import fsdp_groups, private_names, torch_versions
 from runtime.base.geometry import Box, Tile, list_splits, locate_shard, order_as_fsdp
 from runtime.errors import MisuseError
+
+logger = logging.getLogger(__name__)
 
 WRAPPED_MODULE_ATTRIBUTES = {
     "DistributedDataParallel": "module",
@@ -21,7 +24,19 @@ WRAPPED_MODULE_ATTRIBUTES = {
 
 _READING_SHARDS = "saving, restoring or sending a DTensor"
 
+_GUESSED_FSDP = (
+    "%s is cut like a parameter of FSDP2, so it is taken to hold that parameter's rows, as a copy "
+    "does. If distribute_tensor() has made it, it holds other rows: give it other placements. To "
+    "avoid this warning, pass the module or the optimizer itself"
+)
+_GUESSED_LITERAL = (
+    "%s is taken to hold the rows that distribute_tensor() gives for its placements. If it comes "
+    "from FSDP2, it holds other rows: keep its model alive in this process. To avoid this warning, "
+    "give it other placements"
+)
+
 _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
+_logged_guesses: set[str] = set()
 
 
 class LocalShard(NamedTuple):
@@ -40,7 +55,7 @@ class LocalShard(NamedTuple):
     fits_placements: bool = True
     """False for a DTensor whose local tensor is not of the size that its placements give it."""
     literal_tiles: Sequence[Tile] | None = None
-    """The tiles that its placements give if taken literally, or None unless FSDP2 holds others."""
+    """The tiles that `distribute_tensor` gives for its placements, if FSDP2 gives others."""
 
     @classmethod
     def whole(cls, local: Any) -> LocalShard:
@@ -107,10 +122,12 @@ def _require_readable_layout(tensor: Any) -> None:
         private_names.require(_READING_SHARDS, "torch", tensor, "_spec.shard_order")
 
 
-def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:
+def find_local_shard(tensor: Any, label: str, verb: str, *, warns: bool = True) -> LocalShard:
     """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes.
 
-    The error calls the tensor `label`, and advises what to `verb` instead, such as "save".
+    The error calls the tensor `label`, and advises what to `verb` instead, such as "save". It
+    `warns` once if it has to guess the rows. An optimizer's state has those of its parameter, and
+    so needs no warning of its own.
     """
     if not is_sharded(tensor):
         return LocalShard.whole(_get_dense_tensor(tensor, label, verb))
@@ -119,27 +136,17 @@ def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:
         raise MisuseError(f"{label} is a DTensor with a pending sum: redistribute() it first")
     _require_readable_layout(tensor)
     try:
-        splits = list_splits(tensor)
+        tiles, literal_tiles, guess = locate_tiles(tensor)
     except ValueError as error:
         raise MisuseError(f"{label}: {error}: redistribute() it first") from None
+    if warns and guess and guess not in _logged_guesses:
+        _logged_guesses.add(guess)
+        logger.warning(guess, label)
 
     local = _get_dense_tensor(tensor._local_tensor, label, verb)
-    tiles: list[Tile] = []
-    literal_tiles = None
-    if splits is None:
+    if tensor.device_mesh.get_coordinate() is None:
         # A rank outside of the mesh has nothing, whatever its local tensor looks like.
         local = local.new_empty(0)
-    else:
-        tiles = locate_shard(tensor.shape, splits)
-        # torch marks the strided shards that come from a view, and so not from FSDP2.
-        may_be_fsdp = getattr(tensor._spec, "use_strided_shard_as_shard_order", True)
-        fsdp_splits = order_as_fsdp(splits)
-        if may_be_fsdp and fsdp_splits != splits:
-            fsdp_tiles = locate_shard(tensor.shape, fsdp_splits)
-            # An uneven shard of another size was cut by `distribute_tensor`.
-            if fsdp_tiles != tiles and _count_elements(fsdp_tiles) == local.numel():
-                literal_tiles = tiles
-                tiles = fsdp_tiles
     if len(tiles) != 1 and _count_elements(tiles) != local.numel():
         raise MisuseError(
             f"{label} has a local shape of {list(local.shape)}, which its placements "
@@ -153,28 +160,77 @@ def find_local_shard(tensor: Any, label: str, verb: str) -> LocalShard:
         shape=list(tensor.shape),
         interleaved=tiles if len(tiles) > 1 else (),
         mesh=_make_mesh_label(tensor.device_mesh),
-        split=_list_split_dims(tensor),
+        split=[
+            None if placement.is_replicate() else placement.dim % tensor.ndim
+            for placement in tensor.placements
+        ],
         fits_placements=len(tiles) != 1 or tiles[0].box.shape == local.shape,
         literal_tiles=literal_tiles,
     )
 
 
+class _Location(NamedTuple):
+    """The tiles that a rank holds of a DTensor."""
+
+    tiles: list[Tile]
+    literal_tiles: list[Tile] | None = None
+    """As in `LocalShard`."""
+    guess: str = ""
+    """The warning to give, if nothing proves that these are the tiles."""
+
+
+def locate_tiles(tensor: Any) -> _Location:
+    """Find this rank's tiles of a DTensor. Raises `ValueError` for an unknown placement.
+
+    FSDP2 and `distribute_tensor` give different rows for some placements, and a tensor does not
+    record which of them has cut it. So this looks for a parameter of FSDP2 that is cut alike.
+    """
+    splits = list_splits(tensor)
+    if splits is None:
+        return _Location([])
+    literal_tiles = locate_shard(tensor.shape, splits)
+    fsdp_splits = order_as_fsdp(splits)
+    # torch marks the strided shards that come from a view, and so not from FSDP2.
+    may_be_fsdp = getattr(tensor._spec, "use_strided_shard_as_shard_order", True)
+    if not may_be_fsdp or fsdp_splits == splits:
+        return _Location(literal_tiles)
+    fsdp_tiles = locate_shard(tensor.shape, fsdp_splits)
+    if fsdp_tiles == literal_tiles:
+        return _Location(literal_tiles)
+
+    # An uneven shard may fit only one of the two.
+    local_size = tensor._local_tensor.numel()
+    if local_size != _count_elements(fsdp_tiles):
+        return _Location(literal_tiles, literal_tiles)
+    if local_size != _count_elements(literal_tiles):
+        return _Location(fsdp_tiles, literal_tiles)
+
+    parameters = _list_fsdp_parameters_like(tensor)
+    if not parameters:
+        return _Location(literal_tiles, literal_tiles, _GUESSED_LITERAL)
+    is_parameter = find_storage(tensor) in map(find_storage, parameters)
+    return _Location(fsdp_tiles, literal_tiles, "" if is_parameter else _GUESSED_FSDP)
+
+
+def _list_fsdp_parameters_like(tensor: Any) -> list[Any]:
+    """Return the parameters of FSDP2 that are cut as this DTensor is, into parts of equal lengths.
+
+    The other dimensions may differ, as they do if an optimizer keeps one number for each row.
+    """
+    cut_dims = [placement.dim for placement in tensor.placements if hasattr(placement, "dim")]
+    groups = fsdp_groups.list_all_groups()
+    parameters = [owner.sharded_param for group in groups for owner in group.fsdp_params]
+    return [
+        parameter
+        for parameter in parameters
+        if parameter.placements == tensor.placements
+        and parameter.device_mesh == tensor.device_mesh
+        and all(parameter.shape[dim] == tensor.shape[dim] for dim in cut_dims)
+    ]
+
+
 def _count_elements(tiles: Sequence[Tile]) -> int:
     return sum(tile.box.size for tile in tiles)
-
-
-def _list_split_dims(tensor: Any) -> list[int | None]:
-    """Return for each dimension of a DTensor's mesh the dimension of the tensor that it shards."""
-    dims = [
-        None if placement.is_replicate() else placement.dim % tensor.ndim
-        for placement in tensor.placements
-    ]
-    # A dimension is named twice only if it is cut twice. FSDP2 on one rank would otherwise be
-    # saved just like the misplaced shards of several ranks (`checkpoint/misplaced.py`).
-    for mesh_dim, dim in enumerate(dims):
-        if tensor.device_mesh.size(mesh_dim) == 1 and dims.count(dim) > 1:
-            dims[mesh_dim] = None
-    return dims
 
 
 def identify_memory(tensor: Any) -> tuple[Any, ...] | None:

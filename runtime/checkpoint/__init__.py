@@ -13,8 +13,7 @@ Begin with `manager.py`, which has the public class. `docs/checkpoint-format.md`
                        process stores it as blobs, and manifests commits the step
     saves in progress  background_saves (of this process), earlier_saves (of dead trainers),
                        identity (which rank this process is)
-    a saved step       index reads its nodes, coverage assembles chunks, and saved shows both.
-                       misplaced recognizes chunks that earlier versions gave wrong offsets
+    a saved step       index reads its nodes, coverage assembles chunks, and saved shows both
     restoring it       restoring walks the state, with objects, optimizers and positions. filling
                        plans its tensors: sources chooses their chunks, conversion and aliases
                        check them, reading copies them, and devices brings them to GPUs.

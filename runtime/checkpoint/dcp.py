@@ -310,7 +310,7 @@ class DcpReader(_NoCheckpointId, StorageReader):
 
 
 def _find_misread_shard(live_state: LiveValue, name: str) -> LocalShard | None:
-    """Return this rank's shard of an entry, if torch takes it for other rows than FSDP2 holds."""
+    """Return this rank's shard of an entry, if torch may take it for other rows."""
     tensor = live_state.get_child(name).value
     if not is_sharded(tensor):
         return None
@@ -320,8 +320,8 @@ def _find_misread_shard(live_state: LiveValue, name: str) -> LocalShard | None:
 
 def _build_misread_error(name: str, method: str) -> MisuseError:
     return MisuseError(
-        f"{name!r} is cut by FSDP2 over an uneven or interleaved tensor-parallel shard, whose "
-        f"rows torch.distributed.checkpoint locates wrongly: use the manager's {method}()"
+        f"{name!r} is cut as by FSDP2 over an uneven or interleaved tensor-parallel shard, "
+        f"whose rows torch.distributed.checkpoint locates wrongly: use the manager's {method}()"
     )
 
 

@@ -31,7 +31,7 @@ class LiveValue:
     def get_child(self, key: Any) -> LiveValue:
         """Return the live value at a key or a position of this one, or an empty one."""
         if isinstance(self.value, Mapping):
-            # torch.distributed.checkpoint has tensor text of all keys.
+            # torch.distributed.checkpoint has made text of all keys.
             is_number = isinstance(key, str) and key.removeprefix("-").isdecimal()
             if is_number and key not in self.value:
                 key = int(key)
@@ -129,7 +129,7 @@ class StagedTensor:
     def __init__(self, host: Any, own: Any) -> None:
         self.host = host
         self.own = own.detach()
-        self.local = shard_of(own, ()).local
+        self.local = shard_of(own, (), warns=False).local
         self.is_in_place = False
 
     def hand_out(self) -> Any:
@@ -141,7 +141,7 @@ class StagedTensor:
         if not is_sharded(self.own):
             return self.host.to(self.own.device)
         tensor = torch.empty_like(self.own)
-        shard_of(tensor, ()).local.copy_(self.host)
+        shard_of(tensor, (), warns=False).local.copy_(self.host)
         return tensor
 
     def is_intact(self) -> bool:

@@ -158,7 +158,7 @@ class TensorFiller:
         if result is None:
             return self._plan_read_via_host_memory(leaf, dtype, path, live, parameter_target)
 
-        shard = shard_of(result, path)
+        shard = shard_of(result, path, warns=False)
         self.device_memory.claim(shard.local, leaf)
         self._new_fills.append(self._make_fill(shard, leaf, path, parameter_target))
         return lambda: result
@@ -188,7 +188,7 @@ class TensorFiller:
         import torch
 
         if live.load_plan and live.matches(leaf["shape"], dtype) and can_be_filled(live.value):
-            own = shard_of(live.value, path)
+            own = shard_of(live.value, path, warns=parameter_target is None)
             host = torch.empty(own.local.shape, dtype=dtype, device="cpu")
             self._new_fills.append(
                 self._make_fill(own._replace(local=host), leaf, path, parameter_target)

@@ -18,6 +18,13 @@ Path = tuple[Any, ...]
 Leaf = Mapping[str, Any]
 """The description of a tensor or an array in an index: its `dtype`, `shape` and `chunks`."""
 
+LOCATED = "located"
+"""Marks a leaf whose offsets are right, although its placements alone would not show that.
+
+Earlier versions took the placements literally where FSDP2 cuts an interleaved tensor-parallel
+shard. Such a step has each rank's values in their local order, so the same layout gets them back.
+"""
+
 DICTS: dict[str, Any] = {"dict": dict, "ordered": OrderedDict, "counter": Counter}
 """The class of each kind of node that holds a dict."""
 ARRAYS = ("array", "scalar", "bytes")

@@ -12,8 +12,7 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from runtime.base.geometry import list_splits, locate_shard, order_as_fsdp
-from runtime.base.local_shards import is_sharded, is_tensor, unwrap_subclasses
+from runtime.base.local_shards import is_sharded, is_tensor, locate_tiles, unwrap_subclasses
 from runtime.checkpoint.index import SCALARS, MisfitError, Path, format_path
 from runtime.checkpoint.tensors import list_parts
 
@@ -144,8 +143,7 @@ def _describe_place(tensor: Any) -> dict[str, Any]:
     shape = list(tensor.shape)
     boxes = [[[0] * len(shape), shape]]
     if is_sharded(tensor):
-        splits = list_splits(tensor)
-        tiles = [] if splits is None else locate_shard(shape, order_as_fsdp(splits))
+        tiles = locate_tiles(tensor).tiles
         boxes = [[list(tile.box.offset), list(tile.box.shape)] for tile in tiles]
     return {"shape": shape, "boxes": boxes}
 

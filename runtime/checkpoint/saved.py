@@ -13,10 +13,10 @@ from typing import Any, NamedTuple
 
 from runtime.base.geometry import Box
 from runtime.base.serial import map_on_threads
-from runtime.checkpoint import blobs, coverage, misplaced, positions
+from runtime.checkpoint import blobs, coverage, positions
 from runtime.checkpoint.blobs import BlobReader
 from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
-from runtime.checkpoint.index import INDEX, Leaf, Path, format_path, walk
+from runtime.checkpoint.index import INDEX, LOCATED, Leaf, Path, format_path, walk
 from runtime.errors import CheckpointError
 from runtime.storage.store import Store
 
@@ -80,7 +80,8 @@ class SavedStep:
 
         Warns once if their chunks may have been saved with wrong offsets.
         """
-        if not self._has_warned_of_offsets and self.may_be_misplaced(path):
+        holdings = self._holdings.get(path, [])
+        if not self._has_warned_of_offsets and any(map(_may_be_misplaced, holdings)):
             self._has_warned_of_offsets = True
             log.warning(
                 "step %d: the rows of %s are in a wrong order here, if an earlier version saved "
@@ -89,19 +90,9 @@ class SavedStep:
                 self.number,
                 format_path(path),
             )
-        holdings = self._holdings.get(path, [])
         if ranks is not None:
             holdings = [holding for holding in holdings if holding.rank in ranks]
         return coverage.assemble(path, holdings)
-
-    def may_be_misplaced(self, path: Path) -> bool:
-        """Return whether the chunks at `path` look like those that have wrong offsets."""
-        # Only the first rank of a mesh can show it, and the holdings are in the order of the ranks.
-        first_leaves: dict[str | None, Leaf] = {}
-        for holding in self._holdings.get(path, []):
-            first_leaves.setdefault(holding.leaf.get("mesh"), holding.leaf)
-        world = len(self.ranks)
-        return any(misplaced.starts_misplaced_tensor(leaf, world) for leaf in first_leaves.values())
 
     def are_equal(self, first: SavedTensor, second: SavedTensor, boxes: Iterable[Box] = ()) -> bool:
         """Return whether two copies have the same chunks with the same bytes.
@@ -127,23 +118,20 @@ class SavedStep:
 
     def find_optimizer_ranks(self, path: Path, parameters: Any) -> set[int]:
         """Return the ranks whose optimizer at `path` was saved for parameters of these names."""
-        self._read_index_outlines(range(len(self.ranks)))
         return {
             rank
-            for rank, ids in enumerate(self.ranks)
-            if self._index_outlines[ids[INDEX]].parameters.get(path) == parameters
+            for rank, outline in enumerate(self._all_outlines)
+            if outline.parameters.get(path) == parameters
         }
 
     def find_ranks_with(self, paths: set[Path]) -> list[int]:
         """Return the ranks that have saved tensors at all of `paths`."""
-        self._read_index_outlines(range(len(self.ranks)))
-        return [rank for rank in range(len(self.ranks)) if paths <= self.list_paths(rank)]
+        outlines = enumerate(self._all_outlines)
+        return [rank for rank, outline in outlines if paths <= outline.tensors.keys()]
 
     def list_positions(self, path: Path) -> list[Any]:
         """Return the nodes of all ranks that have saved a position in a dataset at `path`."""
-        self._read_index_outlines(range(len(self.ranks)))
-        by_rank = [self._index_outlines[ids[INDEX]].positions for ids in self.ranks]
-        return [saved[path] for saved in by_rank if path in saved]
+        return [each.positions[path] for each in self._all_outlines if path in each.positions]
 
     def read_index(self, rank: int) -> Any:
         """Read one rank's index."""
@@ -157,6 +145,11 @@ class SavedStep:
         """Return the descriptions of one rank's tensors by their paths."""
         self._read_index_outlines([rank])
         return self._index_outlines[self.ranks[rank][INDEX]].tensors
+
+    @cached_property
+    def _all_outlines(self) -> list[_IndexOutline]:
+        self._read_index_outlines(range(len(self.ranks)))
+        return [self._index_outlines[ids[INDEX]] for ids in self.ranks]
 
     @cached_property
     def _holdings(self) -> dict[Path, list[Holding]]:
@@ -205,6 +198,15 @@ class SavedStep:
 def select_chunks(chunks: Iterable[TensorChunk], boxes: list[Box]) -> list[TensorChunk]:
     """Return the saved chunks of a tensor that overlap any of the regions in `boxes`."""
     return [chunk for chunk in chunks if any(chunk.box.intersect(box) for box in boxes)]
+
+
+def _may_be_misplaced(holding: Holding) -> bool:
+    """Return whether an earlier version has saved this as interleaved, and as cut twice."""
+    leaf = holding.leaf
+    if len(leaf["chunks"]) < 2 or LOCATED in leaf:
+        return False
+    dims = [dim for dim in leaf.get("split", ()) if dim is not None]
+    return len(set(dims)) < len(dims)
 
 
 def _get_element_size(dtype: str) -> int:

@@ -32,7 +32,7 @@ from runtime.base.local_shards import (
 from runtime.base.private_names import Feature
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.blobs import compute_stored_size
-from runtime.checkpoint.index import INDEX, Path, format_path
+from runtime.checkpoint.index import INDEX, LOCATED, Path, format_path
 from runtime.checkpoint.tensors import list_parts, shard_of
 from runtime.errors import MisuseError
 
@@ -104,6 +104,7 @@ class Snapshot:
         """The tensors outside of optimizers, among which these find their parameters."""
         self._optimizers: list[tuple[Any, dict[str, Any]]] = []
         """Each optimizer with its node."""
+        self._is_in_optimizer = False
         self.first_partial_tensor: Path | None = None
         """The path of the first tensor of which this rank has only a part."""
 
@@ -212,7 +213,9 @@ class Snapshot:
             return self._encode_value(state, path)
 
         known_count = len(self._tensors)
+        self._is_in_optimizer = True
         node = self._encode_value(quantized_state.take_apart(state, owner), path)
+        self._is_in_optimizer = False
         for inner_path, tensor in self._tensors[known_count:]:
             if list_parts(tensor) is not None:
                 raise MisuseError(
@@ -255,7 +258,7 @@ class Snapshot:
                 inner_tensors, context = subclass_parts
                 node: dict[str, Any] = self._encode_value(inner_tensors, path)
                 return node | {"subclass": type(value).__name__, "context": context}
-            shard = shard_of(value, path)
+            shard = shard_of(value, path, warns=not self._is_in_optimizer)
         dtype = str(shard.local.dtype).removeprefix("torch.")
         return self._encode_leaf("tensor", dtype, shard, path)
 
@@ -304,6 +307,8 @@ class Snapshot:
         leaf = {"dtype": dtype, "shape": shard.shape, "chunks": chunks}
         if shard.mesh is not None:
             leaf |= {"mesh": shard.mesh, "split": list(shard.split)}
+        if shard.interleaved or shard.literal_tiles:
+            leaf[LOCATED] = True
         return {kind: leaf}
 
     def _choose_blob(self, shard: LocalShard, is_whole: bool, path: Path) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 from runtime.base.geometry import Box, find_flaws
 from runtime.base.local_shards import LocalShard
 from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
-from runtime.checkpoint.index import INDEX, Leaf, MisfitError, Path, format_path
+from runtime.checkpoint.index import INDEX, LOCATED, Leaf, MisfitError, Path, format_path
 from runtime.checkpoint.namesakes import find_namesake
 from runtime.checkpoint.saved import SavedStep, select_chunks
 
@@ -123,14 +123,21 @@ class ChunkChooser:
         return self._list_candidate_copies(leaf, path, None)[0].find_flaw() is not None
 
     def was_misplaced(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
-        """Return whether this very shard was stored as its literal tiles (`misplaced.py`)."""
+        """Return whether an earlier version has stored this shard of FSDP2 as its literal tiles."""
         is_same_layout = leaf.get("mesh") == shard.mesh and leaf.get("split") == list(shard.split)
-        if not shard.literal_tiles or not is_same_layout:
+        if LOCATED in leaf or not shard.literal_tiles or not is_same_layout:
             return False
-        literal_boxes = [tile.box for tile in shard.literal_tiles]
-        if [chunk.box for chunk in self._list_own_chunks(leaf)] != literal_boxes:
+        saved = [chunk.box for chunk in self._list_own_chunks(leaf)]
+        is_literal = saved == [tile.box for tile in shard.literal_tiles]
+        is_as_large = sum(box.size for box in saved) == shard.local.numel()
+        if not is_literal or not is_as_large or saved == [box for box, _ in shard.list_views()]:
             return False
-        return self._step.may_be_misplaced(path)
+        self._warnings.setdefault(
+            "offsets",
+            f"{format_path(path)} was saved by an earlier version, and is taken to come from "
+            "FSDP2. If distribute_tensor() had made it, restore it into a plain tensor instead",
+        )
+        return True
 
     def list_warnings(self) -> list[str]:
         """Return warnings about what the ranks have saved and this rank does not get."""

@@ -14,9 +14,9 @@ from runtime.base.local_shards import (
 from runtime.checkpoint.index import Path, format_path
 
 
-def shard_of(tensor: Any, path: Path) -> LocalShard:
+def shard_of(tensor: Any, path: Path, *, warns: bool = True) -> LocalShard:
     """Return what this rank holds of a tensor. Raises `MisuseError` unless that is dense bytes."""
-    return find_local_shard(tensor, format_path(path), "save")
+    return find_local_shard(tensor, format_path(path), "save", warns=warns)
 
 
 def list_parts(tensor: Any) -> tuple[dict[str, Any], str] | None:

@@ -1,9 +1,9 @@
 """Make the shards of an FSDP2 model the only form of its parameters, and refuse FSDP1.
 
 After a forward, FSDP2 may keep the gathered parameters, and the next forward then uses them without
-looking at the shards. By default the root module does so. torch has no public way to see that, or
-to find the module of a shard, so this file reads private attributes. Where one is missing, the
-weights are refused, since the model could go on with its old ones.
+looking at the shards. By default the root module does so. torch has no public way to see that, so
+this file reads private attributes. Where one is missing, the weights are refused, since the model
+could go on with its old ones.
 """
 
 from __future__ import annotations
@@ -15,20 +15,15 @@ from typing import Any
 
 import torch
 
-from runtime.base import private_names
+from runtime.base import fsdp_groups
 from runtime.base.annotations import read_annotations
-from runtime.base.local_shards import find_storage, is_torch_instance
+from runtime.base.local_shards import find_storage
 from runtime.errors import MisuseError
 
 _FSDP1_ADVICE = (
     "whose flat shards are not boxes of the tensors: use FSDP2 (fully_shard), or publish the full "
     "state_dict() and receive with WeightReceiver(load=...)"
 )
-_FSDP2_PACKAGES = ("torch.distributed.fsdp", "torch.distributed._composable.fsdp")
-"""Where torch has `FSDPModule`. Version 2.5 has it only in the second."""
-
-_OPERATION = "sending or receiving the weights of an FSDP2 model"
-_require = functools.partial(private_names.require, _OPERATION, "torch")
 
 
 def reshard_modules(modules: Iterable[torch.nn.Module]) -> None:
@@ -38,7 +33,7 @@ def reshard_modules(modules: Iterable[torch.nn.Module]) -> None:
     for module in modules:
         if fsdp1 is not None and isinstance(module, fsdp1.FullyShardedDataParallel):
             raise MisuseError(f"the model is wrapped by FullyShardedDataParallel, {_FSDP1_ADVICE}")
-        for group in _list_parameter_groups(module):
+        for group in fsdp_groups.list_groups(module):
             _reshard_group(group)
 
 
@@ -54,11 +49,7 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
 
     Raises `MisuseError` if a value is such a gathered form, since a write to that would be lost.
     """
-    if not _has_sharded_any_module():
-        return
-    _require("torch.distributed._composable_state", "_module_state_mapping")
-    modules = list(sys.modules["torch.distributed._composable_state"]._module_state_mapping)
-    groups = [group for module in modules for group in _list_parameter_groups(module)]
+    groups = fsdp_groups.list_all_groups()
     if not groups:
         return
 
@@ -83,43 +74,17 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
             _reshard_group(group)
 
 
-def _has_sharded_any_module() -> bool:
-    """Return whether the program may have called `fully_shard`, which makes a subclass."""
-    for package in _FSDP2_PACKAGES:
-        base = getattr(sys.modules.get(package), "FSDPModule", None)
-        if base is not None and base.__subclasses__():
-            return True
-    return False
-
-
 def _get_gathered_form(parameter: Any) -> Any:
     """Return the gathered form of one of FSDP2's parameters, or None before the first gather."""
     gathered = getattr(parameter, "_unsharded_param", None)
     if gathered is None and not _declares_gathered_form(parameter.__class__):
-        _require(parameter, "_unsharded_param")
+        fsdp_groups.require(parameter, "_unsharded_param")
     return gathered
 
 
 @functools.cache
 def _declares_gathered_form(kind: type) -> bool:
     return any("_unsharded_param" in read_annotations(base) for base in kind.__mro__)
-
-
-def _list_parameter_groups(module: Any) -> list[Any]:
-    """Return the groups of parameters that FSDP2 gathers for this module itself."""
-    if not is_torch_instance(module, "FSDPModule"):
-        return []
-    _require(type(module), "_get_fsdp_state")
-    state = module._get_fsdp_state()
-    if hasattr(state, "_fsdp_param_groups"):
-        groups = list(state._fsdp_param_groups)
-    else:
-        # Older versions of torch have at most one group.
-        _require(state, "_fsdp_param_group")
-        groups = [state._fsdp_param_group] if state._fsdp_param_group else []
-    for group in groups:
-        _require(group, "fsdp_params", "wait_for_unshard", "reshard")
-    return groups
 
 
 def _reshard_group(group: Any) -> None:

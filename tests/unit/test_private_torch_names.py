@@ -12,7 +12,7 @@ from torch.distributed.tensor import DTensor, Shard
 from torch.nn.utils import parametrize
 from torch.utils.data import DataLoader, dataloader
 
-from runtime.base import local_shards
+from runtime.base import fsdp_groups, local_shards
 from runtime.checkpoint import objects, optimizers, snapshot
 from runtime.cluster import collectives
 from runtime.datasets import offload
@@ -180,7 +180,7 @@ def test_a_dimension_that_is_split_twice_needs_the_order_where_torch_has_one(gro
 def test_weights_of_fsdp2_are_refused_without_a_name(sharded_model, name):
     weights = sharded_model.state_dict()
     assert modules.list_weights(weights, writable=True).values.keys() == {"weight", "bias"}
-    (parameter_group,) = fsdp._list_parameter_groups(sharded_model)
+    (parameter_group,) = fsdp_groups.list_groups(sharded_model)
     owner_by_name = {
         "_get_fsdp_state": type(sharded_model).__bases__[0],
         "_module_state_mapping": sys.modules["torch.distributed._composable_state"],

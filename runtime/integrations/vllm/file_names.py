@@ -70,12 +70,15 @@ class FileNameConverter:
         return list(_revert_conversion(self._model, held).items())
 
     def list_missing(self, converted_names: set[str]) -> list[str]:
-        """Return the tensors of the files that are not among these, if all of these are known."""
-        if not converted_names <= self._in_files.keys():
-            return []
+        """Return the tensors of the files that are not among these."""
         # One name is enough for a tied tensor.
-        present_ids = {id(self._in_files[name]) for name in converted_names}
+        known_names = converted_names & self._in_files.keys()
+        present_ids = {id(self._in_files[name]) for name in known_names}
         return [name for name, tensor in self._in_files.items() if id(tensor) not in present_ids]
+
+    def list_unknown(self, converted_names: set[str]) -> list[str]:
+        """Return those of these names that the files do not have, as far as transformers knows."""
+        return sorted(converted_names - self._in_files.keys())
 
 
 def _find_block(name: str) -> str:
@@ -85,15 +88,13 @@ def _find_block(name: str) -> str:
 
 def _build_meta_model(hf_config: Any) -> Any:
     """Build the model of transformers without its values, or return None if there is none."""
-    if hf_config is None or not hf_config.architectures:
+    if hf_config is None:
         return None
     import transformers
 
-    architecture = hf_config.architectures[0]
-    model_class = getattr(transformers, architecture, None)
-    if model_class is None:
-        return None  # A model that brings its own code has the names of its files.
     try:
+        # A model that brings its own code is not found here. It has the names of its files.
+        model_class = getattr(transformers, hf_config.architectures[0])
         # vLLM has classes of its own for some configs, and building a model changes its config.
         config = model_class.config_class.from_dict(copy.deepcopy(hf_config.to_dict()))
         with torch.device("meta"):
@@ -102,9 +103,10 @@ def _build_meta_model(hf_config: Any) -> Any:
         model._weight_conversions = _list_usual_conversions(model)
     except Exception as error:  # noqa: BLE001 - vLLM may well know the published names
         logger.warning(
-            "vLLM gets the published tensors under their own names, since transformers could not "
-            "build a %s to look up those of its files: %r",
-            architecture,
+            "transformers cannot build the model %s by itself (%r). So vLLM gets the published "
+            "tensors under their own names, and a missing bias or buffer cannot be noticed: "
+            "publish the whole module, and compare the log-probabilities of both sides",
+            hf_config.architectures,
             error,
         )
         return None

@@ -150,13 +150,23 @@ class RankWeights:
     def _warn_of_missing_tensors(self, name: str) -> None:
         """Warn of gaps that the loader does not notice, as in a padded layer or a bias."""
         missing = self._converter.list_missing(self._converted_names)
-        if missing:
-            logger.warning(
-                "the weights %r lack these tensors of the model, so vLLM's answers may not be the "
-                "trainer's: %s. Publish the whole module, which includes its buffers",
-                name,
-                join_names(missing, _MAX_NAMES_IN_WARNING),
+        if not missing:
+            return
+        unknown = self._converter.list_unknown(self._converted_names)
+        doubt = ""
+        if unknown:
+            # vLLM also accepts some names that transformers does not.
+            unknown_text = join_names(unknown, _MAX_NAMES_IN_WARNING)
+            doubt = (
+                f". It cannot be checked whether these unknown ones replace them: {unknown_text}"
             )
+        logger.warning(
+            "the weights %r lack these tensors of the model, so vLLM's answers may not be the "
+            "trainer's: %s%s. Publish the whole module, which includes its buffers",
+            name,
+            join_names(missing, _MAX_NAMES_IN_WARNING),
+            doubt,
+        )
 
     def _load_converted(self, batch: NamedTensors) -> None:
         self._converted_names.update(name for name, _ in batch)

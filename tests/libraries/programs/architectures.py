@@ -204,6 +204,12 @@ def check_vllm_gets_the_tensors_of_the_files():
     without_buffers = dict(converter.convert(list(models["glm4_moe"].named_parameters())))
     (missing,) = converter.list_missing(set(without_buffers))
     assert missing.endswith("e_score_correction_bias")
+    with_unknown_name = {*without_buffers, "value_head.weight"}
+    assert converter.list_missing(with_unknown_name) == [missing]
+    assert converter.list_unknown(with_unknown_name) == ["value_head.weight"]
+
+    with tiny.expect_warning("a missing bias or buffer cannot be noticed", rank=tiny.RANK):
+        FileNameConverter(transformers.PretrainedConfig(architectures=["ModelWithOwnCode"]))
 
     router = ("model.layers.0.mlp.gate.weight", models["mixtral"].model.layers[0].mlp.gate.weight)
     converter = FileNameConverter(models["mixtral"].config)

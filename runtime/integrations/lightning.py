@@ -10,7 +10,7 @@ import logging
 import math
 import os
 import signal
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
@@ -46,6 +46,13 @@ _STOPPING = private_names.Feature(
 )
 
 
+class _Generators(NamedTuple):
+    """The seed of torch's generators, and their states on the CPU and on this rank's GPU."""
+
+    seed: int
+    states: list[torch.Tensor]
+
+
 class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     """Reports steps and metrics to the job, and saves and stops on SIGTERM.
 
@@ -66,6 +73,9 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         self._is_training = False
         self._is_stopping = False
         self._has_warned_of_plateau = False
+        self._is_just_resumed = False
+        """True in rank 0 from a resume until the end of its first batch."""
+        self._generators_before_batch = _Generators(seed=0, states=[])
         self._step_before_batch = 0
         self._has_just_stepped = False
         """True after a batch that has ended an optimizer step, so that no gradients are pending."""
@@ -97,6 +107,7 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
             self._stop_signal.watch()
         if trainer.is_global_zero:
             warn_of_unshielded_workers(trainer.train_dataloader)
+        self._is_just_resumed = trainer.ckpt_path is not None and trainer.is_global_zero
         self._is_training = True
         self._is_stopping = False
         self._has_just_stepped = False
@@ -143,8 +154,13 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     def on_train_batch_start(self, trainer: Trainer, *_: Any, **__: Any) -> None:
         self._phase.end()
         self._step_before_batch = trainer.global_step
+        if self._is_just_resumed:
+            self._generators_before_batch = _read_generators(trainer)
 
     def on_train_batch_end(self, trainer: Trainer, *_: Any, **__: Any) -> None:
+        if self._is_just_resumed:
+            self._is_just_resumed = False
+            _warn_of_random_draws(self._generators_before_batch, _read_generators(trainer))
         self._has_just_stepped = trainer.global_step != self._step_before_batch
         if not self._has_just_stepped:
             return
@@ -297,6 +313,26 @@ def _warn_of_missed_plateau_steps(trainer: Trainer, module: LightningModule) -> 
             )
             return True
     return False
+
+
+def _read_generators(trainer: Trainer) -> _Generators:
+    states = [torch.get_rng_state()]
+    device = trainer.strategy.root_device
+    if device.type == "cuda":
+        states.append(torch.cuda.get_rng_state(device))
+    return _Generators(torch.initial_seed(), states)
+
+
+def _warn_of_random_draws(before: _Generators, after: _Generators) -> None:
+    """Warn if a resumed batch has drawn random numbers without seeding the generators first."""
+    has_drawn = not all(map(torch.equal, before.states, after.states))
+    if has_drawn and before.seed == after.seed:
+        log.warning(
+            "the training draws random numbers, as for dropout, and Lightning does not save the "
+            "generators. Unless your program does, the resumed run draws other numbers than an "
+            "uninterrupted one: call torch.manual_seed() in the module's on_train_batch_start, "
+            "with a number made of the epoch, the batch and the rank"
+        )
 
 
 def _is_at_end_of_short_epoch(trainer: Trainer) -> bool:

@@ -91,6 +91,8 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         """True between two optimizer steps of a training that is not at its end."""
         self._awaits_evaluation = False
         """True while a stop is put off for an evaluation that steers the training."""
+        self._owes_evaluation = False
+        """True from when an evaluation is due until it is finished."""
         self._is_steered_by_metrics = False
         self._was_finished = False
         """True after a resume from the last step. Within an epoch, Trainer then runs one more."""
@@ -174,6 +176,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
         self._phase.begin(EVALUATION)
+        self._owes_evaluation = True
         if self._awaits_evaluation:
             return
         # Trainer gathers the results of each batch, so all ranks come here equally often.
@@ -183,6 +186,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     def on_evaluate(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
+        self._owes_evaluation = False
         if self._awaits_evaluation:  # This stays set, since more datasets may follow.
             self._may_stop = True
             if self._agree_to_stop(args):
@@ -200,6 +204,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     def on_predict(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:
+        self._owes_evaluation = False
         self._begin_next_phase(control)
 
     def on_save(
@@ -262,6 +267,7 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         # Trainer does not make up for an evaluation. It asks for an epoch's only after the step.
         is_epoch_over = float(state.epoch or 0).is_integer()
         is_due = control.should_evaluate or (args.eval_strategy == "epoch" and is_epoch_over)
+        self._owes_evaluation = is_due
         self._awaits_evaluation = is_resumable and is_due and self._is_steered_by_metrics
         self._may_stop = is_resumable and not self._awaits_evaluation
 
@@ -297,6 +303,12 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
 
         if state.is_world_process_zero:
             log.warning("stopped at step %d of %d", state.global_step, state.max_steps)
+            if self._owes_evaluation and state.global_step > 0:
+                log.warning(
+                    "the evaluation of this step is left out, and a resume does not make up for "
+                    "it. So the resumed run may draw other random numbers than an uninterrupted "
+                    "one, as for dropout, and this step cannot become the best one"
+                )
         # No rank may end before rank 0 has told the job: a launcher would end the others with it.
         _is_true_in_any_rank(True, args)
         self._leave_training()

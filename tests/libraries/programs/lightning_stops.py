@@ -49,6 +49,16 @@ class RegressionWithPlateau(Regression):
         return [optimizer], [{"scheduler": plateau, "monitor": "val_loss"}]
 
 
+class RegressionWithDropout(Regression):
+    def compute_loss(self, numbers):
+        return super().compute_loss(torch.dropout(numbers.float(), 0.5, self.training))
+
+
+class SeededRegressionWithDropout(RegressionWithDropout):
+    def on_train_batch_start(self, batch, batch_idx):
+        torch.manual_seed(hash((self.current_epoch, batch_idx, self.global_rank)))
+
+
 def make_stoppable_trainer(folder, *callbacks, save_last=True, **options):
     saving = ModelCheckpoint(folder, monitor="val_loss", save_top_k=2, save_last=save_last)
     return make_trainer(callbacks=[*callbacks, saving, RuntimeLightningCallback()], **options)
@@ -93,7 +103,26 @@ def check_repeated_stops_when_metrics_steer():
     assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
 
 
+def check_dropout():
+    """Check that a resume is warned of, and that it is exact if one follows the warning."""
+
+    def make(folder, *callbacks):
+        return make_stoppable_trainer(folder, *callbacks, max_epochs=1)
+
+    stop(make("dropout", SignalAt("on_train_batch_start", 0)), RegressionWithDropout())
+    with tiny.expect_warning("does not save the generators", rank=0):
+        fit(make("dropout"), RegressionWithDropout(), ckpt_path="last")
+
+    expected = fit(make("seeded-whole"), SeededRegressionWithDropout())
+    stop(make("seeded", SignalAt("on_train_batch_start", 0)), SeededRegressionWithDropout())
+    with TestCase().assertNoLogs(tiny.LOGGER):
+        resumed = fit(make("seeded"), SeededRegressionWithDropout(), ckpt_path="last")
+    assert tiny.hash_weights(resumed) == tiny.hash_weights(expected)
+
+
 def check_warnings():
+    check_dropout()
+
     # The loader has six batches, so the second epoch gets only two.
     short = {"limit_train_batches": 4}
     assert stop(make_stoppable_trainer("short", SignalAt("on_train_batch_start", 2), **short)) == 3

@@ -97,8 +97,10 @@ def check_resume_of_finished_training():
 def check_stops():
     check_resume("accumulating", "on_substep_end", 1, saved_step=2)
     check_resume("epoch-end", "on_step_begin", 2, saved_step=3)
-    check_resume("evaluating", "on_prediction_step", 4, saved_step=4, **ONLY_THE_BEST)
-    check_resume("saving", "on_save", 4, saved_step=4, **EACH_SECOND_STEP)
+    with tiny.expect_warning("evaluation of this step is left out", rank=0):
+        check_resume("evaluating", "on_prediction_step", 4, saved_step=4, **ONLY_THE_BEST)
+    with tiny.expect_warning("evaluation of this step is left out", rank=None):
+        check_resume("saving", "on_save", 4, saved_step=4, **EACH_SECOND_STEP)
     check_resume("best", "on_step_begin", 4, saved_step=5, **ONLY_THE_BEST)
     check_resume("model-only", "on_save", 2, saved_step=2, save_only_model=True, **EACH_SECOND_STEP)
     check_resume("workers", "on_step_begin", 3, saved_step=4, dataloader_num_workers=1)
@@ -111,7 +113,8 @@ def check_stops():
     # The evaluation that is due at the step of the stop is left out.
     save_if_best = {"save_strategy": "best", "metric_for_best_model": "loss"}
     trainer = make_trainer("due", **EACH_SECOND_STEP | save_if_best)
-    assert stop(trainer, "on_step_begin", 1) == "checkpoint-2"
+    with tiny.expect_warning("may draw other random numbers", rank=0):
+        assert stop(trainer, "on_step_begin", 1) == "checkpoint-2"
     assert not any("eval_loss" in line for line in trainer.state.log_history)
 
     # Before the first step there is nothing to save.

@@ -13,5 +13,5 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     the machine         gpu, limits, syscalls
     sharded tensors     geometry computes their boxes, local_shards finds their memory,
                         memory_layouts the memory that they share, and fsdp_groups those of FSDP2
-    others              exports (that are imported on first use)
+    others              exports (that are imported on first use), tensor_names
 """

@@ -46,44 +46,33 @@ def find_unfinished(owner: object) -> dict[SafeFuture[None], int]:
     }
 
 
-def count_failures(owner: object) -> int:
-    """Count the failed saves of `owner` that the program has not seen."""
-    return sum(
-        save.owner is owner and _get_failure(written) is not None
-        for written, save in _tracked_saves.copy().items()
-    )
+def find_failures(owner: object = None) -> dict[SafeFuture[None], BaseException]:
+    """Return the unseen errors of the saves of `owner`, or of all saves, oldest first."""
+    failures = {}
+    for written, save in _tracked_saves.copy().items():
+        error = written.exception() if written.done() else None
+        if error is not None and owner in (None, save.owner):
+            failures[written] = error
+    return failures
 
 
 def take_failures(owner: object) -> list[BaseException]:
     """Return the errors of the failed saves of `owner`, oldest first, and stop tracking them."""
-    failures = []
-    for written, save in _tracked_saves.copy().items():
-        if save.owner is not owner:
-            continue
-        failure = _get_failure(written)
-        if failure is not None:
-            forget(written)
-            failures.append(failure)
-    return failures
+    failures = find_failures(owner)
+    for written in failures:
+        forget(written)
+    return list(failures.values())
 
 
 def find_unseen_failure() -> BaseException | None:
     """Return the first error of a save in this process that the program has not seen, or None."""
-    for written in list(_tracked_saves):
-        failure = _get_failure(written)
-        if failure is not None:
-            return failure
-    return None
+    return next(iter(find_failures().values()), None)
 
 
 def _forget_if_successful(written: Future[None]) -> None:
     assert isinstance(written, SafeFuture)
     if not written.exception():
         forget(written)
-
-
-def _get_failure(written: SafeFuture[None]) -> BaseException | None:
-    return written.exception() if written.done() else None
 
 
 exit_checks.register(find_unseen_failure)

@@ -6,8 +6,8 @@ A step is saved as bytes (`series.py`), as a state (`manifests.py`), or as both.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -16,7 +16,6 @@ from runtime.checkpoint.layout import PARTS_FOLDER_NAME, name_manifest
 from runtime.checkpoint.saved import SavedStep
 from runtime.checkpoint.series import Series
 from runtime.errors import CheckpointCorrupt, CheckpointError
-from runtime.storage.store import Store
 
 log = logging.getLogger(__name__)
 
@@ -36,17 +35,7 @@ class Catalog:
     def __init__(self, series: Series, path: str) -> None:
         self.series = series
         self.path = path
-
-    @contextmanager
-    def use_store(self, action: str) -> Iterator[Store]:
-        """Yield the store, and turn its errors into a `CheckpointError` that names `action`."""
-        try:
-            yield self.series.open_store()
-        except OSError as error:
-            if isinstance(error, FileNotFoundError) and error.errno is None:
-                raise  # It reports a missing step, and does not come from the store.
-            reason = error.strerror or error
-            raise CheckpointError(f"cannot {action} in {self.path}: {reason}") from error
+        self.use_store = series.use_store
 
     def list_steps(self) -> list[int]:
         """Return the steps that were saved as states or as bytes, in ascending order."""

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from runtime.base.tensor_names import name_dtype
 from runtime.checkpoint.index import MisfitError, Path, format_path
 
 
@@ -29,8 +30,8 @@ class Conversion:
         self._saved_range = _find_value_range(saved)
         self._target_range = _find_value_range(target)
         self.description = (
-            f"{format_path(path)} was saved as {_format_dtype(saved)}, "
-            f"but is {_format_dtype(target)} here"
+            f"{format_path(path)} was saved as {name_dtype(saved)}, "
+            f"but is {name_dtype(target)} here"
         )
 
     @property
@@ -86,7 +87,7 @@ class Conversion:
 
 def _find_value_range(dtype: Any) -> _ValueRange:
     """Return the range of a dtype of torch or numpy."""
-    if _format_dtype(dtype) == "bool":
+    if name_dtype(dtype) == "bool":
         return _ValueRange(0, 1, 0)
     library: Any = np
     if isinstance(dtype, np.dtype):
@@ -111,9 +112,3 @@ def _as_array(values: Any) -> Any:
     if values.is_floating_point():
         values = values.double()  # numpy has no bfloat16 and no float8
     return values.numpy()
-
-
-def _format_dtype(dtype: Any) -> str:
-    if isinstance(dtype, np.dtype):
-        return dtype.name
-    return str(dtype).removeprefix("torch.")

@@ -7,12 +7,14 @@ one would then be on the GPU twice, so it gets its own tensors back, filled with
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any
 
 from runtime.base.local_shards import is_sharded, is_storage_freed, is_tensor, is_torch_instance
+from runtime.base.memory_layouts import MemoryLayout, group_overlapping
 from runtime.checkpoint.snapshot import LARGE_BYTES
 from runtime.checkpoint.tensors import shard_of
 
@@ -61,9 +63,8 @@ class DeviceMemory:
     def __init__(self) -> None:
         self.spare_bytes = LARGE_BYTES
         """The device memory that a restore may use beside the state: that of its largest tensor."""
-        self._memory_claims_by_device = defaultdict[Any, list[tuple[int, int, Any]]](list)
-        """By device, the start, the end and the content of each claim."""
-        self._conflicting_claims: set[tuple[Any, int]] | None = None
+        self._claims: list[tuple[MemoryLayout, Mapping[str, Any]]] = []
+        """The memory of each claim, with the saved tensor that belongs there."""
         self._claimed_bytes = Counter[tuple[Any, int]]()
         """The claimed bytes of each storage, by its device and address."""
         self._claimed_addresses: set[tuple[Any, int]] = set()
@@ -73,15 +74,10 @@ class DeviceMemory:
         if local.device.type == "cpu" or not local.numel():
             return
         self.spare_bytes = max(self.spare_bytes, local.nbytes)
-        steps = zip(local.shape, local.stride(), strict=True)
-        last_element = sum((size - 1) * stride for size, stride in steps)
-        start = local.data_ptr()
-        end = start + (last_element + 1) * local.element_size()
-        self._memory_claims_by_device[local.device].append(
-            (start, end, (start, local.stride(), leaf))
-        )
-        if (local.device, start) not in self._claimed_addresses:  # tied tensors count once
-            self._claimed_addresses.add((local.device, start))
+        self._claims.append((MemoryLayout.from_tensor(local), leaf))
+        address = (local.device, local.data_ptr())
+        if address not in self._claimed_addresses:  # tied tensors count once
+            self._claimed_addresses.add(address)
             self._claimed_bytes[local.device, local.untyped_storage().data_ptr()] += local.nbytes
 
     def is_borrowed(self, local: Any) -> bool:
@@ -98,25 +94,17 @@ class DeviceMemory:
 
         Call this only after the last `claim`.
         """
-        if self._conflicting_claims is None:
-            self._conflicting_claims = self._find_conflicting_claims()
-        return (local.device, local.data_ptr()) in self._conflicting_claims
+        return (str(local.device), local.data_ptr()) in self._contested_addresses
 
-    def _find_conflicting_claims(self) -> set[tuple[Any, int]]:
-        """Return the device and the address of each claim that overlaps one with other content."""
+    @cached_property
+    def _contested_addresses(self) -> set[tuple[str, int]]:
+        """Find the device and the address of each claim that overlaps one with other content."""
         contested = set()
-        for device, claims in self._memory_claims_by_device.items():
-            overlapping: list[list[tuple[int, Any]]] = []
-            reached = 0
-            for start, end, content in sorted(claims, key=lambda claim: claim[0]):
-                if start >= reached:
-                    overlapping.append([])
-                overlapping[-1].append((start, content))
-                reached = max(reached, end)
-            # Tied weights overlap too, but have the same content.
-            for group in overlapping:
-                if any(content != group[0][1] for _, content in group):
-                    contested |= {(device, start) for start, _ in group}
+        for positions in group_overlapping(layout for layout, _ in self._claims):
+            group = [self._claims[position] for position in positions]
+            # Tied weights overlap too, but have the same memory and content.
+            if any(claim != group[0] for claim in group):
+                contested |= {(layout.device, layout.address) for layout, _ in group}
         return contested
 
 

@@ -64,7 +64,6 @@ def _wait_for_saves_of_job(saver: SaverIdentity, path: str) -> bool:
 def _wait_while_busy(is_busy: Callable[[], bool], path: str) -> None:
     """Poll until `is_busy` is false. Warn of a long wait, and give up at the timeout."""
     started = time.monotonic()
-    has_warned = False
     subject = f"a save of an earlier process to {path}"
     with waits.Wait(lambda: [OpenWait("checkpoint", subject)]) as wait:
         while is_busy():
@@ -73,7 +72,6 @@ def _wait_while_busy(is_busy: Callable[[], bool], path: str) -> None:
                 raise CheckpointError(
                     f"{path}: an earlier save is still being written after {_WAIT_TIMEOUT_S:g} s"
                 )
-            if waited_s > waits.WARN_AFTER_S and not has_warned:
-                has_warned = True
+            if waited_s > waits.WARN_AFTER_S and wait.subject is None:
                 wait.warn(subject)
             time.sleep(_POLL_INTERVAL_S)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import torch
 
+from runtime.base.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
 from runtime.checkpoint import safetensors_files
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.coverage import SavedTensor
@@ -26,9 +27,6 @@ log = logging.getLogger(__name__)
 _WRAPPER_MODULE_NAMES = ("_orig_mod", "_checkpoint_wrapped_module", "_fsdp_wrapped_module")
 """The words that torch.compile, activation checkpointing and FSDP add to the names of weights."""
 _DDP_PREFIX = "module."
-_PEFT_PREFIX = "base_model.model."
-_CONVERTIBLE_DTYPES = (torch.float64, torch.float32, torch.float16, torch.bfloat16)
-"""The dtypes that `--dtype` changes. Weights of 8 bits mean nothing without their scales."""
 
 
 class KeySelection(NamedTuple):
@@ -74,7 +72,7 @@ class Export:
             named.append((_join_keys(keys), tensor))
         if all(name.startswith(_DDP_PREFIX) for name, _ in named):
             named = [(name.removeprefix(_DDP_PREFIX), tensor) for name, tensor in named]
-        if named and all(name.startswith(_PEFT_PREFIX) for name, _ in named):
+        if named and all(name.startswith(PEFT_PREFIX) for name, _ in named):
             raise MisuseError(
                 "these are the weights of a peft model, and from_pretrained would pass over all "
                 "their names. Save get_peft_model_state_dict(model) under a key of its own, and "
@@ -194,7 +192,8 @@ class Export:
         return self._convert_to_export_dtype(self._read_tensor(tensor), tensor.path)
 
     def _choose_dtype(self, saved: torch.dtype) -> torch.dtype:
-        if self._dtype is not None and saved in _CONVERTIBLE_DTYPES:
+        # Weights of 8 bits mean nothing without their scales.
+        if self._dtype is not None and name_dtype(saved) in PLAIN_FLOATS:
             return self._dtype
         return saved
 

@@ -12,6 +12,7 @@ import numpy as np
 from runtime.base import gpu
 from runtime.base.local_shards import LocalShard, is_sharded, is_tensor
 from runtime.base.memory_layouts import MemoryLayout, group_overlapping
+from runtime.base.tensor_names import get_dtype
 from runtime.checkpoint import aliases, optimizers
 from runtime.checkpoint.blobs import BlobRange
 from runtime.checkpoint.conversion import Conversion
@@ -91,7 +92,7 @@ class TensorFiller:
 
         if target is None and _was_sharded(leaf):
             self._gathered_path = path
-        return self._plan_read_via_host_memory(leaf, _get_torch_dtype(leaf), path, live)
+        return self._plan_read_via_host_memory(leaf, get_dtype(leaf["dtype"]), path, live)
 
     def fill_in_place(self, shard: LocalShard, leaf: Leaf, path: Path) -> None:
         """Plan to read saved values directly into the program's existing tensor or array."""
@@ -133,7 +134,7 @@ class TensorFiller:
         If it is left on the CPU here, the optimizer moves it while loading.
         """
         parameter = parameter_target.parameter
-        dtype = _get_torch_dtype(leaf)
+        dtype = get_dtype(leaf["dtype"])
         if path[-1] in parameter_target.same_shape:
             refuse_other_tensor("tensor", leaf, parameter, path)
             if parameter_target.is_cast and parameter.is_floating_point():
@@ -218,7 +219,7 @@ class TensorFiller:
         elif self._chunk_chooser.was_misplaced(leaf, path, shard):
             shard = shard._replace(interleaved=shard.literal_tiles or ())
         is_array = isinstance(shard.local, np.ndarray)
-        dtype = np.dtype(leaf["dtype"]) if is_array else _get_torch_dtype(leaf)
+        dtype = np.dtype(leaf["dtype"]) if is_array else get_dtype(leaf["dtype"])
         find_ranks = parameter_target.find_ranks if parameter_target else None
         chunks = self._chunk_chooser.choose(leaf, path, shard, find_ranks, is_new)
         return _Fill(path, shard, chunks, dtype)
@@ -277,12 +278,6 @@ def _can_fill_array(array: Any, shape: list[int], dtype: Any) -> bool:
     """Return whether an existing array can take saved values of this shape and dtype in place."""
     are_numbers = array.dtype.kind in _NUMBER_KINDS and dtype.kind in _NUMBER_KINDS
     return are_numbers and array.flags.writeable and list(array.shape) == shape
-
-
-def _get_torch_dtype(leaf: Leaf) -> Any:
-    import torch
-
-    return getattr(torch, leaf["dtype"])
 
 
 def _redirect_fill_to_host_memory(fill: _Fill) -> _Fill:

@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
 from typing import Any
 
+from runtime.base.tensor_names import get_dtype
+
 INDEX = "index"
 """The name of the blob that holds a rank's index."""
 
@@ -38,7 +40,7 @@ _TEXT_PARSERS_BY_KIND: dict[str, Callable[[str], Any]] = {
     "float": float,
     "complex": complex,
     "path": pathlib.Path,
-    "dtype": lambda name: getattr(import_module("torch"), name),
+    "dtype": get_dtype,
     "device": lambda name: import_module("torch").device(name),
 }
 

@@ -56,8 +56,6 @@ _WriteFunction = Callable[[], SaveResult]
 _MAX_SAVES_IN_FLIGHT = 2
 """How many saves of bytes may be unwritten. Each holds its bytes, so a further one has to wait."""
 
-_LOG_WAIT_AFTER_S = 10.0
-
 _MAX_FIRST_FAILURES = 2
 """When so many saves have failed and none has succeeded, the next one raises."""
 _MAX_LATER_FAILURES = 5
@@ -236,7 +234,7 @@ class CheckpointManager:
 
         self._wait_for_state_saves()
         step = _check_optional_step(step)
-        series = Series(open_store(self._address, self._files), find_roles=find_shared_folder_roles)
+        series = Series(self._store, find_roles=find_shared_folder_roles)
         catalog = Catalog(series, self._path)
         agreement.check_ranks_agree(catalog, takes_newest=step is None)
         if step is None:
@@ -256,7 +254,7 @@ class CheckpointManager:
         _check_bytes(data)
         step = check_int("step", step, 0)
         while (blocking_save := self._find_blocking_save()) is not None:
-            await self._wait_until_done(blocking_save, None, f"the save before step {step}")
+            await self._wait_until_done(blocking_save, None)
         self._raise_if_saves_keep_failing()
         size, write = self._prepare_write(data, step)
         self._submit_save_and_log_failure(step, size, write)
@@ -328,7 +326,7 @@ class CheckpointManager:
         If a save has failed in the background, raise its error, once.
         """
         all_written = self._executor.submit(_do_nothing)
-        await self._wait_until_done(all_written, timeout, "saves to be written")
+        await self._wait_until_done(all_written, timeout)
         self._raise_unseen_failures()
 
     def wait_sync(self, timeout: float | None = None) -> None:
@@ -353,7 +351,8 @@ class CheckpointManager:
 
     def _write_bytes(self, step: int, data: memoryview) -> SaveResult:
         self._warn_if_another_actor_saves_here()
-        return _commit_bytes(self._series, step, data)
+        result = self._series.commit(step, data)
+        return SaveResult(result.stored_bytes, len(result.expired))
 
     def _warn_if_another_actor_saves_here(self) -> None:
         if self._has_warned_of_actor:
@@ -404,7 +403,7 @@ class CheckpointManager:
     def _raise_if_saves_keep_failing(self) -> None:
         """Keep a program that ignores its saves' outcomes from training on without checkpoints."""
         limit = _MAX_LATER_FAILURES if self._statistics.saves else _MAX_FIRST_FAILURES
-        unseen_count = background_saves.count_failures(self._executor)
+        unseen_count = len(background_saves.find_failures(self._executor))
         if self._failures_in_a_row >= limit and unseen_count >= limit:
             self._raise_unseen_failures()
 
@@ -476,21 +475,14 @@ class CheckpointManager:
         with waits.Wait(self._list_awaited_saves):
             return wait_for_all([future], timeout)
 
-    async def _wait_until_done(
-        self, future: SafeFuture[None], timeout: float | None, description: str
-    ) -> None:
+    async def _wait_until_done(self, future: SafeFuture[None], timeout: float | None) -> None:
         """Wait until `future` has succeeded or failed. Giving up does not cancel it."""
-        done = signal_first_done(future)
-        silent_s = _LOG_WAIT_AFTER_S if timeout is None else min(timeout, _LOG_WAIT_AFTER_S)
-        with waits.Wait(self._list_awaited_saves, is_task=True):
-            if await _wait_for_event(done, silent_s):
-                return
-            if timeout is None or timeout > silent_s:
-                log.info("%s: waiting for %s", self._path, description)
-                remaining_s = None if timeout is None else timeout - silent_s
-                if await _wait_for_event(done, remaining_s):
-                    return
-        raise self._make_timeout_error(timeout)
+        try:
+            with waits.Wait(self._list_awaited_saves, is_task=True):
+                async with asyncio.timeout(timeout):
+                    await signal_first_done(future).wait()
+        except TimeoutError:
+            raise self._make_timeout_error(timeout) from None
 
     def _make_timeout_error(self, timeout: float | None) -> Timeout:
         unfinished = background_saves.find_unfinished(self._executor)
@@ -528,21 +520,6 @@ def _log_save_failure(step: int, written: Future[None]) -> None:
 
 def _do_nothing() -> None:
     """Return at once. Queued behind the saves, this shows when they are done."""
-
-
-async def _wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
-    """Wait until `event` is set. Return False if the timeout comes first."""
-    try:
-        async with asyncio.timeout(timeout_s):
-            await event.wait()
-    except TimeoutError:
-        return False
-    return True
-
-
-def _commit_bytes(series: Series, step: int, data: memoryview) -> SaveResult:
-    result = series.commit(step, data)
-    return SaveResult(result.stored_bytes, len(result.expired))
 
 
 def _check_optional_step(step: int | None) -> int | None:

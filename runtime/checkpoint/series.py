@@ -81,7 +81,7 @@ class Series:
 
     def list_steps(self) -> list[int]:
         """Return the steps that `fetch` can load, in ascending order."""
-        with self._use_store("list", None):
+        with self.use_store("list checkpoints"):
             return sorted(
                 {file.step for file in self._list_files() if self._may_this_rank_load(file)}
             )
@@ -92,7 +92,7 @@ class Series:
         After an error the earlier steps are as they were, and a new step does not exist.
         """
         file = CheckpointFile(step, self._rank, self._compression)
-        with self._use_store("save", file):
+        with self.use_store("save", file):
             self._folder.create()
             self.open_store(claim=True)
             if self._has_rank_zero_saved_same_bytes(file, data):
@@ -112,9 +112,9 @@ class Series:
 
     def fetch(self, step: int) -> bytes:
         """Return the bytes of `step`: this rank's own if it has any, and otherwise rank 0's."""
-        with self._use_store("load", CheckpointFile(step, self._rank)):
+        with self.use_store("load", CheckpointFile(step, self._rank)):
             file = self._choose_file_to_load(step)
-        with self._use_store("load", file):
+        with self.use_store("load", file):
             try:
                 stored = self._read_verified_file(file)
             except FileNotFoundError:  # Another process has deleted it since it was listed.
@@ -123,7 +123,7 @@ class Series:
 
     def verify(self, step: int) -> bool:
         """Check the files of all ranks for `step`. Return False if one has no digest to check."""
-        with self._use_store("verify", CheckpointFile(step, self._rank)):
+        with self.use_store("verify", CheckpointFile(step, self._rank)):
             files = self._list_step_files(step)
             if not files:
                 raise self._make_missing_step_error(step)
@@ -133,7 +133,7 @@ class Series:
 
     def delete(self, step: int) -> None:
         """Remove `step`. Rank 0 removes the files of all ranks, and another rank only its own."""
-        with self._use_store("delete", CheckpointFile(step, self._rank)):
+        with self.use_store("delete", CheckpointFile(step, self._rank)):
             if not self._list_step_files(step):
                 raise self._make_missing_step_error(step)
             with self._folder.lock():
@@ -389,30 +389,22 @@ class Series:
     # Errors
 
     @contextmanager
-    def _use_store(self, verb: str, file: CheckpointFile | None) -> Iterator[None]:
-        """Go to the role's folder, and turn the store's errors into ones that name the step."""
+    def use_store(self, action: str, file: CheckpointFile | None = None) -> Iterator[Store]:
+        """Yield the role's folder, and turn its errors into ones that name `action` and `file`."""
         try:
-            self.open_store()
-            yield
+            yield self.open_store()
         except OSError as error:
             if isinstance(error, FileNotFoundError) and error.errno is None:
-                raise  # It comes from `_make_missing_step_error`, not from the store.
-            raise self._make_storage_error(verb, file, error) from error
+                raise  # It reports a missing step, and does not come from the store.
+            path = self._folder.path
+            reason = error.strerror or error
+            if file is None:
+                raise CheckpointError(f"cannot {action} in {path}: {reason}") from error
+            message = f"cannot {action} step {file.step} as {path}/{file.name}: {reason}"
+            raise CheckpointError(message, file.step, file.name) from error
 
     def _make_missing_step_error(self, step: int) -> FileNotFoundError:
         return FileNotFoundError(f"no checkpoint of step {step} in {self._folder.path}")
-
-    def _make_storage_error(
-        self, verb: str, file: CheckpointFile | None, error: OSError
-    ) -> CheckpointError:
-        if file is None:
-            return CheckpointError(f"cannot {verb} checkpoints in {self._folder.path}: {error}")
-        return CheckpointError(
-            f"cannot {verb} step {file.step} as {self._folder.path}/{file.name}: "
-            f"{error.strerror or error}",
-            step=file.step,
-            piece=file.name,
-        )
 
 
 def _decompress_file(file: CheckpointFile, stored: bytes) -> bytes:

@@ -30,6 +30,7 @@ from runtime.base.local_shards import (
     is_torch_instance,
 )
 from runtime.base.private_names import Feature
+from runtime.base.tensor_names import name_dtype
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.blobs import compute_stored_size
 from runtime.checkpoint.index import INDEX, LOCATED, Path, format_path
@@ -259,8 +260,7 @@ class Snapshot:
                 node: dict[str, Any] = self._encode_value(inner_tensors, path)
                 return node | {"subclass": type(value).__name__, "context": context}
             shard = shard_of(value, path, warns=not self._is_in_optimizer)
-        dtype = str(shard.local.dtype).removeprefix("torch.")
-        return self._encode_leaf("tensor", dtype, shard, path)
+        return self._encode_leaf("tensor", name_dtype(shard.local.dtype), shard, path)
 
     def _encode_key(self, key: Any, path: Path) -> Any:
         """Encode the key of a dict or the item of a set, which must need no blob."""

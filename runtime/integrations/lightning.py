@@ -18,11 +18,12 @@ from lightning.pytorch.callbacks import EarlyStopping, ModelCheckpoint
 from lightning.pytorch.utilities.exceptions import SIGTERMException
 
 from runtime.base import private_names
+from runtime.base.futures import is_main_thread
 from runtime.datasets.trainer import find_progress
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
 from runtime.integrations.lightning_checkpoints import RuntimeCheckpointIO, refuse_sharded_strategy
-from runtime.integrations.stop_signal import StopSignalListener, is_main_thread
+from runtime.integrations.stop_signal import StopSignalListener
 from runtime.integrations.training import (
     EVALUATION,
     SAVING,

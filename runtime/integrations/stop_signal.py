@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import signal
-import threading
 from types import FrameType
 from typing import Any
 
+from runtime.base.futures import is_main_thread
 from runtime.integrations.training import find_worker
 from runtime.worker.identity import Worker
 from runtime.worker.signals import StopRequest
@@ -65,8 +65,3 @@ class StopSignalListener:
         self._has_arrived = True
         if callable(self._previous_handler):
             self._previous_handler(signal_number, frame)
-
-
-def is_main_thread() -> bool:
-    """Return whether this is the only thread that Python allows to set signal handlers."""
-    return threading.current_thread() is threading.main_thread()

@@ -9,6 +9,7 @@ import inspect
 import logging
 from collections.abc import Mapping
 from contextlib import ExitStack
+from traceback import walk_stack
 from typing import Any
 
 from runtime.base.checks import check_seconds
@@ -94,20 +95,17 @@ def find_caller(kind: type) -> Any:
 
     The libraries do not tell all of their plug-ins which object they belong to.
     """
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_code.co_varnames[:1] == ("self",):
-            caller = frame.f_locals.get("self")
-            if isinstance(caller, kind):
-                return caller
-        frame = frame.f_back
+    for frame, _ in walk_stack(inspect.currentframe()):
+        is_method = frame.f_code.co_varnames[:1] == ("self",)
+        if is_method and isinstance(frame.f_locals.get("self"), kind):
+            return frame.f_locals["self"]
     return None
 
 
 def find_callers_argument(function: Any, name: str) -> Any:
     """Return the argument `name` in the innermost call of `function` that has led here, or None."""
     code = inspect.unwrap(function).__code__
-    frame = inspect.currentframe()
-    while frame is not None and frame.f_code is not code:
-        frame = frame.f_back
-    return None if frame is None else frame.f_locals.get(name)
+    for frame, _ in walk_stack(inspect.currentframe()):
+        if frame.f_code is code:
+            return frame.f_locals.get(name)
+    return None

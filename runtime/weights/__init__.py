@@ -13,7 +13,7 @@ fetches and from where, but no tensor passes through it. Begin with these files,
 
 A receiver maps the copies of its own host. All other pieces reach it through a side group.
 
-    what a rank holds       shards, modules, fsdp, lora, overlaps, layouts
+    what a rank holds       shards, modules, fsdp, lora, overlaps, layouts, weak_view
     which piece comes when  offers, plan, kept_plans
     a source                published_copy, pins, lane_sending, kept_groups, weak_tensors, messages
     a receiver's state      receiver_state, replica, connections, held_pins

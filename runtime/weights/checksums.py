@@ -15,9 +15,10 @@ import torch
 from xxhash import xxh3_64
 
 from runtime.base.geometry import Box
-from runtime.weights.layouts import PLAIN_FLOATS, RankLayout, TensorLayout, TensorPiece
+from runtime.base.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
+from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece
 from runtime.weights.packing import view_bytes
-from runtime.weights.shards import LocalTensors, get_dtype, name_dtype
+from runtime.weights.shards import LocalTensors
 
 _STEP_BYTES = 8 * 2**20
 """How much of a tensor is read at once. It bounds the temporary memory."""

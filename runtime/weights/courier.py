@@ -12,10 +12,8 @@ import select
 import signal
 import socket
 from contextlib import suppress
-from datetime import timedelta
 
 import torch
-from torch.distributed import Store  # type: ignore[attr-defined]
 
 from runtime.base.threads import start_daemon
 from runtime.processes.spawn import WARNING_SIGNALS
@@ -29,7 +27,7 @@ from runtime.weights.courier_messages import (
     UseMemory,
     receive_descriptor,
 )
-from runtime.weights.group_backend import TensorMessage
+from runtime.weights.group_backend import TensorMessage, WaitingStore
 from runtime.weights.nccl_backend import NcclBackend
 from runtime.wire.pinned_memory import pin_memory, unpin_memory
 
@@ -58,7 +56,7 @@ def _find_gpu(uuid: str) -> torch.device:
     raise RuntimeError("the sender's CUDA_VISIBLE_DEVICES no longer has its GPU")
 
 
-class _SendersStore(Store):
+class _SendersStore(WaitingStore):
     """The part of torch's `Store` that NCCL uses while it connects. The sender does the work."""
 
     def __init__(self, connection: CourierConnection) -> None:
@@ -73,10 +71,6 @@ class _SendersStore(Store):
         answer = self._connection.receive()
         assert isinstance(answer, SetStoreKey)
         return answer.value
-
-    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        for key in keys:
-            self.get(key)
 
 
 class _CourierGroup:

@@ -3,9 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import timedelta
 from typing import Any, NamedTuple, Protocol
 
 import torch
+from torch.distributed import Store  # type: ignore[attr-defined]
+
+
+class WaitingStore(Store):
+    """The base of the stores through which a backend connects. Their `get` waits for its key."""
+
+    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
+        """Wait until all `keys` are set. The group keeps the time, so `timeout` is not used."""
+        for key in keys:
+            self.get(key)
 
 
 class TensorMessage(NamedTuple):

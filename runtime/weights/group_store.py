@@ -6,10 +6,7 @@ Unlike torch's own stores, this one needs no port, and another thread can end it
 from __future__ import annotations
 
 from contextlib import suppress
-from datetime import timedelta
 from typing import Any, TypeVar
-
-from torch.distributed import Store  # type: ignore[attr-defined]
 
 from runtime.base import futures
 from runtime.base.futures import SafeFuture
@@ -17,11 +14,12 @@ from runtime.calls.context import Context
 from runtime.control.kv import DeleteKey, PutKey, WatchKey
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import Closed
+from runtime.weights.group_backend import WaitingStore
 
 T = TypeVar("T")
 
 
-class GroupStore(Store):
+class GroupStore(WaitingStore):
     """The part of torch's `Store` that gloo and NCCL use while they connect.
 
     torch holds no reference to the Python object, so its owner must keep it alive.
@@ -53,11 +51,6 @@ class GroupStore(Store):
         if key not in self._known_values:
             self._known_values[key] = self._ask_master(WatchKey(self._prefix + key)).value
         return self._known_values[key]
-
-    def wait(self, keys: list[str], timeout: timedelta | None = None) -> None:
-        """Wait until all `keys` are set. The group keeps the time, so `timeout` is not used."""
-        for key in keys:
-            self.get(key)
 
     def delete_own_keys(self) -> None:
         """Delete the keys that this member has set, without waiting for the master's answer."""

@@ -9,9 +9,6 @@ import msgspec
 from runtime.base.geometry import Box
 from runtime.base.messages import Payload
 
-PLAIN_FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
-"""The dtypes that need no scale, so that rounding converts each of them to any other."""
-
 
 class TensorLayout(Payload, frozen=True):  # type: ignore[misc]
     """The boxes that one rank holds of one tensor. A rank with an empty shard has none."""

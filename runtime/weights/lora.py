@@ -19,10 +19,10 @@ from peft.tuners.tuners_utils import BaseTunerLayer
 from peft.utils import ModulesToSaveWrapper
 
 from runtime.base.local_shards import find_local_shard, find_storage, is_sharded
+from runtime.base.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
 from runtime.errors import MisuseError
-from runtime.weights.layouts import PLAIN_FLOATS
 from runtime.weights.modules import NamedWeights, list_submodules, list_weights
-from runtime.weights.shards import TensorShard, name_dtype
+from runtime.weights.shards import TensorShard
 
 logger = logging.getLogger(__name__)
 
@@ -84,12 +84,10 @@ def list_merged_weights(model: torch.nn.Module, dtype: torch.dtype | None) -> Na
 
 def _find_kept_child(prefix: str, module: Any) -> str | None:
     """Return the path to the module that takes a wrapper's place, or None if this is no wrapper."""
-    if isinstance(module, PeftModel):
-        if module.active_peft_config.is_prompt_learning:
-            raise MisuseError("merge_lora=True, but a learned prompt cannot be merged into weights")
-        return "base_model.model."
-    if isinstance(module, PeftMixedModel):
-        return "base_model.model."
+    if isinstance(module, PeftModel) and module.active_peft_config.is_prompt_learning:
+        raise MisuseError("merge_lora=True, but a learned prompt cannot be merged into weights")
+    if isinstance(module, PeftModel | PeftMixedModel):
+        return PEFT_PREFIX
     if isinstance(module, LoraLayer):
         return "base_layer."
     if isinstance(module, ModulesToSaveWrapper):

@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 from runtime.base.geometry import Box
 from runtime.base.phrases import fold_names
+from runtime.base.tensor_names import PLAIN_FLOATS
 from runtime.errors import MisuseError
-from runtime.weights.layouts import PLAIN_FLOATS, RankLayout, TensorLayout
+from runtime.weights.layouts import RankLayout, TensorLayout
 
 
 class OfferedTensor(NamedTuple):

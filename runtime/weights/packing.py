@@ -11,8 +11,9 @@ from collections.abc import Hashable, Iterator
 import torch
 
 from runtime.base.geometry import Box
+from runtime.base.tensor_names import get_dtype
 from runtime.weights.layouts import Bucket
-from runtime.weights.shards import LocalTensors, get_dtype
+from runtime.weights.shards import LocalTensors
 
 _COPY_STEP_ELEMENTS = 8 * 2**20
 

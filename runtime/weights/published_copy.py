@@ -19,13 +19,14 @@ import torch
 from runtime.base import gpu, syscalls
 from runtime.base.geometry import Box
 from runtime.base.phrases import format_size
+from runtime.base.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
 from runtime.checkpoint import memory_budget
 from runtime.checkpoint.identity import count_local_ranks
 from runtime.errors import ResourceInsufficientError
 from runtime.transport.segments import SharedSegment, align_size
-from runtime.weights.layouts import PLAIN_FLOATS, RankLayout
+from runtime.weights.layouts import RankLayout
 from runtime.weights.messages import MappingAddress
-from runtime.weights.shards import LocalTensors, get_dtype, name_dtype
+from runtime.weights.shards import LocalTensors
 from runtime.wire.pinned_memory import pin_memory, unpin_memory
 
 logger = logging.getLogger(__name__)

@@ -7,11 +7,12 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from runtime.base.futures import SafeFuture
+from runtime.base.tensor_names import name_dtype
 from runtime.weights.checksums import checksum_piece
 from runtime.weights.destinations import TransferDestination
 from runtime.weights.layouts import ROUNDS_UNDER_WAY, Bucket, Lane, TensorPiece
 from runtime.weights.packing import BucketBuffers, copy_values
-from runtime.weights.shards import LocalTensors, name_dtype
+from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import SideGroup
 from runtime.weights.update_waits import AttemptWaiter
 

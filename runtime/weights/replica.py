@@ -7,8 +7,8 @@ from typing import Any
 
 import torch
 
+from runtime.base import local_shards
 from runtime.base.checks import check_int
-from runtime.base.imports import get_imported
 from runtime.calls import context
 from runtime.calls.identity import is_process_group_as_launched
 from runtime.errors import MisuseError, suggest_name
@@ -78,16 +78,12 @@ def _find_member(worker: ActorInfo, member: int | str) -> ActorInfo:
 
 def _collect_mesh_ranks(tensors: Any) -> set[int]:
     """Return the ranks of the default process group with which this one shares a DTensor."""
-    dtensor_module = get_imported("torch.distributed.tensor")
-    if dtensor_module is None:
-        return set()
-
     values: Iterable[Any] = ()
     if isinstance(tensors, torch.nn.Module):
         values = tensors.parameters()
     elif isinstance(tensors, Mapping):
         values = tensors.values()
-    meshes = {value.device_mesh for value in values if isinstance(value, dtensor_module.DTensor)}
+    meshes = {value.device_mesh for value in values if local_shards.is_sharded(value)}
 
     ranks: set[int] = set()
     for mesh in meshes:

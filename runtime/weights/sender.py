@@ -17,6 +17,7 @@ import torch
 from runtime.base import waits
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.futures import SafeFuture
+from runtime.base.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.wait_records import OpenWait
 from runtime.calls import peer_loop
 from runtime.calls.future import Future
@@ -24,15 +25,8 @@ from runtime.control.client import ControlClient
 from runtime.control.weights.messages import ReplicaDelivery, WaitForDelivery
 from runtime.errors import Closed, MisuseError, Timeout
 from runtime.job import ActorInfo, format_actor_name
-from runtime.weights.layouts import PLAIN_FLOATS
 from runtime.weights.publisher import claim_publisher
-from runtime.weights.shards import (
-    LocalTensors,
-    Weights,
-    locate_listed_tensors,
-    locate_tensors,
-    name_dtype,
-)
+from runtime.weights.shards import LocalTensors, Weights, locate_listed_tensors, locate_tensors
 from runtime.weights.source import check_weights_name
 from runtime.worker.identity import current_worker
 

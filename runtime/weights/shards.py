@@ -18,10 +18,12 @@ from runtime.base.local_shards import (
     is_storage_freed,
     is_wrapper,
 )
+from runtime.base.tensor_names import get_dtype, name_dtype
 from runtime.errors import MisuseError
 from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece, digest_layout
 from runtime.weights.modules import NamedWeights, list_weights
 from runtime.weights.overlaps import check_no_overlap
+from runtime.weights.weak_view import WeakView
 
 
 @dataclass(frozen=True, eq=False)
@@ -91,17 +93,6 @@ class LocalTensors:
             if not tensor.tied_to
             for box, view in zip(tensor.boxes, self.views[tensor.name], strict=False)
         ]
-
-
-def name_dtype(dtype: torch.dtype) -> str:
-    """Return the name that a dtype has in a layout, such as "bfloat16"."""
-    return str(dtype).removeprefix("torch.")
-
-
-def get_dtype(name: str) -> torch.dtype:
-    """Return the dtype that a layout calls `name`."""
-    dtype: torch.dtype = getattr(torch, name)
-    return dtype
 
 
 def allocate_tensors(layout: RankLayout, device: torch.device) -> LocalTensors:
@@ -268,14 +259,9 @@ def _make_plain_view(name: str, view: torch.Tensor) -> torch.Tensor:
         return view
     # torch lets only code in inference mode write to a tensor that was made in that mode.
     with torch.inference_mode(False):
-        plain = torch.empty(0, dtype=view.dtype, device=view.device)
-        plain.set_(view.untyped_storage(), view.storage_offset(), view.shape, view.stride())
-        # torch conjugates and negates lazily, so the memory alone does not give the values.
-        if view.is_conj():
-            plain = plain.conj()
-        if view.is_neg():
-            plain = torch._neg_view(plain)
-        return plain
+        plain = WeakView(view).find_view()
+    assert plain is not None
+    return plain
 
 
 def _is_from_inference_mode(tensor: torch.Tensor) -> bool:

@@ -11,6 +11,7 @@ from typing import TypeVar
 import torch
 
 from runtime.base import gpu
+from runtime.base.aio import signal_first_done
 from runtime.base.futures import SafeFuture
 from runtime.base.threads import start_daemon
 
@@ -23,14 +24,7 @@ async def run_to_its_end(work: Callable[[], T], interrupt: Callable[[], None]) -
     If the task is cancelled, call `interrupt`, and raise only when `work` has ended.
     """
     outcome: SafeFuture[T] = SafeFuture()
-    has_ended = asyncio.Event()
-    loop = asyncio.get_running_loop()
-
-    def wake(_: object) -> None:
-        with suppress(RuntimeError):  # The loop is closed.
-            loop.call_soon_threadsafe(has_ended.set)
-
-    outcome.add_done_callback(wake)
+    has_ended = signal_first_done(outcome)
     try:
         _start_like_caller(work, outcome)
         await has_ended.wait()

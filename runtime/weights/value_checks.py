@@ -17,10 +17,11 @@ import torch
 
 from runtime.base.local_shards import is_sharded, is_storage_freed
 from runtime.base.phrases import format_count
+from runtime.base.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.base.thread_frames import get_current_frames
 from runtime.weights import checksums
-from runtime.weights.layouts import PLAIN_FLOATS, RankLayout
-from runtime.weights.shards import LocalTensors, Weights, name_dtype
+from runtime.weights.layouts import RankLayout
+from runtime.weights.shards import LocalTensors, Weights
 
 logger = logging.getLogger(__name__)
 

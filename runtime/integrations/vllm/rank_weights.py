@@ -6,6 +6,7 @@ import logging
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from runtime.base.tensor_names import PEFT_PREFIX
 from runtime.errors import MisuseError, RuntimeFault, join_names
 from runtime.integrations.vllm.file_names import FileNameConverter
 from runtime.weights.loader_use import NamedTensors, find_ignored_tensors
@@ -14,7 +15,6 @@ from runtime.weights.receiver import DelegateReceiver
 logger = logging.getLogger(__name__)
 
 _MAX_NAMES_IN_WARNING = 5
-_PEFT_PREFIX = "base_model.model."
 
 
 class ModelLoader(Protocol):
@@ -130,7 +130,7 @@ class RankWeights:
     def _load_batch(self, batch: NamedTensors) -> None:
         """Pass a batch from the receiver on to the loader, which an attempt's first one resets."""
         names = {name for name, _ in batch}
-        if any(name.startswith(_PEFT_PREFIX) for name in names):
+        if any(name.startswith(PEFT_PREFIX) for name in names):
             raise MisuseError(
                 "the published weights are those of a model of peft, whose names vLLM does not "
                 "know: create the sender with WeightSender(merge_lora=True)"

@@ -23,11 +23,11 @@ from vllm.model_executor.model_loader.reload import layerwise
 from vllm.model_executor.model_loader.reload.meta import SKIP_LOAD_TENSORS
 from vllm.model_executor.model_loader.reload.utils import get_tensor_load_numel
 
+from runtime.base.tensor_names import PLAIN_FLOATS, name_dtype
 from runtime.errors import MisuseError, join_names
 from runtime.weights.loader_use import NamedTensors
 
 _MAX_NAMES_IN_MESSAGE = 5
-_UNQUANTIZED_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64, torch.int64)
 
 
 class Reloader:
@@ -189,7 +189,7 @@ class _WriteCounter(TorchDispatchMode):
 
 
 def _is_quantized(tensor: torch.Tensor) -> bool:
-    return tensor.ndim >= 2 and tensor.dtype not in _UNQUANTIZED_DTYPES
+    return tensor.ndim >= 2 and name_dtype(tensor.dtype) not in (*PLAIN_FLOATS, "int64")
 
 
 def _drop_expert_kernels(model: torch.nn.Module) -> None:

@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from runtime.base.geometry import Box
+from runtime.base.tensor_names import get_dtype
 from runtime.errors import MisuseError
 from runtime.weights import plan as planning
 from runtime.weights.layouts import (
@@ -19,7 +20,7 @@ from runtime.weights.layouts import (
 )
 from runtime.weights.packing import BucketBuffers, copy_values
 from runtime.weights.plan import make_plan
-from runtime.weights.shards import allocate_tensors, get_dtype, locate_tensors
+from runtime.weights.shards import allocate_tensors, locate_tensors
 from tests.support.random_layouts import RandomCase, read_bits
 
 CPU = torch.device("cpu")

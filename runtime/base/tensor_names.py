@@ -1,7 +1,8 @@
-"""Name dtypes and weights as torch and peft do, without importing either."""
+"""Name dtypes and weights as torch and peft do."""
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import Any
 
 PLAIN_FLOATS = frozenset({"float64", "float32", "float16", "bfloat16"})
@@ -17,7 +18,5 @@ def name_dtype(dtype: Any) -> str:
 
 
 def get_dtype(name: str) -> Any:
-    """Return the dtype of torch that `name_dtype` calls `name`."""
-    import torch
-
-    return getattr(torch, name)
+    """Return the dtype of torch that `name_dtype` calls `name`. Only this imports torch."""
+    return getattr(import_module("torch"), name)

@@ -304,7 +304,7 @@ class Snapshot:
             place = self._places_by_memory[memory]
             chunks.append({**place, "offset": list(box.offset), "shape": list(box.shape)})
 
-        leaf = {"dtype": dtype, "shape": shard.shape, "chunks": chunks}
+        leaf: dict[str, Any] = {"dtype": dtype, "shape": shard.shape, "chunks": chunks}
         if shard.mesh is not None:
             leaf |= {"mesh": shard.mesh, "split": list(shard.split)}
         if shard.interleaved or shard.literal_tiles:

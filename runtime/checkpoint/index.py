@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Mapping
 from importlib import import_module
 from typing import Any
 
+from runtime.base.tensor_names import get_dtype
+
 INDEX = "index"
 """The name of the blob that holds a rank's index."""
 
@@ -17,6 +19,13 @@ Path = tuple[Any, ...]
 
 Leaf = Mapping[str, Any]
 """The description of a tensor or an array in an index: its `dtype`, `shape` and `chunks`."""
+
+LOCATED = "located"
+"""Marks a leaf whose offsets are right, although its placements alone would not show that.
+
+Earlier versions took the placements literally where FSDP2 cuts an interleaved tensor-parallel
+shard. Such a step has each rank's values in their local order, so the same layout gets them back.
+"""
 
 DICTS: dict[str, Any] = {"dict": dict, "ordered": OrderedDict, "counter": Counter}
 """The class of each kind of node that holds a dict."""
@@ -31,7 +40,7 @@ _TEXT_PARSERS_BY_KIND: dict[str, Callable[[str], Any]] = {
     "float": float,
     "complex": complex,
     "path": pathlib.Path,
-    "dtype": lambda name: getattr(import_module("torch"), name),
+    "dtype": get_dtype,
     "device": lambda name: import_module("torch").device(name),
 }
 

@@ -25,6 +25,7 @@ from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 from runtime.processes import spawn
 from runtime.processes.channel import FrameKind
+from runtime.processes.tunables import make_zygote_variables
 from runtime.status.records import JobHost, RemoteShell
 
 _FDS_PER_HOST = 4
@@ -230,7 +231,8 @@ class _DialAttempt:
         token = secrets.token_hex(8)
         agent_code = spawn.make_agent_code(int(self._settings.timeout_s + _AGENT_WAIT_FOR_JOB_S))
         code = ssh.prepend_package_version_marker(spawn.ROOT, token, agent_code)
-        command = ssh.build_remote_command(self._python, code, token, self._settings.env)
+        env = [*self._settings.env, *make_zygote_variables(os.environ).items()]
+        command = ssh.build_remote_command(self._python, code, token, env)
         argv = build_remote_argv(self._host, self._settings, command, connect_s)
 
         self._waiting_for = f"{self._settings.carrier} and {self._python}"

@@ -47,6 +47,7 @@ def fork_agent() -> zygote.StartedZygote:
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     # The signal stays pending until the reaper has a handler for it.
     signal.pthread_sigmask(signal.SIG_SETMASK, [spawn.KILL_AGENT_SIGNAL])
+    has_other_threads = len(os.listdir("/proc/self/task")) > 1
     agent_pid = os.fork()
     if agent_pid:
         exit_code = 1
@@ -57,7 +58,12 @@ def fork_agent() -> zygote.StartedZygote:
         finally:
             os._exit(exit_code)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
-    return zygote.start_first()._replace(cleanup_plan_fd=plan_fd)
+    if has_other_threads:
+        # A `sitecustomize` has started them, and the fork has lost them. Workers must have theirs.
+        first_zygote = zygote.start(zygote.guess_worker_env())
+    else:
+        first_zygote = zygote.start_first(plan_fd)
+    return first_zygote._replace(cleanup_plan_fd=plan_fd)
 
 
 def _wait_for_agent_exit(agent_pid: int) -> spawn.ExitStatus:

@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from runtime.base import limits, syscalls
 from runtime.processes import proctable
+from runtime.processes.tunables import make_zygote_variables
 
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 """The folder that contains the package."""
@@ -252,6 +253,7 @@ def start_agent(
     try:
         pid = start(
             [sys.executable, "-c", code or make_agent_code()],
+            env={**os.environ, **make_zygote_variables(os.environ)},
             streams=StandardStreams(commands_read, events_write, stderr),
             pass_fds=pass_fds,
         )

@@ -1,4 +1,4 @@
-"""Set what `ps` and `top` show for a worker, in place of the command line of its zygote."""
+"""Set what `ps` and `top` show for a forked process, in place of its parent's command line."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _KEEP_ENVIRONMENT_VARIABLE = "SPT_NOENV"
 
 
 @functools.cache
-def load_title_setter() -> Callable[[str], None] | None:
+def _load_title_setter() -> Callable[[str], None] | None:
     """Return the function that sets the command line, or None if its library is missing.
 
     Call this before the environment is replaced. The library finds the command line in memory by
@@ -32,15 +32,20 @@ def load_title_setter() -> Callable[[str], None] | None:
     return setproctitle.setproctitle
 
 
+def set_command_line(text: str) -> None:
+    """Show `text` in `ps aux`. The first call must come before the environment is replaced."""
+    set_process_title = _load_title_setter()
+    if set_process_title is not None:
+        with suppress(UnicodeEncodeError):
+            set_process_title(text)
+
+
 def set_title(worker_name: str, job_id: str) -> None:
     """Show a worker's name in `top`, and its name and its job in `ps aux`.
 
     The program's arguments are left out, since every user of the host can read a title.
     """
-    set_command_line = load_title_setter()
-    if set_command_line is not None:
-        with suppress(UnicodeEncodeError):
-            set_command_line(f"runtime worker {worker_name} of job {job_id}")
+    set_command_line(f"runtime worker {worker_name} of job {job_id}")
     # This comes last, since setproctitle also sets the name, to the beginning of the title.
     with suppress(OSError), open("/proc/self/comm", "w") as file:
         file.write(worker_name[:_MAX_PROCESS_NAME_LENGTH])

@@ -24,3 +24,9 @@ def make_tunables(env: Mapping[str, str]) -> dict[str, str]:
     if any(setting.partition("=")[0] == _HUGE_PAGES_TUNABLE for setting in settings):
         return {NAME: env[NAME]}
     return {NAME: ":".join([*settings, f"{_HUGE_PAGES_TUNABLE}=1"])}
+
+
+def make_zygote_variables(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that an agent is started with, so that its fork can be a zygote."""
+    # Only at the interpreter's start does this make the C library's printf unbuffered, too.
+    return {**make_tunables(env), "PYTHONUNBUFFERED": "1"}

@@ -21,6 +21,7 @@ this module, so its messages are pickled named tuples, which need no library.
 from __future__ import annotations
 
 import gc
+import importlib
 import os
 import pickle
 import signal
@@ -30,12 +31,14 @@ import sys
 import threading
 import warnings
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from runtime.processes import child, exit_handlers, spawn, titles
-from runtime.processes.tunables import make_tunables
+from runtime.processes.tunables import make_zygote_variables
 
 WORKER_MODULES = (
+    "runtime.plan.worker_spec",
     "runtime.worker.main",
     "runtime.worker.node",
     "runtime.worker.watcher.answers",
@@ -45,6 +48,16 @@ WORKER_MODULES = (
 
 They read no environment variable of a role, so a zygote can import them before it knows its role.
 """
+
+_MODULES_SHARED_WITH_AGENT = (
+    "runtime.calls.endpoint",
+    "runtime.config",
+    "runtime.control.client",
+    "runtime.diagnosis.worker_state",
+    "runtime.plan.worker_spec",
+    "runtime.transport.host",
+)
+"""The modules that both the agent and its workers import. This list affects only the speed."""
 
 MAX_MESSAGE_BYTES = 64 * 1024
 
@@ -111,14 +124,50 @@ def start(env: Mapping[str, str]) -> StartedZygote:
     return StartedZygote(pid, agent_end.detach())
 
 
-def start_first() -> StartedZygote:
-    """Start a zygote before the agent's own imports, on the chance that it will fit the job."""
-    return start(guess_worker_env())
+def start_first(agents_own_fd: int) -> StartedZygote:
+    """Start a zygote before the agent's own imports, on the chance that it will fit the job.
+
+    It is a fork of the agent, so what both need is imported only once. The agent has no loop yet,
+    and knows nothing of the job. The zygote closes `agents_own_fd`.
+    """
+    env = guess_worker_env()
+    if env != dict(os.environ):  # Some variables take effect only when a process is executed.
+        return start(env)
+
+    for name in _MODULES_SHARED_WITH_AGENT:
+        importlib.import_module(name)
+    # The collector does not touch frozen objects, so both processes go on sharing their pages.
+    gc.freeze()
+    agent_pid = os.getpid()
+    agent_end, zygote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    pid = os.fork()
+    if pid == 0:
+        agent_end.close()
+        os.close(agents_own_fd)
+        _detach_from_agent()
+        main(zygote_end.detach(), agent_pid)
+        os._exit(0)
+    zygote_end.close()
+    return StartedZygote(pid, agent_end.detach())
+
+
+def _detach_from_agent() -> None:
+    """Give a fork of the agent the session and the descriptors that `start` gives a zygote."""
+    os.setsid()
+    null = os.open(os.devnull, os.O_RDWR)
+    os.dup2(null, 0)
+    os.close(null)
+    os.dup2(2, 1)
+    # The inheritable descriptors are those that the agent has got from whoever started it.
+    for fd in map(int, os.listdir("/proc/self/fd")):
+        with suppress(OSError):  # This was the descriptor with which the directory was listed.
+            if fd > 2 and os.get_inheritable(fd):
+                os.close(fd)
 
 
 def guess_worker_env() -> dict[str, str]:
     """Return the environment of workers, as far as it is known before the job is."""
-    return {**os.environ, **make_tunables(os.environ)}
+    return {**os.environ, **make_zygote_variables(os.environ)}
 
 
 def main(control_fd: int, agent_pid: int) -> None:
@@ -129,7 +178,7 @@ def main(control_fd: int, agent_pid: int) -> None:
     child.restore_path()
     if not spawn.die_with_parent(agent_pid):
         return
-    titles.load_title_setter()
+    titles.set_command_line("runtime zygote")
     for name in WORKER_MODULES:
         child.try_to_import(name)
     spec = _ZygoteServer(socket.socket(fileno=control_fd), agent_pid).serve()

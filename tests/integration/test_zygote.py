@@ -21,7 +21,7 @@ TWO = ("--nproc-per-node", "2", "--role", "trainer")
 
 FORKED = """
 import os, sys
-how = "forked" if "zygote" in " ".join(sys.orig_argv) else "execed"
+how = "execed" if "runtime.processes.child" in " ".join(sys.orig_argv) else "forked"
 """
 
 

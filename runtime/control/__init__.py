@@ -18,6 +18,8 @@ The state machines:
 - `commits/`: checkpoints that several ranks write. `shard_leases/`: which rank reads which shard.
 - `weights/`: which version of a model each replica has, and from where it fetches the next.
 
+`plane.py` imports and starts `shard_leases/` and `weights/` only at their first request.
+
 The way of a request, from any process to its state machine:
 
 1. `client.py` encodes it, and `requester.py` numbers it and repeats it until it is answered.

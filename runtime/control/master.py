@@ -187,6 +187,7 @@ class Master:
             answer = self._answer_own_request(decode_request(self, command.request), call, now)
             return [Reply(call, encode(answer))]
 
+        self.plane.start_feature_if_needed(command.state_machine, now)
         state_machine = self.plane.state_machines.get(command.state_machine)
         if state_machine is None or not is_query(state_machine, command.request):
             return None

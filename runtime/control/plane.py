@@ -9,11 +9,15 @@ plane keeps its outcome for as long as the client lists the number as `open`.
 
 An event that one state machine emits reaches its listeners within the same entry. A process that
 was lost is fenced: the plane refuses all its later commands.
+
+The state machine of a feature is imported and started by a log entry of its own, which the master
+writes at the first request for it. So all voters start it at the same point of the log.
 """
 
 from __future__ import annotations
 
 import pickle
+import pkgutil
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
@@ -24,7 +28,7 @@ from runtime.control.barrier import Barrier
 from runtime.control.broadcasts import Broadcasts
 from runtime.control.commits.state_machine import Commits
 from runtime.control.directory import NameDirectory
-from runtime.control.events import AgentJoined, JobEnded, MayStillRun, ProcessLost
+from runtime.control.events import AgentJoined, JobEnded, MayStillRun, MemberChanged, ProcessLost
 from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
 from runtime.control.membership.state_machine import Membership
@@ -39,7 +43,6 @@ from runtime.control.messages import (
     decode_error,
     encode_error,
 )
-from runtime.control.shard_leases.state_machine import ShardLeases
 from runtime.control.state_machine import (
     CallId,
     Effect,
@@ -52,7 +55,6 @@ from runtime.control.state_machine import (
     decode_request,
 )
 from runtime.control.warning_claims import WarningClaims
-from runtime.control.weights.state_machine import WeightUpdates
 from runtime.errors import MisuseError, join_names
 
 _MAX_FENCED_PROCESSES = 4096
@@ -60,9 +62,17 @@ _MAX_FENCED_PROCESSES = 4096
 first.
 """
 
+_FEATURE_CLASS_NAMES = {
+    "shard_leases": "runtime.control.shard_leases.state_machine:ShardLeases",
+    "weights": "runtime.control.weights.state_machine:WeightUpdates",
+}
+"""The state machines that only some jobs use. Of the events before its start, such a state machine
+hears only the latest `MemberChanged` of each actor.
+"""
+
 
 def build_state_machines(visitors: str = "") -> dict[str, StateMachine]:
-    """Create the state machines of a job. `visitors` is the role of programs that attach to it."""
+    """Create the state machines of every job. `visitors` is the role of programs that attach."""
     return {
         "membership": Membership(visitors),
         "barrier": Barrier(visitors),
@@ -70,9 +80,7 @@ def build_state_machines(visitors: str = "") -> dict[str, StateMachine]:
         "locks": Locks(),
         "directory": NameDirectory(),
         "commits": Commits(),
-        "shard_leases": ShardLeases(),
         "warning_claims": WarningClaims(),
-        "weights": WeightUpdates(),
         "broadcasts": Broadcasts(),
     }
 
@@ -106,7 +114,14 @@ class LossEntry(NamedTuple):
     cause: str
 
 
-LogEntry = CommandEntry | TickEntry | CancelEntry | LossEntry
+class FeatureEntry(NamedTuple):
+    """The log entry that starts the state machine of a feature."""
+
+    now: float
+    name: str
+
+
+LogEntry = CommandEntry | TickEntry | CancelEntry | LossEntry | FeatureEntry
 
 
 class _ClientRecord(Payload):
@@ -139,6 +154,8 @@ class ControlPlane:
         self.journal: list[bytes] | None = None
         """If set, each entry is pickled and appended here, for the other voters."""
         self._clients: dict[str, _ClientRecord] = {}
+        self._members: dict[str, MemberChanged] = {}
+        """The latest event about each actor, for the state machines that start later."""
         self._fenced_processes: dict[str, str] = {}
         """For each lost process, the cause. The oldest comes first."""
         self._permanently_fenced_processes: set[str] = set()
@@ -166,6 +183,8 @@ class ControlPlane:
                 return self._apply_cancel(entry.call, now)
             case LossEntry():
                 return self._apply_process_loss(entry.peer, entry.cause, now)
+            case FeatureEntry():
+                return self._apply_feature_start(entry.name, now)
 
     def handle(self, command: Envelope | Withdraw, call: CallId, now: float) -> list[Effect]:
         """Apply a log entry for a client's command."""
@@ -182,6 +201,15 @@ class ControlPlane:
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Apply a log entry for a process that is gone for good."""
         return self.apply(LossEntry(now, peer, cause))
+
+    def start_feature_if_needed(self, name: str, now: float) -> None:
+        """Apply a log entry that starts the state machine `name`, if it is a feature's and does
+        not run yet.
+        """
+        if name in _FEATURE_CLASS_NAMES and name not in self.state_machines:
+            # If the import fails, only this request must fail, and the log must not get the entry.
+            pkgutil.resolve_name(_FEATURE_CLASS_NAMES[name])
+            self.apply(FeatureEntry(now, name))
 
     # -- reading and copying the plane ------------------------------------------------------------
 
@@ -224,6 +252,7 @@ class ControlPlane:
         return {
             "log_time": self._log_time,
             "agents": encode(self.agents),
+            "members": encode(self._members),
             "is_over": self.is_over,
             "clients": {
                 name: _dump_client_record(client) for name, client in self._clients.items()
@@ -238,10 +267,16 @@ class ControlPlane:
         self._log_time = state["log_time"]
         self._is_deadline_stale = True
         self.agents = decode(state["agents"], dict[str, AgentJoined])
+        self._members = decode(state["members"], dict[str, MemberChanged])
         self.is_over = state["is_over"]
         self._clients = decode(state["clients"], dict[str, _ClientRecord])
         self._fenced_processes = dict(state["fenced"])
         self._permanently_fenced_processes = set(state["may_still_run"])
+        # This copy may have started other features, or the same ones in another order.
+        self.state_machines = {
+            name: self.state_machines.get(name) or _create_feature(name)
+            for name in state["state_machines"]
+        }
         for name, state_machine in self.state_machines.items():
             state_machine.load(state["state_machines"][name])
 
@@ -307,7 +342,7 @@ class ControlPlane:
 
     def _get_state_machine(self, name: str) -> StateMachine:
         if name not in self.state_machines:
-            names = join_names(sorted(self.state_machines))
+            names = join_names(sorted({*self.state_machines, *_FEATURE_CLASS_NAMES}))
             raise MisuseError(f"no state machine {name!r}; there are {names}")
         return self.state_machines[name]
 
@@ -367,6 +402,16 @@ class ControlPlane:
             effects += self._route_effects(state_machine.handle_loss(peer, cause, now), now)
         return effects
 
+    def _apply_feature_start(self, name: str, now: float) -> list[Effect]:
+        """Create the state machine of a feature, and tell it of the job's actors."""
+        state_machine = _create_feature(name)
+        self.state_machines[name] = state_machine
+        # It has had no request yet, so nothing follows from these events.
+        for event in self._members.values():
+            if isinstance(event, state_machine.listens_to):
+                state_machine.handle_event(event, now)
+        return []
+
     # -- effects ----------------------------------------------------------------------------------
 
     def _route_effects(self, effects: Iterable[Effect], now: float) -> list[Effect]:
@@ -412,6 +457,10 @@ class ControlPlane:
                 self.is_over = True
             case AgentJoined():
                 self.agents[event.peer] = event
+            case MemberChanged(state="removed"):
+                self._members.pop(event.name, None)
+            case MemberChanged():
+                self._members[event.name] = event
             case MayStillRun():
                 self._permanently_fenced_processes.add(event.peer)
             case ProcessLost():
@@ -422,6 +471,11 @@ class ControlPlane:
             if isinstance(event, state_machine.listens_to):
                 effects += self._route_effects(state_machine.handle_event(event, now), now)
         return effects
+
+
+def _create_feature(name: str) -> StateMachine:
+    state_machine_class: type[StateMachine] = pkgutil.resolve_name(_FEATURE_CLASS_NAMES[name])
+    return state_machine_class()
 
 
 def _dump_client_record(client: _ClientRecord) -> dict[str, Any]:

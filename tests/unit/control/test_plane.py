@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from typing import Any
 
 import pytest
@@ -9,9 +10,11 @@ import pytest
 from runtime.base.messages import decode, encode
 from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
+from runtime.control.master import Master
 from runtime.control.messages import EncodedError, Envelope, Withdraw, decode_error, encode_error
 from runtime.control.plane import ControlPlane, TickEntry, build_state_machines
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Reply, StateMachine
+from runtime.control.weights.state_machine import WeightUpdates
 from runtime.errors import BarrierBroken, MisuseError, RuntimeFault, VersionConflict, WireError
 from tests.support.machine_contract import MachineContract, Step, ask
 from tests.unit.control.cluster import actors, begin
@@ -267,3 +270,51 @@ def test_an_error_that_no_machine_has_thought_of_ends_its_request_only() -> None
     assert (failed.call, type(failed.error)) == (CallId(_A, 1), OverflowError)
     assert str(decode_error(encode_error(failed.error))).startswith("OverflowError: ")
     assert _put(plane, 2) == [Reply(CallId(_A, 2), {"version": 1})]
+
+
+def _query_weights(plane: ControlPlane) -> list[Effect]:
+    query = Envelope("weights", {"op": "newest", "name": "model"}, open=[])
+    return Master(plane).handle(query, CallId(_B, 1), 0)
+
+
+def test_a_query_starts_a_feature_on_all_voters() -> None:
+    master = _plane()
+    voter = _plane()
+    master.journal = []
+    assert "weights" not in master.state_machines
+
+    assert _query_weights(master) == [Reply(CallId(_B, 1), None)]
+    _query_weights(master)
+
+    (entry,) = master.journal
+    voter.apply(pickle.loads(entry))
+    assert "weights" in voter.state_machines
+    assert voter.dump() == master.dump()
+
+
+def test_a_feature_that_starts_late_knows_the_actors_as_if_it_had_always_run() -> None:
+    early = ControlPlane({**build_state_machines(), "weights": WeightUpdates()})
+    late = ControlPlane(build_state_machines())
+    for plane in (early, late):
+        _ask(plane, "agent", 1, "membership", _BEGIN)
+        _ask(plane, _B, 1, "membership", {"op": "join", "address": "mem://b"})
+        _ask(plane, "agent", 2, "membership", _KILLED)
+    successor = ControlPlane(build_state_machines())
+    successor.load(late.dump())
+
+    successor.start_feature_if_needed("weights", 0)
+
+    assert len(successor.dump()["state_machines"]["weights"]["roster"]["workers"]) == 2
+    assert successor.dump() == early.dump()
+
+
+def test_a_snapshot_decides_which_features_run() -> None:
+    master = _plane()
+    master.start_feature_if_needed("weights", 0)
+    deposed_master = _plane()
+    deposed_master.start_feature_if_needed("shard_leases", 0)
+
+    deposed_master.load(master.dump())
+
+    assert list(deposed_master.state_machines) == list(master.state_machines)
+    assert deposed_master.dump() == master.dump()

@@ -7,6 +7,7 @@ before the agent gets the job. torch is never imported here.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -56,6 +57,8 @@ if TYPE_CHECKING:
     from runtime.processes.spawn import LocalAgent
 
 _USAGE_EXIT_CODE = 2
+_GC_THRESHOLD = 100_000
+"""The number of new objects after which the collector runs. The imports create fewer."""
 _FLAGS_WITHOUT_PRESTARTED_AGENT = frozenset(
     ("-h", "--help", "--dry-run", "--dry_run", "--detach", "--hosts", "--hostfile", "-H")
 )
@@ -204,6 +207,8 @@ def run_and_exit(argv: Sequence[str]) -> NoReturn:
     """Run the launcher as the whole process: handle early signals, and exit with its code."""
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, _exit_on_early_signal)
+    # During the imports the collector would take a twentieth of the time, and find nothing.
+    gc.set_threshold(_GC_THRESHOLD)
     try:
         code = _launch_and_report_errors(argv)
         sys.stdout.flush()

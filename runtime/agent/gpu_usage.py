@@ -8,13 +8,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+import os
 import time
 from collections.abc import Collection, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from statistics import fmean
-
-import psutil
 
 from runtime.agent.inspected import InspectedWorker
 from runtime.base import aio, threads
@@ -74,7 +73,7 @@ def _attribute_to_workers(reading: GpuReading, workers: Sequence[InspectedWorker
         return HostGpuUsage()
     # In a container the pids may be the host's. One of those can equal a worker's by chance.
     has_our_pids = bool(reading.processes) and all(
-        psutil.pid_exists(process.pid) for process in reading.processes
+        os.path.exists(f"/proc/{process.pid}") for process in reading.processes
     )
     usage_by_worker = {}
     for worker in workers:

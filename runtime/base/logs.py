@@ -77,9 +77,9 @@ def configure_logging(spec: LogSpec, target: TextIO | Callable[[str], object]) -
     package_logger.addHandler(handler)
     package_logger.propagate = False
 
-    # Forget the levels that an earlier call has set.
+    # Forget the levels that an earlier call has set. Each `setLevel` visits all loggers.
     for name, logger in list(logging.Logger.manager.loggerDict.items()):
-        if name.startswith("runtime.") and isinstance(logger, logging.Logger):
+        if name.startswith("runtime.") and isinstance(logger, logging.Logger) and logger.level:
             logger.setLevel(logging.NOTSET)
     package_logger.setLevel(spec.level)
     for name, level in spec.modules:

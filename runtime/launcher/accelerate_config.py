@@ -10,7 +10,6 @@ import logging
 import os
 import re
 from collections.abc import Mapping
-from pathlib import Path
 
 from runtime.job import JobSpec
 
@@ -42,7 +41,8 @@ def warn_of_unread_config(job: JobSpec, launcher_env: Mapping[str, str]) -> None
         return
     path = _locate_default_config(launcher_env)
     try:
-        text = path.read_text(errors="replace")
+        with open(path, errors="replace") as file:
+            text = file.read()
     except OSError:
         return
 
@@ -64,8 +64,8 @@ def warn_of_unread_config(job: JobSpec, launcher_env: Mapping[str, str]) -> None
             )
 
 
-def _locate_default_config(env: Mapping[str, str]) -> Path:
+def _locate_default_config(env: Mapping[str, str]) -> str:
     """Return where `accelerate config` writes its file."""
     cache = env.get("XDG_CACHE_HOME", "~/.cache")
     hugging_face_home = env.get("HF_HOME", os.path.join(cache, "huggingface"))
-    return Path(os.path.expanduser(hugging_face_home), "accelerate", "default_config.yaml")
+    return os.path.join(os.path.expanduser(hugging_face_home), "accelerate", "default_config.yaml")

@@ -10,7 +10,7 @@ Starting and ending processes:
     zygote.py       the fork server, which imports torch once
     child.py        what a new worker process does before its `main`
     exit_handlers.py  runs the exit handlers of C libraries when a worker ends
-    titles.py       what `ps` shows for a worker
+    titles.py       what `ps` shows for a worker or a zygote
     tunables.py     the C library's settings for workers
     reaper.py       the agent's parent, which cleans up if the agent is killed
     guard.py        the reaper's name in version 0.1

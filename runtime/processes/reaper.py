@@ -58,8 +58,8 @@ def fork_agent() -> zygote.StartedZygote:
         finally:
             os._exit(exit_code)
     signal.pthread_sigmask(signal.SIG_SETMASK, [])
-    if has_other_threads:
-        # A `sitecustomize` has started them, and the fork has lost them. Workers must have theirs.
+    if has_other_threads or "LD_PRELOAD" in os.environ:
+        # A fork would lose the threads and descriptors of a `sitecustomize` or such a library.
         first_zygote = zygote.start(zygote.guess_worker_env())
     else:
         first_zygote = zygote.start_first(plan_fd)

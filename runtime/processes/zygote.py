@@ -55,6 +55,8 @@ _MODULES_SHARED_WITH_AGENT = (
     "runtime.control.client",
     "runtime.diagnosis.worker_state",
     "runtime.plan.worker_spec",
+    "runtime.processes.jobdir",
+    "runtime.processes.ptys",
     "runtime.transport.host",
 )
 """The modules that both the agent and its workers import. This list affects only the speed."""

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.job import Job
+from tests.support.job import ROOT, Job
 
 pytestmark = pytest.mark.timeout(180)
 
@@ -28,6 +28,38 @@ how = "execed" if "runtime.processes.child" in " ".join(sys.orig_argv) else "for
 def said(job: Job) -> set[str]:
     """What workers printed, without their prefixes."""
     return {line.partition("] ")[2] for line in job.out.splitlines() if line.startswith("[")}
+
+
+def test_a_worker_inherits_no_descriptor_of_the_agent_and_prints_from_c_at_once(
+    write: Write, launch: Launch
+) -> None:
+    script = """
+import ctypes, os
+inherited = []
+for fd in range(3, 100):
+    try:
+        if os.get_inheritable(fd) or "cleanup-plan" in os.readlink(f"/proc/self/fd/{fd}"):
+            inherited.append(fd)
+    except OSError:
+        pass
+ctypes.CDLL(None).puts(f"{how} {inherited}".encode())
+os._exit(0)
+"""
+    job = launch(*TWO, write("train.py", FORKED + script))
+    assert job.wait() == 0, job.describe()
+    assert said(job) == {"forked []"}
+
+
+def test_a_thread_of_sitecustomize_runs_in_workers_too(write: Write, launch: Launch) -> None:
+    customize = write(
+        "sitecustomize.py",
+        "import threading\n"
+        "threading.Thread(target=threading.Event().wait, name='tracer', daemon=True).start()\n",
+    )
+    script = write("train.py", "import threading\nprint(threading.enumerate()[1].name)\n")
+    job = launch(*TWO, script, env={"PYTHONPATH": f"{ROOT}:{customize.parent}"})
+    assert job.wait() == 0, job.describe()
+    assert said(job) == {"tracer"}
 
 
 GLOO = """

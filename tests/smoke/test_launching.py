@@ -6,6 +6,12 @@ import re
 from tests.support.processes import is_alive
 from tests.support.programs import simple_role
 
+NOT_CORE = (
+    r"runtime\.(as_ray|check|checkpoint|cluster|coordinator|dashboard|dataflow|datasets|weights)\b"
+    r"|runtime\.(integrations|queues|control\.shard_leases|control\.weights)\b"
+    r"|(boto3|numpy|psutil|torch)\b"
+)
+
 WAIT_FOR_EVER = """
     import time
 
@@ -31,6 +37,20 @@ def test_a_script_for_torchrun_forms_its_process_group(write, run_job):
     )
     output = run_job("--nproc-per-node", "2", "train.py")
     assert sorted(output.splitlines()) == ["[default 0] sum 3", "[default 1] sum 3"]
+
+
+def test_a_plain_launch_loads_only_the_core(write, launch):
+    write("train.py", "import runtime\nruntime.members()\n")
+    # Each process of the launch then names on its standard error every module that it imports.
+    job = launch("--nproc-per-node", "2", "train.py", env={"PYTHONVERBOSE": "1"})
+    assert job.wait(120) == 0, job.describe()
+    imports = re.findall(r"import '([\w.]+)'", job.err)
+
+    assert [name for name in imports if re.match(NOT_CORE, name)] == []
+    assert imports.count("runtime.launcher.run") == 1
+    assert imports.count("runtime.agent.process") == 1
+    assert imports.count("runtime.control.public") == 2, "each worker imports this itself"
+    assert imports.count("runtime.calls.endpoint") == 1, "the zygote inherits this from the agent"
 
 
 def test_a_crash_ends_the_job_and_is_named(write, launch):

@@ -26,10 +26,15 @@ def _parse_host(word: str) -> Host:
     return Host(name, int(slots), role=role[0] if role else None)
 
 
-if __name__ == "__main__":
-    hosts = tuple(map(_parse_host, os.environ["PRETENDED_HOSTS"].split(",")))
+def pretend_hosts(text: str) -> None:
+    """Have the jobs that this process launches run on the hosts that `text` describes."""
+    hosts = tuple(map(_parse_host, text.split(",")))
     host_selection.list_named_hosts = lambda *_: hosts
     prepare.list_named_hosts = lambda *_: hosts
     dial.handshake.find_mismatches = lambda *_: []  # they are all one machine
     addresses.choose_addresses = _choose
+
+
+if __name__ == "__main__":
+    pretend_hosts(os.environ["PRETENDED_HOSTS"])
     launch.run_and_exit(["--hosts=pretended", "--arena=0", *sys.argv[1:]])

@@ -20,6 +20,7 @@ from typing import NamedTuple
 from runtime.agent.servers import ServerPorts
 from runtime.agent.session import ControlAccess
 from runtime.base import aio
+from runtime.base.start_variables import apply_changes
 from runtime.control.membership.messages import (
     AttachedIdentity,
     DesiredRole,
@@ -29,7 +30,7 @@ from runtime.control.membership.messages import (
 )
 from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.job.servers import expand_variables
-from runtime.plan.assignment import Assignment
+from runtime.plan.assignment import AddedProgram, Assignment
 from runtime.plan.devices import compute_masks
 from runtime.plan.plan import Facts
 from runtime.plan.planning import list_actors
@@ -89,20 +90,27 @@ class WorkerFactory:
             return self._assignment
         program = await self._control.ask(GetProgram(added))
         assert program is not None
-        addition, import_path = pickle.loads(program)
+        addition: AddedProgram = pickle.loads(program)
         added_roles = addition.roles
         if role_name not in added_roles:
             # It is a temporary role, whose name the master has completed.
             (role,) = added_roles.values()
             added_roles = {role_name: replace(role, name=role_name)}
         job = self._assignment.job
+        changes = addition.changed_variables
         extended_job = replace(
             job,
             roles={**job.roles, **added_roles},
             config=addition.config or job.config,
-            global_env={**job.global_env, **addition.global_env},
+            global_env={**apply_changes(job.global_env, changes), **addition.global_env},
         )
-        return replace(self._assignment, job=extended_job, path=import_path)
+        return replace(
+            self._assignment,
+            job=extended_job,
+            env=apply_changes(self._assignment.env, changes),
+            path=addition.path,
+            changed_variables=changes,
+        )
 
     def prepare(
         self,
@@ -260,6 +268,7 @@ def make_basic_spec(
         accept_from=assignment.accept_from,
         port_range=assignment.port_range,
         path=assignment.path,
+        changed_variables=assignment.changed_variables,
         home=control.home,
     )
 

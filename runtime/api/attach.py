@@ -123,8 +123,7 @@ class AttachedProgram:
         stack.callback(sys.setswitchinterval, sys.getswitchinterval())
         stack.callback(gc.set_threshold, *gc.get_threshold())
         by_value.enable(program=True)
-        # As in a worker, `env` holds the variables of the start: later groups get what has changed.
-        set_identity(replace(spec, env=dict(os.environ)))
+        set_identity(spec)
         stack.callback(set_identity, None)
         node_thread = NodeThread(partial(Node.from_spec, spec))
         stack.callback(node_thread.stop, leave=False)

@@ -1,28 +1,49 @@
-"""Add roles to the running job, and remove them, from a worker or from the job's program."""
+"""Add roles to the running job, and remove them, from a worker or from the job's program.
+
+Temporary roles, worker groups, the stages of pipelines and Ray's actors are added roles too. All
+pass through `build_add_request`, which gives them their maker's working directory, import path and
+changed variables.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import pickle
+import sys
 from collections.abc import Sequence
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from functools import partial
+from typing import Any
 
 from runtime.api.builder import JobBuilder
 from runtime.base import waits
+from runtime.base.start_variables import VariableChanges
 from runtime.calls.group import RoleGroup
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import AddRoles, RemoveRole, WaitForRemoval
 from runtime.control.public import run_with_client, run_with_client_async
 from runtime.errors import MisuseError
-from runtime.job import JobSpec
+from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.job.validation import validate
 from runtime.plan import shipping
+from runtime.plan.assignment import AddedProgram
+from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.entries import check_entries
 from runtime.plan.job_setup import make_role_descriptions
+from runtime.plan.worker_env import UNINHERITED_VARIABLES
+from runtime.worker.identity import find_changed_variables
 
 _REMOVALS_AT_ONCE = 100
+_VARIABLES_NOT_PASSED_ON = UNINHERITED_VARIABLES | {MASK_VARIABLE}
+"""These describe the process that adds a role, and would be wrong in the role's workers."""
+
+
+@dataclass(frozen=True)
+class JobWithEarlierVariables(JobSpec):
+    """Roles that get the changed variables of an earlier moment, and not the present ones."""
+
+    changed_variables: VariableChanges = field(default_factory=dict)
 
 
 def add_roles(
@@ -105,6 +126,25 @@ def build_job(roles: JobBuilder | JobSpec) -> JobSpec:
     return roles.build() if isinstance(roles, JobBuilder) else validate(roles)
 
 
+def build_hosting_role(
+    name: str, host: str, *, user_entry: Entry | None = None, **role_options: Any
+) -> RoleSpec:
+    """Describe a role whose entry `host`, as "module:Class", constructs an object of the user's.
+
+    `user_entry` names the user's class, which is then checked as an entry is.
+    """
+    # Pickled code has no source to look at, so this process's imports say whether it needs torch.
+    preload: tuple[str, ...] = ("torch",) if "torch" in sys.modules else ()
+    if user_entry is not None and not (user_entry.code and preload):
+        stand_in = JobSpec(name, {name: RoleSpec(name, "simple", user_entry)})
+        preload = check_entries(stand_in, os.getcwd()).roles[name].preload or ()
+
+    host_module, _, _ = host.partition(":")
+    preload += (host_module, "runtime.plan.by_value")
+    entry = Entry("object", host)
+    return RoleSpec(name, "simple", entry, driver=False, preload=preload, **role_options)
+
+
 def build_add_request(
     roles: JobBuilder | JobSpec, *, wait: bool = False, exist_ok: bool = False
 ) -> AddRoles:
@@ -120,14 +160,20 @@ def build_add_request(
 
 
 def _pickle_program(job: JobSpec) -> bytes:
-    """Pickle what agents need to start the roles of `job`: their specs, and our import path."""
+    """Pickle the `AddedProgram` of the roles of `job`."""
     # The agents have other working directories than this process.
     roles = {
         name: replace(role, workdir=os.path.abspath(role.workdir or ""))
         for name, role in job.roles.items()
     }
     config = None if job.config == {} else shipping.pickle_for_workers(job.config)
-    return pickle.dumps((replace(job, roles=roles, config=config), shipping.get_import_path()))
+
+    changes: VariableChanges = find_changed_variables()
+    if isinstance(job, JobWithEarlierVariables):
+        changes = job.changed_variables
+    passed_on = {name: changes[name] for name in changes if name not in _VARIABLES_NOT_PASSED_ON}
+    program = AddedProgram(roles, config, job.global_env, shipping.get_import_path(), passed_on)
+    return pickle.dumps(program)
 
 
 async def _add_roles(request: AddRoles, timeout: float | None, client: ControlClient) -> RoleGroup:

@@ -10,6 +10,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
+from runtime.api.roles import JobWithEarlierVariables, build_hosting_role
 from runtime.api.temporary_roles import add_temporary_role, admit_role
 from runtime.as_ray import creation, env_vars
 from runtime.as_ray.actor_handle import (
@@ -23,6 +24,7 @@ from runtime.as_ray.object_ref import unwrap_arguments
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.session import ProgramSettings, RaySession
 from runtime.as_ray.signatures import READY_METHOD
+from runtime.base.start_variables import apply_changes
 from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop, sharing
 from runtime.calls.future import Future
@@ -31,12 +33,11 @@ from runtime.control.membership.messages import RemoveRole
 from runtime.control.membership.records import CPU
 from runtime.control.public import get_client
 from runtime.errors import Closed, NameTakenError, ResourceInsufficientError, RuntimeFault
-from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.job import Restart, RoleSpec
 from runtime.job.role_names import make_role_name
 from runtime.job.validation import ENV_NAME, RUNTIME_IDENTITY_ENV
 from runtime.plan.devices import MASK_VARIABLE
 
-_WORKER_MODULE = "runtime.as_ray.actor_worker"
 _KEEP_MASK_VARIABLE = "RAY_EXPERIMENTAL_NOSET_CUDA_VISIBLE_DEVICES"
 
 
@@ -73,12 +74,19 @@ def start_actor(
             name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)
         },
     )
+    # As in Ray, what the program changes after its `init` does not reach the actor.
+    job = JobWithEarlierVariables(
+        role_spec.name,
+        {role_spec.name: role_spec},
+        config=setup,
+        changed_variables=settings.changed_variables,
+    )
     name = options.get("name")
     # Nobody would admit a detached actor after the end of its maker.
     arguments_ready = None if is_detached else _find_awaited_arguments(call, place)
     try:
         role = add_temporary_role(
-            JobSpec(role_spec.name, {role_spec.name: role_spec}, config=setup),
+            job,
             owned=not is_detached,
             alias=name,
             namespace=options.get("namespace", settings.namespace),
@@ -122,7 +130,8 @@ def _inherit_settings(
     """Return the settings of a new actor, and its `env_vars` with their values expanded."""
     runtime_env = inherited.runtime_env.merge(options.get("runtime_env"))
     capturing_group = place.group if place.captures_children else None
-    program_variables = env_vars.restore_hidden(os.environ, inherited.hidden_variables)
+    # An actor's children inherit its `env_vars` unexpanded, and must not get a prefix twice.
+    program_variables = apply_changes(os.environ, inherited.hidden_variables)
     settings = inherited._replace(
         runtime_env=runtime_env,
         capturing_group=capturing_group,
@@ -189,7 +198,8 @@ def _build_role(
     needs: Mapping[str, float],
 ) -> RoleSpec:
     """Describe the role of an actor, whose entry is `ActorWorker`."""
-    variables = {**settings.changed_variables, **given_variables}
+    # Unlike other roles, an actor also gets a changed `RANK`, `MASTER_ADDR` or mask.
+    variables = {**apply_changes({}, settings.changed_variables), **given_variables}
     keeps_mask = _is_switched_on(variables.get(_KEEP_MASK_VARIABLE, os.getenv(_KEEP_MASK_VARIABLE)))
     if needs.get("accelerator") and not keeps_mask:
         variables.pop(MASK_VARIABLE, None)
@@ -202,13 +212,9 @@ def _build_role(
     if max_restarts:
         restart = Restart("one", sys.maxsize if max_restarts == -1 else max_restarts)
 
-    # A pickled class has no source to look at, so the maker's imports decide what is preloaded.
-    preload = ("torch",) if "torch" in sys.modules else ()
-    return RoleSpec(
+    return build_hosting_role(
         make_role_name(class_name, options.get("name")),
-        "simple",
-        Entry("object", f"{_WORKER_MODULE}:ActorWorker"),
-        driver=False,
+        "runtime.as_ray.actor_worker:ActorWorker",
         # Some programs pass on all of `os.environ`, with the variables that identify the maker.
         env={
             name: value
@@ -217,7 +223,6 @@ def _build_role(
         },
         restart=restart,
         python=settings.runtime_env.py_executable,
-        preload=(*preload, _WORKER_MODULE),
         auto_visible_device=not keeps_mask,
         rank_variables=False,
     )

@@ -24,14 +24,3 @@ def expand(env_vars: Mapping[str, str], environment: Mapping[str, str]) -> dict[
         value = _NAMED_VARIABLE.sub(look_up, env_vars[name])
         known[name] = _UNSET_VARIABLE.sub("", value)
     return {name: known[name] for name in env_vars}
-
-
-def restore_hidden(
-    environment: Mapping[str, str], hidden: Mapping[str, str | None]
-) -> dict[str, str]:
-    """Return an actor's `environment` as it was before its `env_vars` replaced the `hidden` values.
-
-    Its children inherit the `env_vars` unexpanded, and must not get `/opt/bin` twice.
-    """
-    restored = {**environment, **hidden}
-    return {name: value for name, value in restored.items() if value is not None}

@@ -18,12 +18,14 @@ from typing import Any, NamedTuple, Self
 from runtime.as_ray import cancellation, options
 from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnv
-from runtime.base import ray_path, start_variables
+from runtime.base import ray_path
+from runtime.base.start_variables import VariableChanges
 from runtime.calls import context, future
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.wire import tensors
+from runtime.worker.identity import find_changed_variables
 
 logger = logging.getLogger(__name__)
 
@@ -39,8 +41,8 @@ class ProgramSettings(NamedTuple):
 
     namespace: str
     runtime_env: RuntimeEnv
-    changed_variables: Mapping[str, str]
-    """The variables that the program has set between the start of its job and `init`."""
+    changed_variables: VariableChanges
+    """What the program has changed between the start of its job and `init`."""
     has_device_mask: bool
     """True if the program had CUDA_VISIBLE_DEVICES at its `init`."""
     has_thread_count: bool
@@ -163,21 +165,22 @@ def init(
                 "ray.init() was called twice: call ray.shutdown() first, or give "
                 "ignore_reinit_error=True"
             )
-        settings = ProgramSettings(
-            namespace=namespace or os.environ.get("RAY_NAMESPACE") or str(uuid.uuid4()),
-            runtime_env=RuntimeEnv().merge(runtime_env),
-            changed_variables=_find_changed_variables(),
-            has_device_mask=MASK_VARIABLE in os.environ,
-            has_thread_count="OMP_NUM_THREADS" in os.environ,
-        )
-        if MASK_VARIABLE in settings.changed_variables:
-            logger.warning(
-                "%s was set after the job had started, so it does not choose the GPUs of actors "
-                "and tasks: set it before `peer-runtime launch`",
-                MASK_VARIABLE,
-            )
+        checked_runtime_env = RuntimeEnv().merge(runtime_env)
         with ExitStack() as cleanup:
             has_started_job = _enter_job(address, log_to_driver, cleanup)
+            settings = ProgramSettings(
+                namespace=namespace or os.environ.get("RAY_NAMESPACE") or str(uuid.uuid4()),
+                runtime_env=checked_runtime_env,
+                changed_variables=find_changed_variables(),
+                has_device_mask=MASK_VARIABLE in os.environ,
+                has_thread_count="OMP_NUM_THREADS" in os.environ,
+            )
+            if settings.changed_variables.get(MASK_VARIABLE) is not None:
+                logger.warning(
+                    "%s was set after the job had started, so it does not choose the GPUs of "
+                    "actors and tasks: set it before `peer-runtime launch`",
+                    MASK_VARIABLE,
+                )
             by_value.enable(program=True)
             if amounts:
                 _offer_amounts(amounts)
@@ -219,14 +222,6 @@ def _read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
         else:
             refuse(f"ray.init({name}=...)", "leave it out")
     return amounts
-
-
-def _find_changed_variables() -> dict[str, str]:
-    """Return the variables that were set since a job has started this process, or its script."""
-    spec = context.get_identity()
-    if spec is None:
-        return start_variables.select_changed(os.environ)
-    return {name: value for name, value in os.environ.items() if spec.env.get(name) != value}
 
 
 def _enter_job(address: str | None, prints_output: bool, cleanup: ExitStack) -> bool:

@@ -7,7 +7,6 @@ new process has to be given the user's class and its arguments again. The superv
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import threading
 import time
@@ -15,12 +14,11 @@ import weakref
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 from runtime.agent.peer_messages import ReleasePort
 from runtime.api import implicit_job
-from runtime.api.roles import build_add_request
+from runtime.api.roles import build_add_request, build_hosting_role
 from runtime.base import futures, waits
 from runtime.base.messages import decode, encode
 from runtime.base.threads import start_daemon
@@ -55,16 +53,13 @@ from runtime.errors import (
     WorkerFailureError,
     join_names,
 )
-from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
-from runtime.job.validation import ENV_NAME, IDENTITY_ENV
-from runtime.plan.devices import MASK_VARIABLE
-from runtime.plan.entries import check_entries
+from runtime.job import JobSpec, Resource, Restart
+from runtime.job.validation import IDENTITY_ENV
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_WORKER_MODULE = "runtime.cluster.group_worker"
 _ANSWER_TIMEOUT_S = 2.0
 """How long a worker has to say what it is doing."""
 _RESTART_GRACE_S = 0.5
@@ -72,8 +67,6 @@ _RESTART_GRACE_S = 0.5
 _POLL_INTERVAL_S = 0.02
 _CLEAN_EXIT_CAUSES = ("left", "succeeded", "terminated")
 """The ways in which a worker ends when it obeys the request to stop."""
-_VARIABLES_NOT_PASSED_TO_WORKERS = IDENTITY_ENV | {MASK_VARIABLE, "MASTER_ADDR", "MASTER_PORT"}
-"""The program's environment variables that mean something else in a worker."""
 
 
 class BusyRank(NamedTuple):
@@ -157,35 +150,20 @@ class GroupSupervisor:
                 f"rank_based_gpu_selection needs a different GPU for each worker of {self.name}: "
                 "give the cluster communication_backend='nccl', which keeps its bundles apart"
             )
-        role = self._build_role(memory_limit)
-        request = build_add_request(JobSpec(self.name, {self.name: role}))
-        request.roles[0].reservation = self.bundles.key
-        ask_sync(request)
-
-    def _build_role(self, memory_limit: int) -> RoleSpec:
-        """Describe the role, whose entry is `GroupWorker`."""
-        env = _find_changed_variables() | self._settings.env_vars
-        role = RoleSpec(
+        env_vars = self._settings.env_vars
+        role = build_hosting_role(
             self.name,
-            "simple",
-            self._builder.entry,
-            len(self._layout.places),
-            driver=False,
-            env={name: value for name, value in env.items() if name not in IDENTITY_ENV},
+            "runtime.cluster.group_worker:GroupWorker",
+            user_entry=self._builder.entry,
+            total=len(self._layout.places),
+            env={name: value for name, value in env_vars.items() if name not in IDENTITY_ENV},
             resource=Resource(accelerator=self._layout.gpus_per_worker),
             restart=Restart("one", 0),
             memory_limit=memory_limit or None,
         )
-        # The user's class stands in as the entry, to be checked and to find what it imports.
-        checked_role = check_entries(JobSpec("", {self.name: role}), os.getcwd()).roles[self.name]
-        preload = checked_role.preload or ()
-        if role.entry.code and "torch" in sys.modules:  # A pickled class has no source to look at.
-            preload = ("torch",)
-        return replace(
-            role,
-            entry=Entry("object", f"{_WORKER_MODULE}:GroupWorker"),
-            preload=(*preload, _WORKER_MODULE, "runtime.plan.by_value"),
-        )
+        request = build_add_request(JobSpec(self.name, {self.name: role}))
+        request.roles[0].reservation = self.bundles.key
+        ask_sync(request)
 
     def construct(self, ranks: Sequence[int]) -> None:
         """Construct the user's object in these ranks, whose processes are new."""
@@ -480,15 +458,3 @@ class GroupSupervisor:
             raise Closed(f"the group {self.name} is shut down")
         if not self.has_job:
             raise Closed(f"the group {self.name} is shut down, since its job has ended")
-
-
-def _find_changed_variables() -> dict[str, str]:
-    """Return the environment variables that this process has set since it joined the job."""
-    spec = context.get_identity()
-    env_at_start = spec.env if spec else os.environ
-    changed = {}
-    for name, value in os.environ.copy().items():
-        may_be_passed_on = ENV_NAME.fullmatch(name) and name not in _VARIABLES_NOT_PASSED_TO_WORKERS
-        if may_be_passed_on and value != env_at_start.get(name):
-            changed[name] = value
-    return changed

@@ -8,14 +8,13 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-import sys
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from runtime.api.roles import build_add_request
+from runtime.api.roles import build_add_request, build_hosting_role
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc, runtime_rpc
@@ -26,7 +25,7 @@ from runtime.dataflow.factory import TaskFactory, make_task
 from runtime.dataflow.service_calls import ServiceRequest
 from runtime.dataflow.service_task import BaseServiceTask
 from runtime.errors import MisuseError, RuntimeFault
-from runtime.job import Entry, JobSpec, Resource, Restart, RoleSpec
+from runtime.job import JobSpec, Resource, Restart
 from runtime.plan import by_value, shipping
 from runtime.worker.identity import current_worker
 
@@ -126,16 +125,10 @@ def add_role(role: str, wiring: Wiring, factory: TaskFactory) -> None:
 def build_role_request(role: str, wiring: Wiring, factory: TaskFactory) -> AddRoles:
     """Return the request that adds a role for the node of `wiring` to the job."""
     node = wiring.node
-    preload: tuple[str, ...] = (__name__,)
-    if "torch" in sys.modules:
-        preload = ("torch", __name__)
-    spec = RoleSpec(
+    spec = build_hosting_role(
         role,
-        "simple",
-        Entry("object", f"{__name__}:ReplicaEntryPoint"),
-        node.parallelism,
-        driver=False,
-        preload=preload,
+        f"{__name__}:ReplicaEntryPoint",
+        total=node.parallelism,
         resource=Resource(accelerator=node.gpus),
         # A task reports what its operator raises, so a process that fails has crashed.
         restart=Restart("one", node.restarts),

@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Literal, NamedTuple
 
+from runtime.base.start_variables import VariableChanges
 from runtime.config import Config
-from runtime.job import ActorInfo, JobSpec
+from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.job_setup import HostDescription, JobSetup
 from runtime.processes.output import OutputSettings
@@ -21,6 +22,19 @@ class EmbeddedRanks(NamedTuple):
     """The processes of this host, by local rank."""
     actors: tuple[ActorInfo, ...]
     """The actors of all hosts."""
+
+
+class AddedProgram(NamedTuple):
+    """What agents need to start roles that are added to a job. The master keeps it pickled."""
+
+    roles: Mapping[str, RoleSpec]
+    config: bytes | None
+    """The pickled config of these roles, or None if they get that of the job."""
+    global_env: Mapping[str, str]
+    path: tuple[str, ...]
+    """The `shipping.get_import_path` of the process that has added them."""
+    changed_variables: VariableChanges
+    """How that process had changed its variables since it joined the job."""
 
 
 @dataclass(frozen=True)
@@ -65,6 +79,8 @@ class Assignment:
     """How far this host's clock is ahead of the launcher's, by which the job's times are given."""
     path: tuple[str, ...] = ()
     """The `shipping.get_import_path` of the program that has started the job."""
+    changed_variables: VariableChanges = field(default_factory=dict)
+    """Those of an `AddedProgram`, in the assignment that an agent has extended by it."""
     stdin: Mapping[str, int] = field(default_factory=dict)
     """By worker, the descriptor of the agent that is to be its standard input."""
     first_host: str = ""

@@ -38,7 +38,7 @@ _SCHEDULER_TASK_VARIABLES = {
 }
 """The variables that say which task of `srun` or `mpirun` the launcher or an agent is."""
 
-_UNINHERITED_VARIABLES = (
+UNINHERITED_VARIABLES = (
     IDENTITY_ENV
     | _SCHEDULER_TASK_VARIABLES
     | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY", "RUNTIME_DASHBOARD_TOKEN"}
@@ -142,7 +142,7 @@ def make_worker_env(
     """Return a worker's whole environment: the inherited variables, those of the plan, and those
     that are known only when it starts.
     """
-    env = {name: value for name, value in inherited.items() if name not in _UNINHERITED_VARIABLES}
+    env = {name: value for name, value in inherited.items() if name not in UNINHERITED_VARIABLES}
     env.update(planned)
     if ray_path.JOB_VARIABLE in env:
         env["PYTHONPATH"] = ray_path.prepend_to_python_path(env.get("PYTHONPATH"))

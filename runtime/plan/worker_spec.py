@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Literal
 
+from runtime.base.start_variables import VariableChanges
 from runtime.job import ActorInfo, Entry, JobSpec
 
 
@@ -56,6 +57,8 @@ class WorkerSpec:
     """The lowest and the highest port that the worker may listen on."""
     path: tuple[str, ...] = ()
     """The `shipping.get_import_path` of the program that has started the job."""
+    changed_variables: VariableChanges = field(default_factory=dict)
+    """In an added role, the changes of its maker. They are in `env` already."""
     home: tuple[str, str, float] | None = None
     """The name and address of this host's agent, and the heartbeat timeout.
 

@@ -9,6 +9,7 @@ import threading
 import time
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
+from runtime.base import start_variables
 from runtime.base.checks import check_int
 from runtime.calls import context
 from runtime.errors import MisuseError
@@ -47,6 +48,8 @@ class Worker:
         self._progress: ReportedProgress | None = None
         self._progress_file: ProgressFile | None = None
         self._phases = OpenPhases()
+        # This is not `spec.env`, since what a wrapper around its Python has set stays with it.
+        self._variables_at_start = dict(os.environ)
 
     @property
     def job_info(self) -> JobInfo:
@@ -170,6 +173,23 @@ def current_worker() -> Worker:
             "`python -m runtime.launch script.py`"
         )
     return _current_worker
+
+
+def find_changed_variables() -> dict[str, str | None]:
+    """Return how the program has changed its environment variables since it joined its job.
+
+    That includes the changes of whoever has added this worker's role, and of a shell script that
+    has started a Ray program. Outside of a job there are none.
+    """
+    worker = _current_worker
+    if worker is None:
+        return {}
+    at_start = worker._variables_at_start
+    return {
+        **worker._spec.changed_variables,
+        **start_variables.find_changes_by_checksums(at_start),
+        **start_variables.find_changes(at_start, os.environ.copy()),
+    }
 
 
 def set_identity(spec: WorkerSpec | None) -> None:

@@ -89,6 +89,8 @@ class _WorkerLifecycle:
             self._install_hooks()
             # It is never stopped: a program can also hang in its exit handlers.
             start_watcher(self._spec, self._worker._phases)
+            # The watcher's variables are no changes of the program's, which added roles would get.
+            self._worker._variables_at_start = dict(os.environ)
             if self._spec.entry.form == "object":
                 self._run_function_or_class()
             else:

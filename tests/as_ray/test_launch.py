@@ -82,14 +82,16 @@ def test_a_shell_script_gets_our_ray_and_gives_its_variables_and_exit_code(
         @ray.remote
         class Judge:
             def decide(self):
+                assert "DELETED" not in os.environ
                 return int(os.environ["NEW"]) + int(os.environ["CHANGED"])
 
         sys.exit(ray.get(Judge.remote().decide.remote()))
         """,
     )
     exports = "export NEW=1 CHANGED=2 CUDA_VISIBLE_DEVICES=5"
-    write("run.sh", f"{exports}; exec {sys.executable} program.py")
-    job = launch("--as-ray", "--no-python", "bash", "run.sh", env={"CHANGED": "40"})
+    write("run.sh", f"{exports}; unset DELETED; exec {sys.executable} program.py")
+    env = {"CHANGED": "40", "DELETED": "1"}
+    job = launch("--as-ray", "--no-python", "bash", "run.sh", env=env)
     assert job.wait(120) == 3, job.describe()
     assert "CUDA_VISIBLE_DEVICES was set after the job had started" in job.err, job.describe()
     job.assert_nothing_left()

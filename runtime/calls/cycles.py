@@ -73,10 +73,11 @@ class CycleDetector:
         probe. `path` names the handlers that the probe has passed.
         """
         # A running call depends on its own handler, and a queued one on the handler ahead of it.
+        # If several run ahead of it, any of them may make room.
         blocker = None
         if call.state == RUNNING:
             blocker = call
-        elif call.limit is not None and len(call.limit):
+        elif call.limit is not None and call.limit.max_running == 1 and len(call.limit):
             blocker = call.limit.holder
         if blocker is None or call.state == CLOSED or len(path) > MAX_PROBE_PATH_LENGTH:
             return

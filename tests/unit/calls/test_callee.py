@@ -12,6 +12,7 @@ import pytest
 from runtime.base.threads import ThreadRunner
 from runtime.calls import context
 from runtime.calls.context import Context
+from runtime.calls.cycles import FIRST_PROBE_DELAY_S
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.group import RoleActor, RoleGroup
 from runtime.calls.handler_context import get_current_call
@@ -348,6 +349,37 @@ async def test_many_callers_behind_a_handler_that_waits_are_no_cycle() -> None:
         await asyncio.sleep(0.1)
         gate.set()
         assert await asyncio.gather(*calls) == list(range(50))
+
+
+async def test_a_call_that_queues_behind_several_handlers_is_no_cycle_if_one_can_end() -> None:
+    gate = asyncio.Event()
+    has_begun = threading.Event()
+
+    async with world(a=1, b=1, x=1) as job:
+
+        def f() -> str:
+            has_begun.set()
+            return str(actor(job, a, "b-0").call("g", "queued").result(FEW_S))
+
+        async def g(task: str) -> str:
+            await asyncio.to_thread(has_begun.wait, FEW_S)
+            if task == "call back":
+                await actor(job, b, "a-0").call("echo", 1)
+            elif task == "end later":
+                await gate.wait()
+            return task
+
+        a = await job.start("a-0", f=f, echo=lambda value: value)
+        b = await job.start("b-0")
+        b.export("g", g, concurrency=2)
+        x = await job.start("x-0")
+        calls = [x.call("b-0", "g", (task,), timeout=FEW_S) for task in ("call back", "end later")]
+        running = asyncio.gather(*calls)
+        await until(lambda: len(b._callee._executor.list_running()) == 2)
+        queued = asyncio.ensure_future(x.call("a-0", "f", timeout=FEW_S))
+        await asyncio.sleep(4 * FIRST_PROBE_DELAY_S)  # Probes go round meanwhile.
+        gate.set()
+        assert (await queued, await running) == ("queued", ["call back", "end later"])
 
 
 async def test_a_group_call_of_a_plain_handler_to_its_own_process_is_a_cycle() -> None:

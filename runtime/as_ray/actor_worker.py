@@ -30,11 +30,13 @@ from runtime.base import futures, program
 from runtime.base.program import can_run_exit_steps
 from runtime.calls import user_loop
 from runtime.calls.callee import OUTLIVES_CALLER
+from runtime.calls.execution import LIMIT_NAME
 from runtime.calls.handler_context import get_current_call
+from runtime.calls.method import RpcOptions
 from runtime.calls.stream_producer import KEEPS_TURN
-from runtime.cluster.hosted_object import HostedObject, SharedLimit
 from runtime.errors import RuntimeFault
 from runtime.worker import finalization
+from runtime.worker.hosted_object import HostedObject
 from runtime.worker.identity import current_worker
 
 _DEFAULT_ASYNC_CONCURRENCY = 1000
@@ -88,40 +90,43 @@ class ActorWorker:
 
         args = list(map(_resolve_argument, call.args))
         kwargs = {name: _resolve_argument(value) for name, value in call.kwargs.items()}
-        limit = None
-        if signatures.has_async_methods(cls):
-            limit = SharedLimit(max_concurrency or _DEFAULT_ASYNC_CONCURRENCY, uses_threads=False)
+        is_async = signatures.has_async_methods(cls)
+        if is_async:
             instance = futures.run(_construct_on_loop(cls, args, kwargs), user_loop.get())
         else:
-            if max_concurrency is not None and max_concurrency > 1:
-                limit = SharedLimit(max_concurrency, uses_threads=True)
             user_loop.restore_on_main_thread()
             instance = cls(*args, **kwargs)
 
         if hasattr(cls, "__ray_shutdown__"):
             self._shutdown_hook = instance.__ray_shutdown__
-        self._hosted_object = HostedObject(
+        hosted = HostedObject(
             instance,
-            limit=limit,
             added_methods=signatures.find_instance_methods(cls) | signatures.BUILTIN_METHODS,
             on_error=self._handle_method_error,
         )
-        make_handler = self._hosted_object.make_handler
-        # Ray looks through decorators to find a generator, but not to find an `async def`.
-        handlers = {
-            name: make_handler(name, unwraps_async=False, unwraps_generator=True)
-            for name in outline.methods
-        }
-        split_handler = method_streams.make_split_handler(handlers, is_async=limit is not None)
+        self._hosted_object = hosted
+
+        make_handler: Callable[[str], Callable[..., Any]]
+        if is_async:
+            concurrency = max_concurrency or _DEFAULT_ASYNC_CONCURRENCY
+            make_handler = hosted.make_loop_handler
+        else:
+            concurrency = max_concurrency or 1
+            # Ray looks through decorators to find a generator, but not to find an `async def`.
+            make_handler = partial(hosted.make_handler, unwraps_async=False, unwraps_generator=True)
+        handlers = {name: make_handler(name) for name in outline.methods}
+        split_handler = method_streams.make_split_handler(handlers, is_async=is_async)
         for name, method in outline.methods.items():
-            if limit is None and not method.is_generator:
+            if outline.keeps_order and not method.is_generator:
                 handlers[name] = partial(self._call_after_earlier_answers, handlers[name])
         for name, handler in (*handlers.items(), (method_streams.SPLIT_METHOD, split_handler)):
-            # As in Ray, the next call to a plain actor waits until a generator has ended.
+            # As in Ray, all methods share one limit, and a generator counts until it has ended.
+            setattr(handler, LIMIT_NAME, "actor")
             setattr(handler, KEEPS_TURN, True)
             # The last thing that a process does may be a call, as to a logger or a buffer.
             setattr(handler, OUTLIVES_CALLER, True)
-            self._session.endpoint.export(name, handler)
+            options = RpcOptions(name, concurrency=concurrency)
+            self._session.endpoint.export(name, handler, options=options)
 
     def _call_after_earlier_answers(
         self, handler: Callable[..., Any], /, *args: Any, **kwargs: Any

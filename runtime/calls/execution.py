@@ -44,6 +44,12 @@ from runtime.wire.carried import find_carried
 
 logger = logging.getLogger(__name__)
 
+LIMIT_NAME = "__limit_name__"
+"""Handlers with the same text in this attribute share one limit, and their threads.
+
+They must have the same `concurrency`, and be all sync or all async.
+"""
+
 _BLOCKED_LOOP_WARNING_S = 10.0
 """A call that has waited this long for the user loop is reported."""
 
@@ -117,9 +123,9 @@ class HandlerExecutor:
         self.sync_limit = ConcurrencyLimit(1)
         """The limit that all sync handlers share, unless they have a `concurrency` of their own."""
         self._limit_by_method: dict[str, ConcurrencyLimit] = {}
-        """The limits of the methods that have a `concurrency`, by name."""
+        """The limits of the methods that have a `concurrency`, by `_get_limit_name`."""
         self._thread_pool_by_method: dict[str, ThreadRunner] = {}
-        """The threads of the sync methods that have a `concurrency`, by name."""
+        """The threads of the sync methods that have a `concurrency`, by the same names."""
         self._user_loop: user_loop.UserLoop | None = None
         """None until the first call for the user loop has come."""
         self._post_time_by_call: dict[IncomingCall, float] = {}
@@ -138,10 +144,11 @@ class HandlerExecutor:
         elif method.concurrency is None:
             self._dispatch_to_loop(call)
         else:
-            limit = self._limit_by_method.get(method.name)
+            name = _get_limit_name(method)
+            limit = self._limit_by_method.get(name)
             if limit is None:
                 limit = ConcurrencyLimit(method.concurrency)
-                self._limit_by_method[method.name] = limit
+                self._limit_by_method[name] = limit
             limit.enqueue(call)
             self._start_queued_calls(limit)
 
@@ -518,10 +525,10 @@ class HandlerExecutor:
 
         The method's first call may create them.
         """
-        name = method.name
         concurrency = method.concurrency
         if concurrency is None or concurrency == 1:
             return self.sync_limit, self._runner
+        name = _get_limit_name(method)
         if name not in self._thread_pool_by_method:
             self._limit_by_method[name] = ConcurrencyLimit(concurrency)
             self._thread_pool_by_method[name] = ThreadRunner(f"rpc-{name}", threads=concurrency)
@@ -627,6 +634,10 @@ class HandlerExecutor:
             call.stream.context.run(call.stream.generator.close)
         except Exception:  # The user's code has failed, and no caller is left to be told.
             logger.exception("closing the generator of %s failed", self.name_handler(call))
+
+
+def _get_limit_name(method: ExportedMethod) -> str:
+    return getattr(method.function, LIMIT_NAME, method.name)
 
 
 def _cancel_handler_task(call: IncomingCall) -> None:

@@ -15,9 +15,8 @@ Begin with `group.py`. In the program:
 
 In each worker, connected to the program by `messages`:
 
-    group_worker          the entry, which constructs the user's object
+    group_worker          the entry, which constructs the user's object as a `HostedObject`
     step_gate             holds a call after a failed step, with the help of `collectives`
-    hosted_object         calls the user's methods
     distributed           `init_process_group` and `ddp`; `compression` and `usage` assist
 
 On both sides: `batches` (with `columns`, `packing` and `token_budget`) and `sharding`.

@@ -25,13 +25,13 @@ from runtime.calls.method import peer_loop_rpc, runtime_rpc
 from runtime.calls.proxy import export_rpc_method
 from runtime.calls.references.arguments import fetch_values
 from runtime.cluster import compression, distributed, messages
-from runtime.cluster.hosted_object import HostedObject
 from runtime.cluster.messages import GroupSettings, GroupSetup, InspectAnswer, WorkerSetup
 from runtime.cluster.step_gate import StepGate
-from runtime.cluster.usage import UsageMeter
+from runtime.cluster.usage import UsageMeter, report_memory
 from runtime.errors import MisuseError
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group
+from runtime.worker.hosted_object import HostedObject, list_public_methods
 
 log = logging.getLogger(__name__)
 
@@ -94,11 +94,12 @@ class GroupWorker:
         user_loop.restore_on_main_thread()
         with _warn_of_variables_set_after_cuda_start():
             instance = self._user_class(*args, **kwargs | self._configured_kwargs)
-        self._hosted_object = HostedObject(instance, reports_memory=self._settings.monitor_memory)
+        after_call = report_memory if self._settings.monitor_memory else None
+        self._hosted_object = HostedObject(instance, after_call=after_call)
         gpu.adopt_main_threads_choice()
         _warn_if_gpu_changed(own_gpu)
 
-        names = self._hosted_object.list_public_methods()
+        names = list_public_methods(instance)
         for name in names:
             export_rpc_method(
                 name, self._step_gate.wrap(name, self._hosted_object.make_handler(name))

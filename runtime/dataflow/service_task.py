@@ -27,6 +27,7 @@ from runtime.dataflow.queues import Aborted
 from runtime.dataflow.service_calls import NoService, ServiceRequest, settle_future
 from runtime.dataflow.tasks import ReplicaTask
 from runtime.errors import NotExposedError, suggest_name
+from runtime.worker.hosted_object import list_public_methods
 
 OPEN = "open"
 """The message by which the dispatcher asks a service to construct and open its object."""
@@ -241,11 +242,7 @@ class BaseServiceTask(ReplicaTask):
 
 def _list_methods(service: Any) -> list[str]:
     """Return the names of a service's public methods, without running its properties."""
-    names = [
-        name
-        for name, member in inspect.getmembers_static(service)
-        if (callable(member) or isinstance(member, classmethod)) and not name.startswith("_")
-    ]
+    names = list_public_methods(service)
     if callable(service) and "process" not in names:
         names.append("process")
     return [name for name in names if name not in ("open", "close")]

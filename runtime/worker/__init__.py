@@ -9,6 +9,7 @@ Begin with `main.py`, which follows a worker from its start to its exit code.
     scripts, objects  load the entry: a script or module, or a function or class
     rank_setup        selects the GPU, checks the node, and forms the `process_group`
     stages, handlers  run the entry's stages, and its sync `@rpc` handlers
+    hosted_object     calls the methods of a group's worker or of a Ray actor
     connection        starts the `node` on its `node_thread`, joins the job, and leaves it
     signals           turns SIGTERM into a request to stop
     watcher           tells the agent what the worker is doing, for when the job hangs

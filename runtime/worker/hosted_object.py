@@ -1,6 +1,7 @@
 """Run calls on the user's object, and keep track of those that are running.
 
 The object belongs to a group's worker, or to an actor of a program that is written for Ray.
+`calls/execution.py` decides on which thread a handler runs, and how many run at once.
 """
 
 from __future__ import annotations
@@ -13,16 +14,13 @@ import threading
 import time
 import traceback
 import types
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, Iterator, Mapping
 from contextlib import aclosing, closing, contextmanager
 from typing import Any, NamedTuple
 
-from runtime.base.executors import DaemonExecutor
-from runtime.base.threads import ElasticThreadPool
 from runtime.calls import user_loop
 from runtime.calls.handler_context import current_handler
-from runtime.calls.method import copy_rpc_options, find_generator_function, is_generator_function
-from runtime.cluster import usage
+from runtime.calls.method import copy_rpc_options, find_generator_function
 from runtime.errors import Closed
 from runtime.worker.watcher import frames
 
@@ -54,24 +52,16 @@ class RunningCall(NamedTuple):
         return []
 
 
-class SharedLimit:
-    """One bound for the calls of all methods of an object, which then run side by side.
-
-    Sync methods run on threads if `uses_threads` is true, and else on the user loop.
-    """
-
-    def __init__(self, max_running: int, *, uses_threads: bool) -> None:
-        self.slots = asyncio.Semaphore(max_running)
-        self._executor = None
-        if uses_threads:
-            self._executor = DaemonExecutor(ElasticThreadPool("methods", limit=max_running).submit)
-
-    async def run(self, function: Callable[[], Any]) -> Any:
-        """Call a sync function, on a thread or right here on the user loop."""
-        if self._executor is None:
-            return function()
-        context = contextvars.copy_context()
-        return await asyncio.wrap_future(self._executor.submit(context.run, function))
+def list_public_methods(instance: Any) -> list[str]:
+    """Return the names of an object's public callables, without running any property."""
+    names = []
+    for name in dir(instance):
+        if name.startswith("_"):
+            continue
+        attribute = inspect.getattr_static(instance, name, None)
+        if callable(attribute) or isinstance(attribute, classmethod | functools.partialmethod):
+            names.append(name)
+    return names
 
 
 class HostedObject:
@@ -81,37 +71,24 @@ class HostedObject:
         self,
         instance: Any,
         *,
-        reports_memory: bool = False,
-        limit: SharedLimit | None = None,
         added_methods: Mapping[str, Callable[..., Any]] | None = None,
         on_error: Callable[[str, BaseException], None] | None = None,
+        after_call: Callable[[], None] | None = None,
     ) -> None:
         """Take over an object that has just been constructed.
 
-        Without a `limit`, sync methods run one at a time on the main thread. `added_methods` are
-        functions that are called as if they were methods of the object. `on_error` gets the name
-        and the error of each method that fails, and may raise another error in its place.
+        `added_methods` are functions that are called as if they were methods of the object.
+        `on_error` gets the name and the error of each method that fails, and may raise another
+        error in its place. `after_call` is called after each method that is no generator.
         """
         self._instance = instance
-        self._reports_memory = reports_memory
-        self._limit = limit
         self._added_methods = added_methods or {}
         self._on_error = on_error
+        self._after_call = after_call
         self._running_calls: dict[object, RunningCall] = {}
         self._context_variables: dict[contextvars.ContextVar[Any], Any] = {}
         """The context variables as the constructor, or the last sync method, has left them."""
         self._save_context_variables()
-
-    def list_public_methods(self) -> list[str]:
-        """Return the names of the object's public callables, without running any property."""
-        names = []
-        for name in dir(self._instance):
-            if name.startswith("_"):
-                continue
-            attribute = inspect.getattr_static(self._instance, name, None)
-            if callable(attribute) or isinstance(attribute, classmethod | functools.partialmethod):
-                names.append(name)
-        return names
 
     def make_handler(
         self, name: str, *, unwraps_async: bool = True, unwraps_generator: bool = False
@@ -128,11 +105,7 @@ class HostedObject:
         undecorated = method
         if unwraps_async:
             undecorated = inspect.unwrap(method, stop=inspect.iscoroutinefunction)
-        is_generator = is_generator_function(method)
         handler: Callable[..., Any]
-        if self._limit is not None:
-            handler = self._iterate_within_limit if is_generator else self._call_within_limit
-            return functools.partial(handler, self._limit, name)
         if inspect.isgeneratorfunction(method):
             handler = self._iterate_generator
         elif inspect.isasyncgenfunction(method):
@@ -142,6 +115,18 @@ class HostedObject:
         else:
             handler = self._call_sync_method
         return copy_rpc_options(method, functools.partial(handler, name))
+
+    def make_loop_handler(self, name: str) -> Callable[..., Any]:
+        """Make an async handler, which runs the method `name` on the user loop even if it is sync.
+
+        It looks through decorators to find a generator.
+        """
+        generator_function = find_generator_function(self._get_method(name))
+        if generator_function is None:
+            return functools.partial(self._call_on_loop, name)
+        if inspect.isasyncgenfunction(generator_function):
+            return functools.partial(self._iterate_async_generator, name)
+        return functools.partial(self._iterate_on_loop, name)
 
     def find_oldest_call(self) -> RunningCall | None:
         """Return the call that has been running for longest. Any thread may ask."""
@@ -196,7 +181,9 @@ class HostedObject:
                 return await result
             return result
 
-    def _iterate_generator(self, name: str, /, *args: Any, **kwargs: Any) -> Iterator[Any]:
+    def _iterate_generator(
+        self, name: str, /, *args: Any, **kwargs: Any
+    ) -> Generator[Any, None, None]:
         """Yield the items of a generator method. It counts as running only while it makes one."""
         self._restore_context_variables()
         with closing(self._get_method(name)(*args, **kwargs)) as items:
@@ -220,39 +207,19 @@ class HostedObject:
                     return
                 yield item
 
-    # -- the two kinds of handler of an object with a `SharedLimit` ---------------------------
+    # -- the handlers that bring sync methods to the user loop --------------------------------
 
-    async def _call_within_limit(
-        self, limit: SharedLimit, name: str, /, *args: Any, **kwargs: Any
-    ) -> Any:
-        """Call a sync or async method as soon as a slot is free."""
+    async def _call_on_loop(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
+        """Call a sync or async method."""
+        self._restore_context_variables()
+        with self._track_call(name):
+            result = self._get_method(name)(*args, **kwargs)
+            return await result if inspect.iscoroutine(result) else result
 
-        def call() -> Any:
-            with self._track_call(name):
-                return self._get_method(name)(*args, **kwargs)
-
-        async with limit.slots:
-            self._restore_context_variables()
-            result = await limit.run(call)
-            if not inspect.iscoroutine(result):
-                return result
-            with self._track_call(name):
-                return await result
-
-    async def _iterate_within_limit(
-        self, limit: SharedLimit, name: str, /, *args: Any, **kwargs: Any
-    ) -> AsyncIterator[Any]:
-        """Yield the items of a sync or async generator method, which holds a slot to its end."""
-        async with limit.slots:
-            if inspect.isasyncgenfunction(find_generator_function(self._get_method(name))):
-                async with aclosing(self._iterate_async_generator(name, *args, **kwargs)) as items:
-                    async for item in items:
-                        yield item
-                return
-            # This is not closed here, since a thread may still be in it after a cancellation.
-            generator = self._iterate_generator(name, *args, **kwargs)
-            make_item = functools.partial(next, generator, _END_OF_STREAM)
-            while (item := await limit.run(make_item)) is not _END_OF_STREAM:
+    async def _iterate_on_loop(self, name: str, /, *args: Any, **kwargs: Any) -> AsyncIterator[Any]:
+        """Yield the items of a sync generator method."""
+        with closing(self._iterate_generator(name, *args, **kwargs)) as items:
+            for item in items:
                 yield item
 
     # -- around each call ---------------------------------------------------------------------
@@ -283,5 +250,5 @@ class HostedObject:
             raise
         finally:
             del self._running_calls[key]
-            if self._reports_memory and not is_stream:
-                usage.report_memory()
+            if self._after_call is not None and not is_stream:
+                self._after_call()

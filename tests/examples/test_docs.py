@@ -16,7 +16,7 @@ PAGES = {
 RUNNABLE = [name for name, text in PAGES.items() if re.search("```(python|bash)", text)]
 # What starts the Python of a page, where that is not `python`.
 STARTERS = {"torchrun.md": "torchrun --standalone --nproc-per-node 2"}
-MAY_USE_GPUS = r"(?i)gpu|cuda|torch|accelerator|VirtualCluster"
+NAMES_GPUS = r"(?i)gpu|cuda|accelerator|VirtualCluster"
 REFUSAL = r"not enough devices for role|ResourceInsufficientError: .*GPU"
 
 
@@ -38,13 +38,22 @@ def list_blocks(page):
 
 
 def list_machines():
-    """Return the pages with their numbers of GPUs: none, and enough if the code could use any."""
+    """Return the pages with their numbers of GPUs.
+
+    Code that names no GPU cannot miss one, but its torch can be disturbed by one. So such a page
+    runs only with GPUs.
+    """
     machines = []
     for page in RUNNABLE:
-        machines.append((page, 0))
         code = "".join(text for kind, text in list_blocks(page) if kind not in ("console", "text"))
-        if re.search(MAY_USE_GPUS, code):
-            machines.append((page, max(2, count_needed_gpus(code))))
+        without_comments = re.sub("#.*", "", code)
+        if re.search(NAMES_GPUS, without_comments):
+            counts = [0, max(2, count_needed_gpus(code))]
+        elif "torch" in without_comments:
+            counts = [2]
+        else:
+            counts = [0]
+        machines += [(page, count) for count in counts]
     return machines
 
 

@@ -162,7 +162,7 @@ def test_the_reward_rises_on_two_gpus(tmp_path: Path, start: Launch) -> None:
     assert WARM <= before < after
 
 
-def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_ones(
+def test_all_go_on_after_killed_rollouts_then_a_killed_reward_then_a_killed_trainer(
     tmp_path: Path, start: Launch
 ) -> None:
     job = start()
@@ -173,25 +173,18 @@ def test_after_killed_rollouts_and_then_a_killed_reward_all_go_on_with_the_new_o
     for rank in (0, 1):
         assert noted(job, f"sampled.rollout.{rank}.1") >= 10
     kill(job, "reward.0")  # and the queue that it serves
-    assert job.wait(120) == 0, job.describe()
-    for actor in ("trainer.0.1", "rollout.0.2", "rollout.1.2"):
-        assert not (tmp_path / f"pid.{actor}").exists()
-    assert (tmp_path / "pid.reward.0.1").exists()
-    assert_learnt(tmp_path / "out")
-    job.assert_nothing_left()
+    job.wait_for_files("pid.reward.0.1", timeout=60)
+    at_step(job, 25)
+    assert not (tmp_path / "pid.trainer.0.1").exists()
 
-
-def test_after_a_killed_trainer_the_gang_goes_on_from_the_last_checkpoint(
-    tmp_path: Path, start: Launch
-) -> None:
-    job = start()
-    at_step(job, 20)
+    # The gang goes on from the last checkpoint.
     kill(job, "trainer.1")
     assert job.wait(150) == 0, job.describe()
     again = re.search(rf"steps ([1-9]\d*) to {STEPS}", job.out)
     assert again is not None
-    assert int(again[1]) >= 15
-    assert not (tmp_path / "pid.rollout.0.1").exists()
-    assert noted(job, "sampled.rollout.0.0") > STEPS  # a version of the second gang
+    assert int(again[1]) >= 20
+    for actor in ("rollout.0.2", "rollout.1.2", "reward.0.2"):
+        assert not (tmp_path / f"pid.{actor}").exists()
+    assert noted(job, "sampled.rollout.0.1") > STEPS  # a version of the second gang
     assert_learnt(tmp_path / "out")
     job.assert_nothing_left()

@@ -14,6 +14,7 @@ from tests.support.grpo import BRIEF_OPTIONS, BRIEF_SETTINGS
 from tests.support.job import ROOT
 
 EXAMPLES = ROOT / "examples"
+LAUNCH = "peer-runtime launch --preload torch._dynamo"
 
 pytestmark = pytest.mark.timeout(600)
 
@@ -82,23 +83,22 @@ def test_grpo_as_one_program_takes_its_steps(run, gpus, write):
     assert kinds == ["cuda"] * 2 * gpus
 
 
-@pytest.mark.parametrize("gpus", [1, 2, 8])
-def test_fsdp_resumes_on_another_number_of_ranks(run, gpus):
-    launch = f"peer-runtime launch --preload torch._dynamo -n {{}} {EXAMPLES}/fsdp/train.py"
-    # With one GPU the checkpoint goes from the CPU to a GPU, and with two the other way.
-    second_ranks = 1 if gpus == 1 else 3
-    first = run(launch.format(2) + " --steps 2")
-    second = run(launch.format(second_ranks) + " --steps 3")
-    assert_a_gpu_each_or_the_cpu(first, 2, gpus)
-    assert_a_gpu_each_or_the_cpu(second, second_ranks, gpus)
-    fingerprint = re.search(r"saved step 2 on 2 ranks: (\w+)", first)[1]
-    assert f"resumed step 2 on {second_ranks} ranks: {fingerprint}" in second
-    assert "saved step 3" in second
+def test_fsdp_resumes_on_another_number_of_ranks(shell):
+    # The checkpoint goes from the CPU to GPUs, to fewer GPUs, and back to the CPU.
+    machines = [(2, 1), (3, 8), (1, 1), (3, 2)]
+    fingerprint = None
+    for step, (ranks, gpus) in enumerate(machines, start=2):
+        command = f"{LAUNCH} -n {ranks} {EXAMPLES}/fsdp/train.py --steps {step}"
+        output = shell(export_standin(gpus) + command, timeout=540)
+        assert_a_gpu_each_or_the_cpu(output, ranks, gpus)
+        if fingerprint is not None:
+            assert f"resumed step {step - 1} on {ranks} ranks: {fingerprint}" in output
+        fingerprint = re.search(rf"saved step {step} on {ranks} ranks: (\w+)", output)[1]
 
 
-@pytest.mark.parametrize("gpus", [1, 2])
-def test_the_script_under_torchrun_learns(run, gpus):
-    output = run(f"torchrun --standalone --nproc-per-node 2 {EXAMPLES}/torchrun/train.py")
+@pytest.mark.parametrize(("gpus", "launcher"), [(1, LAUNCH), (2, "torchrun --standalone")])
+def test_the_script_for_torchrun_learns(run, gpus, launcher):
+    output = run(f"{launcher} --nproc-per-node 2 {EXAMPLES}/torchrun/train.py")
     assert_a_gpu_each_or_the_cpu(output, 2, gpus)
     first, second = re.search(r"loss by rank: ([\d.]+), ([\d.]+)", output).groups()
     assert max(float(first), float(second)) < 0.01

@@ -25,11 +25,8 @@ WAIT_S = 240
 # Nine samples in batches of two leave the second trainer without one in the last pass.
 SETTINGS = {"prompts_per_step": 3, "group_size": 3, "micro_batch_size": 2, "learning_rate": 0.01}
 # Otherwise each of the four workers would import these, which takes longer than its work.
-# With GPUs that import starts CUDA, so it cannot be shared there.
-SHARED_IMPORTS = [
-    f'roles.{role}.preload=["transformers.models.llama.modeling_llama"]'
-    for role in ("trainer", "generator")
-]
+PRELOAD = '["tests.support.without_torchao", "transformers.models.llama.modeling_llama", "peft"]'
+SHARED_IMPORTS = [f"roles.{role}.preload={PRELOAD}" for role in ("trainer", "generator")]
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -52,10 +49,13 @@ def start(launch, model, tmp_path):
         text = re.sub(rf"(?m)^{key} = \S+", f"{key} = {value}", text)
     (tmp_path / "job.toml").write_text(text)
 
-    def start(*overrides, env=None):
+    def start(*overrides, gpus=0):
         options = ["--job", "job.toml", "--set", f"config.model={model}"]
-        for override in overrides:
+        for override in (*SHARED_IMPORTS, *overrides):
             options += ["--set", override]
+        env = standin_env(gpus) if gpus else {}
+        if gpus:
+            env["PYTHONPATH"] += os.pathsep + str(ROOT)
         return launch(*options, env=env)
 
     return start
@@ -77,7 +77,7 @@ def list_gaps(job):
 def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model, shell, tmp_path):
     (tmp_path / "hold-2").touch()
     (tmp_path / "hold-3").touch()
-    job = start("config.steps=5", *SHARED_IMPORTS)
+    job = start("config.steps=5")
     job.wait_for_files("held-2", timeout=WAIT_S)
     kill_worker(job, "generator-1")
     (tmp_path / "hold-2").unlink()
@@ -88,7 +88,7 @@ def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model,
     assert not (tmp_path / "out" / "model").exists()
 
     (tmp_path / "hold-3").unlink()
-    job = start("config.steps=5", "roles.generator.total=1", *SHARED_IMPORTS)
+    job = start("config.steps=5", "roles.generator.total=1")
     assert job.wait(WAIT_S) == 0, job.describe()
     assert "resumed step 3" in job.out
     assert max(list_gaps(job)) < 1e-4
@@ -96,13 +96,13 @@ def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model,
 
     other_model = shutil.copytree(model, tmp_path / "other-model")
     one_of_each = ["roles.trainer.total=1", "roles.generator.total=1"]
-    job = start(f"config.model={other_model}", *one_of_each, *SHARED_IMPORTS)
+    job = start(f"config.model={other_model}", *one_of_each)
     assert job.wait(WAIT_S) == 1, job.describe()
     assert f"holds a run of {model}, but config.model is {other_model}" in job.err
 
 
 def test_the_generators_follow_an_adapter(start, tmp_path):
-    job = start("config.steps=2", "config.lora=4", "roles.generator.total=1", *SHARED_IMPORTS)
+    job = start("config.steps=2", "config.lora=4", "roles.generator.total=1")
     assert job.wait(WAIT_S) == 0, job.describe()
     assert len(list_gaps(job)) == 3
     assert max(list_gaps(job)) < 1e-4
@@ -111,7 +111,7 @@ def test_the_generators_follow_an_adapter(start, tmp_path):
 
 
 def test_a_run_on_four_gpus_resumes_on_one(start, model, shell):
-    job = start("config.steps=2", env=standin_env(4))
+    job = start("config.steps=2", gpus=4)
     assert job.wait(WAIT_S) == 0, job.describe()
     assert f"training {model} on cuda" in job.out
 
@@ -120,7 +120,7 @@ def test_a_run_on_four_gpus_resumes_on_one(start, model, shell):
         for role in ("trainer", "generator")
         for setting in ("total=1", "resource.accelerator=0.5")
     ]
-    job = start("config.steps=3", *one_gpu, env=standin_env(1))
+    job = start("config.steps=3", *one_gpu, gpus=1)
     assert job.wait(WAIT_S) == 0, job.describe()
     assert "resumed step 2" in job.out
     # On GPUs the example computes in bfloat16, and the replay in float32.

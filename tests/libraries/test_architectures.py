@@ -1,6 +1,6 @@
 """Updates, resumes and exports keep the logits of twelve architectures, with and without LoRA."""
 
-from tests.libraries.test_trainers import run
+from tests.libraries.test_trainers import SHARE_IMPORTS, run
 
 CHECKS = [
     "architectures.check_architectures",
@@ -14,4 +14,4 @@ CHECKS = [
 
 
 def test_the_logits_are_the_trainers(shell):
-    run(shell, "peer-runtime launch -n 2 --preload transformers.trainer", *CHECKS)
+    run(shell, f"peer-runtime launch -n 2 {SHARE_IMPORTS}", *CHECKS)

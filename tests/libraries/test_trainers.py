@@ -4,27 +4,70 @@ The imports cost more than the training, so each launch runs several tasks (`pro
 """
 
 import json
+import os
 import signal
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.job import ROOT
+
 MAIN = Path(__file__).parent / "programs" / "main.py"
-SETTINGS = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1"}
+SETTINGS = {
+    "OMP_NUM_THREADS": "1",
+    "HF_HUB_OFFLINE": "1",
+    # Trainer imports pyarrow, whose thread would keep the ranks from sharing that import.
+    "JE_ARROW_MALLOC_CONF": "background_thread:false",
+}
 EXPORT_SETTINGS = "".join(f"export {name}={value}\n" for name, value in SETTINGS.items())
-TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+TORCHRUN_OPTIONS = "--standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+SHARE_IMPORTS = "--preload=tests.support.without_torchao,transformers.trainer"
 LAUNCH_TIMEOUT_S = 800
 
 EACH_LIBRARY = "unchanged.train_with_each"
 TRL = "preempted_trl.train"
 LIGHTNING = "preempted_lightning.train"
+STOPS = [
+    "trainer_stops.check_stops",
+    "trainer_stops.check_experts",
+    "trainer_stops.check_warnings",
+    "lightning_stops.check_stops",
+    "lightning_stops.check_repeated_stops_when_metrics_steer",
+    "lightning_stops.check_sharded_model",
+]
+
+pytestmark = pytest.mark.timeout(1500)
 
 
-def take_result(folder, task):
-    path = folder / task / "result.json"
-    result = json.loads(path.read_text())
-    path.unlink()
-    return result
+@pytest.fixture(scope="module")
+def under_torchrun(request, tmp_path_factory):
+    """Run the tasks of all selected tests in one torchrun, and return its folder."""
+    tests = [test for test in request.session.items if "under_torchrun" in test.fixturenames]
+    tasks = [test.callspec.params["task"] for test in tests]
+    folder = tmp_path_factory.mktemp("torchrun")
+    torchrun = [sys.executable, "-m", "torch.distributed.run", *TORCHRUN_OPTIONS.split()]
+    variables = {"PYTHONPATH": str(ROOT), "HOME": str(folder), "TMPDIR": str(folder)}
+    with open(folder / "output", "w") as output:
+        process = subprocess.Popen(
+            [*torchrun, MAIN, *tasks],
+            cwd=folder,
+            env=os.environ | SETTINGS | variables,
+            stdout=output,
+            stderr=output,
+        )
+    try:
+        exit_code = process.wait(LAUNCH_TIMEOUT_S)
+    finally:
+        process.terminate()  # Unlike a kill, this ends the ranks too.
+        process.wait()
+    assert exit_code == 0, (folder / "output").read_text()
+    return folder
+
+
+def read_result(folder, task):
+    return json.loads((folder / task / "result.json").read_text())
 
 
 def wait_for_phase(job, shell, phase):
@@ -47,8 +90,7 @@ def preempt_last_task(launch, shell, folder, tasks, step):
     request = folder / tasks[-1] / "pause"
     request.parent.mkdir()
     request.touch()
-    # The ranks share the longest import.
-    job = launch("-n", "2", "--preload", "transformers.trainer", MAIN, *tasks, env=SETTINGS)
+    job = launch("-n", "2", SHARE_IMPORTS, MAIN, *tasks, env=SETTINGS)
     shown = wait_for_phase(job, shell, "evaluation")
     assert shown["step"] == step
     job.signal(signal.SIGTERM)
@@ -66,10 +108,11 @@ def run(shell, launcher, *tasks):
     shell(f"{EXPORT_SETTINGS}{launcher} {MAIN} {' '.join(tasks)}", timeout=LAUNCH_TIMEOUT_S)
 
 
-@pytest.mark.timeout(1500)
-def test_the_weights_are_those_of_torchrun_also_after_a_preemption(launch, shell, tmp_path):
-    run(shell, TORCHRUN, EACH_LIBRARY)
-    expected = take_result(tmp_path, EACH_LIBRARY)
+@pytest.mark.parametrize("task", [EACH_LIBRARY])
+def test_the_weights_are_those_of_torchrun_also_after_a_preemption(
+    under_torchrun, task, launch, shell, tmp_path
+):
+    expected = read_result(under_torchrun, task)
     assert len(set(expected.values())) == 5
 
     metrics = preempt_last_task(launch, shell, tmp_path, [TRL], step=4)
@@ -77,26 +120,22 @@ def test_the_weights_are_those_of_torchrun_also_after_a_preemption(launch, shell
     assert not {"sample", "histogram", "nothing", "step"} & metrics.keys()
 
     metrics = preempt_last_task(launch, shell, tmp_path, [TRL, LIGHTNING], step=6)
-    assert take_result(tmp_path, TRL) == {"steps": [5, 6, 7], "weights": expected["sft"]}
+    assert read_result(tmp_path, TRL) == {"steps": [5, 6, 7], "weights": expected["sft"]}
     saved_files = {path.name for path in (tmp_path / TRL / "adapter").glob("*.safetensors")}
     assert saved_files == {"adapter_model.safetensors"}
     assert metrics["val_loss"] > 0
 
+    # Here each rank imports the libraries itself, as without options.
     run(shell, "peer-runtime launch -n 2", LIGHTNING, EACH_LIBRARY)
-    resumed = take_result(tmp_path, LIGHTNING)
+    resumed = read_result(tmp_path, LIGHTNING)
     assert resumed == {"steps": [7, 8, 9], "weights": expected["lightning"]}
-    assert take_result(tmp_path, EACH_LIBRARY) == expected
+    assert read_result(tmp_path, EACH_LIBRARY) == expected
 
 
-@pytest.mark.timeout(900)
-def test_a_signal_to_one_rank_at_any_moment_loses_no_step(shell):
-    lightning_tasks = ["lightning_stops.check_stops", "lightning_stops.check_sharded_model"]
-    trainer_tasks = [
-        "trainer_stops.check_stops",
-        "trainer_stops.check_experts",
-        "trainer_stops.check_warnings",
-    ]
-    run(shell, TORCHRUN, *trainer_tasks, *lightning_tasks)
+@pytest.mark.parametrize("task", STOPS)
+def test_a_signal_to_one_rank_at_any_moment_loses_no_step(under_torchrun, task):
+    """The checks are in the task, which gets a result only if they have passed."""
+    assert read_result(under_torchrun, task) is None
 
 
 def test_lightning_keeps_its_checkpoints_in_our_format(shell):

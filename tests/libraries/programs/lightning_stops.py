@@ -122,7 +122,6 @@ def check_stops():
     check_resume("within-step", "on_validation_batch_start", 1, 2, val_check_interval=3)
     ours = {"plugins": [RuntimeCheckpointIO()], "save_last": "link"}
     check_resume("our-format", "on_train_batch_start", 4, saved_step=5, **ours)
-    check_repeated_stops_when_metrics_steer()
     check_warnings()
 
     with pytest.raises(runtime.MisuseError, match="add ModelCheckpoint"):

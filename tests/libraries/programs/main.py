@@ -6,20 +6,28 @@ Each task works in a folder of its name. Rank 0 writes what it returns to `resul
 """
 
 import contextlib
+import gc
 import json
+import os
 import pkgutil
 import sys
 from pathlib import Path
 
-import tiny
 import torch.distributed as dist
 
-for task in sys.argv[1:]:
-    run_task = pkgutil.resolve_name(task)
+import tests.support.without_torchao  # noqa: F401
+
+# Each training collects garbage, and would look through all that the libraries have imported.
+gc.disable()
+tasks = {task: pkgutil.resolve_name(task) for task in sys.argv[1:]}
+gc.freeze()
+gc.enable()
+
+for task, run_task in tasks.items():
     Path(task).mkdir(exist_ok=True)
     with contextlib.chdir(task):
         result = run_task()
-        if tiny.RANK == 0:
+        if os.environ.get("RANK", "0") == "0":
             Path("result.json").write_text(json.dumps(result))
 
 if dist.is_initialized():

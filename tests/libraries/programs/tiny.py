@@ -10,14 +10,8 @@ from contextlib import contextmanager
 from unittest import TestCase
 
 import torch
+import transformers
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import (
-    AutoConfig,
-    AutoModelForCausalLM,
-    GPT2Config,
-    GPT2LMHeadModel,
-    PreTrainedTokenizerFast,
-)
 
 RANK = int(os.environ.get("RANK", "0"))
 LOGGER = "runtime.integrations"
@@ -27,7 +21,7 @@ WORDS = ["<end>", "plus", "is", *map(str, range(13))]
 def make_tokenizer(**options):
     words = Tokenizer(models.WordLevel({word: n for n, word in enumerate(WORDS)}, "<end>"))
     words.pre_tokenizer = pre_tokenizers.Whitespace()
-    return PreTrainedTokenizerFast(
+    return transformers.PreTrainedTokenizerFast(
         tokenizer_object=words, eos_token="<end>", pad_token="<end>", **options
     )
 
@@ -35,7 +29,7 @@ def make_tokenizer(**options):
 def make_model(dropout=0.1):
     """Return the same model each time. With dropout, a resume must restore the generators too."""
     torch.manual_seed(0)
-    config = GPT2Config(
+    config = transformers.GPT2Config(
         vocab_size=len(WORDS),
         n_layer=1,
         n_head=2,
@@ -47,12 +41,12 @@ def make_model(dropout=0.1):
         embd_pdrop=dropout,
         attn_pdrop=dropout,
     )
-    return GPT2LMHeadModel(config)
+    return transformers.GPT2LMHeadModel(config)
 
 
 def make_mixture_of_experts():
     torch.manual_seed(0)
-    config = AutoConfig.for_model(
+    config = transformers.AutoConfig.for_model(
         "qwen3_moe",
         vocab_size=len(WORDS),
         hidden_size=16,
@@ -64,7 +58,7 @@ def make_mixture_of_experts():
         moe_intermediate_size=16,
         initializer_range=0.2,
     )
-    return AutoModelForCausalLM.from_config(config, experts_implementation="eager")
+    return transformers.AutoModelForCausalLM.from_config(config, experts_implementation="eager")
 
 
 @torch.no_grad()

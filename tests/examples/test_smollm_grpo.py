@@ -53,8 +53,9 @@ def start(launch, model, tmp_path):
         options = ["--job", "job.toml", "--set", f"config.model={model}"]
         for override in (*SHARED_IMPORTS, *overrides):
             options += ["--set", override]
-        env = standin_env(gpus) if gpus else {}
+        env = {}
         if gpus:
+            env = standin_env(gpus)
             env["PYTHONPATH"] += os.pathsep + str(ROOT)
         return launch(*options, env=env)
 

@@ -22,6 +22,7 @@ from runtime.calls.group import RoleGroup
 from runtime.cluster import lifetimes, spreading
 from runtime.cluster.balancing import STRATEGIES, Balancer
 from runtime.cluster.builder import WorkerBuilder
+from runtime.cluster.bundles import TiedBundles
 from runtime.cluster.calls import CallPart
 from runtime.cluster.messages import GroupSettings
 from runtime.cluster.multi_future import MultiWorkerFuture
@@ -31,7 +32,6 @@ from runtime.cluster.spreading import Axes
 from runtime.cluster.supervisor import GroupSupervisor
 from runtime.cluster.virtual import VirtualCluster
 from runtime.control.membership.messages import ListActors
-from runtime.control.membership.records import TiedBundles
 from runtime.control.public import ask_sync
 from runtime.errors import (
     MisuseError,

@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from runtime.cluster.bundles import PlacementGroup
+from runtime.cluster.bundles import PlacementGroup, TiedBundles
 from runtime.cluster.messages import GroupSettings, WorkerSetup
-from runtime.control.membership.records import TiedBundles
 from runtime.plan.devices import MASK_VARIABLE
 
 

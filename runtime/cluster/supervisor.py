@@ -29,7 +29,7 @@ from runtime.calls.group import RoleGroup
 from runtime.calls.method import RESERVED_PREFIX
 from runtime.cluster import messages
 from runtime.cluster.builder import WorkerBuilder
-from runtime.cluster.bundles import Bundles
+from runtime.cluster.bundles import Bundles, TiedBundles
 from runtime.cluster.calls import CallPart, GroupCaller
 from runtime.cluster.layout import GroupLayout
 from runtime.cluster.messages import GroupSettings, GroupSetup, InspectAnswer, WorkerUsage
@@ -45,7 +45,6 @@ from runtime.control.membership.messages import (
     RestartRoles,
     WaitForRemoval,
 )
-from runtime.control.membership.records import TiedBundles
 from runtime.control.public import ask_sync, run_with_client
 from runtime.errors import (
     Closed,
@@ -160,6 +159,7 @@ class GroupSupervisor:
         role = self._build_role(memory_limit)
         request = build_add_request(JobSpec(self.name, {self.name: role}))
         request.roles[0].reservation = self.bundles.key
+        request.roles[0].bundles = self.bundles.get_indices(self.name)
         ask_sync(request)
 
     def _build_role(self, memory_limit: int) -> RoleSpec:

@@ -9,6 +9,7 @@ import logging
 import sys
 import threading
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import accumulate, pairwise
 from numbers import Real
 from typing import Any, Self
@@ -17,10 +18,8 @@ from runtime.api import implicit_job
 from runtime.base import program
 from runtime.base.checks import check_int, check_seconds
 from runtime.cluster import lifetimes
-from runtime.cluster.bundles import Bundles, PlacementGroup
-from runtime.control.membership.records import TiedBundles
-from runtime.control.membership.reservation_messages import AssignBundles, ReserveBundles
-from runtime.control.public import ask_sync
+from runtime.cluster.bundles import Bundles, PlacementGroup, TiedBundles
+from runtime.control.membership.records import ClusterShape
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError, RuntimeFault
 from runtime.plan.hosts import parse_hosts
 
@@ -147,47 +146,48 @@ class VirtualCluster:
         with self._reservation_lock:
             if self._bundles is not None:
                 return self._bundles
-            bundles = Bundles(self, self.gpus_per_bundle, self._port_range)
+            bundles = Bundles(self, self._build_shape(), self.gpus_per_bundle, self._port_range)
             try:
-                self._join_job(bundles)
-                self._reserve_bundles(bundles)
+                self._request_bundles(bundles)
+                self._wait_for_bundles(bundles)
             except BaseException:
-                # The master may have granted them just as the wait was given up, or just after
-                # another thread has shut the cluster down.
                 self._release(bundles, None)
                 raise
             return bundles
 
-    def _join_job(self, bundles: Bundles) -> None:
-        """Start the program's job unless it runs, and count this cluster among its users."""
+    def _build_shape(self) -> ClusterShape:
+        hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
+        return ClusterShape(
+            name=str(self.name),
+            bundle_counts=self._bundle_counts,
+            use_gpus=self._use_gpus,
+            gpu_ids=self._gpu_ids,
+            hosts=[host.name for host in hosts],
+            apart=self.communication_backend == "nccl",
+        )
+
+    def _request_bundles(self, bundles: Bundles) -> None:
+        """Start the program's job unless it runs, and make the reservation in it."""
         with implicit_job.lock:
             lifetimes.sweep()
             implicit_job.join(self._hosts, self._launch_options)
             lifetimes.end_with_program()
             implicit_job.clusters.append(bundles)
             self._bundles = bundles
+            bundles.request()
 
-    def _reserve_bundles(self, bundles: Bundles) -> None:
-        """Reserve the bundles. Wait for room only if this program cannot make any itself."""
-        hosts = parse_hosts(self._hosts, "hosts") if self._hosts else []
-        request = ReserveBundles(
-            key=bundles.key,
-            name=str(self.name),
-            bundle_counts=self._bundle_counts,
-            gpus_per_bundle=self.gpus_per_bundle,
-            use_gpus=self._use_gpus,
-            gpu_ids=self._gpu_ids,
-            hosts=[host.name for host in hosts],
-            apart=self.communication_backend == "nccl",
-        )
+    def _wait_for_bundles(self, bundles: Bundles) -> None:
+        """Wait until the bundles are placed. Wait for room only if this program cannot make any."""
+        # The job's lock is not held during the wait: another thread must be able to make room.
         try:
-            lifetimes.retry_after_making_room(lambda: bundles.reserve(request, None), bundles)
+            lifetimes.retry_after_making_room(
+                lambda: bundles.wait_until_placed(patient=False), bundles
+            )
         except ResourceInsufficientError:
             if not self._waits_for_room:
                 raise
         if not bundles.placement_groups:
-            request.wait = True
-            bundles.reserve(request, self._timeout)
+            bundles.wait_until_placed(patient=True, timeout=self._timeout)
 
         expects_gpus = self._gpu_ids or self.communication_backend == "nccl"
         if expects_gpus and not bundles.placement_groups[0].gpu_ids:
@@ -205,19 +205,18 @@ class VirtualCluster:
     def _assign(
         self, role: str, per_node: int | Sequence[int] | None, tied: Sequence[TiedBundles] | None
     ) -> tuple[Bundles, list[TiedBundles]]:
-        """Ask the master to assign bundles to a group.
+        """Give bundles to a group.
 
         Return the cluster's whole reservation, and the bundles that the group got.
         """
         bundles = self._bundles
-        if bundles is None:
+        if bundles is None or not bundles.placement_groups:
             raise Closed(f"the cluster of {role} is shut down")
-        request = AssignBundles(bundles.key, role, self._max_groups)
-        if tied is not None:
-            request.tied = _check_bundle_indices_list(tied, self._list_node_sizes(), per_node)
-        else:
-            request.counts = _check_workers_per_node(per_node, self._list_node_sizes())
-        return bundles, lifetimes.retry_after_making_room(lambda: ask_sync(request), bundles)
+        sizes = self._list_node_sizes()
+        chosen = [] if tied is None else _check_bundle_indices_list(tied, sizes, per_node)
+        counts = _check_workers_per_node(per_node, sizes)
+        assign = partial(bundles.assign, role, self._max_groups, counts, chosen)
+        return bundles, lifetimes.retry_after_making_room(assign, bundles)
 
 
 def _check_bundle_counts(counts: Sequence[int]) -> list[int]:

@@ -14,7 +14,7 @@ from math import ceil
 
 from runtime.errors import ConfigError
 from runtime.job import JobSpec, RoleSpec
-from runtime.plan.placement import HostCapacity
+from runtime.plan.placement import HostCapacity, select_hosts
 
 MASK_VARIABLE = "CUDA_VISIBLE_DEVICES"
 SHARE_TOLERANCE = 1e-6
@@ -98,11 +98,11 @@ def divide_devices(job: JobSpec, capacities: Sequence[HostCapacity]) -> RankPlac
     """
     free: dict[str, _FreeShareByDevice] = {}
     for host in capacities:
-        free[host.name] = {device: 1.0 - host.taken.get(device, 0) for device in host.devices}
+        free[host.name] = {device: host.free.get(device, 1.0) for device in host.devices}
 
     places: RankPlaces = {}
     for roles in _list_collocated_role_sets(job):
-        allowed = HostCapacity.select_for_role(capacities, roles[0].name)
+        allowed = select_hosts(capacities, roles[0].name)
         hosts = [host.name for host in allowed if host.devices]
         if not hosts or not _count_group_devices(roles):
             continue

@@ -87,7 +87,9 @@ class RoleDescription(Payload):
     join_timeout_s: float = 0.0
     """The role's own `JobSettings.join_timeout_s`, if it is not 0."""
     reservation: str = ""
-    """The key of the reservation on whose bundles the role runs. Such a role never moves."""
+    """The key of the reservation on whose bundles the role runs."""
+    bundles: list[int] = field(default_factory=list)
+    """For a worker group, the index of each rank's bundle. Such a role never moves."""
     is_server: bool = False
     is_program: bool = False
     """Whether the role runs a command, which takes no calls."""

@@ -32,14 +32,23 @@ class HostCapacity(NamedTuple):
     devices: Sequence[str] = ()
     used: int = 0
     """How many slots the roles have that run there already."""
-    taken: Mapping[str, float] = {}
-    """The share of each device that those roles have."""
+    free: Mapping[str, float] = {}
+    """The share of each device that those roles leave free. A device that is missing is whole."""
 
-    @staticmethod
-    def select_for_role(hosts: Sequence[HostCapacity], role: str) -> list[HostCapacity]:
-        """Return the hosts that are kept for a role, or else those that are kept for none."""
-        kept_for_role = [host for host in hosts if host.role == role]
-        return kept_for_role or [host for host in hosts if host.role is None]
+
+def select_hosts(
+    hosts: Sequence[HostCapacity], role: str = "", named: Sequence[str] = ()
+) -> list[HostCapacity]:
+    """Return those of the hosts that a request for room may use.
+
+    These are the ones that it has `named`, in that order, or else those that are kept for its
+    `role`, or else those that are kept for none.
+    """
+    if named:
+        hosts_by_name = {host.name: host for host in hosts}
+        return [hosts_by_name[name] for name in named if name in hosts_by_name]
+    kept_for_role = [host for host in hosts if host.role == role]
+    return kept_for_role or [host for host in hosts if host.role is None]
 
 
 class _HostPriority(NamedTuple):
@@ -62,7 +71,7 @@ def place_roles(
     used_slots = {host.name: host.used for host in hosts}
     placed: dict[str, list[str]] = {}
     for role in sorted(job.roles.values(), key=lambda role: role.kind != "elastic"):
-        allowed = HostCapacity.select_for_role(hosts, role.name)
+        allowed = select_hosts(hosts, role.name)
         if not allowed:
             raise ConfigError(f"role {role.name}: every host is kept for another role")
 

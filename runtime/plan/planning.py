@@ -21,7 +21,7 @@ from runtime.plan.devices import (
     get_device_request,
     parse_mask,
 )
-from runtime.plan.placement import HostCapacity, place_roles
+from runtime.plan.placement import HostCapacity, place_roles, select_hosts
 from runtime.plan.plan import Facts, Host, Launch, Plan
 from runtime.plan.worker_env import plan_worker_envs
 
@@ -119,7 +119,7 @@ def _fit_elastic_role_to_hosts(
     """Limit an elastic role to the hosts that there are for it, and count its workers."""
     if role.kind == "simple":
         return role
-    allowed = HostCapacity.select_for_role(capacities, role.name)
+    allowed = select_hosts(capacities, role.name)
 
     if role.nnodes:
         fewest, most = role.nnodes

@@ -33,10 +33,11 @@ from runtime.control.membership.messages import (
     StopJob,
     WaitForRemoval,
 )
+from runtime.control.membership.records import ClusterShape
 from runtime.control.membership.reservation_messages import (
-    AssignBundles,
+    AddReservation,
     ReleaseReservation,
-    ReserveBundles,
+    WaitForReservation,
 )
 from runtime.control.messages import Heartbeat
 from runtime.control.state_machine import ControlRequest
@@ -375,22 +376,27 @@ class Process:
         counts = random.choice([[1], [2], [1, 1]])
         share = random.choice([0.25, 0.5, 1])
 
-        def assign(answer: Any) -> None:
+        patient = random.random() < 0.6
+
+        def wait(answer: Any) -> None:
             if answer[0] == "value":
-                self.client.ask(AssignBundles(key, name), add)
+                self.client.ask(WaitForReservation(key, patient), add)
 
         def add(answer: Any) -> None:
-            if answer[0] == "value":
-                role = {"name": name, "total": sum(counts), "policy": "one"}
-                role |= {"accelerator": share, "reservation": key}
-                self.client.ask(AddRoles([role], b""), lambda _: None)
+            if answer[0] != "value":
+                release()
+                return
+            role = {"name": name, "total": sum(counts), "policy": "one", "accelerator": share}
+            role |= {"reservation": key, "bundles": list(range(sum(counts)))}
+            self.client.ask(AddRoles([role], b""), lambda _: None)
 
         def release() -> None:
             if self.client.alive:
                 self.client.ask(ReleaseReservation(key), lambda _: None)
 
-        request = ReserveBundles(key, key, counts, share, use_gpus=True, wait=random.random() < 0.6)
-        self.client.ask(request, assign)
+        bundles = [{"accelerator": share}] * sum(counts)
+        shape = ClusterShape(key, counts, use_gpus=True)
+        self.client.ask(AddReservation(key, bundles, cluster=shape), wait)
         if random.random() < 0.5:
             self.world.later(random.random() * 2, release)
 

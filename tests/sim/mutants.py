@@ -14,14 +14,15 @@ from runtime.control.directory import NameDirectory
 from runtime.control.kv import KvStore
 from runtime.control.master import Master
 from runtime.control.membership import (
-    admission,
     bad_hosts,
     evictions,
     host_loss,
     job_end,
+    pending,
     placement,
     reconcile,
     restart,
+    room,
     stop_order,
 )
 from runtime.control.membership.state import JobState
@@ -105,26 +106,26 @@ MUTANTS = {
         'node.state != "up"',
         'node.replaces >= 0 or node.state != "up"',
     ),
-    "new roles take spares": (placement.find_usable_nodes, "not node.spare", "True"),
+    "new roles take spares": (room.find_usable_nodes, "not node.spare", "True"),
     "a move overbooks a device": (
         placement._map_devices_onto_node,
-        "<= 1 + SHARE_TOLERANCE",
+        "<= free_shares[device]",
         "<= 9",
     ),
     "an addition overbooks a device": (
         placement._compute_host_capacities,
-        "_compute_taken_device_shares(job, number, residents[number])",
+        "free.hosts[number].devices",
         "{}",
     ),
     "a role takes reserved devices": (
-        placement._compute_taken_device_shares,
-        "bundle.node == node",
+        room.FreeRoom.__init__,
+        "bundle.node is not None",
         "False",
     ),
     "a group gives its devices up with its cluster": (
-        placement._is_covered_by_reservation,
-        " in job.reservations",
-        "",
+        room.FreeRoom.__init__,
+        "role.reservation not in job.reservations",
+        "not role.reservation",
     ),
     "a reservation outlives its owner": (
         JobState.drop_possessions,
@@ -166,8 +167,9 @@ MUTANTS = {
         "not _has_working_driver(job)",
         "False",
     ),
+    "a cluster is not tried again": (pending.place_what_fits, "for key in keys:", "for key in ():"),
     "requests are not tried again": (
-        admission.retry_waiting_requests,
+        pending._retry_waiting_requests,
         "earlier_requests = job.waiting_requests",
         "return",
     ),

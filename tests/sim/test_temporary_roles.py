@@ -17,11 +17,11 @@ from runtime.control.membership import (
     pending,
     reconcile,
     reservation_messages,
+    reservations,
     room,
     strategies,
     temporary_role_messages,
     temporary_roles,
-    user_reservations,
 )
 from runtime.control.membership.records import TemporaryOptions
 from runtime.control.membership.state import JobState
@@ -195,7 +195,7 @@ class Bookkeeper:
 
     def _check_reservation(self, job: JobState, key: str, reservation: Any) -> None:
         demand(_is_owner_alive(job, reservation.owner), reservation, "outlives its owner")
-        if reservation.is_of_cluster:
+        if reservation.cluster is not None:
             return
         nodes = [bundle.node for bundle in reservation.bundles if bundle.node is not None]
         demand(all(job.nodes[node].state == "up" for node in nodes), reservation, "is on no host")
@@ -296,12 +296,12 @@ MUTANTS = {
     "a role outlives its owner": (temporary_roles._find_cause_of_end, "if role.lost_owner", "if 0"),
     "a dead role stays": (temporary_roles._find_cause_of_end, "if role.actors and", "if 0 and"),
     "callers of a removed role wait on": (temporary_roles.remove_role, "in actor_names:", "in ():"),
-    "workers take no room": (room.FreeRoom.__init__, "self._subtract_workers(job)", "pass"),
+    "workers take no room": (room.FreeRoom.__init__, "in role.actors:", "in ():"),
     "licences are not counted": (room.Room.take, "if is_missing", "if False"),
     "bundles share a host": (strategies.place_bundles, '== "strict_spread"', "is None"),
-    "nothing is placed later": (reconcile._settle_temporary_roles, '== "running"', "is None"),
+    "nothing is placed later": (reconcile._hand_out_room, '== "running"', "is None"),
     "roles stay pending at the end": (pending.give_up, "job.pending_roles.values()", "()"),
-    "lost bundles stay": (user_reservations.give_up_lost_bundles, "bundle.node == node", "False"),
+    "lost bundles stay": (reservations.give_up_lost_bundles, "bundle.node == node", "False"),
 }
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
-from runtime.control.membership.messages import AddRoles
 from tests.sim.referee import demand
 from tests.sim.world import World
 
@@ -305,7 +304,7 @@ def _check_devices(job: Any) -> None:
     for actor in job.iter_actors():
         reservation = job.reservations.get(job.roles[actor.role].reservation)
         if reservation is not None:
-            bundles = [(one.node, [device]) for one in reservation.nodes for device in one.devices]
+            bundles = [(bundle.node, bundle.devices) for bundle in reservation.bundles]
             demand((actor.node, actor.devices) in bundles, actor, "is outside of", reservation)
             continue
         left = job.roles[actor.role].accelerator
@@ -316,7 +315,8 @@ def _check_devices(job: Any) -> None:
     demand(max(taken.values(), default=0) <= 1, "a device is given out twice:", taken)
     usable = [n for n, node in enumerate(job.nodes) if node.state == "up" and not node.spare]
     if any(not taken[n, "0"] and not taken[n, "1"] for n in usable):
+        for reservation in job.reservations.values():
+            demand(not reservation.is_pending, reservation, "waits beside an empty host")
         for _, request, _ in job.waiting_requests:
-            demand(isinstance(request, AddRoles), request, "waits beside an empty host")
             (role,) = request.roles
             demand(role.total * role.accelerator > 2, request, "waits beside an empty host")

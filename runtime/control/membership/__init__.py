@@ -12,8 +12,9 @@ Begin with `state_machine.py`, which takes the requests. A dead worker's restart
     the state             records (hosts, roles, actors), state (`JobState` and its single steps)
     reading it            queries
     after each change     reconcile
-    hosts and roles come  admission, placement, reservations (of clusters)
-    what may be pending   temporary_roles, user_reservations, strategies, room, pending
+    hosts and roles come  admission, added_roles, temporary_roles, reservations
+    where they go         room (what is free), placement (of roles), strategies (of bundles)
+    what waits for room   pending
     workers and hosts go  restart, host_loss, bad_hosts (who is to blame), evictions (what follows)
     servers and clients   servers, early_ends
     a job stands still    hangs (explains the deaths that follow)

@@ -54,11 +54,8 @@ MembershipChange = (
     | messages.HoldJob
     | messages.StopJob
     | messages.KillJob
-    | reservation_messages.ReserveBundles
     | reservation_messages.AddReservation
     | reservation_messages.OfferAmounts
-    | reservation_messages.AssignBundles
-    | reservation_messages.VacateBundles
     | reservation_messages.ReleaseReservation
 )
 """The requests that become log entries."""

@@ -1,4 +1,4 @@
-"""Let hosts, roles and programs into the job, both before it begins and while it runs."""
+"""Begin the job, and let hosts and programs into it, both before it begins and while it runs."""
 
 from __future__ import annotations
 
@@ -6,13 +6,20 @@ from msgspec.structs import asdict
 
 from runtime.control.events import AgentJoined
 from runtime.control.failures import HOST_LOST, USAGE
-from runtime.control.membership import host_loss, job_end, placement, reservations, restart
+from runtime.control.membership import (
+    added_roles,
+    host_loss,
+    job_end,
+    pending,
+    placement,
+    restart,
+    temporary_roles,
+)
 from runtime.control.membership.events import JobBegun
-from runtime.control.membership.messages import AddRoles, AttachProgram, BeginJob, RegisterAgent
+from runtime.control.membership.messages import AttachProgram, BeginJob, RegisterAgent
 from runtime.control.membership.records import CPU, Actor, JobNode, Role
-from runtime.control.membership.state import JobState, WaitingRequest
-from runtime.control.state_machine import CallId, Fail, Reply
-from runtime.errors import ConfigError, MisuseError, ResourceInsufficientError, RuntimeFault
+from runtime.control.membership.state import JobState
+from runtime.errors import ConfigError, MisuseError
 from runtime.job import format_actor_name
 
 AGENT_TIMEOUT_S = 60.0
@@ -79,7 +86,7 @@ def start_job_when_hosts_are_ready(job: JobState) -> None:
 
     roles = [role for role in job.roles.values() if not role.is_external]
     try:
-        _start_roles(job, roles, settings.node_num)
+        added_roles.start_roles(job, roles, settings.node_num)
     except ConfigError as error:
         losses = _describe_lost_hosts(job)
         code = HOST_LOST if losses else USAGE
@@ -175,7 +182,8 @@ def _assign_work_to_new_host(job: JobState) -> None:
     onto it.
     """
     placement.move_unplaced_actors(job)
-    retry_waiting_requests(job)
+    temporary_roles.remove_ended_roles(job)  # The host that it replaces may have ended some.
+    pending.place_what_fits(job)
     for role in job.roles.values():
         is_working = all(
             actor.desired == "run" and actor.live and not actor.returned for actor in role.actors
@@ -214,88 +222,3 @@ def _find_free_rank(job: JobState, role: Role, *, is_owner: bool) -> Actor | Non
         if is_owner or (actor.gone and not is_kept_for_owner):
             return actor
     return None
-
-
-# -- roles --------------------------------------------------------------------------------------
-
-
-def add_roles(job: JobState, request: AddRoles, call: CallId) -> None:
-    """Start more roles and answer `call`, or keep the request if it is to wait for room."""
-    job.check_roles_can_be_added()
-    for description in request.roles:
-        if job.find_temporary_role(description.name) is not None:
-            raise MisuseError(f"{description.name!r} is a temporary role; choose another name")
-
-    roles = [Role(**asdict(role), added=job.additions + 1) for role in request.roles]
-    existing = [job.roles[role.name] for role in roles if role.name in job.roles]
-    if existing:
-        _check_existing_roles(existing, exist_ok=request.exist_ok and len(existing) == len(roles))
-        job.effects.append(Reply(call, None))
-        return
-
-    try:
-        _start_roles(job, roles, request.node_num)
-    except ConfigError as error:
-        why = str(error)
-        holders = placement.describe_device_holders(job)
-        if holders:
-            why += f"; {holders}"
-        if not request.wait:
-            raise ResourceInsufficientError(f"{why}; wait=True waits for room") from None
-        job.waiting_requests.append(WaitingRequest(call, request, why))
-        return
-
-    job.additions += 1
-    job.programs[job.additions] = request.program
-    job.effects.append(Reply(call, None))
-
-
-def _check_existing_roles(roles: list[Role], *, exist_ok: bool) -> None:
-    """Raise `MisuseError` unless `exist_ok` is set and these roles, which a request adds again, are
-    usable.
-    """
-    for role in roles:
-        if role.is_external:
-            raise MisuseError(
-                f"{role.name!r} is the role of programs that drive the job; choose another name"
-            )
-        if role.removing:
-            raise MisuseError(
-                f"the role {role.name!r} is being removed; wait until remove_role returns"
-            )
-        if all(actor.state == "failed" for actor in role.actors):
-            raise MisuseError(f"the role {role.name!r} has failed; remove it first")
-        if not exist_ok:
-            raise MisuseError(
-                f"the job has a role {role.name!r} already; "
-                "exist_ok=True accepts that, if all roles of the call exist"
-            )
-
-
-def retry_waiting_requests(job: JobState) -> None:
-    """Retry the requests for roles or reservations that wait for room, oldest first.
-
-    A request that still does not fit does not block the later ones.
-    """
-    earlier_requests = job.waiting_requests
-    job.waiting_requests = []
-    for call, request, _ in earlier_requests:
-        try:
-            if isinstance(request, AddRoles):
-                add_roles(job, request, call)
-            else:
-                reservations.reserve_bundles(job, request, call)
-        except RuntimeFault as error:
-            job.effects.append(Fail(call, error))
-
-
-def _start_roles(job: JobState, roles: list[Role], node_num: int | None) -> None:
-    """Place roles and start their actors. If they do not fit, raise `ConfigError` and change
-    nothing.
-    """
-    places = placement.place_new_roles(job, roles, node_num)
-    for role in roles:
-        job.roles[role.name] = role
-        job.place_role_actors(role, places[role.name])
-        for actor in role.actors:
-            job.start_actor(actor, 0)

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from runtime.control.events import ProcessLost
 from runtime.control.failures import HOST_LOST, Death
-from runtime.control.membership import job_end, placement, restart, user_reservations
+from runtime.control.membership import job_end, placement, reservations, restart
 from runtime.control.membership.messages import ReportExit
 from runtime.control.membership.records import Actor
 from runtime.control.membership.state import JobState
@@ -27,7 +27,7 @@ def lose_host(job: JobState, number: int, cause: str, verb: str = "lost") -> Non
         job.notify_user(f"host {node.name} is {verb}: {cause}")
         job.mark_hosts_changed()
 
-    user_reservations.give_up_lost_bundles(job, number)
+    reservations.give_up_lost_bundles(job, number)
     for actor in job.iter_actors():
         if actor.node == number:
             _declare_actor_lost(job, actor, cause)

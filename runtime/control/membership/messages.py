@@ -20,7 +20,6 @@ from runtime.control.membership.records import (
     ExitKind,
     Hang,
     JobNode,
-    Reservation,
     Stage,
 )
 from runtime.diagnosis.role_state import RoleState
@@ -185,7 +184,6 @@ class MembershipStatus(Payload):
     members: list[ActorStatus]
     """The job's workers, without the programs that are attached to it."""
     nodes: list[JobNode]
-    reservations: list[Reservation]
     server_waits: dict[str, OpenWait] = field(default_factory=dict)
     """By name, the wait of each server that is not ready and of each client that is held back."""
     aliases: dict[str, str] = field(default_factory=dict)

@@ -1,15 +1,24 @@
-"""Place the reservations and the temporary roles that wait for room, and name those that wait long.
+"""Give room to all that waits for it, and say why something still waits.
 
-The oldest go first, and one that does not fit holds up none of the others.
+Room goes first to reservations, then to the temporary workers that have lost their host, then to
+new temporary roles, and last to the roles of `runtime.add_roles`. Of each kind the oldest go first,
+and one that does not fit holds up none of the others.
 """
 
 from __future__ import annotations
 
-from runtime.control.membership import placement, temporary_roles, user_reservations
-from runtime.control.membership.records import ACCELERATOR, CPU, Reservation, Role
-from runtime.control.membership.room import FreeRoom, format_amounts
-from runtime.control.membership.state import JobState
-from runtime.errors import join_names
+from runtime.control.membership import added_roles, reservations, strategies, temporary_roles
+from runtime.control.membership.records import ACCELERATOR, ClusterShape, Reservation, Role
+from runtime.control.membership.reservation_messages import ReservationSummary, WaitForReservation
+from runtime.control.membership.room import (
+    FreeRoom,
+    Room,
+    find_usable_nodes,
+    format_amounts,
+)
+from runtime.control.membership.state import JobState, make_reservation_topic
+from runtime.control.state_machine import Fail, Later
+from runtime.errors import Closed, ResourceInsufficientError, RuntimeFault, join_names
 
 NOTICE_DELAY_S = 10.0
 """After this time the user is told, once, that something is pending and who holds the room."""
@@ -19,10 +28,7 @@ _MAX_NAMES = 4
 
 
 def place_what_fits(job: JobState) -> bool:
-    """Place pending reservations, then the workers that have lost their host, then new roles.
-
-    Return whether any workers have moved, which are then still to be restarted.
-    """
+    """Place what waits. Return whether any workers have moved, which are still to be restarted."""
     keys = [key for key, reservation in job.reservations.items() if reservation.is_pending]
     homeless_roles = []
     if any(node.state == "lost" for node in job.nodes):
@@ -31,17 +37,28 @@ def place_what_fits(job: JobState) -> bool:
             for role in job.list_temporary_roles()
             if temporary_roles.list_homeless_actors(job, role)
         ]
-    if not (keys or homeless_roles or job.pending_roles):
-        return False
 
-    free = FreeRoom(job)
-    for key in keys:
-        user_reservations.try_to_place(job, key, free)
-    for role in homeless_roles:
-        temporary_roles.try_to_move(job, role, free)
-    for role in list(job.pending_roles.values()):
-        temporary_roles.try_to_start(job, role, free)
+    # Counting the room looks at every actor of the job, so it is skipped where it is not needed.
+    if keys or homeless_roles or job.pending_roles:
+        free = FreeRoom(job)
+        for key in keys:
+            reservations.try_to_place(job, key, free)
+        for role in homeless_roles:
+            temporary_roles.try_to_move(job, role, free)
+        for role in list(job.pending_roles.values()):
+            temporary_roles.try_to_start(job, role, free)
+    _retry_waiting_requests(job)
     return any(not temporary_roles.list_homeless_actors(job, role) for role in homeless_roles)
+
+
+def _retry_waiting_requests(job: JobState) -> None:
+    earlier_requests = job.waiting_requests
+    job.waiting_requests = []
+    for call, request, _ in earlier_requests:
+        try:
+            added_roles.add_roles(job, request, call)
+        except RuntimeFault as error:
+            job.effects.append(Fail(call, error))
 
 
 def give_up(job: JobState) -> None:
@@ -51,11 +68,49 @@ def give_up(job: JobState) -> None:
     for key, reservation in list(job.reservations.items()):
         if reservation.is_pending:
             job.end_reservation(key)
+    _retry_waiting_requests(job)  # A job that ends refuses them.
+
+
+def wait_for_reservation(job: JobState, query: WaitForReservation) -> ReservationSummary | Later:
+    """Describe a reservation once it is placed. Raise `Closed` if it was released.
+
+    Raise `ResourceInsufficientError` for a cluster that is not to wait, or would wait in vain.
+    """
+    reservation = reservations.get_reservation(job, query.key)
+    if query.key not in job.reservations:
+        raise Closed(f"{reservation.name} was released")
+    if not reservation.is_pending:
+        return reservations.summarize_reservation(job, query.key)
+
+    awaited = reservation.name
+    if reservation.cluster is not None:
+        reservations.check_named_hosts(job, reservation.cluster)
+        awaited = _describe_shortage(job, [reservation])
+        if not _may_fit_later(job, reservation):
+            raise ResourceInsufficientError(f"no room for {awaited}")
+        # The GPUs of a role whose reservation is gone are about to be free, so any cluster waits.
+        is_room_coming = any(map(job.is_orphaned, job.roles.values()))
+        if not query.patient and not is_room_coming:
+            raise ResourceInsufficientError(f"no room for {awaited}; wait=True waits for room")
+    topic = make_reservation_topic(query.key)
+    return Later(topic, f"waiting for room for {awaited}", query.describe_wait())
+
+
+def _may_fit_later(job: JobState, reservation: Reservation) -> bool:
+    """Return whether a host can join, or the reservation would fit if all room were free."""
+    # The agent of a job that stays on one host has no IP address.
+    if any(node.ip for node in job.nodes):
+        return True
+    empty_rooms = [Room.of_empty_host(node) for node in job.nodes]
+    return strategies.place_bundles(job, reservation, empty_rooms) is not None
+
+
+# -- telling the user ---------------------------------------------------------------------------
 
 
 def get_notice_deadline(job: JobState) -> float | None:
     """Return when the next notice is due, or None if the user knows of all that is pending."""
-    times = [since for _, since in _list_unannounced(job)]
+    times = [since for _, since in _list_waiters(job, after=job.waits_announced_until)]
     return min(times) + NOTICE_DELAY_S if times else None
 
 
@@ -65,80 +120,84 @@ def announce_long_waits(job: JobState) -> None:
     if deadline is None or job.now < deadline:
         return
     latest = job.now - NOTICE_DELAY_S + _NOTICE_GATHERING_S
-    due = [waiter for waiter, since in _list_unannounced(job) if since <= latest]
-    for waiter in due:
-        waiter.pending_since = None
-    job.notify_user(_describe_waits(job, due))
+    unannounced = _list_waiters(job, after=job.waits_announced_until)
+    due = [waiter for waiter, since in unannounced if since <= latest]
+    job.waits_announced_until = latest
+    job.notify_user(f"no room yet for {_describe_shortage(job, due)}")
 
 
 def describe_pending(job: JobState) -> str:
-    """Describe all that waits for room. The text is empty if nothing does."""
-    reservations = [each for each in job.reservations.values() if each.is_pending]
-    roles = [role for role in job.pending_roles.values() if not temporary_roles.is_deferred(role)]
-    waiters: list[Role | Reservation] = [*reservations, *roles]
-    return _describe_waits(job, waiters) if waiters else ""
+    """Describe all that is pending. The text is empty if nothing is."""
+    waiters = [waiter for waiter, _ in _list_waiters(job)]
+    return f"no room yet for {_describe_shortage(job, waiters)}" if waiters else ""
 
 
-def _list_unannounced(job: JobState) -> list[tuple[Role | Reservation, float]]:
-    waiters: list[Role | Reservation] = [*job.reservations.values(), *job.pending_roles.values()]
-    return [(each, each.pending_since) for each in waiters if each.pending_since is not None]
+def _list_waiters(
+    job: JobState, after: float | None = None
+) -> list[tuple[Role | Reservation, float]]:
+    """Return what is pending, each with the time since when, if that is `after` a given time."""
+    candidates: list[Role | Reservation] = [*job.reservations.values(), *job.pending_roles.values()]
+    waiters = [(each, each.pending_since) for each in candidates if each.pending_since is not None]
+    return [(waiter, since) for waiter, since in waiters if after is None or since > after]
 
 
-def _describe_waits(job: JobState, waiters: list[Role | Reservation]) -> str:
-    needs = join_names([_describe_needs(job, waiter) for waiter in waiters], _MAX_NAMES)
-    free = FreeRoom(job)
-    offers = [
-        f"{job.nodes[node].name} ({format_amounts(free.hosts[node].sum_up())})"
-        for node in free.usable_nodes
-    ]
-    parts = [f"no room yet for {needs}", f"free are: {join_names(offers, _MAX_NAMES)}"]
-    holders = [placement.describe_device_holders(job), _describe_amount_holders(job, waiters)]
-    return "; ".join(parts + [text for text in holders if text])
-
-
-def _describe_needs(job: JobState, waiter: Role | Reservation) -> str:
-    if isinstance(waiter, Reservation):
-        first = format_amounts(waiter.bundles[0].amounts)
-        count = len(waiter.bundles)
-        is_even = all(bundle.amounts == waiter.bundles[0].amounts for bundle in waiter.bundles)
-        sizes = f"{count} × {first}" if is_even else f"{count} bundles"
-        return f"{waiter.name} ({sizes}; {waiter.strategy})"
-
-    assert waiter.temporary is not None
-    needs = format_amounts(waiter.temporary.needs)
-    if waiter.total > 1:
-        needs = f"{waiter.total} × {needs}"
-    if waiter.reservation:
-        neighbours = [
-            role.name for role in job.roles.values() if role.reservation == waiter.reservation
-        ]
-        needs += f"; in {job.reservations[waiter.reservation].name}"
-        if neighbours:
-            needs += f", with {join_names(neighbours, _MAX_NAMES)}"
-    return f"{waiter.name} ({needs})"
-
-
-def _describe_amount_holders(job: JobState, waiters: list[Role | Reservation]) -> str:
-    """Name who holds the named amounts, such as licences, that these waiters need."""
-    wanted = set()
+def _describe_shortage(job: JobState, waiters: list[Role | Reservation]) -> str:
+    """Describe what these waiters need, what is free, and who holds the rest."""
+    needs = []
+    amount_names: set[str] = set()
     for waiter in waiters:
-        wanted |= _collect_amount_names(waiter)
-    placed = [each for each in job.reservations.values() if not each.is_pending]
-    holders: list[Role | Reservation] = [*placed, *job.roles.values()]
-    holdings = []
-    for holder in holders:
-        held = sorted(wanted & _collect_amount_names(holder))
-        if held:
-            holdings.append(f"{holder.name} holds {' and '.join(held)}")
-    return join_names(holdings, _MAX_NAMES) if holdings else ""
+        if isinstance(waiter, Reservation):
+            needs.append(f"{waiter.name} ({_describe_bundles(waiter)})")
+            amount_names.update(*(bundle.amounts for bundle in waiter.bundles))
+        else:
+            needs.append(f"{waiter.name} ({_describe_workers(job, waiter)})")
+            amount_names.update(() if waiter.reservation else waiter.needs)
+
+    free = FreeRoom(job)
+    offers = []
+    for name, number in find_usable_nodes(job).items():
+        offer = format_amounts(free.hosts[number].sum_up())
+        if job.nodes[number].role is not None:
+            offer += f"; kept for the role {job.nodes[number].role}"
+        offers.append(f"{name} ({offer})")
+
+    text = f"{join_names(needs, _MAX_NAMES)}; free are: {join_names(offers, _MAX_NAMES)}"
+    holders = free.describe_holders(amount_names)
+    return f"{text}; {holders}" if holders else text
 
 
-def _collect_amount_names(holder: Role | Reservation) -> set[str]:
-    """Return the names of what a role or reservation needs of a host, besides devices and CPUs."""
-    names: set[str] = set()
-    if isinstance(holder, Reservation):
-        for bundle in holder.bundles:
-            names.update(bundle.amounts)
-    elif holder.temporary is not None and not holder.reservation:
-        names.update(holder.temporary.needs)
-    return names - {ACCELERATOR, CPU}
+def _describe_bundles(reservation: Reservation) -> str:
+    first = reservation.bundles[0].amounts
+    if reservation.cluster is not None:
+        return _describe_cluster(reservation.cluster, first.get(ACCELERATOR, 0.0))
+    count = len(reservation.bundles)
+    is_even = all(bundle.amounts == first for bundle in reservation.bundles)
+    sizes = f"{count} × {format_amounts(first)}" if is_even else f"{count} bundles"
+    return f"{sizes}; {reservation.strategy}"
+
+
+def _describe_cluster(cluster: ClusterShape, share: float) -> str:
+    text = f"nodes with {cluster.bundle_counts} bundles"
+    if share:
+        text += f" of {share:.3g} GPU"
+    if cluster.gpu_ids:
+        text += f", at gpu_ids={cluster.gpu_ids}, counted from 0"
+    elif cluster.apart and 0 < share < 1:
+        text += ", on different GPUs as NCCL needs them"
+    if cluster.hosts:
+        text += f"; on {join_names(cluster.hosts, _MAX_NAMES)}"
+    return text
+
+
+def _describe_workers(job: JobState, role: Role) -> str:
+    text = format_amounts(role.needs)
+    if role.total > 1:
+        text = f"{role.total} × {text}"
+    if role.reservation:
+        neighbours = [
+            other.name for other in job.roles.values() if other.reservation == role.reservation
+        ]
+        text += f"; in {job.reservations[role.reservation].name}"
+        if neighbours:
+            text += f", with {join_names(neighbours, _MAX_NAMES)}"
+    return text

@@ -1,19 +1,20 @@
 """Find hosts and devices for the actors of new roles, of lost hosts, and of roles that resize.
 
-What is free follows from what reservations and actors hold. An actor holds its devices until it
-is moved or removed. A *unit* is a list of actors of one host that can only move together.
+`room.py` counts what is free. A *unit* is a list of actors of one host that can only move together.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from functools import cache
 from math import inf
 from typing import NamedTuple
 
-from runtime.control.membership.records import ACCELERATOR, Actor, JobNode, Role
+from runtime.control.membership.records import Actor, JobNode, Role
+from runtime.control.membership.room import FreeRoom, find_usable_nodes
 from runtime.control.membership.state import JobState, Places
-from runtime.errors import Closed, ConfigError, join_names
+from runtime.errors import Closed, ConfigError
 from runtime.job import Entry, JobSpec, Resource, RoleSpec
 from runtime.plan.devices import SHARE_TOLERANCE, list_device_shares
 from runtime.plan.placement import HostCapacity
@@ -21,7 +22,6 @@ from runtime.plan.planning import arrange_roles
 
 _WHOLE_HOST_GROUP = -1
 """The group number that stands for all ranks of a role on one host."""
-_MAX_NAMED_HOLDERS = 16
 
 
 class _UnitKey(NamedTuple):
@@ -44,12 +44,13 @@ def place_new_roles(
     """Return where a plan would put these roles. Raise `ConfigError` if they do not fit."""
     if all(role.reservation for role in roles):
         return {role.name: _place_on_bundles(job, role) for role in roles}
-    usable = sorted(find_usable_nodes(job), key=lambda node: _get_node_sort_key(job.nodes[node]))
+    nodes_by_host = find_usable_nodes(job)
+    usable = sorted(nodes_by_host.values(), key=lambda node: _get_node_sort_key(job.nodes[node]))
     if roles[0].per_host:
         return {roles[0].name: _place_ranks_per_host(job, roles[0], usable)}
 
     capacities = _compute_host_capacities(job, usable)
-    _, ranks_by_role = arrange_roles(_make_job_spec(roles, node_num), list(capacities.values()))
+    _, ranks_by_role = arrange_roles(_make_job_spec(roles, node_num), capacities)
 
     # On hosts without devices, a plan lets roles do without. That must not hide a lost host.
     if any(node.devices and node.state == "lost" for node in job.nodes):
@@ -58,7 +59,6 @@ def place_new_roles(
             if role.accelerator and not role.implied and not first_devices:
                 raise ConfigError(f"role {role.name}: the hosts that had devices are lost")
 
-    nodes_by_host = {capacity.name: node for node, capacity in capacities.items()}
     places = {}
     for name, ranks in ranks_by_role.items():
         places[name] = [(nodes_by_host[host], devices) for host, devices in ranks]
@@ -66,17 +66,17 @@ def place_new_roles(
 
 
 def _place_on_bundles(job: JobState, role: Role) -> Places:
-    """Return the places of the bundles that a reservation has assigned to a role."""
+    """Return the places of the bundles that a cluster has given to a worker group."""
     reservation = job.reservations.get(role.reservation)
-    if reservation is None or role.name not in reservation.roles:
+    if reservation is None or not role.bundles:
         raise Closed(f"the cluster of {role.name} is shut down")
     places: Places = []
-    for number, bundles in reservation.roles[role.name]:
-        reserved = reservation.nodes[number]
-        if job.nodes[reserved.node].state != "up":
-            raise ConfigError(f"host {job.nodes[reserved.node].name} is lost")
-        # The slice is empty in a reservation without GPUs.
-        places += [(reserved.node, reserved.devices[bundle : bundle + 1]) for bundle in bundles]
+    for index in role.bundles:
+        bundle = reservation.bundles[index]
+        assert bundle.node is not None, "a cluster starts no group before it is placed"
+        if job.nodes[bundle.node].state != "up":
+            raise ConfigError(f"host {job.nodes[bundle.node].name} is lost")
+        places.append((bundle.node, bundle.devices))
     return places
 
 
@@ -91,20 +91,20 @@ def _place_ranks_per_host(job: JobState, role: Role, usable: list[int]) -> Place
     return places
 
 
-def _compute_host_capacities(job: JobState, usable: list[int]) -> dict[int, HostCapacity]:
+def _compute_host_capacities(job: JobState, usable: list[int]) -> list[HostCapacity]:
     """Return each usable node's slots and devices, and how much of them is taken, least crowded
     first.
     """
-    residents = _group_actors_by_node(job)
-    capacities = {}
-    for number in sorted(usable, key=lambda number: len(residents[number])):
+    free = FreeRoom(job)
+    capacities = []
+    for number in usable:
         node = job.nodes[number]
-        taken = _compute_taken_device_shares(job, number, residents[number])
-        used_slots = len(residents[number])
-        capacities[number] = HostCapacity(
-            node.name, node.slots, node.role, node.devices, used_slots, taken
+        used_slots = len(free.residents[number])
+        free_shares = free.hosts[number].devices
+        capacities.append(
+            HostCapacity(node.name, node.slots, node.role, node.devices, used_slots, free_shares)
         )
-    return capacities
+    return sorted(capacities, key=lambda capacity: capacity.used)
 
 
 def _make_job_spec(roles: Sequence[Role], node_num: int | None) -> JobSpec:
@@ -151,19 +151,15 @@ def promote_spare(job: JobState, spare: int, replaced: int) -> None:
 
 def move_unplaced_actors(job: JobState) -> None:
     """Move the actors that are to start again from their lost hosts to hosts where they fit."""
-    residents = _group_actors_by_node(job)
-    unplaced: list[Actor] = []
-    for actors in residents.values():
-        unplaced += filter(job.is_unplaced, actors)
-
-    for unit in _split_into_movable_units(job, unplaced):
+    free = FreeRoom(job)
+    for unit in _split_into_movable_units(job, filter(job.is_unplaced, job.iter_actors())):
         lost_node = job.nodes[unit[0].node]
-        for node in _sort_destination_nodes(job, unit, residents):
-            if not residents[node] and _has_other_node_rank(job.nodes[node], lost_node):
+        for node in _sort_destination_nodes(job, unit, free):
+            if not free.residents[node] and _has_other_node_rank(job.nodes[node], lost_node):
                 continue
-            new_devices = _map_devices_onto_node(job, unit, node, residents[node])
+            new_devices = _map_devices_onto_node(job, unit, node, free)
             if new_devices is not None:
-                _move_actors_to_node(job, unit, node, new_devices, residents[node])
+                _move_actors_to_node(job, unit, node, new_devices, free)
                 break
 
 
@@ -218,9 +214,7 @@ def _may_role_shrink(job: JobState, role: Role) -> bool:
     return len(living_nodes) >= role.nnodes[0]
 
 
-def _sort_destination_nodes(
-    job: JobState, unit: list[Actor], residents: dict[int, list[Actor]]
-) -> list[int]:
+def _sort_destination_nodes(job: JobState, unit: list[Actor], free: FreeRoom) -> list[int]:
     """Sort all nodes by how well they suit a unit: actors that must leave a lost host together.
 
     First comes the spare that has replaced that host, then other spares, then the least crowded
@@ -231,7 +225,8 @@ def _sort_destination_nodes(
     def compute_priority(number: int) -> tuple[bool, bool, bool, int]:
         node = job.nodes[number]
         is_replacement = node.replaces == unit[0].node
-        return number in failing_nodes, not is_replacement, not node.spare, len(residents[number])
+        crowding = len(free.residents[number])
+        return number in failing_nodes, not is_replacement, not node.spare, crowding
 
     return sorted(range(len(job.nodes)), key=compute_priority)
 
@@ -260,17 +255,19 @@ def find_replacement_node(job: JobState, unit: list[Actor]) -> int | None:
     """Return an idle node with room for a unit of actors that move together: a host that has
     joined, or else a spare.
     """
-    residents = _group_actors_by_node(job)
+    free = FreeRoom(job)
     failing_nodes = _collect_failing_nodes(job, unit)
     idle_nodes = [
         number
         for number, node in enumerate(job.nodes)
-        if (node.spare or node.joined) and not residents[number] and number not in failing_nodes
+        if (node.spare or node.joined)
+        and not free.residents[number]
+        and number not in failing_nodes
     ]
     for number in sorted(idle_nodes, key=lambda number: job.nodes[number].spare):
         if _has_other_node_rank(job.nodes[number], job.nodes[unit[0].node]):
             continue
-        if _map_devices_onto_node(job, unit, number, []) is not None:
+        if _map_devices_onto_node(job, unit, number, free) is not None:
             return number
     return None
 
@@ -278,12 +275,13 @@ def find_replacement_node(job: JobState, unit: list[Actor]) -> int | None:
 def move_to_replacement_node(job: JobState, unit: list[Actor], stand_in: int) -> None:
     """Move a unit of stopped actors to the node that `find_replacement_node` has returned."""
     failing_node = unit[0].node
-    new_devices = _map_devices_onto_node(job, unit, stand_in, [])
+    free = FreeRoom(job)
+    new_devices = _map_devices_onto_node(job, unit, stand_in, free)
     assert new_devices is not None
     for name in dict.fromkeys(actor.role for actor in unit):
         job.roles[name].failing_nodes.append(failing_node)
     job.nodes[stand_in].replaces = failing_node
-    _move_actors_to_node(job, unit, stand_in, new_devices, [])
+    _move_actors_to_node(job, unit, stand_in, new_devices, free)
 
 
 def _collect_failing_nodes(job: JobState, unit: list[Actor]) -> set[int]:
@@ -313,8 +311,8 @@ def resize_role(job: JobState, role: Role) -> Places | None:
         for number, node in enumerate(job.nodes)
         if not node.spare and number not in nodes and number not in role.failing_nodes
     ]
-    # This looks at every actor of the job, so it is skipped where it is not needed.
-    residents = _group_actors_by_node(job) if candidates else {}
+    # Counting the room looks at every actor of the job, so it is put off until it is needed.
+    get_free_room = cache(lambda: FreeRoom(job))
 
     # A new host gets ranks like those on the host of rank 0, or as many as it has asked for.
     first_host_ranks = [actor for actor in role.actors if actor.node == role.actors[0].node]
@@ -327,7 +325,7 @@ def resize_role(job: JobState, role: Role) -> Places | None:
             continue
         if len(nodes) >= most_hosts:
             break
-        new_devices = _map_devices_onto_node(job, new_ranks, number, residents[number])
+        new_devices = _map_devices_onto_node(job, new_ranks, number, get_free_room())
         if new_devices is None:
             continue
         for actor in new_ranks:
@@ -346,12 +344,12 @@ def resize_role(job: JobState, role: Role) -> Places | None:
 
 
 def _map_devices_onto_node(
-    job: JobState, unit: Sequence[Actor], number: int, residents: Sequence[Actor]
+    job: JobState, unit: Sequence[Actor], number: int, free: FreeRoom
 ) -> dict[str, str] | None:
     """Map each device of the moving actors to one of node `number`, so that shared devices stay
     shared.
 
-    `residents` are the actors that the node has already. Return None if the unit does not fit.
+    Return None if the unit does not fit.
     """
     node = job.nodes[number]
     if node.state != "up":
@@ -360,17 +358,17 @@ def _map_devices_onto_node(
     takes_any_role = node.role is None and (node.spare or node.joined)
     if not is_kept_for_same_role and not takes_any_role:
         return None
-    if not _has_slots_for_elastic_ranks(job, unit, node, residents):
+    if not _has_slots_for_elastic_ranks(job, unit, node, free.residents[number]):
         return None
 
     # The largest shares are placed first, each on the fullest device that has room.
-    taken = _compute_taken_device_shares(job, number, residents)
-    unused_devices = sorted(node.devices, key=lambda device: -taken[device])
+    free_shares = free.hosts[number].devices
+    unused_devices = sorted(node.devices, key=lambda device: free_shares[device])
     shares = _sum_device_shares(job, unit)
     new_devices = {}
     for old_device in sorted(shares, key=lambda device: -shares[device]):
         for device in unused_devices:
-            if taken[device] + shares[old_device] <= 1 + SHARE_TOLERANCE:
+            if shares[old_device] <= free_shares[device] + SHARE_TOLERANCE:
                 new_devices[old_device] = device
                 unused_devices.remove(device)
                 break
@@ -380,41 +378,36 @@ def _map_devices_onto_node(
 
 
 def _has_slots_for_elastic_ranks(
-    job: JobState, unit: Sequence[Actor], node: JobNode, residents: Sequence[Actor]
+    job: JobState, unit: Sequence[Actor], node: JobNode, residents: Sequence[str]
 ) -> bool:
     """Return whether a node has slots for the elastic ranks among the moving actors. Others need
     none.
     """
-    elastic_residents = [actor for actor in residents if job.roles[actor.role].kind == "elastic"]
+    elastic_residents = [name for name in residents if job.roles[name].kind == "elastic"]
     for name, count in Counter(actor.role for actor in unit).items():
         role = job.roles[name]
         if role.kind != "elastic":
             continue
         is_full = node.slots is not None and len(elastic_residents) + count > node.slots
         wants_other_count = role.per_host and node.workers not in (0, count)
-        has_role_already = any(actor.role == name for actor in elastic_residents)
-        if is_full or wants_other_count or has_role_already:
+        if is_full or wants_other_count or name in elastic_residents:
             return False
     return True
 
 
 def _move_actors_to_node(
-    job: JobState,
-    unit: list[Actor],
-    number: int,
-    new_devices: dict[str, str],
-    residents: list[Actor],
+    job: JobState, unit: list[Actor], number: int, new_devices: dict[str, str], free: FreeRoom
 ) -> None:
-    """Move the actors in `unit` to node `number`, and add them to that node's `residents`."""
+    """Move the actors in `unit` to node `number`, and take their room out of `free`."""
     if job.nodes[number].spare:
         promote_spare(job, number, unit[0].node)
     for actor in unit:
-        actor.node = number
-        actor.host = job.nodes[number].name
-        actor.devices = [new_devices[device] for device in actor.devices]
-        actor.local_rank = sum(resident.role == actor.role for resident in residents)
-        residents.append(actor)
-        job.roles[actor.role].version = job.publish_membership_update()
+        role = job.roles[actor.role]
+        devices = [new_devices[device] for device in actor.devices]
+        job.move_actor(actor, number, devices, local_rank=free.residents[number].count(role.name))
+        free.hold(role.name, number, role.needs, devices)
+        free.residents[number].append(role.name)
+        role.version = job.publish_membership_update()
 
 
 def _get_node_sort_key(node: JobNode) -> float:
@@ -425,74 +418,6 @@ def _get_node_sort_key(node: JobNode) -> float:
 def _has_other_node_rank(new: JobNode, old: JobNode) -> bool:
     """Return whether both hosts were given a `--node-rank`, and the two differ."""
     return new.order is not None and old.order is not None and new.order != old.order
-
-
-# -- what is free and what is taken -------------------------------------------------------------
-
-
-def find_usable_nodes(job: JobState) -> list[int]:
-    """Return the numbers of the nodes on which new roles and reservations may be placed."""
-    return [
-        number for number, node in enumerate(job.nodes) if node.state == "up" and not node.spare
-    ]
-
-
-def compute_free_device_shares(job: JobState) -> dict[int, dict[str, float]]:
-    """Return, for each usable node, the fraction of each device that no actor or reservation
-    holds.
-    """
-    residents = _group_actors_by_node(job)
-    free = {}
-    for node in find_usable_nodes(job):
-        taken = _compute_taken_device_shares(job, node, residents[node])
-        free[node] = {device: 1.0 - taken[device] for device in job.nodes[node].devices}
-    return free
-
-
-def describe_device_holders(job: JobState) -> str:
-    """Describe how many devices each role and each reservation holds."""
-    holdings = []
-    for role in job.roles.values():
-        if not _is_covered_by_reservation(job, role):
-            holdings.append((role.name, sum(_sum_device_shares(job, role.actors).values())))
-    for reservation in job.reservations.values():
-        held = [bundle.amounts[ACCELERATOR] for bundle in reservation.bundles if bundle.devices]
-        holdings.append((reservation.name, sum(held)))
-    texts = [f"{name} holds {amount:.3g}" for name, amount in holdings if amount]
-    return join_names(texts, _MAX_NAMED_HOLDERS) if texts else ""
-
-
-def _group_actors_by_node(job: JobState) -> dict[int, list[Actor]]:
-    """Return the actors that the job has placed on each node. Any other node maps to an empty
-    list.
-    """
-    residents = defaultdict[int, list[Actor]](list)
-    for actor in job.iter_actors():
-        if not job.roles[actor.role].is_external:
-            residents[actor.node].append(actor)
-    return residents
-
-
-def _is_covered_by_reservation(job: JobState, role: Role) -> bool:
-    """Return whether a reservation holds the devices of this role for it."""
-    return role.reservation in job.reservations
-
-
-def _compute_taken_device_shares(
-    job: JobState, node: int, residents: Iterable[Actor]
-) -> dict[str, float]:
-    """Return how much of each device of a node is held, by reservations and by its `residents`."""
-    uncovered = [
-        actor for actor in residents if not _is_covered_by_reservation(job, job.roles[actor.role])
-    ]
-    taken = _sum_device_shares(job, uncovered)
-    for reservation in job.reservations.values():
-        for bundle in reservation.bundles:
-            if bundle.node == node:
-                amount = bundle.amounts.get(ACCELERATOR, 0.0)
-                for device, share in list_device_shares(amount, bundle.devices):
-                    taken[device] += share
-    return taken
 
 
 def _sum_device_shares(job: JobState, actors: Iterable[Actor]) -> dict[str, float]:

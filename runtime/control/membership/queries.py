@@ -14,10 +14,10 @@ from runtime.control.membership import (
     messages,
     pending,
     reservation_messages,
+    reservations,
     servers,
     temporary_role_messages,
     temporary_roles,
-    user_reservations,
 )
 from runtime.control.membership.accepted_requests import MembershipQuery
 from runtime.control.membership.messages import (
@@ -80,15 +80,15 @@ def answer_query(job: JobState, query: MembershipQuery) -> object:
         case temporary_role_messages.ListTemporaryRoles():
             return temporary_roles.list_roles(job)
         case reservation_messages.DescribeReservation():
-            return user_reservations.summarize_reservation(job, query.key)
+            return reservations.summarize_reservation(job, query.key)
         case reservation_messages.FindReservation():
-            return user_reservations.find_reservation(job, query.alias, query.namespace)
+            return reservations.find_reservation(job, query.alias, query.namespace)
         case reservation_messages.ListReservations():
-            return user_reservations.list_reservations(job)
+            return reservations.list_reservations(job)
         case reservation_messages.WaitForReservation():
-            return user_reservations.wait_for_reservation(job, query)
+            return pending.wait_for_reservation(job, query)
         case reservation_messages.ListHosts():
-            return user_reservations.list_hosts(job)
+            return reservations.list_hosts(job)
         case messages.WaitForDrivers():
             return _wait_for_drivers(job)
         case messages.WaitForEnd():
@@ -273,7 +273,6 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
         since_s=job.now - job.stage_since,
         members=[_summarize_actor(job, actor, ActorStatus) for actor in workers],
         nodes=job.nodes,
-        reservations=list(job.reservations.values()),
         server_waits=servers.describe_server_waits(job),
         aliases=temporary_roles.collect_aliases(job),
     )

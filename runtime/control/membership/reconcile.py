@@ -26,7 +26,7 @@ def reconcile(job: JobState) -> None:
         evictions.drop_unfit_hosts(job)
         held_back = evictions.move_ranks_off_failing_hosts(job)
         restart.start_pending_actors(job, held_back)
-        _settle_temporary_roles(job, held_back)
+        _hand_out_room(job, held_back)
 
     # A restart that was refused has just changed the stage.
     if job.stage == "running" and not job.held:
@@ -34,7 +34,6 @@ def reconcile(job: JobState) -> None:
     stop_order.stop_remaining_workers_if_unneeded(job)
     job_end.end_job_if_workers_are_gone(job)
 
-    admission.retry_waiting_requests(job)
     if job.stage == "running":
         servers.release_clients(job)
         pending.announce_long_waits(job)
@@ -44,7 +43,7 @@ def reconcile(job: JobState) -> None:
     job.announce_gathered_news()
 
 
-def _settle_temporary_roles(job: JobState, held_back: set[str]) -> None:
+def _hand_out_room(job: JobState, held_back: set[str]) -> None:
     """Give the room of ended roles to what is pending, and restart the workers that have moved."""
     while job.stage == "running":
         # A restart that was refused, or a host that was dropped, may have ended more roles.

@@ -25,9 +25,6 @@ ExitKind = Literal["left", "succeeded", "terminated", "killed", "failed"]
 143, and "killed" for SIGKILL.
 """
 
-TiedBundles = tuple[int, list[int]]
-"""The index of a reservation's node, and those of its bundles whose workers get the same data."""
-
 Amounts = dict[str, float]
 """How much there is, or is needed, of each kind of resource. `room.py` counts them."""
 ACCELERATOR = "accelerator"
@@ -216,7 +213,7 @@ class Role(RoleDescription):
     lost_owner: str = ""
     """The name of the owner's actor, once that process has ended."""
     pending_since: float | None = None
-    """Since when the role is pending, until the user has been told."""
+    """Since when a temporary role waits for room. A deferred one does not."""
     serves: bool = False
     """Whether the role's workers only answer calls, and so never return."""
     deadline: float | None = None
@@ -241,6 +238,11 @@ class Role(RoleDescription):
         return self.driver and not self.serves
 
     @property
+    def needs(self) -> Amounts:
+        """Return the amounts that each of the role's workers holds."""
+        return self.temporary.needs if self.temporary else {ACCELERATOR: self.accelerator}
+
+    @property
     def has_processes(self) -> bool:
         """Return whether any actor of the role has a process, or is being started."""
         return any(actor.desired for actor in self.actors)
@@ -253,15 +255,6 @@ class Role(RoleDescription):
         return self.policy == "none"
 
 
-class ReservedNode(Payload):
-    """The bundles that one node of a reservation has on the job's node `node`."""
-
-    node: int
-    bundle_count: int
-    devices: list[str]
-    """The GPU of each bundle. It is empty in a reservation without GPUs."""
-
-
 class Bundle(Payload):
     """Amounts that a reservation holds on one node. It has no node while it is pending."""
 
@@ -270,33 +263,38 @@ class Bundle(Payload):
     devices: list[str] = field(default_factory=list)
 
 
-class Reservation(Payload, omit_defaults=False):
-    """Bundles held for a cluster (`reservations.py`) or for a user (`user_reservations.py`)."""
+class ClusterShape(Payload):
+    """How the bundles of a `VirtualCluster` are grouped into nodes, each of which has one host."""
+
+    name: str
+    """The name of the cluster in messages to the user."""
+    bundle_counts: list[int]
+    use_gpus: bool | None = None
+    """None means to use GPUs if the hosts have any."""
+    gpu_ids: list[list[int]] = field(default_factory=list)
+    """For each node, the GPUs of its host that the bundles must be on. Empty means any."""
+    hosts: list[str] = field(default_factory=list)
+    """The hosts that may be used. Empty means all that are kept for no role."""
+    apart: bool = False
+    """Whether each bundle needs a different GPU, as NCCL demands."""
+
+
+class Reservation(Payload):
+    """Bundles that are held for the roles that will run in them (`reservations.py`)."""
 
     name: str
     owner: str
     """The process with which the reservation ends. If it is empty, it lasts as long as the job."""
-    bundles: list[Bundle] = field(default_factory=list)
-
-    # A cluster's reservation has these fields.
-    nodes: list[ReservedNode] = field(default_factory=list)
-    """The bundles as the cluster numbers them."""
-    roles: dict[str, list[TiedBundles]] = field(default_factory=dict)
-    """By the name of a role, its bundles in the order of its ranks."""
-
-    # A user's reservation has these.
-    strategy: Strategy | None = None
+    bundles: list[Bundle]
+    strategy: Strategy = "pack"
+    cluster: ClusterShape | None = None
+    """For a `VirtualCluster`, its shape, which takes the place of the strategy."""
     alias: str | None = None
     namespace: str = ""
     pending_since: float | None = None
-    """Since when the reservation is pending, until the user has been told."""
-
-    @property
-    def is_of_cluster(self) -> bool:
-        """Return whether a `VirtualCluster` has made the reservation."""
-        return self.strategy is None
+    """Since when any bundle has no node."""
 
     @property
     def is_pending(self) -> bool:
         """Return whether any bundle has no node."""
-        return any(bundle.node is None for bundle in self.bundles)
+        return self.pending_since is not None

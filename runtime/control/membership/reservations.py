@@ -1,262 +1,230 @@
-"""Reserve GPUs ahead of the roles that will use them, and divide them among those roles.
+"""Keep the reservations, and the amounts that hosts offer.
 
-A reservation is what a `VirtualCluster` is in the master: some *bundles* on each of some nodes. A
-bundle is a share of one GPU or, without GPUs, a place for one worker. These requests make its life:
+A reservation exists at once. It is *pending* until all its bundles fit, and holds nothing
+meanwhile. It ends on request, or with the process that made it.
 
-    ReserveBundles       finds hosts and GPUs for all bundles or for none; it may wait for room
-    AssignBundles        gives bundles to a role's name
-    AddRoles             starts a role on the bundles of its name (`Role.reservation`)
-    VacateBundles        takes that name's bundles back
-    ReleaseReservation   ends the reservation, as does the end of the process that made it
-
-In this file a *node* is one of a reservation, and a *host* is the number of a node of the job.
-
-A role that outlives its reservation holds its GPUs itself, like any other role.
+`runtime.reserve` makes one for temporary roles, and a `VirtualCluster` one for its worker groups.
+Bundles whose host is lost become pending again, except a cluster's, since a group never moves.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-
-from runtime.control.membership import placement
-from runtime.control.membership.records import (
-    ACCELERATOR,
-    Bundle,
-    Reservation,
-    ReservedNode,
-    TiedBundles,
-)
+from runtime.base.phrases import fold_names
+from runtime.control.membership import strategies
+from runtime.control.membership.records import ACCELERATOR, Bundle, ClusterShape, Reservation
 from runtime.control.membership.reservation_messages import (
-    AssignBundles,
-    ReleaseReservation,
-    ReserveBundles,
-    VacateBundles,
+    AddReservation,
+    HostSummary,
+    OfferAmounts,
+    ReservationSummary,
 )
-from runtime.control.membership.state import JobState, WaitingRequest
-from runtime.control.state_machine import CallId, Fail, Reply
-from runtime.errors import Closed, ConfigError, MisuseError, ResourceInsufficientError, join_names
-from runtime.plan.devices import take_devices
+from runtime.control.membership.room import FreeRoom, Room, check_amounts, find_usable_nodes
+from runtime.control.membership.state import JobState, make_reservation_topic
+from runtime.errors import (
+    Closed,
+    MisuseError,
+    NameTakenError,
+    ResourceInsufficientError,
+    join_names,
+)
+from runtime.plan.devices import SHARE_TOLERANCE
 
-_BundleLoads = Counter[tuple[int, int]]
-"""For each bundle, keyed by its node and number, how many roles it is assigned to."""
+_MAX_NAMES = 8
+_MAX_DEVICES_PER_HOST = 1024
 
 
-def reserve_bundles(job: JobState, request: ReserveBundles, call: CallId) -> None:
-    """Make a reservation and answer `call`, or keep the request if it is to wait for room."""
-    if not 0 < request.gpus_per_bundle <= 1:
-        raise MisuseError(
-            f"a bundle is at most one GPU and more than none, not {request.gpus_per_bundle:g}"
-        )
-    if request.key in job.reservations:
-        raise MisuseError(f"{request.name} is reserved already")
+def add_reservation(job: JobState, request: AddReservation, caller: str) -> ReservationSummary:
+    """Record a reservation, and place it if it fits now."""
+    _check_request(job, request)
+    reservation = Reservation(
+        name=f"the reservation {request.alias or request.key}",
+        owner=caller if request.owned else "",
+        bundles=[Bundle(amounts) for amounts in request.bundles],
+        strategy=request.strategy,
+        cluster=request.cluster,
+        alias=request.alias,
+        namespace=request.namespace,
+        pending_since=job.now,
+    )
+    if request.cluster is not None:
+        check_named_hosts(job, request.cluster)
+        reservation.name = request.cluster.name
+        if not _is_on_gpus(job, request.cluster):
+            reservation.bundles = [Bundle({}) for _ in request.bundles]
+    job.reservations[request.key] = reservation
+    try_to_place(job, request.key, FreeRoom(job))
+    return summarize_reservation(job, request.key)
+
+
+def _check_request(job: JobState, request: AddReservation) -> None:
     if job.stage != "running":
-        raise Closed(f"the job is {job.stage}: nothing is reserved for {request.name}")
-
-    try:
-        nodes = _place_reserved_nodes(job, request, placement.compute_free_device_shares(job))
-    except ConfigError as error:
-        if not _may_reservation_fit_later(job, request):
-            raise ResourceInsufficientError(str(error)) from None
-        # The GPUs of a group whose cluster is gone are about to be free, so any request waits.
-        is_room_coming = any(map(job.is_orphaned, job.roles.values()))
-        if not request.wait and not is_room_coming:
-            raise ResourceInsufficientError(f"{error}; wait=True waits for room") from None
-        job.waiting_requests.append(WaitingRequest(call, request, str(error)))
-        return
-
-    bundles = []
-    for reserved in nodes:
-        for device in reserved.devices:
-            bundles.append(Bundle({ACCELERATOR: request.gpus_per_bundle}, reserved.node, [device]))
-    job.reservations[request.key] = Reservation(request.name, call.client, bundles, nodes)
-    job.effects.append(Reply(call, nodes))
-
-
-def assign_bundles(job: JobState, request: AssignBundles) -> list[TiedBundles]:
-    """Give a role its bundles, the least used ones first. Raise `ResourceInsufficientError`."""
-    reservation = job.reservations.get(request.key)
-    if reservation is None:
-        raise Closed(f"the cluster of {request.role} is shut down")
-    loads = _BundleLoads()
-    for assigned in reservation.roles.values():
-        loads.update(_list_bundles(assigned))
-    max_roles = request.max_roles or len(reservation.roles) + 1
-    chosen = request.tied or _choose_bundles(reservation, loads, request.counts, max_roles)
-
-    is_full = any(loads[bundle] >= max_roles for bundle in _list_bundles(chosen))
-    # Without GPUs and without a limit of the user's, roles simply share the CPUs.
-    is_limited = bool(reservation.nodes[0].devices) or max_roles > 1
-    if is_full and is_limited:
-        advice = f"max_colocated_worker_groups is {max_roles}"
-        if max_roles == 1:
-            advice = "enable_colocation=True lets groups share them"
-        holders = join_names(list(reservation.roles))
-        raise ResourceInsufficientError(
-            f"{holders} has these bundles of {reservation.name}; {advice}"
+        raise Closed(f"the job is {job.stage}: nothing is reserved")
+    if not request.bundles:
+        raise MisuseError("a reservation needs a bundle; write, for example, [{'accelerator': 1}]")
+    for index, amounts in enumerate(request.bundles):
+        check_amounts(f"bundle {index}", amounts)
+        if not any(amounts.values()):
+            raise MisuseError(f"bundle {index} is empty; write, for example, {{'accelerator': 1}}")
+        if amounts.get(ACCELERATOR, 0) > _MAX_DEVICES_PER_HOST:
+            raise MisuseError(
+                f"bundle {index} has more devices than any host; a bundle has one host"
+            )
+    if request.key in job.reservations or request.key in job.released_reservations:
+        raise MisuseError(f"there is a reservation {request.key} already")
+    if request.alias is not None and find_reservation(job, request.alias, request.namespace):
+        raise NameTakenError(
+            f"a reservation in the namespace {request.namespace!r} has the alias "
+            f"{request.alias!r} already; release it, or choose another alias"
         )
-    reservation.roles[request.role] = chosen
-    return chosen
 
 
-def vacate_bundles(job: JobState, request: VacateBundles) -> None:
-    """Take back the bundles of a role, if it has any."""
-    reservation = job.reservations.get(request.key)
-    if reservation is not None:
-        reservation.roles.pop(request.role, None)
-
-
-def release_reservation(job: JobState, request: ReleaseReservation) -> None:
-    """End a reservation, or the waiting request for it, if there is one."""
-    if request.key in job.reservations:
-        job.end_reservation(request.key)
-    for waiting in list(job.waiting_requests):
-        if isinstance(waiting.request, ReserveBundles) and waiting.request.key == request.key:
-            job.waiting_requests.remove(waiting)
-            error = Closed(f"{waiting.request.name} was shut down while it waited for room")
-            job.effects.append(Fail(waiting.call, error))
-
-
-def _list_bundles(tied: list[TiedBundles]) -> list[tuple[int, int]]:
-    """Return the node and the number of each single bundle."""
-    singles = []
-    for node, bundles in tied:
-        singles += [(node, bundle) for bundle in bundles]
-    return singles
-
-
-def _choose_bundles(
-    reservation: Reservation, loads: _BundleLoads, counts: list[int], max_roles: int
-) -> list[TiedBundles]:
-    """Choose `counts` bundles of each node. By default choose the free ones, or all if none is
-    free.
-    """
-    sizes = [node.bundle_count for node in reservation.nodes]
-    if not counts:
-        free_counts = []
-        for node, size in enumerate(sizes):
-            free_counts.append(sum(loads[node, bundle] < max_roles for bundle in range(size)))
-        counts = free_counts if any(free_counts) else sizes
-
-    chosen: list[TiedBundles] = []
-    for node, count in enumerate(counts):
-        by_load = sorted((loads[node, bundle], bundle) for bundle in range(sizes[node]))
-        least_used = sorted(bundle for _, bundle in by_load[:count])
-        chosen += [(node, [bundle]) for bundle in least_used]
-    return chosen
-
-
-def _may_reservation_fit_later(job: JobState, request: ReserveBundles) -> bool:
-    """Return whether waiting can help a reservation: a host can join, or it would fit if all GPUs
-    were free.
-    """
-    # The agent of a job that stays on one host has no IP address.
-    if any(host.ip for host in job.nodes):
-        return True
-    all_free = {number: dict.fromkeys(host.devices, 1.0) for number, host in enumerate(job.nodes)}
-    try:
-        _place_reserved_nodes(job, request, all_free)
-    except ConfigError:
-        return False
-    return True
-
-
-def _place_reserved_nodes(
-    job: JobState, request: ReserveBundles, free: dict[int, dict[str, float]]
-) -> list[ReservedNode]:
-    """Choose a host for each node of a reservation, and take its GPUs out of the `free` shares.
-
-    Raise `ConfigError` if a node fits on no host.
-    """
-    usable = _find_usable_hosts(job, request)
-    on_gpus = request.use_gpus
-    if on_gpus is None:
-        on_gpus = any(job.nodes[host].devices for host in usable)
-
-    # Nodes are spread: first away from each other, then away from other reservations. Hosts that
-    # the user has named are taken in their order.
-    own_nodes = Counter[int]()
-    other_nodes = Counter[int]()
-    if not request.hosts:
-        for other in job.reservations.values():
-            other_nodes.update(reserved.node for reserved in other.nodes)
-
-    placed: list[ReservedNode] = []
-    for node, count in enumerate(request.bundle_counts):
-        for host in sorted(usable, key=lambda host: (own_nodes[host], other_nodes[host])):
-            devices = _take_gpus_for_bundles(request, node, free[host]) if on_gpus else []
-            if devices is not None:
-                break
-        else:
-            raise ConfigError(_describe_gpu_shortage(job, request, node, usable, placed))
-        own_nodes[host] += 1
-        if count:
-            placed.append(ReservedNode(host, count, devices))
-    return placed
-
-
-def _find_usable_hosts(job: JobState, request: ReserveBundles) -> list[int]:
-    """Return the hosts that the request names, or else all on which something may be placed."""
-    numbers = {job.nodes[number].name: number for number in placement.find_usable_nodes(job)}
-    unknown = [name for name in request.hosts if name not in numbers]
+def check_named_hosts(job: JobState, cluster: ClusterShape) -> None:
+    """Raise `ResourceInsufficientError` unless all hosts that a cluster names can be used."""
+    usable = find_usable_nodes(job)
+    unknown = [name for name in cluster.hosts if name not in usable]
     if unknown:
-        # This is no lack of room, so a request does not wait for it to change.
-        known = join_names(list(numbers), 8)
         raise ResourceInsufficientError(
-            f"{request.name}: the job has {known}, not {join_names(unknown, 8)}. "
+            f"{cluster.name}: the job has {join_names(list(usable), _MAX_NAMES)}, "
+            f"not {join_names(unknown, _MAX_NAMES)}. "
             "Its hosts are those of the cluster that is used first, as far as they can be reached"
         )
-    return [numbers[name] for name in request.hosts or numbers]
 
 
-def _take_gpus_for_bundles(
-    request: ReserveBundles, node: int, free: dict[str, float]
-) -> list[str] | None:
-    """Take a GPU for each bundle of a node out of a host's `free` shares.
-
-    Return None, and take nothing, if they do not all fit.
-    """
-    all_devices = list(free)
-    remaining = dict(free)
-    taken: list[str] = []
-    for bundle in range(request.bundle_counts[node]):
-        allowed = all_devices
-        if request.gpu_ids:
-            gpu_id = request.gpu_ids[node][bundle]
-            allowed = all_devices[gpu_id : gpu_id + 1]
-        offered = {device: remaining[device] for device in allowed}
-        devices = take_devices(request.gpus_per_bundle, offered, Counter(), set())
-        if devices is None:
-            return None
-        (device,) = devices
-        # Only this request sees `free`, so a GPU that it must not use again can count as full.
-        remaining[device] = 0.0 if request.apart else offered[device]
-        taken.append(device)
-    free.update(remaining)
-    return taken
+def _is_on_gpus(job: JobState, cluster: ClusterShape) -> bool:
+    """Return whether the bundles of a cluster are GPUs, and not just places for workers."""
+    if cluster.use_gpus is not None:
+        return cluster.use_gpus
+    if cluster.hosts:
+        return any(node.devices for node in job.nodes if node.name in cluster.hosts)
+    # Hosts that are lost or kept count too, or the workers would silently run on CPUs.
+    return any(node.devices for node in job.nodes if not node.spare)
 
 
-def _describe_gpu_shortage(
-    job: JobState, request: ReserveBundles, node: int, usable: list[int], placed: list[ReservedNode]
-) -> str:
-    """Explain why no host has room for a node, and who holds the GPUs."""
-    count = request.bundle_counts[node]
-    if request.gpus_per_bundle < 1:
-        needed = f"{count} × {request.gpus_per_bundle:.3g} GPUs free"
-    elif count > 1:
-        needed = f"{count} GPUs free"
-    else:
-        needed = f"{count} GPU free"
-    if request.gpu_ids:
-        needed += f" at gpu_ids={request.gpu_ids[node]}, counted from 0,"
-    elif request.apart and request.gpus_per_bundle < 1:
-        needed += ", on different GPUs as NCCL needs them,"
+def give_up_lost_bundles(job: JobState, node: int) -> None:
+    """Make the bundles on a lost node pending again."""
+    for reservation in job.reservations.values():
+        if reservation.cluster is not None:
+            continue
+        for bundle in reservation.bundles:
+            if bundle.node == node:
+                bundle.node = None
+                bundle.devices = []
+                reservation.pending_since = job.now
 
-    sizes = [f"{job.nodes[host].name} has {len(job.nodes[host].devices)}" for host in usable]
-    parts = [f"no host has {needed} for node {node} of {request.name}: {join_names(sizes, 8)}"]
-    holders = placement.describe_device_holders(job)
-    if holders:
-        parts.append(holders)
-    own_gpus = sum(len(reserved.devices) for reserved in placed) * request.gpus_per_bundle
-    if own_gpus:
-        parts.append(f"its earlier nodes take {own_gpus:.3g}")
-    return "; ".join(parts)
+
+def try_to_place(job: JobState, key: str, free: FreeRoom) -> None:
+    """Place all bundles of a pending reservation that have no host, or none of them."""
+    reservation = job.reservations[key]
+    # Who waits is also woken after a failure, since a cluster may have to be refused now.
+    job.wake_queries(make_reservation_topic(key))
+    places = strategies.place_bundles(job, reservation, free.hosts)
+    if places is None:
+        return
+    for index, (node, devices) in places.items():
+        bundle = reservation.bundles[index]
+        bundle.node = node
+        bundle.devices = devices
+        free.hold(reservation.name, node, bundle.amounts, devices)
+        free.bundles[key, index] = Room.of_empty_bundle(bundle)
+    reservation.pending_since = None
+
+
+# -- what hosts offer ---------------------------------------------------------------------------
+
+
+def offer_amounts(job: JobState, request: OfferAmounts) -> None:
+    """Set some totals of a host. Raise `MisuseError` if more than that is in use."""
+    numbers = {node.name: number for number, node in enumerate(job.nodes) if node.state == "up"}
+    if request.host not in numbers:
+        known = join_names(list(numbers), _MAX_NAMES)
+        raise MisuseError(f"the job has no host {request.host!r}; it has {known}")
+    check_amounts(f"host {request.host}", request.amounts)
+    node = job.nodes[numbers[request.host]]
+    free = FreeRoom(job).hosts[numbers[request.host]]
+
+    amounts = dict(request.amounts)
+    devices = _resize_device_list(node.devices, amounts.pop(ACCELERATOR, len(node.devices)))
+    busy = [name for name, share in free.devices.items() if share < 1 - SHARE_TOLERANCE]
+    dropped = [f"device {name}" for name in busy if name not in devices]
+    if dropped:
+        names = fold_names(dropped, _MAX_NAMES)
+        raise MisuseError(f"host {node.name} cannot give up what is in use: {names}")
+    # What is held must fit into the new totals, as it would have had to when it was taken.
+    held = {name: total - free.amounts[name] for name, total in node.amounts.items()}
+    if not Room({}, node.amounts | amounts).can_hold(held):
+        raise MisuseError(f"host {node.name} cannot offer less than is in use")
+    node.devices = devices
+    node.amounts |= amounts
+
+
+def _resize_device_list(devices: list[str], count: float) -> list[str]:
+    """Return the first `count` devices. If there are fewer, pretend more, with unused numbers."""
+    if count != int(count) or count > _MAX_DEVICES_PER_HOST:
+        raise MisuseError(
+            f"accelerator = {count:g}: a host offers a whole number of devices, "
+            f"up to {_MAX_DEVICES_PER_HOST}"
+        )
+    pretended = [str(number) for number in range(int(count)) if str(number) not in devices]
+    return (devices + pretended)[: int(count)]
+
+
+# -- queries ------------------------------------------------------------------------------------
+
+
+def list_hosts(job: JobState) -> list[HostSummary]:
+    """Describe each host that has had work to offer, with its total and free amounts."""
+    free = FreeRoom(job)
+    return [
+        HostSummary(
+            node=number,
+            name=node.name,
+            ip=node.ip,
+            is_up=node.state == "up",
+            total=Room.of_empty_host(node).sum_up(),
+            free=free.hosts[number].sum_up() if node.state == "up" else {},
+        )
+        for number, node in enumerate(job.nodes)
+        if not node.spare
+    ]
+
+
+def find_reservation(job: JobState, alias: str, namespace: str) -> ReservationSummary | None:
+    """Describe the reservation that has an alias, if there is one."""
+    for key, reservation in job.reservations.items():
+        if (reservation.alias, reservation.namespace) == (alias, namespace):
+            return summarize_reservation(job, key)
+    return None
+
+
+def list_reservations(job: JobState) -> list[ReservationSummary]:
+    """Describe the reservations, including those that were released, but not those of clusters."""
+    reservations = job.released_reservations | job.reservations
+    keys = [key for key, reservation in reservations.items() if reservation.cluster is None]
+    return [summarize_reservation(job, key) for key in keys]
+
+
+def get_reservation(job: JobState, key: str) -> Reservation:
+    """Return a reservation, even if it was released. Raise `MisuseError` if it is unknown."""
+    reservation = job.reservations.get(key) or job.released_reservations.get(key)
+    if reservation is None:
+        raise MisuseError(f"the job has no reservation with the key {key!r}")
+    return reservation
+
+
+def summarize_reservation(job: JobState, key: str) -> ReservationSummary:
+    """Describe a reservation."""
+    reservation = get_reservation(job, key)
+    bundles = reservation.bundles
+    summary = ReservationSummary(
+        key=key,
+        alias=reservation.alias,
+        namespace=reservation.namespace,
+        strategy=reservation.strategy,
+        state="pending" if reservation.is_pending else "placed",
+        bundles=[bundle.amounts for bundle in bundles],
+        hosts=["" if bundle.node is None else job.nodes[bundle.node].name for bundle in bundles],
+        devices=[bundle.devices for bundle in bundles],
+    )
+    if key not in job.reservations:
+        summary.state = "released"
+    return summary

@@ -1,4 +1,7 @@
-"""Count what is free on each host and in each bundle, for temporary roles and reservations.
+"""Count what is free on each host and in each bundle, and say which hosts a request may use.
+
+What is free follows from what reservations and actors hold, so no count can drift. An actor holds
+its devices until it is moved or removed. If it outlives its reservation, it holds them itself.
 
 *Amounts* map names to numbers. "accelerator" counts devices, and may be a fraction. "cpu" is
 counted, but nothing waits for it. Any other name is an amount that a host offers, such as licences.
@@ -7,16 +10,23 @@ counted, but nothing waits for it. Any other name is an amount that a host offer
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from math import isfinite
 
-from runtime.control.membership import placement
-from runtime.control.membership.records import ACCELERATOR, CPU, Amounts, Bundle, JobNode
+from runtime.control.membership.records import (
+    ACCELERATOR,
+    CPU,
+    Amounts,
+    Bundle,
+    JobNode,
+)
 from runtime.control.membership.state import JobState
-from runtime.errors import MisuseError
+from runtime.errors import MisuseError, join_names
 from runtime.plan.devices import SHARE_TOLERANCE, list_device_shares, take_devices
+from runtime.plan.placement import HostCapacity, select_hosts
 
+_MAX_NAMED_HOLDERS = 16
 _DIGITS = 6
 """Sums are rounded to this many digits, so that three thirds leave nothing."""
 
@@ -96,35 +106,69 @@ class FreeRoom:
     """The rooms of the whole job. Whoever places something takes it out of these rooms."""
 
     def __init__(self, job: JobState) -> None:
-        self.hosts = {number: Room.of_empty_host(node) for number, node in enumerate(job.nodes)}
+        self.hosts = [Room.of_empty_host(node) for node in job.nodes]
         """The room of each node, including those that cannot be used."""
         self.bundles: dict[tuple[str, int], Room] = {}
         """By a reservation's key and a bundle's index, the room of each bundle that is placed."""
-        self.worker_counts = defaultdict[int, int](int)
-        """How many workers each node has."""
-        self.usable_nodes = placement.find_usable_nodes(job)
+        self.residents = defaultdict[int, list[str]](list)
+        """For each node, the role of each of its workers."""
+        self.open_nodes = list_allowed_nodes(job)
+        """The nodes that a request may use without naming them."""
+        self._holdings: list[tuple[str, Amounts, list[str]]] = []
+        """For each bundle and each worker outside of one, its holder, amounts and devices."""
 
         for key, reservation in job.reservations.items():
             for index, bundle in enumerate(reservation.bundles):
                 if bundle.node is not None:
-                    self.hosts[bundle.node].subtract(bundle.amounts, bundle.devices)
+                    self.hold(reservation.name, bundle.node, bundle.amounts, bundle.devices)
                     self.bundles[key, index] = Room.of_empty_bundle(bundle)
-        self._subtract_workers(job)
-
-    def _subtract_workers(self, job: JobState) -> None:
         for role in job.roles.values():
-            if role.is_external:
-                continue
-            needs = role.temporary.needs if role.temporary else {ACCELERATOR: role.accelerator}
-            is_covered = role.reservation in job.reservations
             for actor in role.actors:
-                if job.is_unplaced(actor):
+                if role.is_external or job.is_unplaced(actor):
                     continue
-                self.worker_counts[actor.node] += 1
-                if not is_covered:
-                    self.hosts[actor.node].subtract(needs, actor.devices)
+                self.residents[actor.node].append(role.name)
+                if role.reservation not in job.reservations:
+                    self.hold(role.name, actor.node, role.needs, actor.devices)
                 elif actor.bundle is not None:
-                    self.bundles[role.reservation, actor.bundle].subtract(needs, actor.devices)
+                    self.bundles[role.reservation, actor.bundle].subtract(role.needs, actor.devices)
+
+    def hold(self, holder: str, node: int, amounts: Amounts, devices: list[str]) -> None:
+        """Take what a role or a reservation holds out of the room of a node."""
+        self.hosts[node].subtract(amounts, devices)
+        self._holdings.append((holder, amounts, devices))
+
+    def describe_holders(self, wanted: Collection[str] = ()) -> str:
+        """Describe who holds how many devices, and who holds any of the `wanted` other amounts."""
+        device_counts = defaultdict[str, float](float)
+        amount_names = defaultdict[str, set[str]](set)
+        for holder, amounts, devices in self._holdings:
+            # A role whose devices are only a default may run without any.
+            device_counts[holder] += amounts[ACCELERATOR] if devices else 0.0
+            amount_names[holder].update(name for name in wanted if amounts.get(name))
+
+        texts = []
+        for holder, count in device_counts.items():
+            held = [f"{count:.3g}"] if count else []
+            held += sorted(amount_names[holder] - {ACCELERATOR, CPU})
+            if held:
+                texts.append(f"{holder} holds {' and '.join(held)}")
+        return join_names(texts, _MAX_NAMED_HOLDERS) if texts else ""
+
+
+def find_usable_nodes(job: JobState) -> dict[str, int]:
+    """Return, by name, the number of each node that is up and is no spare."""
+    return {
+        node.name: number
+        for number, node in enumerate(job.nodes)
+        if node.state == "up" and not node.spare
+    }
+
+
+def list_allowed_nodes(job: JobState, named: Sequence[str] = ()) -> list[int]:
+    """Return the usable nodes that are `named` or, without names, that are kept for no role."""
+    usable = find_usable_nodes(job)
+    hosts = [HostCapacity(name, role=job.nodes[number].role) for name, number in usable.items()]
+    return [usable[host.name] for host in select_hosts(hosts, named=named)]
 
 
 def check_amounts(what: str, amounts: Mapping[str, float]) -> None:

@@ -29,7 +29,6 @@ from runtime.control.membership.records import (
     Role,
     Stage,
 )
-from runtime.control.membership.reservation_messages import ReserveBundles
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
 from runtime.errors import Closed, MisuseError
 from runtime.job import format_actor_name
@@ -99,10 +98,10 @@ class EndedProcess(NamedTuple):
 
 
 class WaitingRequest(NamedTuple):
-    """An addition of roles, or a reservation, that waits for room."""
+    """An addition of roles that waits for room."""
 
     call: CallId
-    request: AddRoles | ReserveBundles
+    request: AddRoles
     why: str
 
 
@@ -163,7 +162,9 @@ class JobState:
     waiting_requests: list[WaitingRequest] = field(default_factory=list)
     reservations: dict[str, Reservation] = field(default_factory=dict)
     released_reservations: dict[str, Reservation] = field(default_factory=dict)
-    """The users' reservations that have ended, oldest first."""
+    """The reservations that have ended, oldest first."""
+    waits_announced_until: float | None = None
+    """The user has been told of all that has been pending since this time, or for longer."""
 
     def __post_init__(self) -> None:
         # These last for one log entry only, so they are no fields and are never copied to a voter.
@@ -331,15 +332,19 @@ class JobState:
 
         ranks_on_node = Counter[int]()
         for actor, (node, devices) in zip(role.actors, places, strict=True):
-            actor.node = node
-            actor.host = self.nodes[node].name
-            actor.devices = devices
-            actor.local_rank = ranks_on_node[node]
+            self.move_actor(actor, node, devices, ranks_on_node[node])
             ranks_on_node[node] += 1
             self.mark_actor_changed(actor)
         if role.temporary is None:
             role.version = self.publish_membership_update()
         self.mark_hosts_changed(role)
+
+    def move_actor(self, actor: Actor, node: int, devices: list[str], local_rank: int) -> None:
+        """Give an actor that has no process a new place."""
+        actor.node = node
+        actor.host = self.nodes[node].name
+        actor.devices = devices
+        actor.local_rank = local_rank
 
     def record_role_removal(self, role: Role) -> None:
         """Tell every process that a role is no longer part of the job."""
@@ -445,8 +450,6 @@ class JobState:
         """Give up the bundles of a reservation. `reconcile.py` removes the roles in them."""
         reservation = self.reservations.pop(key)
         self.has_freed_anything = True
-        if reservation.is_of_cluster:
-            return
         reservation.bundles = [Bundle(bundle.amounts) for bundle in reservation.bundles]
         self.released_reservations[key] = reservation
         if len(self.released_reservations) > _MAX_RELEASED_RESERVATIONS:

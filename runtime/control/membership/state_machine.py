@@ -12,6 +12,7 @@ from runtime.base.messages import decode, encode
 from runtime.calls.directory import CAUSE_LEFT
 from runtime.control.commits.events import SaveCommitted, SaveFailed
 from runtime.control.membership import (
+    added_roles,
     admission,
     host_loss,
     job_end,
@@ -25,7 +26,6 @@ from runtime.control.membership import (
     servers,
     temporary_role_messages,
     temporary_roles,
-    user_reservations,
 )
 from runtime.control.membership.accepted_requests import (
     MembershipChange,
@@ -73,8 +73,8 @@ class Membership(StateMachine):
 
         earlier_stage = job.stage
         answer = self._apply_request(request, call)
-        # These two requests may have to wait for room, so their functions answer by themselves.
-        if not isinstance(request, messages.AddRoles | reservation_messages.ReserveBundles):
+        # This request may have to wait for room, so its function answers by itself.
+        if not isinstance(request, messages.AddRoles):
             # The answer goes first, since a process gets none once it is fenced.
             job.effects.insert(0, Reply(call, answer))
 
@@ -197,7 +197,7 @@ class Membership(StateMachine):
 
             # Requests of users.
             case messages.AddRoles():
-                admission.add_roles(job, request, call)
+                added_roles.add_roles(job, request, call)
             case temporary_role_messages.AddTemporaryRole():
                 return temporary_roles.add_role(job, request, call.client)
             case temporary_role_messages.AdmitRole():
@@ -217,18 +217,13 @@ class Membership(StateMachine):
                 job_end.kill_all_workers(job)
             case messages.StopJob():
                 job_end.stop_on_request(job, request)
-            case reservation_messages.ReserveBundles():
-                reservations.reserve_bundles(job, request, call)
             case reservation_messages.AddReservation():
-                return user_reservations.add_reservation(job, request, call.client)
+                return reservations.add_reservation(job, request, call.client)
             case reservation_messages.OfferAmounts():
-                user_reservations.offer_amounts(job, request)
-            case reservation_messages.AssignBundles():
-                return reservations.assign_bundles(job, request)
-            case reservation_messages.VacateBundles():
-                reservations.vacate_bundles(job, request)
+                reservations.offer_amounts(job, request)
             case reservation_messages.ReleaseReservation():
-                reservations.release_reservation(job, request)
+                if request.key in job.reservations:
+                    job.end_reservation(request.key)
             case _:
                 assert_never(request)
         return None

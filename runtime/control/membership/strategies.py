@@ -7,15 +7,20 @@
 
 Hosts whose CPUs suffice are preferred. The largest bundles choose first. So "pack" and "spread" may
 miss an arrangement in which bundles of different sizes would fill several hosts exactly.
+
+A cluster has a shape in place of a strategy. Its bundles are grouped into *nodes*, which are spread
+over the hosts. A cluster's bundle is at most one GPU.
 """
 
 from __future__ import annotations
 
 from collections import Counter
+from itertools import accumulate, pairwise
 from typing import NamedTuple
 
-from runtime.control.membership.records import ACCELERATOR, Amounts, Reservation
-from runtime.control.membership.room import Room
+from runtime.control.membership.records import ACCELERATOR, Amounts, ClusterShape, Reservation
+from runtime.control.membership.room import Room, list_allowed_nodes
+from runtime.control.membership.state import JobState
 
 _Needs = dict[int, Amounts]
 """The amounts of the bundles that are to be placed, by their indices, the largest first."""
@@ -32,8 +37,18 @@ BundlePlaces = dict[int, BundlePlace]
 """The place of each bundle, by its index."""
 
 
-def place_bundles(reservation: Reservation, rooms: dict[int, Room]) -> BundlePlaces | None:
-    """Find places for all bundles that have none, or return None. `rooms` are not changed."""
+def place_bundles(
+    job: JobState, reservation: Reservation, all_rooms: list[Room]
+) -> BundlePlaces | None:
+    """Find places for all bundles that have none, or return None. The rooms are not changed."""
+    cluster = reservation.cluster
+    named_hosts = [] if cluster is None else cluster.hosts
+    rooms = {node: all_rooms[node] for node in list_allowed_nodes(job, named_hosts)}
+    if cluster is not None:
+        # Hosts that the user has named are taken in their order.
+        crowding = Counter[int]() if named_hosts else _count_cluster_nodes(job)
+        return _place_cluster(cluster, reservation.bundles[0].amounts, rooms, crowding)
+
     unplaced = [
         (index, bundle.amounts)
         for index, bundle in enumerate(reservation.bundles)
@@ -143,3 +158,60 @@ def _match_bundle(
                 return True
             paths.append((bundle_by_node[node], longer))
     return False
+
+
+# -- clusters -----------------------------------------------------------------------------------
+
+
+def _count_cluster_nodes(job: JobState) -> Counter[int]:
+    """Return how many nodes of clusters each host has."""
+    counts = Counter[int]()
+    for reservation in job.reservations.values():
+        if reservation.cluster is None:
+            continue
+        bounds = accumulate(reservation.cluster.bundle_counts, initial=0)
+        for start, end in pairwise(bounds):
+            hosts = {bundle.node for bundle in reservation.bundles[start:end]}
+            counts.update(host for host in hosts if host is not None)
+    return counts
+
+
+def _place_cluster(
+    cluster: ClusterShape, amounts: Amounts, rooms: dict[int, Room], crowding: Counter[int]
+) -> BundlePlaces | None:
+    """Spread a cluster's nodes: first away from each other, then away from other clusters."""
+    rooms = dict(rooms)
+    own_nodes = Counter[int]()
+    places: list[BundlePlace] = []
+    for node in range(len(cluster.bundle_counts)):
+        for host in sorted(rooms, key=lambda host: (own_nodes[host], crowding[host])):
+            room = rooms[host].copy()
+            devices_by_bundle = _take_cluster_node(cluster, node, amounts, room)
+            if devices_by_bundle is not None:
+                rooms[host] = room
+                own_nodes[host] += 1
+                places += [BundlePlace(host, devices) for devices in devices_by_bundle]
+                break
+        else:
+            return None
+    return dict(enumerate(places))
+
+
+def _take_cluster_node(
+    cluster: ClusterShape, node: int, amounts: Amounts, room: Room
+) -> list[list[str]] | None:
+    """Take the bundles of one node out of a room, and return the devices of each, or None."""
+    devices_by_bundle = []
+    for bundle in range(cluster.bundle_counts[node]):
+        allowed = list(room.devices)
+        if cluster.gpu_ids:
+            gpu_id = cluster.gpu_ids[node][bundle]
+            allowed = allowed[gpu_id : gpu_id + 1]
+        offered = Room({device: room.devices[device] for device in allowed}, {})
+        devices = offered.take(amounts)
+        if devices is None:
+            return None
+        # The room is a copy, so a GPU that must not be used again can count as wholly taken.
+        room.subtract({ACCELERATOR: 1.0} if cluster.apart else amounts, devices)
+        devices_by_bundle.append(devices)
+    return devices_by_bundle

@@ -14,9 +14,16 @@ from typing import NamedTuple
 
 from msgspec.structs import asdict, replace
 
-from runtime.control.membership import placement, restart, user_reservations
+from runtime.control.membership import reservations, restart
 from runtime.control.membership.records import ACCELERATOR, Actor, Bundle, Role, TemporaryOptions
-from runtime.control.membership.room import FreeRoom, Room, check_amounts, format_amounts
+from runtime.control.membership.room import (
+    FreeRoom,
+    Room,
+    check_amounts,
+    find_usable_nodes,
+    format_amounts,
+    list_allowed_nodes,
+)
 from runtime.control.membership.state import JobState, make_actor_topic
 from runtime.control.membership.temporary_role_messages import (
     AddTemporaryRole,
@@ -64,7 +71,6 @@ def add_role(job: JobState, request: AddTemporaryRole, caller: str) -> Temporary
         role.pending_since = job.now
     _check_role_can_be_placed(job, role)
     role.owner = caller if request.owned else ""
-    role.accelerator = options.needs.get(ACCELERATOR, 0.0)
     role.driver = False
     # A role of another kind may happen to have such a name.
     while not role.added or role.name in job.roles:
@@ -82,15 +88,9 @@ def admit_role(job: JobState, name: str) -> None:
     """Let a deferred role start as soon as it fits. Leave any other as it is."""
     summarize_role(job, name)  # This refuses a name that is unknown.
     role = job.pending_roles.get(name)
-    if role is not None and is_deferred(role):
-        role.temporary = replace(_get_options(role), deferred=False)
+    if role is not None and role.pending_since is None:
         role.pending_since = job.now
         try_to_start(job, role, FreeRoom(job))
-
-
-def is_deferred(role: Role) -> bool:
-    """Return whether a pending role waits for `admit_role`, and not for room."""
-    return _get_options(role).deferred
 
 
 def _check_role_can_be_placed(job: JobState, role: Role) -> None:
@@ -98,15 +98,14 @@ def _check_role_can_be_placed(job: JobState, role: Role) -> None:
     options = _get_options(role)
     check_amounts(f"the needs of {role.name}", options.needs)
     if _is_required_host_missing(job, role):
-        usable = [job.nodes[node].name for node in placement.find_usable_nodes(job)]
         raise ResourceInsufficientError(
             f"{role.name} must run on {options.host!r}, but the job's hosts are "
-            f"{join_names(usable, _MAX_HOST_NAMES)}"
+            f"{join_names(list(find_usable_nodes(job)), _MAX_HOST_NAMES)}"
         )
     if not role.reservation:
         return
 
-    reservation = user_reservations.get_reservation(job, role.reservation)
+    reservation = reservations.get_reservation(job, role.reservation)
     if role.reservation not in job.reservations:
         raise Closed(f"{reservation.name} was released, so {role.name} cannot run in it")
     bundles = reservation.bundles
@@ -135,9 +134,8 @@ def _could_bundle_hold(bundle: Bundle, options: TemporaryOptions) -> bool:
 
 def _is_required_host_missing(job: JobState, role: Role) -> bool:
     options = _get_options(role)
-    if options.host is None or options.soft_host:
-        return False
-    return all(job.nodes[node].name != options.host for node in placement.find_usable_nodes(job))
+    is_bound_to_host = options.host is not None and not options.soft_host
+    return is_bound_to_host and options.host not in find_usable_nodes(job)
 
 
 def _get_options(role: Role) -> TemporaryOptions:
@@ -150,7 +148,7 @@ def _get_options(role: Role) -> TemporaryOptions:
 
 def try_to_start(job: JobState, role: Role, free: FreeRoom) -> None:
     """Start a pending role if there is room for all its workers, unless it is deferred."""
-    if is_deferred(role):
+    if role.pending_since is None:
         return
     places = _take_places(job, role, role.total, free)
     if places is None:
@@ -176,10 +174,8 @@ def try_to_move(job: JobState, role: Role, free: FreeRoom) -> None:
     if places is None:
         return
     for actor, place in zip(homeless, places, strict=True):
-        actor.local_rank = sum(other.node == place.node for other in role.actors)
-        actor.node = place.node
-        actor.host = job.nodes[place.node].name
-        actor.devices = place.devices
+        local_rank = sum(other.node == place.node for other in role.actors)
+        job.move_actor(actor, place.node, place.devices, local_rank)
         actor.bundle = place.bundle
     job.mark_hosts_changed(role)
 
@@ -188,19 +184,18 @@ def _take_places(
     job: JobState, role: Role, count: int, free: FreeRoom
 ) -> list[_WorkerPlace] | None:
     """Take room for `count` workers out of `free`. If they do not all fit, take nothing."""
-    needs = _get_options(role).needs
     taken: list[tuple[Room, _WorkerPlace]] = []
     for _ in range(count):
         for room, node, bundle in _iter_candidate_rooms(job, role, free):
-            devices = room.take(needs)
+            devices = room.take(role.needs)
             if devices is not None:
                 taken.append((room, _WorkerPlace(node, devices, bundle)))
-                free.worker_counts[node] += 1
+                free.residents[node].append(role.name)
                 break
         else:
             for room, place in taken:
-                room.give_back(needs, place.devices)
-                free.worker_counts[place.node] -= 1
+                room.give_back(role.needs, place.devices)
+                free.residents[place.node].pop()
             return None
     return [place for _, place in taken]
 
@@ -221,17 +216,14 @@ def _iter_candidate_rooms(
         yield from sorted(rooms, key=lambda item: not item[0].has_cpus_for(options.needs))
         return
 
-    def compute_priority(number: int) -> tuple[bool, bool, int]:
-        is_named = job.nodes[number].name == options.host
-        has_cpus = free.hosts[number].has_cpus_for(options.needs)
-        return not is_named, not has_cpus, free.worker_counts[number]
+    def compute_priority(number: int) -> tuple[bool, int]:
+        return not free.hosts[number].has_cpus_for(options.needs), len(free.residents[number])
 
-    takes_any_host = options.host is None or options.soft_host
-    for number in sorted(free.usable_nodes, key=compute_priority):
-        host = job.nodes[number]
-        # A host that is kept for a role of the launch is used only if it is named.
-        if host.name == options.host or (takes_any_host and host.role is None):
-            yield free.hosts[number], number, None
+    nodes = [] if options.host is None else list_allowed_nodes(job, [options.host])
+    if options.host is None or options.soft_host:
+        nodes += sorted(free.open_nodes, key=compute_priority)
+    for number in nodes:
+        yield free.hosts[number], number, None
 
 
 def release_needs(job: JobState, name: str) -> None:
@@ -241,7 +233,6 @@ def release_needs(job: JobState, name: str) -> None:
     if role is None:
         return
     role.temporary = replace(_get_options(role), needs={}, bundle=None)
-    role.accelerator = 0.0
     role.reservation = ""
     for actor in role.actors:
         actor.devices = []

@@ -40,7 +40,7 @@ def seen(*members: dict[str, Any], stage: str = "running", **more: Any) -> JobSt
     }
     nodes = [{"name": name, "agent": name, "cause": "", "spare": False} for name in ("h1", "h2")]
     job = {"stage": stage, "since_s": 10.0, "code": None, "reason": "", "restarts": 0, **more}
-    job |= {"members": members, "nodes": nodes, "reservations": []}
+    job |= {"members": members, "nodes": nodes}
     answer = StatusAnswer(
         job=decode(job, MembershipStatus),
         quiet_s={"h1": 0.1, "h2": 2.0},

@@ -11,7 +11,7 @@ from tests.unit.control.membership.test_reservations import (
     reserve,
     send,
 )
-from tests.unit.control.rig import KILLED, Rig, role
+from tests.unit.control.rig import KILLED, Rig, role, spread
 
 STRATEGIES = ["pack", "spread", "strict_pack", "strict_spread"]
 WAYS = ["added role", "temporary role", "cluster", *STRATEGIES]
@@ -89,7 +89,7 @@ def test_no_way_takes_a_spare_or_a_lost_host_and_each_takes_one_that_joins(way):
     assert places_of(rig, "second") == "h3:0"
 
 
-@pytest.mark.parametrize("way", ["added role", "temporary role"])
+@pytest.mark.parametrize("way", WAYS)
 def test_no_way_takes_a_kept_host_or_the_spare_that_has_replaced_it(way):
     rig = job_on(host(1), host(1, role="rollout"), host(1, spare=True))
     ask_for(rig, way, "first")
@@ -97,6 +97,16 @@ def test_no_way_takes_a_kept_host_or_the_spare_that_has_replaced_it(way):
     assert (places_of(rig, "first"), places_of(rig, "second")) == ("h0:0", "")
     rig.loses(1)
     assert places_of(rig, "second") == ""
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_what_waits_gets_a_new_host_before_an_elastic_role_restarts_to_grow(way):
+    rig = Rig(spread("main", nnodes=(1, 2), accelerator=1), nodes=[host(1)])
+    let_hosts_join(rig)
+    ask_for(rig, way, "waiter")
+    changes = rig.joins("h1", **host(1))
+    assert places_of(rig, "waiter") == "h1:0"
+    assert [change for change in changes if change["role"] == "main"] == []
 
 
 def test_a_kept_host_is_used_by_who_names_it():
@@ -132,7 +142,7 @@ def test_room_goes_to_those_that_wait_by_their_kind_and_then_by_their_age():
         _end(rig, holder)
         (holder,) = [name for name in ways if places_of(rig, name)]
         served.append(holder)
-    assert served == ["older", "newer", "temporary", "added", "cluster"]
+    assert served == ["cluster", "older", "newer", "temporary", "added"]
 
 
 def _end(rig, name):

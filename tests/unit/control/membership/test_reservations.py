@@ -1,18 +1,16 @@
-"""Test reservations. The rig copies the state after each step, as a new master would."""
+"""Test the reservations of clusters. The rig copies the state after each step."""
 
 import random
 from collections import Counter
+from itertools import islice
 
 import pytest
 
 from runtime.base.messages import encode
-from runtime.control.membership.reservation_messages import (
-    AssignBundles,
-    ReleaseReservation,
-    ReserveBundles,
-    VacateBundles,
-)
-from runtime.control.state_machine import CallId, Fail
+from runtime.control.membership.records import ClusterShape
+from runtime.control.membership.reservation_messages import AddReservation, ReleaseReservation
+from runtime.control.membership.state import make_reservation_topic
+from runtime.control.state_machine import CallId, Changed
 from runtime.errors import Closed, MisuseError, ResourceInsufficientError
 from tests.unit.control.rig import KILLED, STOPPED, Rig, role, spread
 
@@ -36,16 +34,34 @@ def send(rig, entry, by="main-0"):
     return own[0][-1] if own else None
 
 
-def reserve(rig, key, counts, by="main-0", **options):
-    """Return the host and the GPUs of each node, or None if the request waits."""
-    nodes = send(rig, ReserveBundles(key, key, counts, **options), by)
-    return nodes and [(node["node"], "".join(node["devices"])) for node in nodes]
+def reserve(rig, key, counts, by="main-0", gpus_per_bundle=1, wait=False, **shape):
+    """Do what a cluster does. Return the host and the GPUs of each node, or None if it waits."""
+    bundles = [{"accelerator": gpus_per_bundle}] * sum(counts)
+    send(rig, AddReservation(key, bundles, cluster=ClusterShape(key, counts, **shape)), by)
+    try:
+        return find_nodes(rig, key, wait)
+    except ResourceInsufficientError:
+        send(rig, ReleaseReservation(key), by)
+        raise
 
 
-def add_group(rig, key, name, share=1, **options):
-    tied = send(rig, AssignBundles(key, name, **options))
-    size = sum(len(bundles) for _, bundles in tied)
-    rig.adds(role(name, size, "one", 0, driver=False, accelerator=share, reservation=key))
+def find_nodes(rig, key, wait=True):
+    """Return the host and the GPUs of each node of a cluster, or None if it waits."""
+    if isinstance(rig.ask("placed", key=key, patient=wait), str):
+        return None
+    reservation = rig.machine._job.reservations[key]
+    bundles = iter(reservation.bundles)
+    nodes = []
+    for count in filter(None, reservation.cluster.bundle_counts):
+        own = list(islice(bundles, count))
+        (host,) = {bundle.node for bundle in own}
+        nodes.append((host, "".join(device for bundle in own for device in bundle.devices)))
+    return nodes
+
+
+def add_group(rig, key, name, bundles, share=1):
+    description = role(name, len(bundles), "one", 0, driver=False, accelerator=share)
+    rig.adds(description | {"reservation": key, "bundles": bundles})
 
 
 def where(rig, name):
@@ -57,17 +73,20 @@ def test_a_role_gets_no_gpu_that_is_reserved_and_a_reservation_none_of_a_role():
     assert reserve(rig, "a", [1]) == [(0, "4")]
     rig.adds(role("judge", 1, accelerator=1))
     assert reserve(rig, "b", [2]) == [(0, "67")]
-    add_group(rig, "a", "group")
+    add_group(rig, "a", "group", [0])
     assert where(rig, "judge") + where(rig, "group") == ["judge-0@h0:5", "group-0@h0:4"]
-    with pytest.raises(ResourceInsufficientError, match="judge holds 1, a holds 1, b holds 2"):
+    with pytest.raises(ResourceInsufficientError, match="a holds 1, b holds 2, judge holds 1"):
         rig.adds(role("more", 1, accelerator=0.25))
 
 
 def test_a_reservation_is_made_whole_or_not_at_all():
     rig = job_on(TWO, TWO)
-    words = "no host has 1 GPU free for node 2 of a: h0 has 2, h1 has 2; its earlier nodes take 4"
-    with pytest.raises(ResourceInsufficientError, match=words):
+    with pytest.raises(ResourceInsufficientError) as caught:
         reserve(rig, "a", [2, 2, 1])
+    assert str(caught.value) == (
+        "no room for a (nodes with [2, 2, 1] bundles of 1 GPU); "
+        "free are: h0 (accelerator = 2), h1 (accelerator = 2)"
+    )
     assert reserve(rig, "b", [2, 2]) == [(0, "01"), (1, "01")]
 
 
@@ -84,17 +103,17 @@ def test_gpu_ids_count_the_gpus_that_a_host_shows():
     rig = job_on(FOUR)
     assert reserve(rig, "a", [2], gpu_ids=[[3, 0]]) == [(0, "74")]
     for gpu_id in (3, 4):
-        with pytest.raises(ResourceInsufficientError, match=rf"1 GPU free at gpu_ids=\[{gpu_id}\]"):
-            reserve(rig, "b", [1], gpu_ids=[[gpu_id]])
+        with pytest.raises(ResourceInsufficientError, match=rf"at gpu_ids=\[\[{gpu_id}\]\]"):
+            reserve(rig, f"b{gpu_id}", [1], gpu_ids=[[gpu_id]])
 
 
 def test_without_gpus_bundles_are_only_places():
     rig = job_on({})
     assert reserve(rig, "a", [3]) == [(0, "")]
-    add_group(rig, "a", "one", share=0)
-    add_group(rig, "a", "other", share=0)
+    add_group(rig, "a", "one", [0, 1, 2], share=0)
+    add_group(rig, "a", "other", [0, 1, 2], share=0)
     assert len(where(rig, "one")) == len(where(rig, "other")) == 3
-    with pytest.raises(ResourceInsufficientError, match="h0 has 0"):
+    with pytest.raises(ResourceInsufficientError, match=r"free are: h0 \(nothing\)"):
         reserve(rig, "b", [1], use_gpus=True)
 
 
@@ -103,14 +122,14 @@ def test_fractions_fill_a_gpu_before_the_next_and_share_it_with_roles():
     assert reserve(rig, "thirds", [4], gpus_per_bundle=1 / 3) == [(0, "0001")]
     rig.adds(role("judge", 1, accelerator=2 / 3))
     assert where(rig, "judge") == ["judge-0@h0:1"]
-    with pytest.raises(ResourceInsufficientError, match=r"1 × 0\.1 GPUs free"):
+    with pytest.raises(ResourceInsufficientError, match=r"\[1\] bundles of 0\.1 GPU"):
         reserve(rig, "more", [1], gpus_per_bundle=0.1)
 
 
 def test_bundles_for_nccl_never_share_a_gpu_with_each_other():
     rig = job_on(TWO)
     with pytest.raises(ResourceInsufficientError, match="on different GPUs as NCCL needs them"):
-        reserve(rig, "a", [2, 1], gpus_per_bundle=0.25, apart=True)
+        reserve(rig, "three", [2, 1], gpus_per_bundle=0.25, apart=True)
     for key in "ab":
         assert reserve(rig, key, [2], gpus_per_bundle=0.5, apart=True) == [(0, "01")]
 
@@ -119,18 +138,17 @@ def test_a_request_waits_for_room_and_holds_nobody_up():
     rig = job_on(TWO)
     reserve(rig, "a", [1])
     assert reserve(rig, "b", [2], wait=True) is None
-    waiting = CallId(rig.peers["main-0"], rig.calls)
-    assert "a holds 1" in rig.machine.explain_wait(waiting).why
+    assert "a holds 1" in rig.ask("placed", key="b")
     assert reserve(rig, "c", [1]) == [(0, "1")]
     send(rig, ReleaseReservation("a"))
-    assert rig.machine.explain_wait(waiting)
+    assert find_nodes(rig, "b") is None
     send(rig, ReleaseReservation("c"))
-    assert rig.answers[-1] == (waiting, [{"node": 0, "bundle_count": 2, "devices": ["0", "1"]}])
+    assert find_nodes(rig, "b") == [(0, "01")]
 
 
 @pytest.mark.parametrize("wait", [True, False])
 def test_what_can_never_fit_a_job_on_one_machine_is_refused_at_once(wait):
-    with pytest.raises(ResourceInsufficientError, match=r"h0 has 2$"):
+    with pytest.raises(ResourceInsufficientError, match=r"h0 \(accelerator = 2\)$"):
         reserve(job_on(TWO), "a", [4], wait=wait)
 
 
@@ -139,7 +157,28 @@ def test_a_request_gets_the_gpus_of_a_host_that_joins():
     let_hosts_join(rig)
     reserve(rig, "a", [2], use_gpus=True, wait=True)
     rig.joins("late", **TWO)
-    assert rig.ask("status")["reservations"][0]["nodes"][0]["node"] == 1
+    assert find_nodes(rig, "a") == [(1, "01")]
+
+
+@pytest.mark.parametrize("how", ["kept", "lost"])
+def test_a_cluster_does_not_take_to_cpus_when_the_gpus_are_out_of_its_reach(how):
+    rig = job_on({}, TWO | {"role": "rollout"} if how == "kept" else TWO)
+    if how == "lost":
+        rig.loses(1)
+    words = "kept for the role rollout" if how == "kept" else r"free are: h0 \(nothing\)$"
+    with pytest.raises(ResourceInsufficientError, match=words):
+        reserve(rig, "a", [1])
+    assert reserve(rig, "b", [1], use_gpus=False) == [(0, "")]
+
+
+def test_a_request_stops_waiting_when_a_host_that_it_names_is_lost():
+    rig = job_on(TWO, TWO)
+    let_hosts_join(rig)
+    assert reserve(rig, "a", [3], hosts=["h1"], wait=True) is None
+    effects = rig.machine.handle_loss("agent-1", "host unreachable", rig.now)
+    assert Changed(make_reservation_topic("a")) in effects
+    with pytest.raises(ResourceInsufficientError, match="the job has h0, not h1"):
+        find_nodes(rig, "a")
 
 
 def test_a_request_that_is_released_while_it_waits_is_never_granted():
@@ -147,36 +186,36 @@ def test_a_request_that_is_released_while_it_waits_is_never_granted():
     reserve(rig, "a", [2])
     reserve(rig, "b", [2], wait=True)
     send(rig, ReleaseReservation("b"))
-    assert [type(one.error) for one in rig.answers if isinstance(one, Fail)] == [Closed]
     send(rig, ReleaseReservation("a"))
-    assert rig.ask("status")["reservations"] == []
+    with pytest.raises(Closed, match="b was released"):
+        find_nodes(rig, "b")
+    assert rig.ask("hosts")[0]["free"] == {"accelerator": 2}
+    assert rig.ask("reservations") == []  # Those of clusters are not listed.
 
 
 @pytest.mark.parametrize("how", [KILLED, {"code": 0, "signal": 0, "cause": "exit 0"}])
 def test_a_group_ends_with_its_owner_and_keeps_its_gpus_until_it_has_ended(how):
-    def list_reserved():
-        return [one["nodes"][0]["devices"] for one in rig.ask("status")["reservations"]]
-
     rig = job_on(TWO)
     reserve(rig, "a", [2])
-    add_group(rig, "a", "group", counts=[1])
+    add_group(rig, "a", "group", [0])
     reserve(rig, "b", [1], by="main-1", wait=True)
     rig.exits("main-0", **how)
-    assert list_reserved() == [["1"]]
+    assert find_nodes(rig, "b") == [(0, "1")]
 
     # As the owner's successor would, this asks without `wait`, and still is not refused.
     assert reserve(rig, "c", [1], by="main-1") is None
+    assert reserve(rig, "late", [1], by="main-1") is None
     assert rig.machine._job.find_actor("group-0").desired == "stop"
     rig.exits("group-0", **STOPPED)
-    assert list_reserved() == [["1"], ["0"]]
+    assert find_nodes(rig, "c", wait=False) == [(0, "0")]
     with pytest.raises(ResourceInsufficientError, match="b holds 1, c holds 1"):
-        reserve(rig, "d", [1], by="main-1")
+        find_nodes(rig, "late", wait=False)
 
 
 def test_a_worker_of_a_group_does_not_wait_for_a_host_to_join():
     rig = Rig(role("main", 1, "one"), nodes=[TWO, TWO], join_timeout_s=600)
     reserve(rig, "a", [1, 1])
-    add_group(rig, "a", "group")
+    add_group(rig, "a", "group", [0, 1])
     rig.loses(1)
     members = rig.ask("status")["members"]
     states = {member["name"]: member["state"] for member in members}
@@ -193,22 +232,6 @@ def test_workers_of_a_lost_host_are_not_moved_onto_reserved_gpus():
     assert where(rig, "judge") == ["judge-0@h2:5:6"]
 
 
-def test_groups_take_free_bundles_and_share_them_only_as_allowed():
-    rig = job_on(FOUR)
-    reserve(rig, "a", [3])
-    assert send(rig, AssignBundles("a", "one", counts=[1])) == [[0, [0]]]
-    assert send(rig, AssignBundles("a", "two")) == [[0, [1]], [0, [2]]]
-    with pytest.raises(ResourceInsufficientError, match="one, two has these bundles of a; enable_"):
-        send(rig, AssignBundles("a", "three"))
-    assert send(rig, AssignBundles("a", "three", max_roles=2, tied=[(0, [2, 0])])) == [[0, [2, 0]]]
-    with pytest.raises(ResourceInsufficientError, match="max_colocated_worker_groups is 2"):
-        send(rig, AssignBundles("a", "four", max_roles=2, counts=[2]))
-    assert len(send(rig, AssignBundles("a", "four", max_roles=None))) == 3
-    for name in ("two", "four"):
-        send(rig, VacateBundles("a", name))
-    assert send(rig, AssignBundles("a", "five")) == [[0, [1]]]
-
-
 def test_a_group_cannot_start_without_its_bundles():
     rig = job_on(TWO, TWO)
     reserve(rig, "a", [1, 1])
@@ -216,19 +239,17 @@ def test_a_group_cannot_start_without_its_bundles():
         rig.adds(role("group", 2, reservation="a"))
     rig.loses(1)
     with pytest.raises(ResourceInsufficientError, match="host h1 is lost"):
-        add_group(rig, "a", "group")
+        add_group(rig, "a", "group", [0, 1])
 
 
 def test_wrong_entries_change_nothing():
     rig = job_on(TWO)
     reserve(rig, "a", [1])
     before = rig.machine.dump()
-    with pytest.raises(MisuseError, match="reserved already"):
+    with pytest.raises(MisuseError, match="there is a reservation a already"):
         reserve(rig, "a", [1])
-    with pytest.raises(MisuseError, match="at most one GPU"):
-        reserve(rig, "b", [1], gpus_per_bundle=2)
-    with pytest.raises(MisuseError, match="needs 'name'"):
-        rig.tell(op="reserve", key="c")
+    with pytest.raises(ResourceInsufficientError, match="not h9"):
+        reserve(rig, "b", [1], hosts=["h9"])
     assert rig.machine.dump() == before
 
 
@@ -242,7 +263,7 @@ def test_no_gpu_is_ever_given_out_more_than_whole(seed):
     for step in range(40):
         share = chance.choice([0.25, 0.5, 1])
         status = rig.ask("status")
-        keys = [one["name"] for one in status["reservations"]]
+        keys = list(rig.machine._job.reservations)
         roles = [one for one in status["members"] if one["role"] != "main"]
         action = chance.choice(["reserve", "add", "release", "remove"])
         if action == "reserve":
@@ -263,10 +284,10 @@ def test_no_gpu_is_ever_given_out_more_than_whole(seed):
         for member in status["members"]:
             for device in member["devices"]:
                 held[member["node"], device] += role_shares[member["role"]]
-        for reservation in status["reservations"]:
-            for bundle in reservation["bundles"]:
-                (device,) = bundle["devices"]
-                held[bundle["node"], device] += bundle["amounts"]["accelerator"]
+        for reservation in rig.machine._job.reservations.values():
+            for bundle in reservation.bundles:
+                for device in bundle.devices:
+                    held[bundle.node, device] += bundle.amounts["accelerator"]
         assert max(held.values(), default=0) <= 1, (step, held)
         granted += bool(held)
     assert granted

@@ -4,12 +4,11 @@ import pytest
 
 from runtime.base.messages import encode
 from runtime.control.membership.messages import RemoveRole
-from runtime.control.membership.records import TemporaryOptions
+from runtime.control.membership.records import ClusterShape, TemporaryOptions
 from runtime.control.membership.reservation_messages import (
     AddReservation,
     OfferAmounts,
     ReleaseReservation,
-    ReserveBundles,
 )
 from runtime.control.membership.temporary_role_messages import (
     AddTemporaryRole,
@@ -96,9 +95,16 @@ def test_a_long_wait_is_announced_once_with_the_holders():
     assert rig.now == 110
     assert rig.said == [
         "no room yet for the reservation pair (2 × accelerator = 1; pack), a.2 (licence = 1); "
-        "free are: h0 (nothing); a.1 holds 1; a.1 holds licence"
+        "free are: h0 (nothing); a.1 holds 1 and licence"
     ]
     assert rig.ask("status")["reason"] == rig.said[0]
+
+    add(rig, needs=GPU)
+    add(rig, needs=GPU, deferred=True)
+    while rig.machine.get_deadline() is not None:
+        rig.waits()
+    later = "no room yet for a.3 (accelerator = 1); free are: h0 (nothing); a.1 holds 1"
+    assert (rig.now, rig.said[1:]) == (120, [later])
 
 
 def test_an_alias_is_taken_or_found_in_one_step_and_is_free_at_the_removal():
@@ -264,7 +270,7 @@ def test_fractions_add_up_within_a_bundle_and_cpus_are_only_counted():
 def test_reservations_clusters_and_ordinary_roles_keep_off_each_others_devices():
     rig = job_on(4)
     assert reserve(rig, "k", [{"accelerator": 1.5}]) == "h0:01"
-    assert send(rig, ReserveBundles("c", "c", [1]))[0]["devices"] == ["2"]
+    assert reserve(rig, "c", [GPU], cluster=ClusterShape("c", [1])) == "h0:2"
     rig.adds(role("judge", 1, accelerator=1))
     assert add(rig, needs={"accelerator": 0.5})["devices"] == [["1"]]
     assert reserve(rig, "more", [GPU]) == "pending"

@@ -5,7 +5,7 @@ A `VirtualCluster` reserves *bundles* (room for one worker each) in the program'
 
 Begin with `group.py`. In the program:
 
-    virtual, bundles      the cluster, and its reservation in the master
+    virtual, bundles      the cluster, its reservation in the master, and each group's part of it
     builder, layout       what each worker constructs, and which GPUs and variables it gets
     supervisor            starts, restarts and ends the workers of one group
     lifetimes             ends groups that are shut down or dropped

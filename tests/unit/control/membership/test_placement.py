@@ -109,6 +109,14 @@ def test_what_waits_gets_a_new_host_before_an_elastic_role_restarts_to_grow(way)
     assert [change for change in changes if change["role"] == "main"] == []
 
 
+def test_a_host_that_replaces_the_owner_of_a_reservation_starts_no_role_in_that():
+    rig = Rig(spread("main", "one"), nodes=[host(0, order=0), host(0, order=1)])
+    send(rig, AddReservation("k", [{"accelerator": 1}]), by="main-1")
+    send(rig, AddTemporaryRole(role("inside", 1, "one", reservation="k"), b""))
+    rig.joins("h2", **host(1, order=1))
+    assert rig.ask("describe role", name="inside.1")["cause"] == "its reservation was released"
+
+
 def test_a_kept_host_is_used_by_who_names_it():
     rig = job_on(host(2), host(2, role="rollout"))
     reserve(rig, "cluster", [1], hosts=["h1"])

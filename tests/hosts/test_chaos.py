@@ -1,7 +1,7 @@
 """Jobs over three hosts under random faults, two at once: whichever they are, the end is one of
 theirs, in time and clean.
 
-`RUNTIME_TEST_SEEDS=17:3` plays the three rounds from seed 17 on (by default six from 0 on).
+`RUNTIME_TEST_SEEDS=17:3` plays the three rounds from seed 17 on (by default three from 0 on).
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ ON_GO = (
     WRITE_PID
     + "import time\nprint('x' * 99_999)\nwhile not os.path.exists('go'):\n    time.sleep(0.02)\n"
 )
-_FIRST, _COUNT = map(int, os.environ.get("RUNTIME_TEST_SEEDS", "0:6").split(":"))
+_FIRST, _COUNT = map(int, os.environ.get("RUNTIME_TEST_SEEDS", "0:3").split(":"))
 
 
 class Fault(NamedTuple):

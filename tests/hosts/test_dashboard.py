@@ -39,7 +39,7 @@ def test_the_page_keeps_its_logins_and_says_when_the_job_is_out_of_reach(
             if answer["data"] is not None and condition(answer):
                 return answer
             assert time.monotonic() < deadline, answer
-            time.sleep(0.5)
+            time.sleep(1.5)  # Each request starts a Python.
 
     def list_logins() -> set[int]:
         commands = {pid: Path(f"/proc/{pid}/comm").read_text() for pid in hosts.pids("host1")}

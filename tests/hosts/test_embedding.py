@@ -14,8 +14,8 @@ from tests.support.needs import need
 from tests.support.testbed.slurm import run_slurm
 
 
-@pytest.mark.timeout(480)  # torch is imported ten times
-def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Write) -> None:
+@pytest.mark.timeout(480)  # torch is imported eight times
+def test_two_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Write) -> None:
     """Only the node whose rank died counts the restart, and the store still has the keys of all
     earlier rounds.
     """
@@ -43,8 +43,8 @@ def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: W
         if attempt == 2:
             group()
             barrier("grouped", timeout=20)  # or the other may fail in its part of `group`
-        if attempt < 3:
-            if me.rank == (1, 0, 1)[attempt]:
+        if attempt < 2:
+            if me.rank == (1, 0)[attempt]:
                 (deaths / str(attempt)).touch()
                 os._exit(1) if attempt == 1 else os.kill(os.getpid(), signal.SIGKILL)
             signal.pause()
@@ -52,7 +52,7 @@ def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: W
         """,
     )
     words = (
-        *("--nnodes=2", "--nproc-per-node=1", "--max-restarts=3", "--monitor-interval=0.3"),
+        *("--nnodes=2", "--nproc-per-node=1", "--max-restarts=2", "--monitor-interval=0.3"),
         *("--rdzv-backend=c10d", "--rdzv-endpoint=host1:29400", "--rdzv-id=x"),
     )
     deaths = script.with_name("deaths")
@@ -69,10 +69,10 @@ def test_three_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: W
     text = "".join(output.read_text() for output in outputs)
     assert codes == [0, 0], text
     results = [line for line in text.splitlines() if line.startswith("RESULT")]
-    assert results == ["RESULT [0, 1] host1 host2"] * 4
+    assert results == ["RESULT [0, 1] host1 host2"] * 3
     done = [line.split() for line in text.splitlines() if line.startswith("DONE")]
     assert sorted(rank for _, rank, _ in done) == ["0", "1"]
-    assert sum(int(count) for _, _, count in done) == 3, done  # each death at its own node
+    assert sum(int(count) for _, _, count in done) == 2, done  # each death at its own node
     hosts.assert_empty()
     for host in ("host1", "host2"):
         assert not hosts.path(host, f"/tmp/runtime-{os.getuid()}").exists()

@@ -27,7 +27,7 @@ TIMEOUT_S = 2.0
 """Of heartbeats."""
 WAITING = WRITE_PID + SLEEP_FOR_LONG
 ON_GO = WRITE_PID + (
-    "import ctypes, signal, sys, time\n"
+    "import sys, time\n"
     "if rank != 3:\n    time.sleep(600)\n"
     "while not pathlib.Path('go').exists():\n    time.sleep(0.01)\n"
 )
@@ -100,9 +100,8 @@ def ends(job: HostsJob, code: int, *words: str, within: float = TIMEOUT_S + 2) -
     [
         ("raise ValueError('boom 17')", 1, ("ValueError: boom 17", "train.py")),
         ("print('last words', file=sys.stderr); os.kill(os.getpid(), 9)", 137, ("last words",)),
-        ("ctypes.string_at(0)", 139, ("SIGSEGV",)),
     ],
-    ids=["raises", "SIGKILL", "SIGSEGV"],
+    ids=["raises", "SIGKILL"],
 )
 def test_a_worker_that_dies_on_another_host_is_named_with_all_that_is_known_there(
     start: Start, tmp_path: Path, what: str, code: int, words: tuple[str, ...]

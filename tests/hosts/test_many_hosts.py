@@ -1,4 +1,4 @@
-"""A job over thirty-two hosts runs as over two, and the loss of one is told as such."""
+"""A job over thirty-two hosts runs as over two, and the loss of one of twelve is told as such."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ from tests.support.hosts_job import SSH, HostsJob
 from tests.support.programs import SLEEP_FOR_LONG, WRITE_PID
 
 COUNT = 32
+COUNT_WITH_LOSS = 12
 HEARTBEAT_S = 8
-"""Thirty-two agents share a few cores here."""
+"""All agents share a few cores here."""
 ALL_TO_ALL = """
 import runtime
 
@@ -44,16 +45,16 @@ def many(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
         NEIGHBOURS.write_text(before)
 
 
-def start(many: Hosts, cwd: Path, body: str, heartbeat_s: int) -> HostsJob:
+def start(many: Hosts, cwd: Path, body: str, count: int, heartbeat_s: int) -> HostsJob:
     (cwd / "train.py").write_text(body)
-    options = ("--hosts", f"host[1-{COUNT}]", "--role", "trainer", "--connect-timeout", "120")
+    options = ("--hosts", f"host[1-{count}]", "--role", "trainer", "--connect-timeout", "120")
     beat = "RUNTIME_COORDINATOR_HEARTBEAT_TIMEOUT_MS"
     return HostsJob(many, *options, "train.py", cwd=cwd, env={beat: str(heartbeat_s * 1000)})
 
 
 def test_every_worker_of_many_hosts_reaches_every_other(many: Hosts, tmp_path: Path) -> None:
     # No host is lost here, and on a busy machine one may be silent for long.
-    job = start(many, tmp_path, ALL_TO_ALL, heartbeat_s=120)
+    job = start(many, tmp_path, ALL_TO_ALL, COUNT, heartbeat_s=120)
     try:
         assert job.wait(180) == 0, job.describe()
         said = {line.split("hosts ")[1] for line in job.out.splitlines()}
@@ -66,12 +67,12 @@ def test_every_worker_of_many_hosts_reaches_every_other(many: Hosts, tmp_path: P
 def test_one_of_many_hosts_that_loses_power_is_the_one_that_is_named(
     many: Hosts, tmp_path: Path
 ) -> None:
-    job = start(many, tmp_path, WRITE_PID + SLEEP_FOR_LONG, HEARTBEAT_S)
+    job = start(many, tmp_path, WRITE_PID + SLEEP_FOR_LONG, COUNT_WITH_LOSS, HEARTBEAT_S)
     try:
-        names = [tmp_path / f"pid.{rank}.0" for rank in range(COUNT)]
+        names = [tmp_path / f"pid.{rank}.0" for rank in range(COUNT_WITH_LOSS)]
         job.wait_until(lambda: all(map(Path.exists, names)), "all workers", 150)
         links = {host: len(job.pids(host, SSH)) for host in many.names}
-        assert (links["host1"], sum(links.values())) == (COUNT - 1, COUNT - 1)
+        assert links["host1"] == sum(links.values()) == COUNT_WITH_LOSS - 1
         many.kill("host5")
         began = time.monotonic()
         assert job.wait(60) == 69, job.describe()

@@ -1,4 +1,4 @@
-"""Run one job with all features under random faults, and check its history. See tests/soak."""
+"""Run one job with all features under faults, and check its history. See tests/soak."""
 
 import pytest
 
@@ -8,12 +8,26 @@ from tests.soak.soak import Setup, play
 
 pytestmark = pytest.mark.timeout(900)
 
+# The hosts share a home, the trainer shrinks, and the job ends during the last fault.
+SHRINKING = Setup(
+    seed=3,
+    schedule=parse_schedule(
+        "home-full:host3:5.9+clock:trainer-0:0,delay:buffer-0:8.2+power:host2:8.4,clock:host4:0"
+    ),
+)
+# Each host has its own home, and a spare replaces the master's.
+WITH_SPARE = Setup(
+    seed=8,
+    schedule=parse_schedule("pair:master:3.5+freeze-long:master:16.4,steps-full:rollout-3:6.9"),
+)
 
-@pytest.mark.parametrize("seed", [3, 8])
-def test_every_promise_holds_under_random_faults(seed, tmp_path):
-    outcome = play(Setup(seed), tmp_path)
+
+@pytest.mark.parametrize("setup", [SHRINKING, WITH_SPARE], ids=["shrinking", "with a spare"])
+def test_every_promise_holds_under_faults(setup, tmp_path):
+    outcome = play(setup, tmp_path)
     assert not outcome.violations, outcome.describe()
-    assert sum(fault.has_hit for fault in outcome.faults) >= 5, outcome.describe()
+    hits = [fault.has_hit for fault in outcome.faults]
+    assert hits == [True] * sum(map(len, setup.schedule)), outcome.describe()
 
 
 def test_every_check_fires_on_a_job_that_is_wrong_on_purpose(tmp_path):

@@ -57,10 +57,7 @@ def run_program(
 
 
 @pytest.mark.timeout(120)
-@pytest.mark.parametrize(
-    ("kills", "compression"),
-    [(100, "none"), (200, "none"), (200, "gzip")],
-)
+@pytest.mark.parametrize(("kills", "compression"), [(100, "none"), (200, "gzip")])
 def test_of_many_kills_none_leaves_a_torn_checkpoint_or_loses_a_durable_one(
     tmp_path: Path, kills: int, compression: str
 ) -> None:

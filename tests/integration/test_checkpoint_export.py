@@ -53,7 +53,8 @@ dist.destroy_process_group()
 @pytest.mark.timeout(240)
 def test_from_pretrained_loads_a_tied_llama_and_a_mixtral(write, launch, tmp_path, monkeypatch):
     write("train.py", TRAIN)
-    job = launch("-n", "2", "train.py")
+    shared = "torch.distributed.fsdp,transformers.models.llama.modeling_llama"
+    job = launch("-n", "2", "--preload", shared, "train.py")
     # Imported here, while the job does the same. A progress bar would leave a thread behind.
     from transformers import AutoModelForCausalLM
 

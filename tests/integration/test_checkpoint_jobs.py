@@ -9,6 +9,7 @@ import pytest
 
 from runtime import CheckpointError, CheckpointManager
 from tests.support.job import ROOT
+from tests.support.programs import SHARE_TORCH
 
 HEAD = """
 import os, signal, subprocess, time, psutil, runtime
@@ -215,7 +216,7 @@ def test_fsdp_resumes_on_other_ranks_also_under_torchrun(shell):
     train = ROOT / "examples/fsdp/train.py"
     out = shell(
         f"torchrun --standalone --nproc-per-node 2 {train} --steps 2; "
-        f"peer-runtime launch -n 3 --preload torch._dynamo {train} --steps 3"
+        f"peer-runtime launch -n 3 {' '.join(SHARE_TORCH)} {train} --steps 3"
     )
     assert re.search(
         r"(?s)saved step 2 on 2 ranks: (\w+)\n.*resumed step 2 on 3 ranks: \1\n.*saved step 3", out

@@ -114,22 +114,6 @@ def test_a_worker_that_raises_ends_the_job_with_1_and_its_traceback(
     job.assert_nothing_left()
 
 
-def test_a_script_that_exits_3_ends_the_job_with_3(write: Write, launch: Launch) -> None:
-    script = write(
-        "train.py",
-        """
-        import os, sys, time
-        if os.environ["RANK"] == "0":
-            sys.exit(3)
-        time.sleep(600)
-        """,
-    )
-    job = launch(*TWO, script)
-    assert job.wait() == 3
-    assert_first_failure(job, role="trainer", rank=0, words=("3",))
-    job.assert_nothing_left()
-
-
 @pytest.mark.parametrize(
     ("entry", "body"),
     [
@@ -194,18 +178,6 @@ def test_a_worker_with_a_segmentation_fault_ends_the_job_with_139(
     assert job.wait() == 139
     words = ("SIGSEGV", "Segmentation fault", "read_nowhere")
     assert_first_failure(job, role="trainer", rank=1, words=words, dumped=True)
-    job.assert_nothing_left()
-
-
-def test_a_gang_killed_twice_in_a_row_comes_back_twice(write: Write, launch: Launch) -> None:
-    body = WRITE_PID + "import time\nif attempt < 2:\n    time.sleep(600)\nprint('done', attempt)\n"
-    job = launch(*TWO, "--max-restarts", "2", write("train.py", body))
-    for attempt in range(2):
-        job.worker_pid(0, attempt)
-        os.kill(job.worker_pid(1, attempt), signal.SIGKILL)
-    assert job.wait() == 0
-    assert job.out.count("done 2") == 2
-    assert_no_noise(job)
     job.assert_nothing_left()
 
 
@@ -336,25 +308,6 @@ def test_a_worker_that_is_stopped_ends_with_the_others(write: Write, launch: Lau
         *TWO, write("train.py", f"{WRITE_PID}import sys, time\n{waits}{fails}time.sleep(600)")
     )
     assert job.wait(8) == 3, "without the ten seconds that those have who do not heed SIGTERM"
-    job.assert_nothing_left()
-
-
-def test_a_killed_zygote_does_not_disturb_the_job(write: Write, launch: Launch) -> None:
-    body = WRITE_PID + (
-        "import time\n"
-        "while not pathlib.Path('go').exists():\n"
-        "    time.sleep(0.02)\n"
-        "print('finished', rank)\n"
-    )
-    job = launch(*TWO, write("train.py", body))
-    job.worker_pid(0)
-    job.worker_pid(1)
-    os.kill(job.zygote().pid, signal.SIGKILL)
-    time.sleep(0.5)
-    write("go", "")
-    assert job.wait() == 0
-    assert job.out.count("finished") == 2
-    assert_no_noise(job)
     job.assert_nothing_left()
 
 

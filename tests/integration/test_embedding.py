@@ -108,7 +108,6 @@ RESTARTED = """
     match attempt:
         case 0: kill(1, "exit")
         case 1: kill(0, "SIGKILL")
-        case 2: kill(1, "SIGKILL")
     barrier("end", timeout=20)
     os.write(1, f"DONE {me.rank} {attempt}\\n".encode())
 """
@@ -185,19 +184,19 @@ def outside(tmp_path: Path) -> Iterator[Outside]:
     job.close()
 
 
-def test_three_restarts_in_a_row_under_torchrun(outside: Outside, write: Write) -> None:
+def test_two_restarts_in_a_row_under_torchrun(outside: Outside, write: Write) -> None:
     """The process group comes not at all, before `init`, after it.
 
     Rank 0 serves the store: that of the agents keeps gloo's old addresses, which torch itself does
     not survive.
     """
     script = write("train.py", RESTARTED)
-    words = ("--standalone", "--nproc-per-node=2", "--max-restarts=3", "--monitor-interval=0.3")
+    words = ("--standalone", "--nproc-per-node=2", "--max-restarts=2", "--monitor-interval=0.3")
     outside.start(*TORCHRUN, *words, script, TORCH_DISABLE_SHARE_RDZV_TCP_STORE="1")
     assert outside.wait() == [0], outside.output()
-    lost = ["LOST 0 1 exit 1", "LOST 1 0 SIGKILL", "LOST 2 1 SIGKILL"]
+    lost = ["LOST 0 1 exit 1", "LOST 1 0 SIGKILL"]
     assert outside.lines("LOST") == lost, outside.output()
-    assert outside.lines("DONE") == ["DONE 0 3", "DONE 1 3"]
+    assert outside.lines("DONE") == ["DONE 0 2", "DONE 1 2"]
     outside.assert_nothing_left()
 
 
@@ -321,17 +320,13 @@ def test_the_example_trains_under_torchrun_and_asks_all_ranks(outside: Outside) 
     outside.assert_nothing_left()
 
 
-@pytest.mark.parametrize(
-    "options",
-    [(), ("--virtual-local-rank",)],
-    ids=["plain", "virtual"],
-)
-def test_the_script_of_the_manual_runs_as_printed(
-    outside: Outside, write: Write, options: tuple[str, ...]
+def test_the_script_of_the_manual_runs_with_virtual_local_ranks(
+    outside: Outside, write: Write
 ) -> None:
+    """`tests/examples/test_docs.py` runs it without that option."""
     page = (ROOT / "docs" / "torchrun.md").read_text()
     script = write("train.py", page.partition("```python\n")[2].partition("```")[0])
-    outside.start(*TORCHRUN, "--standalone", "--nproc-per-node=2", *options, script)
+    outside.start(*TORCHRUN, "--standalone", "--nproc-per-node=2", "--virtual-local-rank", script)
     assert outside.wait() == [0], outside.output()
     assert outside.lines("losses") == ["losses: [1.0, 0.5]"]
     outside.assert_nothing_left()

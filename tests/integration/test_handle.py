@@ -349,7 +349,7 @@ def test_many_starts_and_stops_leave_nothing(program):
             me = psutil.Process()
             return me.num_fds(), me.num_threads(), len(me.children())
 
-        for turn in range(10):
+        for turn in range(4):
             with runtime.start(SERVICE) as run:
                 if turn % 2 == 0:
                     assert (

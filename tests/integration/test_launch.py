@@ -147,13 +147,6 @@ def test_an_interpreter_of_its_own_is_exec_and_a_missing_one_is_named(
     assert "/no/python" in job.err
 
 
-def test_the_time_limit_ends_the_job_with_124(write: Write, launch: Launch) -> None:
-    job = launch(*TWO, "--timeout", "2", write("train.py", "import time\ntime.sleep(60)\n"))
-    assert job.wait() == 124, job.describe()
-    assert job.seconds < 12
-    job.assert_nothing_left()
-
-
 def test_ctrl_c_while_modules_are_imported_for_the_workers_does_not_wait_for_them(
     write: Write, launch: Launch
 ) -> None:

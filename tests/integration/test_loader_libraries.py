@@ -15,7 +15,7 @@ TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
     [
         (OURS, "with_ranks"),
         (TORCHRUN, "with_ranks"),
-        (OURS, "with_accelerate"),
+        (f"{OURS} --preload transformers.trainer", "with_accelerate"),
         ("python", "with_lightning"),
     ],
 )

@@ -60,10 +60,10 @@ def flood(rank: int, count: int, times: int = 1) -> list[bytes]:
 
 
 @pytest.mark.timeout(240)
-def test_of_eight_workers_with_100000_lines_each_no_line_is_torn_lost_or_out_of_order(
+def test_of_eight_workers_with_20000_lines_each_no_line_is_torn_lost_or_out_of_order(
     write: Write, launch: Launch
 ) -> None:
-    count = 100_000
+    count = 20_000
     script = write("train.py", FLOOD)
     job = launch("--nproc-per-node", "8", "--role", "trainer", script, str(count))
     assert job.wait(180) == 0

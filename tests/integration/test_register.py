@@ -33,8 +33,8 @@ def test_a_job_reports_once_and_resumes_a_blend_on_other_ranks(write, shell):
         """,
     )
     outputs = [
-        shell("peer-runtime launch -n 2 train.py begin"),
-        shell("torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 3 train.py resume"),
+        shell("peer-runtime launch -n 3 train.py begin"),
+        shell("torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 train.py resume"),
     ]
     for output in outputs:
         assert output.count("dataset 'all': its files are of several splits") == 1, output

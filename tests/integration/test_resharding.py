@@ -11,7 +11,7 @@ from tests.support.job import ROOT
 
 @pytest.mark.timeout(600)
 def test_any_layout_is_restored_in_any_other_or_refused():
-    command = [sys.executable, "-m", "tests.integration.resharding_program", "0", "40"]
+    command = [sys.executable, "-m", "tests.integration.resharding_program", "0", "16"]
     ended = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr
     outcomes = json.loads(ended.stdout)

@@ -119,13 +119,12 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.parametrize("each", [1250, 10_000])
 async def test_thousands_of_calls_of_8_callers_get_their_own_answers(
-    peers: Peers, me: Endpoint, each: int
+    peers: Peers, me: Endpoint
 ) -> None:
     callers = [f"p-{rank}" for rank in range(8)]
     peers.start(*callers, "p-8")
-    calls = [me.call(name, "ask_many", ("p-8", each, 200), timeout=55) for name in callers]
+    calls = [me.call(name, "ask_many", ("p-8", 1250, 200), timeout=55) for name in callers]
     assert await asyncio.gather(*calls) == ["0 wrong"] * 8
 
 

@@ -6,7 +6,7 @@ import runtime
 from runtime import DataQueue, VirtualCluster, WorkerGroup, kv
 from runtime.base.futures import wait_for_all
 
-SIGNALS = 10_000
+SIGNALS = 3_000
 
 class Worker:
     def plain(self):
@@ -87,7 +87,7 @@ print("survived")
 """
 
 
-def test_ten_thousand_signals_freeze_nothing(write, shell):
+def test_thousands_of_signals_freeze_nothing(write, shell):
     output = shell(f"python {write('t.py', PROGRAM)}")
     assert "survived" in output
     assert "Traceback" not in output

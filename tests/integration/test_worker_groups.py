@@ -244,8 +244,15 @@ def test_a_process_group_compresses_gradients_and_restarts_as_one(run):
     """)
 
 
-def test_the_example_learns(shell):
-    first, *_, last = map(
-        float, re.findall(r"mean reward (.*)", shell("python -m examples.grpo.one_program 60"))
-    )
+def test_the_example_learns(write, shell):
+    # On all 7,695 questions, the warm-up alone would take a minute.
+    program = """
+        from examples.grpo import one_program, problems, settings
+
+        one_program.list_questions = lambda held_out: problems.list_questions(held_out)[:64]
+        one_program.SETTINGS = settings.Settings(warm_reward=0.1, warm_batch=8, groups=32)
+        one_program.main(steps=30)
+        """
+    output = shell(f"python {write('few_questions.py', program)}")
+    first, *_, last = map(float, re.findall(r"mean reward (.*)", output))
     assert last > first + 0.1

@@ -83,7 +83,7 @@ class Squares(Dataset):
 
 if __name__ == "__main__":
     for method in ("fork", "spawn"):
-        loader = DataLoader(Squares(), batch_size=4, num_workers=2, multiprocessing_context=method)
+        loader = DataLoader(Squares(), batch_size=4, num_workers=1, multiprocessing_context=method)
         print(method, sum(batch.sum().item() for batch in loader))
 """
 
@@ -133,7 +133,9 @@ eager = ((x.sin() + 1) ** 2).sum()
 print(how, torch.allclose(f(x), eager))
 """,
     )
-    job = launch("--nproc-per-node", "1", script)
+    # Otherwise inductor first compiles a header, and a probe for each kind of vector instructions.
+    env = {"TORCHINDUCTOR_VEC_ISA_OK": "0", "TORCHINDUCTOR_CPP_CACHE_PRECOMPILE_HEADERS": "0"}
+    job = launch("--nproc-per-node", "1", script, env=env)
     assert job.wait(170) == 0, job.describe()
     assert said(job) == {"forked True"}, job.describe()
 

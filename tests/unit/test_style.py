@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 MAX_NESTING = 4
 MAX_PARAMETERS = 6
@@ -47,6 +49,14 @@ def tree(path: Path) -> ast.Module:
 @cache
 def nodes(path: Path) -> list[ast.AST]:
     return list(ast.walk(tree(path)))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _forget_trees() -> Iterator[None]:
+    """Free the trees, or each garbage collection of a later test would walk through them."""
+    yield
+    nodes.cache_clear()
+    tree.cache_clear()
 
 
 def functions(path: Path) -> Iterator[tuple[Function, bool]]:

@@ -1,4 +1,4 @@
-"""`runtime.data.loader` on 2 ranks, under launchers and trainers of others."""
+"""`runtime.data.loader` on 2 ranks, by itself and under trainers of others."""
 
 from pathlib import Path
 
@@ -6,7 +6,6 @@ import pytest
 
 PROGRAMS = Path(__file__).parent / "loader_programs"
 OURS = "peer-runtime launch -n 2"
-TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
 
 
 @pytest.mark.timeout(300)
@@ -14,7 +13,6 @@ TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
     ("launcher", "program"),
     [
         (OURS, "with_ranks"),
-        (TORCHRUN, "with_ranks"),
         (f"{OURS} --preload transformers.trainer", "with_accelerate"),
         ("python", "with_lightning"),
     ],

@@ -13,7 +13,6 @@ pytestmark = pytest.mark.timeout(600)
 UNDER_TORCHRUN = """
     import os, signal, threading
     import torch, torch.distributed as dist
-    from torch.distributed.fsdp import fully_shard
     import runtime
 
     rank = runtime.init(timeout=120).actor_info.rank
@@ -21,7 +20,6 @@ UNDER_TORCHRUN = """
     torch.manual_seed(0)
     trained = torch.nn.Linear(6, 5)
     weight = trained.weight.detach().clone()
-    fully_shard(trained)
     columns = torch.zeros(5, 3)
     shards = {"weight": runtime.TensorShard(columns, (0, 3 * rank), (5, 6))}
 

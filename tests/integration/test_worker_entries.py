@@ -6,8 +6,6 @@ import re
 from collections.abc import Callable
 from pathlib import Path
 
-import pytest
-
 from tests.support.job import FRAME_OF_OURS, Job
 
 Write = Callable[[str, str], Path]
@@ -279,13 +277,12 @@ def test_methods_of_the_entry_class_may_say_that_they_are_exported(
     assert _lines(job) == ["2"]
 
 
-@pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_data_loader_workers_have_no_node_and_leave_their_worker_alone(
-    write: Write, launch: Launch, method: str
+    write: Write, launch: Launch
 ) -> None:
     write(
         "train.py",
-        f"""
+        """
         import runtime
         from torch.utils.data import DataLoader, Dataset
 
@@ -300,16 +297,17 @@ def test_data_loader_workers_have_no_node_and_leave_their_worker_alone(
 
         if __name__ == "__main__":
             runtime.barrier("before")
-            loader = DataLoader(
-                Data(), batch_size=4, num_workers=1, multiprocessing_context={method!r}
-            )
-            print([batch.tolist() for batch in loader])
+            for method in ("fork", "spawn"):
+                loader = DataLoader(
+                    Data(), batch_size=4, num_workers=1, multiprocessing_context=method
+                )
+                print([batch.tolist() for batch in loader])
             runtime.barrier("after")
         """,
     )
     job = launch("train.py")
     assert job.wait() == 0, job.describe()
-    assert _lines(job) == ["[[0, 1, 2, 3], [4, 5, 6, 7]]"]
+    assert _lines(job) == ["[[0, 1, 2, 3], [4, 5, 6, 7]]"] * 2
     job.assert_nothing_left()
 
 

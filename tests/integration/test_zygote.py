@@ -32,7 +32,6 @@ def said(job: Job) -> set[str]:
 
 GLOO = """
 import torch, torch.distributed as dist
-from torch.nn.parallel import DistributedDataParallel
 dist.init_process_group("gloo")
 rank, size = dist.get_rank(), dist.get_world_size()
 total = torch.tensor([rank + 1.0])
@@ -41,27 +40,28 @@ group = dist.new_group([0, 1])
 parts = [None, None]
 dist.all_gather_object(parts, {"rank": rank}, group=group)
 torch.manual_seed(0)
-model = DistributedDataParallel(torch.nn.Linear(8, 4))
-optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+model = torch.nn.Linear(8, 4)
 torch.manual_seed(rank)
 for _ in range(3):
-    optimizer.zero_grad()
+    model.zero_grad()
     model(torch.randn(16, 8)).square().mean().backward()
-    optimizer.step()
+    # DDP or an optimizer would import torch's compiler, which takes as long as torch itself.
+    for weight in model.parameters():
+        dist.all_reduce(weight.grad)
+        weight.data -= 0.1 * weight.grad
 weights = sum(p.double().sum().item() for p in model.parameters())
 print(f"sum {total.item()} parts {parts} weights {weights:.6f}")
 dist.destroy_process_group()
 """
 
 
-def test_gloo_groups_and_ddp_work_and_both_start_methods_give_the_same(
+def test_gloo_groups_and_training_work_and_both_start_methods_give_the_same(
     write: Write, launch: Launch
 ) -> None:
     script = write("train.py", FORKED + GLOO + "print(how)\n")
     weights = {}
     for method, how in (("fork", "forked"), ("spawn", "execed")):
-        preload = ("--preload", "torch,torch._dynamo")  # DDP imports the second
-        job = launch(*TWO, *preload, "--start-method", method, script)
+        job = launch(*TWO, "--start-method", method, script)
         assert job.wait(120) == 0, job.describe()
         (weights[method],) = said(job) - {how}
         assert how in said(job), job.describe()

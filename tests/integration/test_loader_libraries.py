@@ -6,6 +6,8 @@ import pytest
 
 PROGRAMS = Path(__file__).parent / "loader_programs"
 OURS = "peer-runtime launch -n 2"
+# With `transformers.trainer`, pyarrow would start a thread, and the ranks would not be forked.
+SHARE_LIBRARIES = "--preload accelerate,transformers.modeling_utils"
 
 
 @pytest.mark.timeout(300)
@@ -13,9 +15,10 @@ OURS = "peer-runtime launch -n 2"
     ("launcher", "program"),
     [
         (OURS, "with_ranks"),
-        (f"{OURS} --preload transformers.trainer", "with_accelerate"),
+        (f"{OURS} {SHARE_LIBRARIES}", "with_accelerate"),
         ("python", "with_lightning"),
     ],
+    ids=["ranks", "accelerate", "lightning"],
 )
 def test_each_sample_comes_once(shell, launcher, program):
     settings = "OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1"

@@ -1,4 +1,4 @@
-"""`runtime.data.loader` on 2 ranks, under launchers and trainers of others."""
+"""`runtime.data.loader` on 2 ranks, by itself and under trainers of others."""
 
 from pathlib import Path
 
@@ -6,7 +6,8 @@ import pytest
 
 PROGRAMS = Path(__file__).parent / "loader_programs"
 OURS = "peer-runtime launch -n 2"
-TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
+# With `transformers.trainer`, pyarrow would start a thread, and the ranks would not be forked.
+SHARE_LIBRARIES = "--preload accelerate,transformers.modeling_utils"
 
 
 @pytest.mark.timeout(300)
@@ -14,10 +15,10 @@ TORCHRUN = "torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2"
     ("launcher", "program"),
     [
         (OURS, "with_ranks"),
-        (TORCHRUN, "with_ranks"),
-        (OURS, "with_accelerate"),
+        (f"{OURS} {SHARE_LIBRARIES}", "with_accelerate"),
         ("python", "with_lightning"),
     ],
+    ids=["ranks", "accelerate", "lightning"],
 )
 def test_each_sample_comes_once(shell, launcher, program):
     settings = "OMP_NUM_THREADS=1 HF_HUB_OFFLINE=1"

@@ -13,11 +13,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
-# Python runs this line of a `.pth` file at each start, also on a test host. Full garbage
-# collections take a tenth of the time in which torch or transformers is imported, and find nothing.
-# The first threshold stays, since the package takes another value for a choice of the user.
-_FEWER_FULL_COLLECTIONS = "import gc; gc.set_threshold(*gc.get_threshold()[:2], 1000)\n"
-
 
 def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> None:
     """Run `pip install` in the environment `folder`, unless that was done with the same inputs."""
@@ -32,8 +27,6 @@ def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> N
         print(f"installing {arguments[-1]} in {folder}", flush=True)
         if not (folder / "bin" / "pip").exists():
             subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-        for packages in folder.glob("lib/python*/site-packages"):
-            (packages / "fewer_full_collections.pth").write_text(_FEWER_FULL_COLLECTIONS)
         # Most modules of torch are never imported. Python compiles the others on first use.
         pip = [folder / "bin" / "python", "-m", "pip", "install", "--no-compile"]
         subprocess.run([*pip, *arguments], check=True)

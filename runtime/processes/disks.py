@@ -1,7 +1,7 @@
 """Work with files on disks that may be full, read-only or hanging.
 
-Each operation runs on a daemon thread and has a timeout, so that a disk holds up neither an event
-loop nor the exit of the process.
+The coroutines do their work on a daemon thread and with a timeout, so that a disk holds up neither
+an event loop nor the exit of the process.
 """
 
 from __future__ import annotations
@@ -54,6 +54,22 @@ async def run_on_disk(work: Callable[..., T], *args: Any, timeout_s: float = STU
         async with asyncio.timeout(timeout_s):
             return await loop.run_in_executor(_DiskExecutor(), work, *args)
     raise TimeoutError(errno.ETIMEDOUT, f"the disk does not answer within {timeout_s:g} s")
+
+
+def replace_file(path: str, content: bytes, *, mode: int = 0o666, suffix: str = ".new") -> None:
+    """Replace a file, so that no reader sees a part of it. This blocks, and may raise `OSError`.
+
+    The draft's name ends in `suffix`, which must differ between processes that write at once.
+    """
+    draft_path = path + suffix
+    try:
+        with open(draft_path, "wb", opener=partial(os.open, mode=mode)) as file:
+            file.write(content)
+        os.replace(draft_path, path)
+    except OSError:
+        with suppress(OSError):
+            os.unlink(draft_path)  # On a full disk the job needs the room more.
+        raise
 
 
 def list_homes() -> list[str]:

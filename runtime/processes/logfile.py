@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from contextlib import suppress
 
-from runtime.processes.disks import STUCK_S
+from runtime.processes.disks import STUCK_S, replace_file
 from runtime.processes.lines import BARS_SUFFIX
 
 _MAX_BUFFERED_BYTES = 1024 * 1024
@@ -103,9 +103,7 @@ class BufferedLogFile:
         if not lines:
             os.unlink(path)
             return
-        with open(f"{path}.new", "wb") as file:
-            file.write(lines)
-        os.replace(file.name, path)
+        replace_file(path, lines)
 
     def _append_to_file(self, data: memoryview, is_last: bool) -> None:
         """Append to the file, and mark the gap if that fails. This runs on a thread."""

@@ -11,6 +11,8 @@ from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import quote
 
+from runtime.processes import disks
+
 
 class HistoryFiles(NamedTuple):
     """The paths of one agent's files."""
@@ -49,12 +51,4 @@ def read_file(path: str) -> bytes | None:
 def replace_file(path: str, content: bytes) -> None:
     """Replace a history file, so that no reader sees a part of it. Raise `OSError`."""
     make_history_folder(path)
-    new_path = f"{path}.new"
-    try:
-        with open(new_path, "wb") as file:
-            file.write(content)
-        os.replace(new_path, path)
-    except OSError:
-        with suppress(OSError):
-            os.unlink(new_path)  # On a full disk the job needs the room more.
-        raise
+    disks.replace_file(path, content)

@@ -21,13 +21,12 @@ import socket
 import stat
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from functools import partial
 from glob import glob
 from typing import IO, TYPE_CHECKING, Any
 
 from runtime.base.version import UNSTATED, VERSION, describe_mismatch
 from runtime.errors import ConfigError, MisuseError
-from runtime.processes.disks import list_homes
+from runtime.processes.disks import list_homes, replace_file
 from runtime.status.outcome import FILE_NAME as OUTCOME_FILE
 from runtime.status.outcome import read_stored_outcome, store_outcome
 from runtime.status.records import EndedJob, JobHost, JobRecord, RemoteShell
@@ -368,7 +367,4 @@ def _check_private(info: os.stat_result, path: str, has_right_type: Callable[[in
 
 def _write_private_json(path: str, content: Mapping[str, Any]) -> None:
     """Replace the file atomically with one that only this user can read."""
-    temporary_path = f"{path}.{os.urandom(4).hex()}"
-    with open(temporary_path, "w", opener=partial(os.open, mode=0o600)) as file:
-        json.dump(content, file)
-    os.replace(temporary_path, path)
+    replace_file(path, json.dumps(content).encode(), mode=0o600, suffix=f".{os.urandom(4).hex()}")

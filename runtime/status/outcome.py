@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from runtime.base.phrases import format_count
 from runtime.control.failures import HOST_LOST, TIMED_OUT, USAGE, Death
+from runtime.processes.disks import replace_file
 from runtime.processes.spawn import name_signal
 from runtime.status.records import EndedJob
 from runtime.status.report import Outcome
@@ -73,10 +74,8 @@ def store_outcome(outcome: Outcome, peer: str, folder: str = "") -> None:
     `peer` is the `JobRecord.peer`, which tells this job from an earlier one with the same id.
     """
     path = os.path.join(folder or outcome.log_dir, FILE_NAME)
-    temporary_path = path + ".new"
-    with open(temporary_path, "w", encoding="utf-8") as file:
-        json.dump({"format": _FILE_FORMAT_VERSION, "peer": peer, **asdict(outcome)}, file, indent=1)
-    os.replace(temporary_path, path)
+    stored = {"format": _FILE_FORMAT_VERSION, "peer": peer, **asdict(outcome)}
+    replace_file(path, json.dumps(stored, indent=1).encode())
 
 
 def read_stored_outcome(folder: str, peer: str) -> EndedJob | None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import TextIO
 
 _ANSI_COLOUR_BY_LEVEL = {"DEBUG": "2", "WARNING": "33", "ERROR": "31", "CRITICAL": "1;31"}
@@ -89,3 +89,9 @@ def configure_logging(spec: LogSpec, target: TextIO | Callable[[str], object]) -
 def _write_and_flush(stream: TextIO, text: str) -> None:
     stream.write(text)
     stream.flush()
+
+
+@cache
+def warn_once(logger: logging.Logger, text: str) -> None:
+    """Log a warning, unless this process has logged the same one before."""
+    logger.warning("%s", text)

@@ -5,9 +5,9 @@ Labels such as `dl_type` promise nothing, and get no warning.
 
 from __future__ import annotations
 
-import functools
 import logging
 
+from runtime.base.logs import warn_once
 from runtime.config import CheckpointConfig, Config
 from runtime.job import JobSpec
 
@@ -32,18 +32,14 @@ def warn_of_resources(job: JobSpec) -> None:
     )
     if "memory" in asked:
         message += ". To limit a worker's memory, give its role a `memory_limit`"
-    _warn_once(message)
+    warn_once(log, message)
 
 
 def warn_of_settings(config: Config) -> None:
     """Warn if the settings ask for saves at an interval, since the runtime does not act on that."""
     if config.checkpoint.interval_steps != CheckpointConfig().interval_steps:
-        _warn_once(
+        warn_once(
+            log,
             "[checkpoint] interval_steps: no effect. A checkpoint is saved only when your loop "
-            "calls save()"
+            "calls save()",
         )
-
-
-@functools.cache
-def _warn_once(message: str) -> None:
-    log.warning("%s", message)

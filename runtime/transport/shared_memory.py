@@ -25,9 +25,10 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import cache, partial
+from functools import partial
 
 from runtime.base import limits, syscalls
+from runtime.base.logs import warn_once
 from runtime.errors import WireError
 from runtime.transport.arena import ArenaAccount, ArenaSpec
 from runtime.transport.memory import HUGE_PAGE_BYTES, allocate, make_no_memory_error
@@ -182,18 +183,20 @@ class SharedMemoryPool:
         try:
             segment = self._create_segment(size, 2 * _read_descriptor_budget())
         except OSError as error:
-            _warn_once(
+            warn_once(
+                logger,
                 "a broadcast gets no shared memory, so each worker gets a copy of its own: "
-                + limits.explain(error)
+                + limits.explain(error),
             )
             return None
         segment.is_in_arena = False
         segment.reusable = False
         if not self._account.has_room(size):
-            _warn_once(
+            warn_once(
+                logger,
                 "a broadcast takes shared memory beyond --arena, since each worker would otherwise "
                 "get a copy. Broadcasts are quicker if --arena has room for two versions of the "
-                "weights"
+                "weights",
             )
         return segment
 
@@ -272,11 +275,6 @@ class SharedMemoryPool:
         self._closed = True
         self._free_segments = []
         self._returned_segments = deque(maxlen=0)
-
-
-@cache
-def _warn_once(text: str) -> None:
-    logger.warning("%s", text)
 
 
 def _as_bytes(buffer: Buffer | GpuBytes) -> Buffer | GpuBytes:

@@ -23,6 +23,7 @@ from functools import cache
 from typing import IO, Any
 
 from runtime import config
+from runtime.base.logs import warn_once
 from runtime.datasets.cache.entries import EntryWriter
 
 log = logging.getLogger(__name__)
@@ -86,11 +87,13 @@ class Cache:
         try:
             return usual.make(key, build, wait=wait)
         except CacheUnwritable as error:
-            _warn_once(f"the cache of datasets {error}. Trying {spare.path}; {CACHE_DIR_ADVICE}")
+            warn_once(
+                log, f"the cache of datasets {error}. Trying {spare.path}; {CACHE_DIR_ADVICE}"
+            )
         try:
             return spare.make(key, build, wait=wait)
         except CacheUnwritable as error:
-            _warn_once(f"the cache of datasets {error}. Each process now indexes in its memory")
+            warn_once(log, f"the cache of datasets {error}. Each process now indexes in its memory")
             raise
 
 
@@ -114,11 +117,6 @@ class _LimitedBuffer(io.BytesIO):
         if self.limit is not None and self.tell() > self.limit:
             raise CacheUnwritable
         return super().write(data)
-
-
-@cache
-def _warn_once(message: str) -> None:
-    log.warning("%s", message)
 
 
 class _CacheFolder:

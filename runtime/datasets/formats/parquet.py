@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from functools import cache
 from io import BytesIO
 from itertools import accumulate, islice
 from typing import IO, Any
 
+from runtime.base.logs import warn_once
 from runtime.datasets.formats import compression, tables
 from runtime.datasets.formats.scanning import Decoding, FileScan, import_package
 
@@ -51,12 +51,7 @@ def read_rows(
             yield from islice(tables.read_rows(file_scan, batches, first + 1), end - first)
         group_start += count
     for warning in file_scan.decoding["warnings"]:
-        _warn_once(warning)
-
-
-@cache
-def _warn_once(warning: str) -> None:
-    log.warning("%s", warning)
+        warn_once(log, warning)
 
 
 def _open_parquet_file(file_scan: FileScan) -> Any:

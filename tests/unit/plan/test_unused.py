@@ -3,13 +3,14 @@
 import pytest
 
 from runtime.api.builder import JobBuilder
+from runtime.base.logs import warn_once
 from runtime.config import load_config
 from runtime.plan import unused
 
 
 @pytest.fixture(autouse=True)
 def forget_earlier_warnings():
-    unused._warn_once.cache_clear()
+    warn_once.cache_clear()
 
 
 def test_resources_that_are_not_reserved_are_named_once(caplog):

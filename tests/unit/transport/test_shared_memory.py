@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from runtime.base import syscalls
+from runtime.base.logs import warn_once
 from runtime.errors import WireError
 from runtime.transport import shared_memory
 from runtime.transport.arena import ArenaTable
@@ -110,7 +111,7 @@ def test_all_processes_have_one_bound_and_a_dead_one_counts_no_more() -> None:
 def test_a_broadcast_is_shared_beyond_the_bound_and_not_kept(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
-    shared_memory._warn_once.cache_clear()
+    warn_once.cache_clear()
     allowances = ArenaTable(MIB, 1)
     pool = SharedMemoryPool.from_spec(allowances.make_spec(0))
     buffers = [b"l" * (2 * MIB), b"m" * 5000, b"s"]

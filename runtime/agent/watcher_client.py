@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import socket
-from collections.abc import Callable
 from typing import TypeVar
 
 from runtime.diagnosis.worker_state import Arrivals, WorkerState
@@ -21,25 +20,21 @@ _READ_CHUNK_BYTES = 256 * 1024
 
 async def fetch_state(spec: WorkerSpec, timeout_s: float) -> WorkerState | None:
     """Return a worker's stacks and waits, or None if its watcher does not answer in time."""
-    return await _ask(
-        spec, watcher_protocol.STATE_QUESTION, watcher_protocol.decode_state, timeout_s
-    )
+    return await _ask(spec, watcher_protocol.STATE_QUESTION, WorkerState, timeout_s)
 
 
 async def fetch_arrivals(spec: WorkerSpec, timeout_s: float) -> list[Arrivals] | None:
     """Return a worker's recent collectives, or None if its watcher does not answer in time."""
-    return await _ask(
-        spec, watcher_protocol.ARRIVALS_QUESTION, watcher_protocol.decode_arrivals, timeout_s
-    )
+    return await _ask(spec, watcher_protocol.ARRIVALS_QUESTION, list[Arrivals], timeout_s)
 
 
 async def _ask(
-    spec: WorkerSpec, question: bytes, decode: Callable[[bytes], T], timeout_s: float
+    spec: WorkerSpec, question: bytes, answer_type: type[T], timeout_s: float
 ) -> T | None:
     try:
         async with asyncio.timeout(timeout_s):
             answer = await _exchange(watcher_protocol.locate_watcher_socket(spec), question)
-        return decode(answer)
+        return watcher_protocol.decode_answer(answer, answer_type)
     except (OSError, ValueError) as error:  # A `TimeoutError` is an `OSError`.
         logger.debug("the watcher of %s gives no answer: %r", spec.info.name, error)
         return None

@@ -17,16 +17,18 @@ from __future__ import annotations
 import dataclasses
 import json
 import signal
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 if TYPE_CHECKING:
     from runtime.diagnosis.worker_state import Arrivals, WorkerState
     from runtime.plan.worker_spec import WorkerSpec
 
+T = TypeVar("T")
+
 STATE_QUESTION = b"s"
-"""Asks for the worker's `WorkerState`. `decode_state` reads the answer."""
+"""Asks for the worker's `WorkerState`."""
 ARRIVALS_QUESTION = b"a"
-"""Asks for the `Arrivals` of each process group. `decode_arrivals` reads the answer."""
+"""Asks for a list with the `Arrivals` of each process group."""
 
 STACK_SIGNAL = signal.SIGRTMIN + 11
 """The signal at which a thread writes its own stack. Programs mostly use the first few."""
@@ -48,30 +50,15 @@ def encode_answer(answer: WorkerState | list[Arrivals]) -> bytes:
     return text.encode(errors="replace")
 
 
-def decode_state(answer: bytes) -> WorkerState:
-    """Decode the answer to `STATE_QUESTION`. Raises `ValueError` if it is empty or cut off."""
-    from runtime.diagnosis.worker_state import WorkerState
-
-    state: WorkerState = _decode_answer(answer, WorkerState)
-    return state
-
-
-def decode_arrivals(answer: bytes) -> list[Arrivals]:
-    """Decode the answer to `ARRIVALS_QUESTION`. Raises `ValueError` if it is empty or cut off."""
-    from runtime.diagnosis.worker_state import Arrivals
-
-    arrivals: list[Arrivals] = _decode_answer(answer, list[Arrivals])
-    return arrivals
-
-
-def _convert_record_to_dict(record: Any) -> dict[str, Any]:
-    return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}
-
-
-def _decode_answer(answer: bytes, answer_type: Any) -> Any:
+def decode_answer(answer: bytes, answer_type: type[T]) -> T:
+    """Decode a watcher's answer. Raise `ValueError` if it is empty or cut off."""
     import msgspec  # Only agents decode.
 
     try:
         return msgspec.json.decode(answer, type=answer_type)
     except msgspec.DecodeError as error:
         raise ValueError(f"the watcher's answer cannot be read: {error}") from None
+
+
+def _convert_record_to_dict(record: Any) -> dict[str, Any]:
+    return {field.name: getattr(record, field.name) for field in dataclasses.fields(record)}

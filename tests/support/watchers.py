@@ -27,11 +27,12 @@ def ask(spec: WorkerSpec, question: bytes) -> bytes:
 
 
 def fetch_state(spec: WorkerSpec) -> WorkerState:
-    return watcher_protocol.decode_state(ask(spec, watcher_protocol.STATE_QUESTION))
+    return watcher_protocol.decode_answer(ask(spec, watcher_protocol.STATE_QUESTION), WorkerState)
 
 
 def fetch_arrivals(spec: WorkerSpec) -> list[Arrivals]:
-    return watcher_protocol.decode_arrivals(ask(spec, watcher_protocol.ARRIVALS_QUESTION))
+    answer = ask(spec, watcher_protocol.ARRIVALS_QUESTION)
+    return watcher_protocol.decode_answer(answer, list[Arrivals])
 
 
 def wait_for(read: Callable[[], T], is_wanted: Callable[[T], object]) -> T:

@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING
 
+from runtime.agent.messages import ResizeCommand, ResumedCommand, SuspendedCommand
 from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
@@ -127,18 +128,18 @@ class Launcher:
     def suspend(self) -> None:
         """Warn the agents that this process is being suspended, and is not dead."""
         if self._session is not None:
-            self._session.announce_suspension()
+            self._session.announce(SuspendedCommand())
 
     def resume(self) -> None:
         """Tell the agents that this process runs again after `suspend`."""
         if self._session is not None:
-            self._session.announce_resumption()
+            self._session.announce(ResumedCommand())
 
     def resize(self, terminal_size: TerminalSize) -> None:
         """Tell the workers the new size of the terminal that shows their output."""
         self.options = replace(self.options, terminal_size=terminal_size)
         if self._session is not None:
-            self._session.announce_terminal_size(terminal_size)
+            self._session.announce(ResizeCommand(terminal_size))
 
     def hold(self, held: bool) -> None:
         """Set whether a job that is driven by the launching program stays up after its driver roles

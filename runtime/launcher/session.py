@@ -61,7 +61,6 @@ from runtime.plan.assignment import Assignment
 from runtime.processes.channel import Frame, FrameKind
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
-from runtime.processes.ptys import TerminalSize
 from runtime.processes.streams import OpenRows, StreamId
 from runtime.status import jobs, report
 from runtime.status.records import JobRecord
@@ -213,20 +212,10 @@ class LaunchSession(aio.Service):
         """Tell the master whether the job stays up after its own drivers have returned."""
         self._send_to_master(HoldCommand(held))
 
-    def announce_suspension(self) -> None:
-        """Tell the agents that the launcher is about to be suspended, so that they do not take its
-        silence for its death.
-        """
-        self._send_to_all_agents(SuspendedCommand())
-
-    def announce_resumption(self) -> None:
-        """Tell the agents that the launcher runs again."""
-        self._send_to_all_agents(ResumedCommand())
-
-    def announce_terminal_size(self, size: TerminalSize) -> None:
-        """Tell the agents that the launcher's terminal has been resized."""
+    def announce(self, command: SuspendedCommand | ResumedCommand | ResizeCommand) -> None:
+        """Tell all agents what has happened to the launcher or to its terminal."""
         if self.running and self._tasks:  # No command may come before the assignments.
-            self._send_to_all_agents(ResizeCommand(size))
+            self._send_to_all_agents(command)
 
     async def _end_session_after_timeout(self, timeout_s: float, force: bool) -> None:
         """End the session after a timeout, even if an agent or the listener hangs."""

@@ -21,6 +21,7 @@ from runtime.check.records import Finding, Survey
 from runtime.check.survey import Surveyor
 from runtime.errors import ConfigError
 from runtime.launcher import slurm
+from runtime.launcher.commands import print_line, print_notice
 from runtime.launcher.facts import gather_facts
 
 _EXIT_FAILED = 1
@@ -35,7 +36,7 @@ def run(arguments: argparse.Namespace) -> int:
         surveyor = _make_surveyor(arguments)
     except ConfigError as error:
         for line in str(error).splitlines():
-            _log_progress(f"error: {line}")
+            print_notice(f"error: {line}")
         return _EXIT_USAGE
     if surveyor is None:
         return 0
@@ -54,10 +55,10 @@ def run(arguments: argparse.Namespace) -> int:
 
     if arguments.json:
         report = _make_report(surveyor.survey, findings, summary, code, seconds)
-        _print(json.dumps(report, indent=2) + "\n")
+        print_line(json.dumps(report, indent=2))
     else:
         width = min(shutil.get_terminal_size((_MAX_TABLE_WIDTH, 0)).columns, _MAX_TABLE_WIDTH)
-        _print(f"{table.render(findings, width)}\n{summary} ({seconds:.0f} s)\n")
+        print_line(f"{table.render(findings, width)}\n{summary} ({seconds:.0f} s)")
     return code
 
 
@@ -69,7 +70,7 @@ def _make_surveyor(arguments: argparse.Namespace) -> Surveyor | None:
     if slurm.is_follower(options, os.environ):
         return None
     facts = gather_facts(options)
-    return Surveyor(options, facts, arguments.step_timeout, _log_progress)
+    return Surveyor(options, facts, arguments.step_timeout, print_notice)
 
 
 async def _survey_until_signal(surveyor: Surveyor) -> signal.Signals | None:
@@ -103,12 +104,3 @@ def _make_report(
         "findings": [asdict(finding) for finding in findings],
         "survey": asdict(survey),
     }
-
-
-def _print(text: str) -> None:
-    sys.stdout.buffer.write(text.encode(errors="backslashreplace"))
-
-
-def _log_progress(text: str) -> None:
-    sys.stderr.write(f"runtime: {text}\n")
-    sys.stderr.flush()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import math
 from collections.abc import Mapping
+from contextlib import suppress
 
+from runtime.base.checks import parse_seconds
 from runtime.launcher.flags import FLAGS_BY_NAME
 from runtime.launcher.options import LaunchOptions, parse_options
 
@@ -70,10 +71,8 @@ def read_launch_options(arguments: argparse.Namespace, env: Mapping[str, str]) -
 
 
 def _parse_positive_seconds(text: str) -> float:
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = math.nan
-    if not 0 < seconds < math.inf:
-        raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds above 0")
-    return seconds
+    with suppress(ValueError):
+        seconds = parse_seconds(text)
+        if seconds > 0:
+            return seconds
+    raise argparse.ArgumentTypeError(f"{text!r} is no number of seconds above 0")

@@ -16,6 +16,11 @@ MAX_PORT = 65535
 PREFIX_FIELDS = "${role} ${rank} ${local_rank} ${host} ${pid} ${time}"
 """The placeholders that a `--log-prefix` may contain."""
 
+BOOL_BY_WORD = {
+    **dict.fromkeys(("true", "yes", "on", "1"), True),
+    **dict.fromkeys(("false", "no", "off", "0"), False),
+}
+
 _MAX_JOB_ID_LENGTH = 64
 
 

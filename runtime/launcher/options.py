@@ -17,7 +17,8 @@ from typing import Any, Literal, NamedTuple
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import Entry, JobSpec
 from runtime.job.entry_text import parse_entry
-from runtime.launcher.flag_values import is_module_name, parse_module_names
+from runtime.job.validation import raise_problems
+from runtime.launcher.flag_values import BOOL_BY_WORD, is_module_name, parse_module_names
 from runtime.launcher.flags import (
     ADVICE_BY_FOREIGN_FLAG,
     FLAGS,
@@ -170,9 +171,6 @@ _ADVICE_BY_MISTAKEN_SCRIPT = {
 }
 """Patterns of what users write in place of a script, and what they should write."""
 
-_TRUE_WORDS = ("1", "true", "yes", "on")
-_FALSE_WORDS = ("0", "false", "no", "off")
-
 
 class _FlagUse(NamedTuple):
     """One use of a flag, on the command line or in the environment."""
@@ -202,8 +200,7 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
         values["env"] = _resolve_env_assignments(values["env"], env, problems)
     if values.get("preload") == ("none",):
         values["preload"] = ()
-    if problems:
-        raise ConfigError("\n".join(problems))
+    raise_problems(problems)
 
     # These three have become part of `entry`.
     for name in ("module", "no_python", "entry_text"):
@@ -383,9 +380,9 @@ def _read_flag_from_env_variable(
             words = [word for word in words if "=" in word or word in env]
         return [_FlagUse(flag, f"{variable}:", word) for word in words]
 
-    if text.lower() in _TRUE_WORDS:
+    if BOOL_BY_WORD.get(text.lower()):
         return [_FlagUse(flag, variable, None)]
-    if text.lower() not in _FALSE_WORDS:
+    if text.lower() not in BOOL_BY_WORD:
         problems.append(f"{variable}: {text}: must be 1 or 0")
         return []
     if flag.many:

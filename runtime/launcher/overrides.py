@@ -16,13 +16,12 @@ from typing import Any, NamedTuple
 from runtime.base.toml import format_key, format_value, parse_toml
 from runtime.errors import ConfigError, join_names, suggest_name
 from runtime.job import JobSpec
+from runtime.job.validation import raise_problems
 from runtime.job_toml import parse_job_table
+from runtime.launcher.flag_values import BOOL_BY_WORD
 
 _KEY_PART_PATTERN = r'"[^"]+"|[^."\s]+'
-_BOOL_BY_WORD = {
-    **dict.fromkeys(("true", "yes", "on", "1"), True),
-    **dict.fromkeys(("false", "no", "off", "0"), False),
-}
+
 _MAX_LISTED_KEYS = 12
 
 
@@ -66,8 +65,7 @@ def read_job_with_overrides(text: str, source: str, overrides: Sequence[Override
             _apply_override(document, override, source)
         except ValueError as error:
             problems.append(f"--set {override.key}={override.text}: {error}")
-    if problems:
-        raise ConfigError("\n".join(problems))
+    raise_problems(problems)
 
     try:
         return parse_job_table(document, [], source)
@@ -147,9 +145,9 @@ def _parse_with_type_of(text: str, example: object) -> object:
         return _remove_quotes(text)
     if isinstance(example, bool):
         word = text.strip().lower()
-        if word not in _BOOL_BY_WORD:
+        if word not in BOOL_BY_WORD:
             raise ValueError("must be true or false")
-        return _BOOL_BY_WORD[word]
+        return BOOL_BY_WORD[word]
     if isinstance(example, list):
         return _parse_list(text, example)
 

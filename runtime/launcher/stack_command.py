@@ -18,10 +18,7 @@ from runtime.status.report import get_own_command
 
 async def show_stacks(arguments: Namespace) -> int:
     """Print the stacks of a job's workers. Return 1 if a host does not answer."""
-    if arguments.host is None:
-        job = await job_client.find_job(arguments.job)
-    else:
-        job = await job_client.find_job_via(arguments.job, arguments.host)
+    job = await commands.find_job(arguments)
     names = arguments.workers
     try:
         look = await job_client.fetch_look(job, names)

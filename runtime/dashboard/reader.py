@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
@@ -29,6 +30,9 @@ _ENDED_JOB_PAUSE_S = 20.0
 _LOG_LINES = 200
 
 
+_FetchDetail = Callable[[WorkerStatus], Awaitable[Any]]
+
+
 class JobReader:
     """The cached answers of one job. It must be used on one event loop."""
 
@@ -37,37 +41,33 @@ class JobReader:
         self.snapshot = AnswerCache(self._fetch_snapshot, _STATUS_PAUSE_S)
         self.events = AnswerCache(lambda: job_client.fetch_events(self._job), _HISTORY_PAUSE_S)
         self.curves = AnswerCache(lambda: job_client.fetch_metrics(self._job), _HISTORY_PAUSE_S)
-        self._verdict = AnswerCache(self._fetch_verdict, _STATUS_PAUSE_S)
+        self._verdict = AnswerCache(
+            lambda: job_client.fetch_verdict(self._job, fresh=False), _STATUS_PAUSE_S
+        )
         self._queue_owners = AnswerCache(self._find_queue_owners, _QUEUE_PAUSE_S)
         self._queues = AnswerCache(self._fetch_queues, _QUEUE_PAUSE_S)
-        self._stack_caches: dict[str, AnswerCache[Any]] = {}
-        self._log_caches: dict[str, AnswerCache[Any]] = {}
+        self._detail_caches: dict[tuple[_FetchDetail, str], AnswerCache[Any]] = {}
         self._workers_by_name: dict[str, WorkerStatus] = {}
         self._final_verdict: Verdict | None = None
         """The verdict on the job once it has ended."""
 
     async def read_stack(self, name: str) -> CachedAnswer[Any]:
         """Return the document with one worker's stacks."""
-        if not await self._has_worker(name):
-            return CachedAnswer(None, problem=f"the job has no worker {name!r}")
-        if name not in self._stack_caches:
-            fetch = partial(self._fetch_stack, name)
-            self._stack_caches[name] = AnswerCache(fetch, _DETAILS_PAUSE_S)
-        return await self._stack_caches[name].read()
+        return await self._read_detail(self._fetch_stack, name)
 
     async def read_log(self, name: str) -> CachedAnswer[Any]:
         """Return the document with the last lines that one worker has printed."""
-        if not await self._has_worker(name):
-            return CachedAnswer(None, problem=f"the job has no worker {name!r}")
-        if name not in self._log_caches:
-            fetch = partial(self._fetch_log, self._workers_by_name[name])
-            self._log_caches[name] = AnswerCache(fetch, _DETAILS_PAUSE_S)
-        return await self._log_caches[name].read()
+        return await self._read_detail(self._fetch_log, name)
 
-    async def _has_worker(self, name: str) -> bool:
+    async def _read_detail(self, fetch: _FetchDetail, name: str) -> CachedAnswer[Any]:
         if name not in self._workers_by_name:
-            await self.snapshot.read()
-        return name in self._workers_by_name
+            await self.snapshot.read()  # The worker may be new.
+        if name not in self._workers_by_name:
+            return CachedAnswer(None, problem=f"the job has no worker {name!r}")
+        if (fetch, name) not in self._detail_caches:
+            ask = partial(fetch, self._workers_by_name[name])
+            self._detail_caches[fetch, name] = AnswerCache(ask, _DETAILS_PAUSE_S)
+        return await self._detail_caches[fetch, name].read()
 
     # The job as a whole
 
@@ -113,10 +113,6 @@ class JobReader:
         self._final_verdict = explain_end(end, events)
         return JobSnapshot(status, self._final_verdict, self._final_verdict.queues)
 
-    async def _fetch_verdict(self) -> Verdict:
-        """Fetch the verdict that the job has reached by itself. This takes no look."""
-        return await job_client.fetch_verdict(self._job, fresh=False)
-
     # Its queues
 
     async def _fetch_queues(self) -> list[QueueLevel]:
@@ -141,10 +137,10 @@ class JobReader:
 
     # One worker
 
-    async def _fetch_stack(self, name: str) -> dict[str, Any]:
+    async def _fetch_stack(self, worker: WorkerStatus) -> dict[str, Any]:
         if self._final_verdict is not None:
-            return details.build_recorded_stacks(self._final_verdict, name)
-        return details.build_stacks(await job_client.fetch_look(self._job, [name]))
+            return details.build_recorded_stacks(self._final_verdict, worker.name)
+        return details.build_stacks(await job_client.fetch_look(self._job, [worker.name]))
 
     async def _fetch_log(self, worker: WorkerStatus) -> list[dict[str, Any]]:
         pieces: list[LogPiece] = []

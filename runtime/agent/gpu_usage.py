@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import math
 import time
@@ -53,9 +52,7 @@ class GpuMeter:
 
         wait_s = self._reading_began_at + _WAIT_S - time.monotonic()
         if self._reading is not None and wait_s > 0:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(wait_s):
-                    await aio.signal_first_done(self._reading).wait()
+            await aio.wait_at_most(wait_s, aio.signal_first_done(self._reading).wait())
         if time.monotonic() - self._read_at > _MAX_AGE_S:
             return HostGpuUsage()
         return self._usage

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from contextlib import suppress
 
 from runtime.agent.non_finite import NonFiniteAnnouncer
 from runtime.base import aio
@@ -67,9 +66,7 @@ class ReportRecorder(aio.Service):
     async def _on_close(self) -> None:
         for spec, reader in self._readers.values():
             self._read_news(spec, reader)
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_LAST_STORE_TIMEOUT_S):
-                await self._store_curves()
+        await aio.wait_at_most(_LAST_STORE_TIMEOUT_S, self._store_curves())
 
     async def _keep_reading(self) -> None:
         while True:

@@ -24,7 +24,7 @@ from runtime.agent.messages import (
     LeaveCommand,
     StopCommand,
 )
-from runtime.base.aio import Service
+from runtime.base.aio import Service, wait_at_most
 from runtime.base.messages import AnswerT, decode, encode, get_tag
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
@@ -510,9 +510,7 @@ class AgentSession(Service):
     async def _report_this_host_lost(self, cause: str, head_start_s: float) -> None:
         # The launcher may know the cause better. A new desired state shows that the master has
         # heard from it, or has lost it as well.
-        with suppress(TimeoutError):
-            async with asyncio.timeout(head_start_s):
-                await self._got_desired_state.wait()
+        await wait_at_most(head_start_s, self._got_desired_state.wait())
         await self._try_to_report_to_master(ReportHostGone(self._node, cause))
 
     async def _try_to_report_to_master(self, report: ReportHostLeaving | ReportHostGone) -> None:

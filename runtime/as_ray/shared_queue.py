@@ -6,13 +6,13 @@ import asyncio
 import queue
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from typing import Any
 
 from runtime.as_ray import values
 from runtime.as_ray.actor_handle import ActorHandle, kill
 from runtime.as_ray.decorator import remote
 from runtime.as_ray.object_ref import ObjectRef
+from runtime.base.aio import wait_at_most
 
 _MAX_WAITING_CALLS = 1_000_000
 """The actor's concurrency. Blocked readers must never keep out the writer that they wait for."""
@@ -65,9 +65,7 @@ class QueueStore:
 
     async def _wait_until(self, condition: Callable[[], bool], timeout: float | None) -> bool:
         if timeout != 0:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(timeout):
-                    await self._changed.wait_for(condition)
+            await wait_at_most(timeout, self._changed.wait_for(condition))
         return condition()
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Coroutine
 from concurrent.futures import Future
 from contextlib import asynccontextmanager, suppress
 from random import Random
@@ -239,6 +239,13 @@ async def background(work: Coroutine[Any, Any, T], name: str) -> AsyncIterator[a
         if len(errors.exceptions) != 1:
             raise
         raise errors.exceptions[0] from None
+
+
+async def wait_at_most(timeout_s: float | None, work: Awaitable[object]) -> None:
+    """Wait for `work`. After `timeout_s` seconds, cancel it and return without an error."""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await work
 
 
 class Backoff:

@@ -16,7 +16,6 @@ import math
 import os
 from collections import deque
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from datetime import UTC, datetime
 
 from msgspec.structs import replace
@@ -112,9 +111,7 @@ class EventLog(aio.Service):
 
     async def _on_close(self) -> None:
         if self._path:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_FLUSH_TIMEOUT_S):
-                    await self._is_idle.wait()
+            await aio.wait_at_most(_FLUSH_TIMEOUT_S, self._is_idle.wait())
 
     async def _write_events(self) -> None:
         """Write the events as they come. Those that the disk refuses are lost, and leave a gap."""

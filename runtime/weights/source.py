@@ -19,6 +19,7 @@ import msgspec
 import torch
 
 from runtime.base import futures, waits
+from runtime.base.aio import wait_at_most
 from runtime.base.futures import SafeFuture
 from runtime.base.messages import AnswerT, Request, decode, decode_answer, encode
 from runtime.base.phrases import fold_names
@@ -253,9 +254,7 @@ class SourceServer:
         try:
             while (stalls_at := self._pins.find_next_stall()) is not None:
                 self._pin_ended.clear()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(stalls_at - time.monotonic()):
-                        await self._pin_ended.wait()
+                await wait_at_most(stalls_at - time.monotonic(), self._pin_ended.wait())
                 self._break_stalled_pins()
             # A transfer that was stopped may be in the middle of packing a bucket.
             for transfer in list(self._reading_transfers):

@@ -23,7 +23,7 @@ from runtime.agent.gpu_usage import GpuMeter
 from runtime.agent.long_waits import LongWaitLister
 from runtime.agent.monitor import HangMonitor
 from runtime.agent.session import ControlAccess
-from runtime.agent.starting import list_all_actors, make_basic_spec
+from runtime.agent.starting import make_basic_spec
 from runtime.agent.supervisor import Supervisor
 from runtime.base import aio
 from runtime.base.messages import Payload, decode, encode, get_tag
@@ -44,6 +44,7 @@ from runtime.control.messages import GetHeartbeats
 from runtime.diagnosis.look_packing import pack_look
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.assignment import Assignment
+from runtime.plan.planning import list_actors
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.channel import Channel, FrameKind
 from runtime.processes.jobdir import locate_admin_socket
@@ -161,7 +162,7 @@ class AdminServer(aio.Service):
         """Add the program on an admin connection to the job as an actor, and return its spec."""
         attachment = await self._control.ask(AttachProgram(request.host, request.owner))
         layout = attachment.layout
-        actors = list_all_actors(self._assignment.job, layout)
+        actors = list(list_actors(self._assignment.job, layout.roles))
         spec = make_basic_spec(self._assignment, self._control, attachment, actors, layout)
         arena = self._supervisor.arena
         return replace(spec, arena=arena.claim_slot() if arena else None)

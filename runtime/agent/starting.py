@@ -264,17 +264,12 @@ def make_basic_spec(
     )
 
 
-def list_all_actors(job: JobSpec, layout: JobLayout) -> list[ActorInfo]:
-    """Return the actors of all roles in a layout."""
-    return list(list_actors(job, layout.roles))
-
-
 def _list_actors_with_local_ranks(
     job: JobSpec, layout: JobLayout, workers: Sequence[DesiredWorker]
 ) -> list[ActorInfo]:
     """Return all actors of the job, with the local ranks that the master gave to `workers`."""
     local_ranks = {worker.name: worker.local_rank for worker in workers}
-    actors = list_all_actors(job, layout)
+    actors = list(list_actors(job, layout.roles))
     for index, actor in enumerate(actors):
         if actor.name in local_ranks:
             actors[index] = replace(actor, local_rank=local_ranks[actor.name])

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
-from runtime.base.messages import decode
 from runtime.base.phrases import fold_names
 from runtime.base.wait_records import OpenWait
 from runtime.diagnosis.looks import WorkerActivity
@@ -48,12 +47,8 @@ def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> Job
     )
 
 
-def group_workers_by_role(
-    answer: StatusAnswer | Mapping[str, Any],
-) -> dict[str, list[WorkerStatus]]:
-    """Return the status of each worker in an agent's answer, which may still be encoded."""
-    if not isinstance(answer, StatusAnswer):
-        answer = decode(answer, StatusAnswer)
+def group_workers_by_role(answer: StatusAnswer) -> dict[str, list[WorkerStatus]]:
+    """Return the status of each worker in an agent's answer."""
     processes: dict[str, WorkerProcessStatus] = {}
     activities: dict[tuple[str, int | None], WorkerActivity] = {}
     gpu_usages: dict[str, WorkerGpuUsage] = {}

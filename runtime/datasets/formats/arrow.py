@@ -27,7 +27,8 @@ def scan(file_scan: FileScan) -> Iterator[int]:
             reader = ipc.open_stream(file_scan.file)
             checked = _validate(_read_stream(file_scan, reader, size))
         tables.choose_columns(file_scan, reader.schema.names)
-    yield from tables.write_copy(file_scan, tables.read_rows(file_scan, checked))
+    rows = tables.read_rows(file_scan, checked)
+    yield from file_scan.write_copy(tables.pack_rows(file_scan.path, rows))
 
 
 def _read_stream(file_scan: FileScan, reader: Any, size: int) -> Iterator[Any]:

@@ -131,11 +131,6 @@ def _drop_nanoseconds(scalar: Any) -> Any:
     return pyarrow.scalar(scalar.value // 1000, coarser).as_py()
 
 
-def write_copy(scan: FileScan, rows: Iterable[dict[str, Any]]) -> Iterator[int]:
-    """Write each row as a record to the file's converted copy, and yield the records' offsets."""
-    return scan.write_copy(pack_rows(scan.path, rows))
-
-
 def pack_rows(path: str, rows: Iterable[dict[str, Any]], first_row: int = 1) -> Iterator[bytes]:
     """Pack each row as a record. An error names `path` and the row, counted from `first_row`."""
     pack = packing.make_packer()

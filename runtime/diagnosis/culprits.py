@@ -76,12 +76,8 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
         pid=activity.pid or None,
         state=_describe_process(worker),
         detail=", ".join(filter(None, [*details, remark])),
-        frames=frames,
     )
-    if frames:
-        culprit.file = frames[0].file
-        culprit.line = frames[0].line
-        culprit.function = frames[0].function
+    culprit.set_frames(frames)
     return culprit
 
 

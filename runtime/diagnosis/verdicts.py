@@ -36,6 +36,14 @@ class Culprit(Payload, omit_defaults=False):
     frames: tuple[StackFrame, ...] = ()
     """The frames of the user's own code, with the innermost first."""
 
+    def set_frames(self, frames: tuple[StackFrame, ...]) -> None:
+        """Set the frames, and take the file, the line and the function from the innermost one."""
+        self.frames = frames
+        if frames:
+            self.file = frames[0].file
+            self.line = frames[0].line
+            self.function = frames[0].function
+
 
 class WorkerWait(Payload, omit_defaults=False):
     """What one worker waits for."""

@@ -100,12 +100,7 @@ def _blame_failure(failure: Death) -> Culprit:
     cause = describe_cause(failure) if failure.error else failure.cause
     culprit.detail = "; ".join(filter(None, (cause, failure.evidence)))
     with suppress(WireError):
-        culprit.frames = decode(failure.error.get("frames", ()), tuple[StackFrame, ...])
-    if culprit.frames:
-        innermost = culprit.frames[0]
-        culprit.file = innermost.file
-        culprit.line = innermost.line
-        culprit.function = innermost.function
+        culprit.set_frames(decode(failure.error.get("frames", ()), tuple[StackFrame, ...]))
     return culprit
 
 

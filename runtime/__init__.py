@@ -6,6 +6,7 @@ must not pay for torch or zmq.
 """
 
 from runtime.base.exports import LazyExports
+from runtime.base.pickles import _create as _create
 from runtime.base.version import VERSION as _VERSION
 
 # Importing `typing` takes longer than all the rest of this module.

@@ -14,6 +14,7 @@ from typing import Any
 
 from runtime.base.checks import parse_choice, parse_int
 from runtime.base.logs import LogSpec
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.textfile import read_text
 from runtime.base.toml import parse_toml
 from runtime.errors import ConfigError, suggest_name
@@ -90,6 +91,7 @@ Storage = StorageConfig
 Dataset = DatasetConfig
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class Config:
     """All settings of a process. `source` is the file that they were read from, or ""."""

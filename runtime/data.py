@@ -11,6 +11,8 @@ if TYPE_CHECKING:
 _EXPORTS = LazyExports(
     __name__, {"runtime.datasets.blend": ["blend"], "runtime.datasets.public": ["loader"]}
 )
+# Pickles of version 0.1 name `runtime.data.queue`, which Python looks for only in a package.
+__path__: list[str] = []
 __all__ = _EXPORTS.names
 __dir__ = _EXPORTS.list_names
 if not TYPE_CHECKING:

@@ -15,6 +15,7 @@ from dataclasses import is_dataclass, replace
 from typing import Any, Self
 
 from runtime.api.torchrun_command import parse_launch_command
+from runtime.base.pickles import pickle_by_public_name
 from runtime.job import Entry, JobSpec, convert_role_to_table
 from runtime.job_toml import UNKNOWN_ENTRY, parse_job_table
 from runtime.launcher.facts import gather_facts
@@ -26,6 +27,7 @@ Runnable = str | os.PathLike[str] | Callable[..., Any]
 """A function or class, "pkg.mod:obj", "train.py --x 1", "-m pkg.mod --x 1" or a command."""
 
 
+@pickle_by_public_name
 class JobBuilder:
     """A chain of calls that describes a job. `build` returns its `JobSpec`.
 
@@ -41,6 +43,11 @@ class JobBuilder:
         """For each `with_collocation_all`, the roles that it leaves out."""
         self._problems: list[str] = []
         self._role: str | None = None
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        if "_all_but" in state:  # Pickles of version 0.1 use this name.
+            self._exclusions = vars(self).pop("_all_but")
 
     @classmethod
     def by_run_cmd(cls, command: str) -> Self:

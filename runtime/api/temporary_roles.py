@@ -15,6 +15,7 @@ from runtime.api.builder import JobBuilder
 from runtime.api.reservations import check_alias, convert_amounts
 from runtime.api.roles import build_add_request, build_job
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context
 from runtime.calls.actor import RoleActor
 from runtime.control.client import ControlClient
@@ -36,6 +37,7 @@ from runtime.errors import MisuseError
 from runtime.job import JobSpec, build_actor_infos
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class TemporaryRole:
     """A temporary role, as it was when the master answered. `workers` take calls.

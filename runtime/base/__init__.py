@@ -13,5 +13,5 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     the machine         gpu, limits, syscalls
     sharded tensors     geometry computes their boxes, local_shards finds their memory, and
                         memory_layouts finds the memory that they share
-    others              exports (that are imported on first use)
+    public names        exports imports them on first use, and pickles stores objects under them
 """

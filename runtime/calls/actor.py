@@ -133,3 +133,5 @@ class RoleActor:
     @classmethod
     def _unpickle(cls, info: ActorInfo, options: CallOptions) -> RoleActor:
         return cls(info, context.get_current().endpoint, options)
+
+    _here = _unpickle  # Pickles of version 0.1 use this name.

@@ -13,11 +13,13 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError
 
 T = TypeVar("T")
 
 
+@pickle_by_public_name
 @dataclass(frozen=True, slots=True)
 class Whole(Generic[T]):
     """An argument of `call_batch` that every member gets as it is, although it could be split."""

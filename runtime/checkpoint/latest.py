@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from runtime.base.checks import check_int, encode_metadata
+from runtime.base.pickles import pickle_by_public_name
 from runtime.control.commits.messages import (
     GetLatestCheckpoint,
     LatestCheckpoint,
@@ -19,6 +20,7 @@ from runtime.control.public import ask_async, ask_sync
 log = logging.getLogger(__name__)
 
 
+@pickle_by_public_name
 class RecoveryInfo(NamedTuple):
     """The checkpoint from which a job can recover.
 

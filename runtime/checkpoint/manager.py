@@ -24,6 +24,7 @@ from runtime.base.aio import signal_first_done
 from runtime.base.checks import check_int, encode_metadata
 from runtime.base.exit_delay import delay_exit
 from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.serial import SerialExecutor
 from runtime.base.wait_records import OpenWait
 from runtime.calls import context, peer_loop
@@ -501,6 +502,7 @@ class CheckpointManager:
         )
 
 
+@pickle_by_public_name
 class CheckpointWriter:
     """Writes bytes by name and step, for `CheckpointManager(backend).load_checkpoint`."""
 

@@ -13,6 +13,7 @@ import numpy as np
 import torch
 
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.cluster import packing
 from runtime.cluster.columns import (
     ColumnJoiner,
@@ -31,6 +32,7 @@ from runtime.errors import MisuseError, suggest_name
 log = logging.getLogger(__name__)
 
 
+@pickle_by_public_name
 class BatchedDataDict(dict[str, Any]):
     """A dict of columns that all have the same number of rows.
 

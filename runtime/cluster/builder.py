@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError
 from runtime.job import Entry
 from runtime.plan import shipping
@@ -13,6 +14,7 @@ _CLASS_PATH_PATTERN = re.compile(r"[\w.]+[.:][\w.]+")
 """Matches "pkg.mod:Class" and "pkg.mod.Class"."""
 
 
+@pickle_by_public_name
 class WorkerBuilder:
     """A worker class together with the arguments of its constructor.
 

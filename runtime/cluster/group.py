@@ -16,6 +16,7 @@ from runtime.api import implicit_job
 from runtime.base import program
 from runtime.base.annotations import read_signature
 from runtime.base.checks import check_choice, check_int, parse_memory_limit
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context
 from runtime.calls.future import Future
 from runtime.calls.group import RoleGroup
@@ -58,6 +59,7 @@ _LOG_UNSEEN_ERROR_AFTER_S = 1.0
 """With `async_communication`, an error is logged if nobody has asked for it in this time."""
 
 
+@pickle_by_public_name
 class ResourceUsage(NamedTuple):
     """What one worker uses. All but `rank` are None if the worker does not answer.
 

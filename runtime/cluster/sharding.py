@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError, suggest_name
 
 
+@pickle_by_public_name
 class NamedSharding:
     """A grid of ranks with named axes, such as `NamedSharding([[0, 1], [2, 3]], ["dp", "tp"])`.
 

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from runtime.base.aio import Backoff, Service
 from runtime.base.messages import Payload, Request, decode_answer, encode
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls.directory import PeerAddress, get_actor_name
 from runtime.control.broadcasts import RecordBroadcast
 from runtime.control.directory import ListNames
@@ -64,6 +65,7 @@ class WaitForNextMaster(Request[NextMaster], tag="next master"):
     view: int
 
 
+@pickle_by_public_name
 class Member(NamedTuple):
     """One actor of the job, as the control plane sees it.
 

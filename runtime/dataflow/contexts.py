@@ -20,6 +20,7 @@ from runtime.dataflow.service_calls import (
     ServiceHandle,
     ServiceManager,
 )
+from runtime.dataflow.service_calls import ServiceCall as ServiceCall  # For pickles of version 0.1.
 from runtime.errors import MisuseError
 
 

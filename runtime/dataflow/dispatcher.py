@@ -24,6 +24,7 @@ from typing import Any, NamedTuple, Protocol
 from runtime.api import implicit_job
 from runtime.base import alarms, gpu, waits
 from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.wait_records import OpenWait
 from runtime.control.membership.messages import ListActors
 from runtime.control.public import ask_sync
@@ -58,6 +59,7 @@ _THREAD_END_TIMEOUT_S = 5.0
 _dispatchers_by_id = weakref.WeakValueDictionary[str, "Dispatcher"]()
 
 
+@pickle_by_public_name
 class Result(NamedTuple):
     """The outcome of one run of a pipeline.
 

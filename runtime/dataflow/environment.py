@@ -7,6 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.dataflow.connection import Connection
 from runtime.dataflow.dispatcher import Dispatcher, Result
 from runtime.dataflow.factory import TaskFactory
@@ -18,6 +19,7 @@ from runtime.dataflow.service_calls import Interceptor, ServiceManager
 from runtime.errors import MisuseError
 
 
+@pickle_by_public_name
 class LocalEnvironment:
     """A pipeline whose replicas are threads of this process."""
 
@@ -115,6 +117,7 @@ class LocalEnvironment:
                 )
 
 
+@pickle_by_public_name
 class Environment(LocalEnvironment):
     """A pipeline whose replicas are processes of this program's job.
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Self
 
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.dataflow import callables
 from runtime.dataflow.nodes import (
     IN_PROGRAM_KINDS,
@@ -25,6 +26,8 @@ from runtime.dataflow.packets import STRATEGIES
 from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)
+
+Node = GraphNode  # Pickles of version 0.1 use this name.
 
 
 @dataclass
@@ -146,6 +149,7 @@ class NodeHandle:
         return self
 
 
+@pickle_by_public_name
 class Stream(NodeHandle):
     """The results of an operator. Several operators may read a stream, and each gets all of it.
 

@@ -13,6 +13,7 @@ from enum import Enum
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
 from runtime.wire import codec
@@ -25,6 +26,7 @@ _CODEC_SUFFIX = b"+"
 """The last byte of a value that the codec has packed. A plain pickle ends with a dot."""
 
 
+@pickle_by_public_name
 class Packet(NamedTuple):
     """An item, with the input at which it arrives and the way in which it is routed.
 
@@ -37,6 +39,7 @@ class Packet(NamedTuple):
     partition_strategy: str | None = None
 
 
+@pickle_by_public_name
 class StopSignal(NamedTuple):
     """Marks the end of a stream. A source returns an instance, or the class, at its end.
 

@@ -16,9 +16,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from copy import deepcopy
 from types import CoroutineType, GeneratorType
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from runtime.base import gpu
+from runtime.base.exports import LazyExports
 from runtime.base.threads import start_daemon
 from runtime.dataflow import callables
 from runtime.dataflow.contexts import BaseRuntimeContext
@@ -27,6 +28,10 @@ from runtime.dataflow.queues import Aborted
 from runtime.dataflow.service_calls import NoService
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.wire import codec
+
+if not TYPE_CHECKING:
+    # Pickles of version 0.1 look for this class here. Its own file imports this one.
+    __getattr__ = LazyExports(__name__, {"runtime.dataflow": ["TaskFactory"]}).find
 
 _THREAD_END_TIMEOUT_S = 5.0
 _MAX_LOGGED_ERRORS = 3

@@ -9,6 +9,7 @@ from typing import Any
 from torch.utils.data import IterableDataset, get_worker_info
 
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.datasets.cursors import Cursor, ReadTask
 from runtime.datasets.file_source import FileSource
 from runtime.datasets.opening import choose_seed, make_cursor, open_files, open_source
@@ -18,6 +19,7 @@ from runtime.datasets.source import SampleSource
 from runtime.datasets.stages import MarkedItems, Stage, read_items
 
 
+@pickle_by_public_name
 class ShardedDataset(IterableDataset[Any]):
     """This rank's samples of registered files, given by their id, or of a map-style dataset.
     A loop goes on where the last one stopped, to the end of the epoch.

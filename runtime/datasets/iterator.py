@@ -9,6 +9,7 @@ from typing import Any, NamedTuple, Self
 
 from runtime.base import waits
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.control.shard_leases.messages import (
     ClearPositions,
     CommitPosition,
@@ -25,6 +26,7 @@ from runtime.datasets.samples import SampleReader
 from runtime.errors import LeaseLost, MisuseError
 
 
+@pickle_by_public_name
 class Shard(NamedTuple):
     """A shard, or a slice of one, as in `ShardAssignment`.
 

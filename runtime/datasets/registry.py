@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 from runtime import config
 from runtime.base import ranks
 from runtime.base.checks import check_int, encode_metadata
+from runtime.base.pickles import pickle_by_public_name
 from runtime.control.shard_leases.messages import (
     AdvanceEpoch,
     ClaimDataset,
@@ -55,6 +56,7 @@ _last_report_by_dataset: dict[str, tuple[str, list[str]]] = {}
 """For each dataset, the registration digest and the warnings that this process last printed."""
 
 
+@pickle_by_public_name
 class ShardAssignment(NamedTuple):
     """A shard. Samples are numbered through all files, and `end_sample` is not included."""
 

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError
 
 
@@ -24,6 +25,7 @@ def check_weight(weight: float) -> float:
     return weight
 
 
+@pickle_by_public_name
 class ConsistentHash:
     """Each node has `vnodes` × its weight points on a ring, and a key belongs to the next point.
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.datasets.order import make_shuffled_order
 from runtime.datasets.ring import check_weight
 from runtime.errors import MisuseError, join_names
@@ -147,6 +148,7 @@ def compute_share(
     return [item for item in order if item in own]
 
 
+@pickle_by_public_name
 class ShardManager:
     """Assigns shards as a `DatasetRegistry` does, without one.
 

@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import Any, Literal
 
 from runtime.base import toml
+from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import ConfigError
 
 Kind = Literal["elastic", "simple"]
@@ -48,6 +49,7 @@ class Entry:
         return shlex.join((*module, self.target, *self.args))
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class Resource:
     """What one worker needs.
@@ -81,6 +83,7 @@ class Resource:
         return table
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class Restart:
     """What happens when a worker of a role fails.
@@ -96,6 +99,7 @@ class Restart:
     not if it raised or exited with an error code."""
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class RoleSpec:
     """One role of a job: a number of workers that run the same entry."""
@@ -195,6 +199,7 @@ def convert_role_to_table(role: RoleSpec) -> dict[str, Any]:
     return table
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class JobSpec:
     """The description of a whole job. Two specs with the same content are equal."""
@@ -279,6 +284,7 @@ class OpenJob(JobSpec):
     """A job that may begin without roles, because the program that drives it adds them."""
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class ActorInfo:
     """The identity of one actor, which is one rank of a role. `name` is "<role>-<rank>"."""
@@ -295,6 +301,7 @@ class ActorInfo:
     spec: RoleSpec | None = None
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class JobInfo:
     """The facts about its job that a worker sees."""

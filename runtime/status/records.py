@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from runtime.base.extended_tuple import ExtendedTuple
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.quorum import VOTER_COUNT
 from runtime.status.report import Outcome
@@ -156,6 +157,7 @@ class _WorkerStatusTuple(NamedTuple):
     """The last value of each metric that the worker has reported."""
 
 
+@pickle_by_public_name
 class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
     """The status of one worker of a job. What is not known is None or empty.
 
@@ -236,6 +238,7 @@ class _JobStatusTuple(NamedTuple):
     log_dir: str = ""
 
 
+@pickle_by_public_name
 class JobStatus(ExtendedTuple, _JobStatusTuple):
     """The status of a job, with its workers by role and its hosts.
 

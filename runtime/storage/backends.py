@@ -6,10 +6,11 @@ import asyncio
 import os
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
+from typing import Any, TypeVar
 
 from runtime import config
 from runtime.base.checks import check_int
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context
 from runtime.errors import CheckpointError, MisuseError
 from runtime.processes import lease
@@ -20,6 +21,7 @@ from runtime.storage.store import Stat, Store, StoreAddress, put
 T = TypeVar("T")
 
 
+@pickle_by_public_name
 class StorageBackend:
     """The methods that `LocalBackend` and `S3Backend` share. Names are relative paths with `/`.
 
@@ -30,6 +32,14 @@ class StorageBackend:
     def __init__(self, address: StoreAddress) -> None:
         self.address = address
         self._store = open_store(attach_own_lease(address))
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {name: value for name, value in vars(self).items() if name != "_store"}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        # A store that an earlier version has pickled is replaced, since it has another job's lease.
+        vars(self).update(state)
+        self._store = open_store(attach_own_lease(self.address))
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.address.path!r})"
@@ -98,6 +108,7 @@ class StorageBackend:
             raise CheckpointError(f"{path}: {error.strerror or error}") from error
 
 
+@pickle_by_public_name
 class LocalBackend(StorageBackend):
     """A backend for the files below a local or mounted directory."""
 
@@ -105,6 +116,7 @@ class LocalBackend(StorageBackend):
         super().__init__(StoreAddress(resolve_folder(directory)))
 
 
+@pickle_by_public_name
 class S3Backend(StorageBackend):
     """A backend for the objects in a bucket, or below "bucket/prefix".
 

@@ -17,6 +17,7 @@ import torch
 from runtime.base import waits
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.futures import SafeFuture
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.wait_records import OpenWait
 from runtime.calls import peer_loop
 from runtime.calls.future import Future
@@ -39,6 +40,7 @@ from runtime.worker.identity import current_worker
 _MAX_VERSION = 2**63 - 1
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class DeliveryReport:
     """What became of a version for which `WeightSender.publish` has waited."""

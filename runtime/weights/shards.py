@@ -18,12 +18,14 @@ from runtime.base.local_shards import (
     is_storage_freed,
     is_wrapper,
 )
+from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError
 from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece, digest_layout
 from runtime.weights.modules import NamedWeights, list_weights
 from runtime.weights.overlaps import check_no_overlap
 
 
+@pickle_by_public_name
 @dataclass(frozen=True, eq=False)
 class TensorShard:
     """A part of a tensor that you have sharded yourself.

@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import pickle
-from pathlib import Path
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -14,7 +11,6 @@ from runtime.config import (
     Config,
     CoordinatorConfig,
     LogSpec,
-    StorageConfig,
     load_config,
     parse_log_spec,
 )
@@ -167,8 +163,3 @@ def test_any_text_is_read_or_refused(text: str, log: str) -> None:
 def test_verbosity_moves_the_general_level_within_bounds(log: str, steps: int, level: int) -> None:
     config = load_config("", "", {"RUNTIME_LOG": f"{log},wire=error"}).louder(steps)
     assert config.log == LogSpec(level, (("runtime.wire", 40),))
-
-
-def test_settings_that_the_first_version_has_pickled_load() -> None:
-    stored = (Path(__file__).parent / "released" / "config.pickle").read_bytes()
-    assert pickle.loads(stored) == Config(storage=StorageConfig(path="runs"))

@@ -23,6 +23,15 @@ def test_a_released_dataset_goes_on_where_it_was(tmp_path):
     assert next_epoch == [15, 14, 11, 8, 19, 0, 2, 18, 4, 6]
 
 
+def test_a_dataset_of_version_0_7_goes_on_where_it_was(tmp_path):
+    (tmp_path / "rows.jsonl").write_text("".join(f'{{"x": {x}}}\n' for x in range(20)))
+    # It is not shuffled, and has given three rows.
+    stored = RELEASED_PICKLE.with_name("dataset-0.7.pickle").read_bytes()
+    dataset = pickle.loads(stored.replace(b"FOLDER", bytes(tmp_path)))
+
+    assert [row["x"] for row in dataset] == list(range(3, 20))
+
+
 def test_released_datasets_load_and_are_pickled_again_without_their_files(tmp_path):
     datasets = pickle.loads(pickle.dumps(load_datasets(tmp_path)))
 

@@ -18,7 +18,7 @@ from typing import NamedTuple
 from runtime.agent.inspected import InspectedWorker
 from runtime.agent.outside_stacks import LOOK_TIMEOUT_S, OutsideStackReader, read_process_state
 from runtime.diagnosis.looks import ChildLook
-from runtime.processes import process_stats, proctable
+from runtime.processes import proctable
 from runtime.processes.disks import run_on_disk
 from runtime.processes.proctable import ProcessInfo
 
@@ -102,9 +102,9 @@ async def _look_at_child(
 
 async def _measure_cpu_percent(pid: int) -> float:
     started = time.monotonic()
-    before = process_stats.read_stats(pid)
+    before = proctable.read_process(pid)
     await asyncio.sleep(_CPU_MEASUREMENT_S)
-    after = process_stats.read_stats(pid)
+    after = proctable.read_process(pid)
     if before is None or after is None:
         return 0.0
     return 100 * (after.cpu_s - before.cpu_s) / (time.monotonic() - started)

@@ -32,15 +32,6 @@ _ERROR_DETAIL_TYPES = {"stage": str, "timed_out": bool}
 _MSGPACK_INTEGER_RANGE = range(-(1 << 63), 1 << 64)
 """The integers that msgpack can encode."""
 
-# These are indices in /proc/PID/stat, counted from the field after the name.
-_STAT_STATE_INDEX = 0
-_STAT_FLAGS_INDEX = 6
-_STAT_START_TIME_INDEX = 19
-_STAT_EXIT_CODE_INDEX = 49
-
-_EXITED_STATES = (b"Z", b"X")
-_PF_EXITING = 0x4
-
 # These three come from linux/pidfd.h.
 _PIDFD_GET_INFO = 0xC040FF0B
 _PIDFD_INFO_STRUCT = struct.Struct("=Q52xi")
@@ -62,11 +53,11 @@ def is_exiting(pid: int) -> bool:
 
     That takes long for a large one, and others can see its connections close before it is gone.
     """
-    fields = _read_stat_fields(pid)
-    if not fields:
+    info = proctable.read_process(pid)
+    if info is None:
         return proctable.is_gone(pid)
     # gVisor shows no flags, so there the state has to tell.
-    return _has_exiting_flag(fields) or fields[_STAT_STATE_INDEX] in _EXITED_STATES
+    return info.has_exiting_flag or info.has_exited
 
 
 def read_exit_status(process: ProcessInfo | None, pidfd: int | None) -> ExitStatus | None:
@@ -93,18 +84,17 @@ def read_exit_status(process: ProcessInfo | None, pidfd: int | None) -> ExitStat
 
 def _read_status_of_zombie(process: ProcessInfo) -> ExitStatus | None:
     """Return the status that /proc shows for a process that is not reaped yet, if it is true."""
-    fields = _read_stat_fields(process.pid)
-    if len(fields) <= _STAT_EXIT_CODE_INDEX or fields[_STAT_STATE_INDEX] not in _EXITED_STATES:
+    zombie = proctable.read_process(process.pid)
+    if zombie is None or not zombie.has_exited:
         return None
-    if int(fields[_STAT_START_TIME_INDEX]) != process.started:
+    if zombie.started != process.started:
         return None  # Another process has got the pid.
 
     # A 0 may only fill the field. gVisor does that, and fills the flags likewise. Linux does it
     # for a process that we may not trace.
-    wait_status = int(fields[_STAT_EXIT_CODE_INDEX])
-    if wait_status == 0 and not (_has_exiting_flag(fields) and _may_trace_zombie(process.pid)):
+    if zombie.wait_status == 0 and not (zombie.has_exiting_flag and _may_trace_zombie(zombie.pid)):
         return None
-    return ExitStatus.from_status(wait_status)
+    return ExitStatus.from_status(zombie.wait_status)
 
 
 def _may_trace_zombie(pid: int) -> bool:
@@ -115,19 +105,6 @@ def _may_trace_zombie(pid: int) -> bool:
         # The link is missing as well if the zombie has been reaped just now.
         return isinstance(error, FileNotFoundError) and os.path.exists(f"/proc/{pid}")
     return True
-
-
-def _has_exiting_flag(stat_fields: list[bytes]) -> bool:
-    return bool(int(stat_fields[_STAT_FLAGS_INDEX]) & _PF_EXITING)
-
-
-def _read_stat_fields(pid: int) -> list[bytes]:
-    """Return the fields of /proc/PID/stat after the name, or none if the file cannot be read."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except OSError:
-        return []
-    return stat.rpartition(b")")[2].split()
 
 
 def add_error_file(death: Death, path: str) -> Death:

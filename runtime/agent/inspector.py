@@ -31,7 +31,7 @@ from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.rank_waits import select_newest
 from runtime.diagnosis.worker_state import Arrivals
-from runtime.processes import process_stats
+from runtime.processes import proctable
 from runtime.status.progress import read_progress
 from runtime.status.pulse import read_pulse
 
@@ -216,7 +216,7 @@ class HostInspector(aio.Service):
 
 
 def _take_sample(worker: InspectedWorker) -> Sample:
-    stats = process_stats.read_stats(worker.pid)
+    stats = proctable.read_process(worker.pid)
     return Sample(
         step=read_progress(worker.spec).get("step"),
         pulse=read_pulse(worker.spec),

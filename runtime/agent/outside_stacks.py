@@ -14,7 +14,7 @@ from runtime.base import threads
 from runtime.base.user_code import is_user_file
 from runtime.diagnosis.looks import ProcessState
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
-from runtime.processes import process_stats, py_spy
+from runtime.processes import proctable, py_spy
 from runtime.processes.disks import run_on_disk
 
 LOOK_TIMEOUT_S = 1.0
@@ -43,12 +43,12 @@ _Stacks = tuple[ThreadStack, ...]
 
 def read_process_state(pid: int) -> tuple[ProcessState, str]:
     """Return a process's state and, if it is stopped or in the kernel, the kernel's function."""
-    stats = process_stats.read_stats(pid)
+    stats = proctable.read_process(pid)
     if stats is None:
         return "gone", ""
     state = _STATES_BY_LETTER.get(stats.state, "asleep")
     if state in ("stopped", "in the kernel"):
-        return state, process_stats.read_kernel_function(pid)
+        return state, proctable.read_kernel_function(pid)
     return state, ""
 
 

@@ -15,8 +15,8 @@ from typing import BinaryIO
 
 from runtime.base import syscalls
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack
-from runtime.processes import process_stats
-from runtime.processes.process_stats import ProcessStats
+from runtime.processes import proctable
+from runtime.processes.proctable import ProcessInfo
 from runtime.status.watcher_protocol import STACK_SIGNAL
 
 _POLL_INTERVAL_S = 0.001
@@ -34,7 +34,7 @@ async def collect_stacks(pid: int, stack_file: str, deadline: float) -> tuple[Th
     """
     loop = asyncio.get_running_loop()
     started = loop.time()
-    stats_before = _read_thread_stats(pid)
+    stats_before = _read_thread_process(pid)
     frames_by_thread = await signal_threads(pid, stack_file, deadline)
     if not frames_by_thread:
         return ()
@@ -54,7 +54,7 @@ async def signal_threads(
     """Return the frames of each thread that writes them to `stack_file` by the loop's time
     `deadline`. This must never run twice at once for one process.
     """
-    stats = _read_thread_stats(pid)
+    stats = _read_thread_process(pid)
     # The threads that matter most come first, in case the time runs out.
     thread_ids = sorted(stats, key=lambda tid: (stats[tid].state != "R", tid != pid))
     frames_by_thread = {}
@@ -97,11 +97,11 @@ def _open_emptied_file(path: str) -> BinaryIO:
 
 async def _signal_thread(pid: int, thread_id: int, file: BinaryIO) -> str:
     """Make one thread write its stack to `file`, and return that. Return "" if it would not."""
-    stats = process_stats.read_stats(pid, thread_id)
+    stats = proctable.read_process(pid, thread_id)
     # A thread that is stuck in the kernel would write at some later time, into another's stack.
     if stats is None or stats.state not in "RS":
         return ""
-    if not process_stats.would_handle_signal(pid, thread_id, STACK_SIGNAL):
+    if not proctable.would_handle_signal(pid, thread_id, STACK_SIGNAL):
         return ""
     try:
         syscalls.tgkill(pid, thread_id, STACK_SIGNAL)
@@ -111,19 +111,19 @@ async def _signal_thread(pid: int, thread_id: int, file: BinaryIO) -> str:
     # The signal is pending at first, and then blocked until its handler returns. For an instant
     # in between it is neither, so one reading is not enough.
     calm_readings = 0
-    while calm_readings < 2 and process_stats.read_stats(pid, thread_id) is not None:
+    while calm_readings < 2 and proctable.read_process(pid, thread_id) is not None:
         await asyncio.sleep(_POLL_INTERVAL_S)
-        is_calm = process_stats.would_handle_signal(pid, thread_id, STACK_SIGNAL)
+        is_calm = proctable.would_handle_signal(pid, thread_id, STACK_SIGNAL)
         calm_readings = calm_readings + 1 if is_calm else 0
     return file.read().decode(errors="replace")
 
 
-def _read_thread_stats(pid: int) -> dict[int, ProcessStats]:
-    stats = {tid: process_stats.read_stats(pid, tid) for tid in process_stats.list_thread_ids(pid)}
+def _read_thread_process(pid: int) -> dict[int, ProcessInfo]:
+    stats = {tid: proctable.read_process(pid, tid) for tid in proctable.list_thread_ids(pid)}
     return {thread_id: each for thread_id, each in stats.items() if each is not None}
 
 
-def _find_gil_holder(pid: int, stats_before: dict[int, ProcessStats]) -> int | None:
+def _find_gil_holder(pid: int, stats_before: dict[int, ProcessInfo]) -> int | None:
     """Return which of these Python threads holds the GIL, or None if that cannot be told.
 
     The GIL has been held for seconds, so the other threads have come to rest. If exactly one is
@@ -131,7 +131,7 @@ def _find_gil_holder(pid: int, stats_before: dict[int, ProcessStats]) -> int | N
     """
     computing = []
     for thread_id, before in stats_before.items():
-        now = process_stats.read_stats(pid, thread_id)
+        now = proctable.read_process(pid, thread_id)
         if now is not None and now.state == before.state == "R" and now.cpu_s > before.cpu_s:
             computing.append(thread_id)
     return computing[0] if len(computing) == 1 else None

@@ -19,8 +19,7 @@ Starting and ending processes:
 Watching processes:
     watch.py        reports a process's exit to the event loop
     family.py       finds and kills everything that a process has started
-    proctable.py    reads /proc
-    process_stats.py  reads the state, CPU time and memory of a process and its threads
+    proctable.py    reads the state, CPU time and memory of processes and threads from /proc
     py_spy.py       reads the stacks of another process
     nvidia_smi.py   reads the use of the GPUs
     tools.py        runs those two programs

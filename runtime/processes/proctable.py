@@ -1,7 +1,8 @@
-"""Read the kernel's process table from /proc.
+"""Read from /proc which processes there are, and what they and their threads are doing.
 
 The launcher, the reaper and every worker import this module first, so it uses neither asyncio
-nor psutil.
+nor psutil. Only `read_command_line` needs the lock on a process's memory, so the others do not
+block on a process that is stuck in the kernel.
 """
 
 from __future__ import annotations
@@ -11,19 +12,31 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 _RESOURCE_TRACKER_COMMAND_TEXT = b"from multiprocessing.resource_tracker import main"
+_TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_PF_EXITING = 0x4
 
 
 class ProcessInfo(NamedTuple):
-    """One process, as /proc/PID/stat describes it."""
+    """One process or thread, as /proc/PID/stat describes it."""
 
     pid: int
     name: str
     state: str
-    """The kernel's letter for the state, such as "R" (running) or "Z" (zombie)."""
+    """The kernel's letter for the state, such as "R" (running) or "Z" (zombie).
+
+    That of a process is its main thread's.
+    """
     parent: int
     session: int
     started: int
     """The start time in clock ticks since boot. A later process with the same pid has another."""
+    cpu_s: float = 0.0
+    memory_bytes: int = 0
+    has_exiting_flag: bool = False
+    """True if the kernel has begun to end the process. gVisor never sets this."""
+    wait_status: int = 0
+    """What `waitpid` would say of a zombie. It is 0, too, where the kernel does not tell."""
 
     @property
     def has_exited(self) -> bool:
@@ -31,16 +44,17 @@ class ProcessInfo(NamedTuple):
         return self.state in "ZX"
 
 
-def read_process(pid: int) -> ProcessInfo | None:
-    """Return what /proc says about a process, or None if the process is gone or hidden."""
-    try:
-        with open(f"/proc/{pid}/stat", "rb") as file:
-            line = file.read().decode(errors="replace")
-    except OSError:
-        return None
+def read_process(pid: int, thread_id: int | None = None) -> ProcessInfo | None:
+    """Return what /proc says about a process or one of its threads, or None if that is gone or
+    hidden.
+    """
+    path = f"/proc/{pid}/stat" if thread_id is None else f"/proc/{pid}/task/{thread_id}/stat"
     # The name stands in parentheses, and may itself contain spaces and parentheses.
-    up_to_name, _, after_name = line.rpartition(")")
+    up_to_name, _, after_name = _read_text(path).rpartition(")")
     fields = after_name.split()
+    if not fields:
+        return None
+    # proc(5) counts from the pid, so its number of each field is higher by 3.
     return ProcessInfo(
         pid=pid,
         name=up_to_name.partition("(")[2],
@@ -48,6 +62,10 @@ def read_process(pid: int) -> ProcessInfo | None:
         parent=int(fields[1]),
         session=int(fields[3]),
         started=int(fields[19]),
+        cpu_s=(int(fields[11]) + int(fields[12])) / _TICKS_PER_SECOND,
+        memory_bytes=int(fields[21]) * _PAGE_BYTES,
+        has_exiting_flag=bool(int(fields[6]) & _PF_EXITING),
+        wait_status=int(fields[49]) if len(fields) > 49 else 0,
     )
 
 
@@ -146,3 +164,41 @@ def is_resource_tracker(pid: int) -> bool:
     and then exits by itself. If it is killed first, it removes nothing.
     """
     return _RESOURCE_TRACKER_COMMAND_TEXT in read_command_line(pid)
+
+
+def list_thread_ids(pid: int) -> list[int]:
+    """Return the kernel's ids of a process's threads, oldest first. The main thread has `pid`."""
+    try:
+        return [int(name) for name in os.listdir(f"/proc/{pid}/task")]
+    except OSError:
+        return []
+
+
+def read_kernel_function(pid: int) -> str:
+    """Return the kernel function in which a process sleeps, or "" if the kernel does not tell."""
+    name = _read_text(f"/proc/{pid}/wchan").strip()
+    return "" if name == "0" else name
+
+
+def would_handle_signal(pid: int, thread_id: int, number: int) -> bool:
+    """Return whether a thread would run a handler for a signal that is sent to it now.
+
+    That is so if the process catches the signal, and the thread neither blocks it nor has one
+    pending already.
+    """
+    masks = {}
+    for line in _read_text(f"/proc/{pid}/task/{thread_id}/status").splitlines():
+        key, _, value = line.partition(":")
+        if key in ("SigCgt", "SigBlk", "SigPnd"):
+            masks[key] = int(value, 16)
+    handled = masks.get("SigCgt", 0) & ~masks.get("SigBlk", 0) & ~masks.get("SigPnd", 0)
+    return bool(handled & (1 << (number - 1)))
+
+
+def _read_text(path: str) -> str:
+    """Return the contents of a file in /proc, or "" if its process is gone."""
+    try:
+        with open(path, "rb") as file:
+            return file.read().decode(errors="replace")
+    except OSError:
+        return ""

@@ -14,7 +14,7 @@ from contextlib import suppress
 from weakref import WeakSet
 
 from runtime.base import syscalls, threads
-from runtime.processes import process_stats, proctable, spawn
+from runtime.processes import proctable, spawn
 from runtime.processes.family import Family
 
 _MIN_POLL_INTERVAL_S = 0.01
@@ -81,7 +81,7 @@ class ExitWatcher:
         if self._process is not None and current.started != self._process.started:
             return True
         # A process looks like a zombie as soon as its first thread has ended.
-        return current.has_exited and len(process_stats.list_thread_ids(self._pid)) <= 1
+        return current.has_exited and len(proctable.list_thread_ids(self._pid)) <= 1
 
 
 class ChildWatcher:

@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from runtime.agent import exits
 from runtime.agent.exits import is_exiting, read_exit_status
 from runtime.base import syscalls
 from runtime.processes import proctable, spawn
@@ -83,11 +82,12 @@ def test_a_later_process_with_the_same_pid_is_neither_read_nor_killed():
 
 def test_the_zeros_of_gvisor_are_no_good_end(monkeypatch):
     # gVisor's line for a zombie has its state and its start time, but no flags and no exit code.
-    fields = [b"Z", *[b"0"] * 18, b"13", *[b"0"] * 30]
-    monkeypatch.setattr(exits, "_read_stat_fields", lambda pid: fields)
-    info = proctable.read_process(os.getpid())._replace(started=13)
-    assert read_exit_status(info, None) is None
-    assert is_exiting(info.pid)
+    line = " ".join(["7 (python) Z", *["0"] * 18, "13", *["0"] * 30])
+    with monkeypatch.context() as patch:
+        patch.setattr(proctable, "_read_text", lambda path: line)
+        info = proctable.read_process(os.getpid())
+        assert read_exit_status(info, None) is None
+        assert is_exiting(info.pid)
 
 
 def test_the_zero_that_linux_shows_to_another_user_is_no_good_end():

@@ -6,13 +6,11 @@ import fcntl
 import json
 import logging
 import os
-import re
 import struct
 import time
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 from runtime.base.messages import decode, encode
@@ -36,11 +34,6 @@ _MSGPACK_INTEGER_RANGE = range(-(1 << 63), 1 << 64)
 _PIDFD_GET_INFO = 0xC040FF0B
 _PIDFD_INFO_STRUCT = struct.Struct("=Q52xi")
 _PIDFD_INFO_EXIT = 8
-
-_MEMORY_CGROUP_LINE = re.compile(r"^\d+:(memory|):(.*)", re.MULTILINE)
-"""Matches the controller ("memory" in version 1, empty in version 2) and the cgroup's path."""
-
-_OOM_KILL_LINE = re.compile(r"^oom_kill (\d+)", re.MULTILINE)
 
 
 def read_wall_clock() -> float:
@@ -187,24 +180,6 @@ def _backdate_death_to_error(death: Death, raised: float) -> Death:
     if death.host_time is None or raised >= death.host_time:
         return death
     return replace(death, host_time=raised, at=death.at - (death.host_time - raised))
-
-
-def count_oom_kills() -> int:
-    """Return how often the kernel has killed for lack of memory in our cgroup, or 0 if unknown."""
-    try:
-        own_cgroups = Path("/proc/self/cgroup").read_text()
-    except OSError:
-        return 0
-    for controller, own_group in _MEMORY_CGROUP_LINE.findall(own_cgroups):
-        file_name = "memory.oom_control" if controller else "memory.events"
-        # A container may have its own group mounted at the root.
-        for group in (own_group, ""):
-            with suppress(OSError):
-                counters = Path(f"/sys/fs/cgroup/{controller}{group}/{file_name}").read_text()
-                match = _OOM_KILL_LINE.search(counters)
-                if match:
-                    return int(match[1])
-    return 0
 
 
 def explain_memory_excess(spec: WorkerSpec, pid: int) -> str:

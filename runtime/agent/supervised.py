@@ -12,10 +12,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from runtime.agent.exits import count_oom_kills, is_exiting
+from runtime.agent.exits import is_exiting
 from runtime.control.failures import Death
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
+from runtime.processes.cgroups import count_oom_kills
 from runtime.processes.family import Family
 from runtime.processes.jobdir import locate_stop_note
 from runtime.processes.output import Capture

@@ -31,7 +31,6 @@ import msgspec
 
 from runtime.agent.exits import (
     add_error_file,
-    count_oom_kills,
     explain_memory_excess,
     read_wall_clock,
 )
@@ -61,6 +60,7 @@ from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
+from runtime.processes.cgroups import count_oom_kills
 from runtime.processes.disks import run_on_disk
 from runtime.processes.family import Family
 from runtime.processes.output import Capture, Outputs

@@ -23,7 +23,7 @@ Watching processes:
     py_spy.py       reads the stacks of another process
     nvidia_smi.py   reads the use of the GPUs
     tools.py        runs those two programs
-    cgroups.py      reads memory limits
+    cgroups.py      reads memory limits, and counts the kills for exceeding them
 
 Pipes and output:
     channel.py      frames between the launcher and an agent

@@ -32,7 +32,7 @@ class MemoryLimit(NamedTuple):
         limit for memory and swap together.
         """
         # The counter "cache" would include shared memory, which cannot be dropped.
-        counters = _read_memory_stat(self.folder)
+        counters = _read_counters(self.folder / "memory.stat")
         caches = counters.get("total_active_file", 0) + counters.get("total_inactive_file", 0)
         room = self.size - self._read_setting("memory.usage_in_bytes", 0)
         if self._read_setting("memory.swappiness", 0) > 0:
@@ -43,7 +43,7 @@ class MemoryLimit(NamedTuple):
 
     def _measure_free_bytes_v2(self, free_swap: int) -> int:
         # The counter "file" would include shared memory, which cannot be dropped.
-        counters = _read_memory_stat(self.folder)
+        counters = _read_counters(self.folder / "memory.stat")
         names = ("active_file", "inactive_file", "slab_reclaimable")
         caches = sum(counters.get(name, 0) for name in names)
         room = self.size - self._read_setting("memory.current", 0)
@@ -58,13 +58,22 @@ class MemoryLimit(NamedTuple):
 def find_memory_limits(process: Path = _OWN_PROC_FOLDER) -> list[MemoryLimit]:
     """Return the limits of a process's cgroup and of those above it. All of them apply."""
     limits = []
-    for version, mount_point, inside in _find_memory_cgroups(process):
-        for level in (inside, *inside.parents):
-            folder = mount_point / level
-            size = _read_memory_limit(folder, version)
-            if size < _UNLIMITED_BYTES:
-                limits.append(MemoryLimit(folder, version, size))
+    for version, folder in _find_memory_cgroups(process):
+        size = _read_memory_limit(folder, version)
+        if size < _UNLIMITED_BYTES:
+            limits.append(MemoryLimit(folder, version, size))
     return limits
+
+
+def count_oom_kills(process: Path = _OWN_PROC_FOLDER) -> int:
+    """Return how often the kernel has killed for lack of memory in a process's cgroup, or 0."""
+    # A cgroup without a memory controller has no counter, and the next one above counts for it.
+    for version, folder in _find_memory_cgroups(process):
+        file_name = "memory.oom_control" if version == 1 else "memory.events"
+        counters = _read_counters(folder / file_name)
+        if "oom_kill" in counters:
+            return counters["oom_kill"]
+    return 0
 
 
 def _read_memory_limit(folder: Path, version: int) -> int:
@@ -72,12 +81,13 @@ def _read_memory_limit(folder: Path, version: int) -> int:
         return _read_number(folder / "memory.max", _UNLIMITED_BYTES)
     own_limit = _read_number(folder / "memory.limit_in_bytes", _UNLIMITED_BYTES)
     # This counter includes the cgroups above, which a container does not see.
-    inherited = _read_memory_stat(folder).get("hierarchical_memory_limit", _UNLIMITED_BYTES)
+    counters = _read_counters(folder / "memory.stat")
+    inherited = counters.get("hierarchical_memory_limit", _UNLIMITED_BYTES)
     return min(own_limit, inherited)
 
 
-def _find_memory_cgroups(process: Path) -> Iterator[tuple[int, Path, PurePosixPath]]:
-    """Yield version, mount point and the path below it, for the cgroups that may limit memory."""
+def _find_memory_cgroups(process: Path) -> Iterator[tuple[int, Path]]:
+    """Yield version and folder of the cgroups that may limit memory, from the process's own up."""
     paths = {}
     for line in _read_lines(process / "cgroup"):
         _, controllers, path = line.split(":", 2)
@@ -89,7 +99,9 @@ def _find_memory_cgroups(process: Path) -> Iterator[tuple[int, Path, PurePosixPa
     for version, root, mount_point in _find_cgroup_mounts(process):
         # A container often has only its own part of the tree mounted.
         if version in paths and paths[version].is_relative_to(root):
-            yield version, mount_point, paths[version].relative_to(root)
+            inside = paths[version].relative_to(root)
+            for level in (inside, *inside.parents):
+                yield version, mount_point / level
 
 
 def _find_cgroup_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
@@ -106,8 +118,8 @@ def _find_cgroup_mounts(process: Path) -> Iterator[tuple[int, str, Path]]:
             yield 1, root, Path(mount_point)
 
 
-def _read_memory_stat(folder: Path) -> dict[str, int]:
-    rows = (line.split() for line in _read_lines(folder / "memory.stat"))
+def _read_counters(file: Path) -> dict[str, int]:
+    rows = (line.split() for line in _read_lines(file))
     return {row[0]: int(row[1]) for row in rows if len(row) == 2}
 
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from runtime.agent.exits import add_error_file, count_oom_kills, is_exiting, read_wall_clock
+from runtime.agent.exits import add_error_file, is_exiting, read_wall_clock
 from runtime.control.failures import Death
 
 DEATH = Death("a-0", "a", 0)
@@ -82,7 +82,3 @@ def test_half_a_file_is_no_report_and_is_told(
 def test_the_wall_clock_is_that_of_files(tmp_path: Path) -> None:
     (tmp_path / "now").write_text("")
     assert abs((tmp_path / "now").stat().st_mtime - read_wall_clock()) < 5
-
-
-def test_kills_for_memory_are_counted_from_0() -> None:
-    assert count_oom_kills() >= 0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.processes.cgroups import find_memory_limits
+from runtime.processes.cgroups import count_oom_kills, find_memory_limits
 
 UNLIMITED_V1 = 9223372036854771712
 
@@ -62,3 +62,16 @@ def test_no_limit_and_the_limit_of_another_cgroup_count_for_nothing(find, tmp_pa
     assert not find_memory_limits(tmp_path)
     assert not find("4:memory:/\n", "/", "cgroup x memory", {"memory.limit_in_bytes": UNLIMITED_V1})
     assert not find("0::/ours\n", "/theirs", "cgroup2 cgroup2 rw", {"memory.max": 1000})
+
+
+def test_kills_are_counted_by_the_nearest_cgroup_that_has_a_counter(find, tmp_path):
+    files = {"memory.events": "oom 9\noom_kill 9", "job/memory.events": "oom 3\noom_kill 2"}
+    find("0::/job/step\n", "/", "cgroup2 cgroup2 rw", files)
+    assert count_oom_kills(tmp_path) == 2
+
+
+def test_kills_are_counted_in_a_container_that_sees_only_its_own_part(find, tmp_path):
+    files = {"memory.oom_control": "oom_kill_disable 0\nunder_oom 0\noom_kill 4"}
+    find("5:memory:/docker/abc\n", "/docker/abc", "cgroup cgroup rw,memory", files)
+    assert count_oom_kills(tmp_path) == 4
+    assert count_oom_kills(tmp_path / "no such process") == 0

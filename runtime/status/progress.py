@@ -9,7 +9,6 @@ a *ring* with its last points, from which the agent makes curves (`metric_histor
 
 from __future__ import annotations
 
-import mmap
 import os
 import struct
 import threading
@@ -22,16 +21,14 @@ from zlib import crc32
 import msgpack
 
 from runtime.plan.worker_spec import WorkerSpec
+from runtime.status.checked_record import map_file, read_record, write_record
 
 MAX_METRICS = 64
 _MAX_METRIC_NAME_LENGTH = 48
 _KEPT_NAME_ENDING = 12
 _MAX_STEP = (1 << 64) - 2
 _NO_STEP = _MAX_STEP + 1
-_READ_ATTEMPTS = 3
 
-_RECORD_HEADER = struct.Struct("II")
-"""The record's length and checksum. The checksum reveals a read that overlapped a write."""
 _RECORD_BYTES = 16 * 1024
 
 _RING_SLOT = struct.Struct("=QdI")
@@ -86,12 +83,8 @@ class ProgressFile:
         self._counts: list[int] = []
         self._non_finite: dict[int, tuple[int, int | None, float]] = {}
 
-        # Do not empty the file: another thread or a forked process may have it mapped.
-        with open(self._path, "a+b") as file:
-            # Allocate the space now. Otherwise a full disk would cause a SIGBUS later.
-            os.posix_fallocate(file.fileno(), 0, _RECORD_BYTES)
-            file.truncate(_FILE_BYTES)  # A ring takes no space until it is used.
-            self._mapped_file = mmap.mmap(file.fileno(), _FILE_BYTES)
+        # A ring takes no space until it is used.
+        self._mapped_file = map_file(self._path, _FILE_BYTES, allocated_size=_RECORD_BYTES)
 
     def write(self, step: int | None, metrics: Mapping[str, Any]) -> None:
         """Store the step, and update the given metrics. Skip values that are not single numbers."""
@@ -115,9 +108,7 @@ class ProgressFile:
             "counts": self._counts,
             "non_finite": list(self._non_finite.values()),
         }
-        record = msgpack.packb(progress)
-        header = _RECORD_HEADER.pack(len(record), crc32(record))
-        self._mapped_file[: _RECORD_HEADER.size + len(record)] = header + record
+        write_record(self._mapped_file, 0, msgpack.packb(progress))
 
     def _is_beyond_limit(self, name: str) -> bool:
         return len(self._counts) >= MAX_METRICS and _shorten_name(name) not in self._rings
@@ -176,7 +167,7 @@ class ProgressReader:
         points: dict[str, list[ReportedPoint]] = {}
         non_finite = []
         with suppress(OSError, struct.error), open(self._path, "rb", buffering=0) as file:
-            record = _read_record(file.fileno())
+            record = _load_record(file.fileno())
             if not record:
                 return points, []
             self.step = record["step"]
@@ -197,11 +188,8 @@ class ProgressReader:
 
 def read_progress(spec: WorkerSpec) -> dict[str, Any]:
     """Return the "step" and "metrics" of a local worker, or `{}` if it has not reported any."""
-    with (
-        suppress(OSError, struct.error),
-        open(_get_progress_file_path(spec), "rb", buffering=0) as file,
-    ):
-        record = _read_record(file.fileno())
+    with suppress(OSError), open(_get_progress_file_path(spec), "rb", buffering=0) as file:
+        record = _load_record(file.fileno())
         if record:
             return {"step": record["step"], "metrics": record["metrics"]}
     return {}
@@ -213,15 +201,10 @@ def read_steps(specs: Iterable[WorkerSpec]) -> dict[str, int]:
     return {name: step for name, step in steps.items() if step is not None}
 
 
-def _read_record(fd: int) -> dict[str, Any]:
+def _load_record(fd: int) -> dict[str, Any]:
     """Return the record of an open progress file, or `{}` if no whole one can be read."""
-    for _ in range(_READ_ATTEMPTS):
-        page = os.pread(fd, _RECORD_BYTES, 0)
-        size, checksum = _RECORD_HEADER.unpack_from(page)
-        record = page[_RECORD_HEADER.size : _RECORD_HEADER.size + size]
-        if size and crc32(record) == checksum:
-            return dict(msgpack.unpackb(record))
-    return {}
+    record = read_record(fd, 0, _RECORD_BYTES)
+    return {} if record is None else dict(msgpack.unpackb(record))
 
 
 def _read_points(fd: int, name: str, index: int, numbers: range) -> list[ReportedPoint]:

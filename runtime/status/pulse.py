@@ -10,13 +10,12 @@ Every worker imports this module as it starts, so it must stay light.
 from __future__ import annotations
 
 import marshal
-import mmap
 import os
-import struct
 import time
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
-from zlib import crc32
+from typing import TYPE_CHECKING, NamedTuple
+
+from runtime.status.checked_record import map_file, read_record, write_record
 
 if TYPE_CHECKING:
     from runtime.diagnosis.worker_state import Pulse
@@ -29,12 +28,9 @@ _MAX_WAIT_DESCRIPTION_LENGTH = 80
 PhaseRecord = tuple[str, float, float | None]
 """A phase's name, the `time.monotonic()` at which it began, and its timeout in seconds."""
 
-_RECORD_HEADER = struct.Struct("II")
-"""A record's length and checksum. The checksum reveals a read that overlapped a write."""
 _COUNTERS_OFFSET = 0
 _PHASES_OFFSET = 1024
 _PULSE_FILE_BYTES = 4096
-_READ_ATTEMPTS = 5
 
 
 class PulseCounters(NamedTuple):
@@ -54,10 +50,7 @@ class PulseFile:
 
     def __init__(self, spec: WorkerSpec) -> None:
         self._path = _locate_pulse_file(spec)
-        with open(self._path, "a+b", buffering=0) as file:
-            # Allocate the space now. Otherwise a full disk would cause a SIGBUS later.
-            os.posix_fallocate(file.fileno(), 0, _PULSE_FILE_BYTES)
-            self._mapped_file = mmap.mmap(file.fileno(), _PULSE_FILE_BYTES)
+        self._mapped_file = map_file(self._path, _PULSE_FILE_BYTES, _PULSE_FILE_BYTES)
         self.write_phases(None, None)
         self.write_counters(PulseCounters())
 
@@ -66,21 +59,16 @@ class PulseFile:
         fields = counters._asdict()
         fields["waiting_for"] = counters.waiting_for[:_MAX_WAIT_DESCRIPTION_LENGTH]
         fields["at"] = time.monotonic()
-        self._write_record(_COUNTERS_OFFSET, fields)
+        write_record(self._mapped_file, _COUNTERS_OFFSET, marshal.dumps(fields))
 
     def write_phases(self, innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> None:
         """Store the innermost open phase, and the open phase whose timeout runs out first."""
-        self._write_record(_PHASES_OFFSET, (innermost, first_due))
+        write_record(self._mapped_file, _PHASES_OFFSET, marshal.dumps((innermost, first_due)))
 
     def remove(self) -> None:
         """Remove the file, which tells the agent that this worker has no watcher any more."""
         with suppress(OSError):
             os.unlink(self._path)
-
-    def _write_record(self, offset: int, values: Any) -> None:
-        record = marshal.dumps(values)
-        data = _RECORD_HEADER.pack(len(record), crc32(record)) + record
-        self._mapped_file[offset : offset + len(data)] = data
 
 
 def read_pulse(spec: WorkerSpec) -> Pulse | None:
@@ -90,33 +78,21 @@ def read_pulse(spec: WorkerSpec) -> Pulse | None:
     """
     from runtime.diagnosis.worker_state import Pulse  # Its dataclasses take milliseconds to make.
 
-    with suppress(OSError), open(_locate_pulse_file(spec), "rb", buffering=0) as file:
-        for _ in range(_READ_ATTEMPTS):
-            page = os.pread(file.fileno(), _PULSE_FILE_BYTES, 0)
-            counters = _parse_record(page, _COUNTERS_OFFSET)
-            phases = _parse_record(page, _PHASES_OFFSET)
-            if counters is not None and phases is not None:
-                name, since, timeout_s = _choose_phase(*phases)
-                counters["waiting_for"] = _replace_surrogates(counters["waiting_for"])
-                return Pulse(
-                    **counters,
-                    phase=_replace_surrogates(name),
-                    phase_since=since,
-                    phase_timeout_s=timeout_s,
-                )
-    return None
-
-
-def _parse_record(page: bytes, offset: int) -> Any:
-    """Return the values of the record at `offset`, or None if it is missing or half written."""
-    start = offset + _RECORD_HEADER.size
-    if len(page) < start:
+    try:
+        with open(_locate_pulse_file(spec), "rb", buffering=0) as file:
+            counters_record = read_record(file.fileno(), _COUNTERS_OFFSET, _PULSE_FILE_BYTES)
+            phases_record = read_record(file.fileno(), _PHASES_OFFSET, _PULSE_FILE_BYTES)
+    except OSError:
         return None
-    size, checksum = _RECORD_HEADER.unpack_from(page, offset)
-    record = page[start : start + size]
-    if not size or crc32(record) != checksum:
+    if counters_record is None or phases_record is None:
         return None
-    return marshal.loads(record)
+
+    counters = marshal.loads(counters_record)
+    counters["waiting_for"] = _replace_surrogates(counters["waiting_for"])
+    name, since, timeout_s = _choose_phase(*marshal.loads(phases_record))
+    return Pulse(
+        **counters, phase=_replace_surrogates(name), phase_since=since, phase_timeout_s=timeout_s
+    )
 
 
 def _choose_phase(innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> PhaseRecord:

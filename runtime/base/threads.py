@@ -1,8 +1,8 @@
 """Run functions on daemon threads, which never keep a process from ending.
 
 For one function there are `start_daemon` (no result), `run_on_thread` (a future) and
-`run_with_timeout` (the result, within a limit). For a stream of work there are `ThreadRunner` (a
-fixed number of threads) and `ElasticThreadPool` (as many as are needed).
+`run_with_timeout` (the result, within a limit). For a stream of work there is `ThreadRunner`, and
+its variant `ElasticThreadPool`, whose idle threads end.
 
 Work that must finish before the process ends belongs in `serial.py`, and a coroutine in
 `loop_thread.py`. Every worker imports this module, so it must not import asyncio.
@@ -16,7 +16,6 @@ import queue
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from typing import Protocol, TypeVar, TypeVarTuple
 
 from runtime.base import limits
@@ -89,12 +88,15 @@ class SyncRunner(Protocol):
 class ThreadRunner:
     """Runs work on at most `threads` daemon threads. With one thread it is a `SyncRunner`.
 
-    The threads start when work is submitted. Each calls `prepare` first, for example to set its
-    GPU. They are daemons, because a handler that hangs must not keep its process alive.
+    A thread is added when all are busy, and stays until `stop` or `finish`. Each calls `prepare`
+    first, for example to set its GPU. They are daemons, because a handler that hangs must not keep
+    its process alive.
     """
 
+    _is_elastic = False
+
     def __init__(
-        self, name: str, *, threads: int = 1, prepare: Callable[[], None] | None = None
+        self, name: str, *, threads: float = 1, prepare: Callable[[], None] | None = None
     ) -> None:
         self._name = name
         self._prepare = prepare
@@ -102,13 +104,21 @@ class ThreadRunner:
         self._threads: list[threading.Thread] = []
         self._work_queue: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
         """The work that waits for a thread. A None ends the thread that takes it."""
+        self._unfinished_work_count = 0
+        """How much of the submitted work is queued or running."""
+        self._lock = threading.RLock()  # A finalizer may submit work while its thread holds this.
 
     def submit(self, work: Callable[[], None]) -> None:
-        """Queue `work`. Raises `RuntimeError` if there is no thread and none can be started."""
-        # The work is queued first, so that a new thread begins with it at once.
-        self._work_queue.put(work)
-        if len(self._threads) < self._max_threads:
-            self._add_thread()
+        """Run `work` at once, or when a thread is free if there may be no more of them.
+
+        Raises `RuntimeError`, and drops `work`, if there is no thread and none can be started.
+        """
+        with self._lock:
+            wanted_threads = min(self._unfinished_work_count + 1, self._max_threads)
+            has_own_thread = len(self._threads) < wanted_threads and self._try_to_add_thread(work)
+            self._unfinished_work_count += 1
+        if not has_own_thread:
+            self._work_queue.put(work)
 
     def stop(self) -> None:
         """End the threads after their current work, and drop the work that is still queued."""
@@ -121,86 +131,48 @@ class ThreadRunner:
 
     def finish(self) -> None:
         """End the threads when they have done all the work that is queued."""
+        # This takes no lock, since a forked child may call it.
         for _ in self._threads:
+            self._unfinished_work_count += 1  # A thread that has ended is never free again.
             self._work_queue.put(None)
 
-    def _add_thread(self) -> None:
-        """Start one more thread. If not even the first can start, drop the work and raise."""
+    def _try_to_add_thread(self, work: Callable[[], None]) -> bool:
+        """Start a thread that begins with `work`. Return False if that has to wait for another."""
+        name = f"{self._name}-{len(self._threads)}"
         try:
-            thread = start_daemon(f"{self._name}-{len(self._threads)}", self._run_queued_work)
+            # A thread keeps its arguments for life, so it takes the work out of a list.
+            thread = start_daemon(name, self._run_queued_work, [work])
         except limits.ThreadLimitError:
-            if self._threads:
-                return  # The threads that exist will do the work.
-            with suppress(queue.Empty):
-                self._work_queue.get_nowait()
-            raise
+            if self._is_elastic or not self._threads:
+                raise
+            return False
         self._threads.append(thread)
+        return True
 
-    def _run_queued_work(self) -> None:
-        """Prepare this thread, and then run work until the runner is stopped."""
+    def _run_queued_work(self, first_work: list[Callable[[], None]]) -> None:
+        """Prepare this thread, and then run work until it is stopped or no longer needed."""
         try:
             if self._prepare is not None:
                 self._prepare()
         except Exception:
             # The thread goes on, so that each handler can tell its caller what is missing.
             logger.exception("%s: preparing the thread failed", self._name)
-        while (work := self._work_queue.get()) is not None:
+
+        timeout_s = _IDLE_THREAD_TIMEOUT_S if self._is_elastic else None
+        while True:
+            try:
+                work = first_work.pop() if first_work else self._work_queue.get(timeout=timeout_s)
+            except queue.Empty:
+                if self._try_to_retire_thread():
+                    return
+                continue
+            if work is None:
+                return
             try:
                 work()
             except BaseException:
                 # A handler has called `sys.exit()`. Its caller has been answered already.
                 logger.exception("%s: a handler asked the thread to end", self._name)
-            del work  # It may hold gigabytes, and the next work may be long in coming.
-
-
-class ElasticThreadPool:
-    """Runs work on daemon threads. It adds a thread when all are busy, and ends idle ones."""
-
-    def __init__(self, name: str, *, limit: float = math.inf) -> None:
-        self._name = name
-        self._limit = limit
-        self._work_queue: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
-        self._lock = threading.Lock()
-        self._thread_count = 0
-        self._unfinished_work_count = 0
-        """How much of the submitted work is queued or running."""
-
-    def submit(self, work: Callable[[], None]) -> None:
-        """Run `work` at once, or when a thread is free if there are `limit` of them.
-
-        Raises `RuntimeError`, and drops `work`, if it needs a thread and none can be started.
-        """
-        with self._lock:
-            self._unfinished_work_count += 1
-            needs_thread = self._thread_count < min(self._unfinished_work_count, self._limit)
-            if needs_thread:
-                self._thread_count += 1
-        if needs_thread:
-            self._add_thread()
-        self._work_queue.put(work)
-
-    def _add_thread(self) -> None:
-        try:
-            start_daemon(self._name, self._run_queued_work)
-        except RuntimeError:
-            with self._lock:
-                self._thread_count -= 1
-                self._unfinished_work_count -= 1
-            raise
-
-    def _run_queued_work(self) -> None:
-        """Run work until this thread has been idle for a while."""
-        while True:
-            try:
-                work = self._work_queue.get(timeout=_IDLE_THREAD_TIMEOUT_S)
-            except queue.Empty:
-                if self._try_to_retire_thread():
-                    return
-                continue
-            try:
-                work()
-            except Exception:
-                logger.exception("%s: work failed", self._name)
             del work  # It may hold gigabytes, and the next work may be long in coming.
             with self._lock:
                 self._unfinished_work_count -= 1
@@ -208,7 +180,19 @@ class ElasticThreadPool:
     def _try_to_retire_thread(self) -> bool:
         """Remove the calling idle thread from the pool. Return False if new work still needs it."""
         with self._lock:
-            is_spare = self._thread_count > self._unfinished_work_count
+            is_spare = len(self._threads) > self._unfinished_work_count
             if is_spare:
-                self._thread_count -= 1
+                self._threads.remove(threading.current_thread())
         return is_spare
+
+
+class ElasticThreadPool(ThreadRunner):
+    """A `ThreadRunner` that nobody has to stop, since its idle threads end.
+
+    Its work may wait for other work. So `submit` raises whenever a needed thread cannot be started.
+    """
+
+    _is_elastic = True
+
+    def __init__(self, name: str, *, limit: float = math.inf) -> None:
+        super().__init__(name, threads=limit)

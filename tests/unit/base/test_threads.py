@@ -38,6 +38,22 @@ def test_a_thread_keeps_nothing_of_the_work_that_it_has_done() -> None:
         time.sleep(0.001)
 
 
+def test_a_runner_adds_a_thread_for_each_work_that_would_wait_up_to_its_limit() -> None:
+    runner = ThreadRunner("test", threads=3)
+    all_running = threading.Barrier(4)
+    fourth = Work()
+    for _ in range(3):
+        runner.submit(lambda: all_running.wait(30))
+    runner.submit(fourth.run)
+    assert len(runner._threads) == 3
+    assert not fourth.done.is_set()
+    all_running.wait(30)
+    assert fourth.done.wait(30)
+    runner.finish()
+    for thread in runner._threads:
+        thread.join()
+
+
 def test_a_function_runs_on_a_named_daemon_thread() -> None:
     thread = run_on_thread("a name", threading.current_thread).result(30)
     assert (thread.name, thread.daemon) == ("a name", True)

@@ -59,6 +59,14 @@ def identify_launched_rank() -> RankIdentity:
     return RankIdentity(spec.info.rank, spec.info.world_size)
 
 
+def count_local_ranks() -> int:
+    """Return how many ranks the job or the launcher has started on this host."""
+    spec = context.get_identity()
+    if spec is None:
+        return ranks.get_local_world_size()
+    return int(spec.info.local_world_size)
+
+
 def is_process_group_as_launched() -> bool:
     """Return whether torch's default process group gives this process its launched rank."""
     distributed = get_torch_distributed()

@@ -20,6 +20,7 @@ from runtime.checkpoint.manager import CheckpointManager
 from runtime.errors import RuntimeFault
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.plan.hostinfo import count_gpus
+from runtime.transport import staging
 from runtime.transport.zmq_transport import PYZMQ_VERSION
 from runtime.worker import rank_setup
 from runtime.worker.identity import current_worker
@@ -136,6 +137,7 @@ def save_and_restore() -> dict[str, Any]:
     # A save whose memory cannot be pinned is right but slow, and only a warning tells.
     warnings = _WarningCollector()
     logging.getLogger("runtime.checkpoint").addHandler(warnings)
+    staging.logger.addHandler(warnings)
     _save_twice_and_compare(device)
     return {"device": str(device), "warnings": warnings.messages}
 

@@ -79,11 +79,3 @@ def find_other_saving_actor(store: Store) -> str | None:
     if owner in ("", spec.info.role) or owner in spec.job.roles:
         return None
     return owner if owner in context.fetch_roles(owner) else None
-
-
-def count_local_ranks() -> int:
-    """Return how many ranks of this host may be saving at this moment."""
-    spec = context.get_identity()
-    if spec is None:
-        return ranks.get_local_world_size()
-    return int(spec.info.local_world_size)

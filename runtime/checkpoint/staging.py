@@ -31,9 +31,10 @@ from runtime.base import limits, waits
 from runtime.base.aio import signal_first_done
 from runtime.base.futures import SafeFuture, wait_for_any
 from runtime.base.wait_records import OpenWait
+from runtime.calls.identity import count_local_ranks
 from runtime.checkpoint import background_saves
 from runtime.checkpoint.earlier_saves import AGENT_DID_NOT_ACCEPT
-from runtime.checkpoint.identity import SaverIdentity, count_local_ranks, identify_saver
+from runtime.checkpoint.identity import SaverIdentity, identify_saver
 from runtime.checkpoint.memory import StagingMemory
 from runtime.checkpoint.role_folders import Roles
 from runtime.control.commits.messages import BeginSave, describe_save_wait

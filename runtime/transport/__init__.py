@@ -10,7 +10,8 @@ mean is defined in `wire/`, and what is done about them in `calls/`.
                        socket), unix_framing (messages in a byte stream), unix_listener
     ZeroMQ             zmq_transport, zmq_router (makes and ends links), zmq_engine (sends and
                        receives), zmq_link, zmq_socket; pieces sends large buffers in pieces
-    shared memory      shared_memory, segments; arena bounds its size on a host
+    shared memory      shared_memory, segments; arena bounds its size on a host. staging reserves
+                       and pins the memory for copies of checkpoints and weights
     for both ways      outbox, memory, failures, link_timer
 
 `docs/contributing/wire.md` describes the protocol. This code runs for every call, so it avoids

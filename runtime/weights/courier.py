@@ -19,6 +19,7 @@ from torch.distributed import Store  # type: ignore[attr-defined]
 
 from runtime.base.threads import start_daemon
 from runtime.processes.spawn import WARNING_SIGNALS
+from runtime.transport.staging import MemoryPin
 from runtime.weights.courier_messages import (
     Connect,
     CourierAnswer,
@@ -31,7 +32,6 @@ from runtime.weights.courier_messages import (
 )
 from runtime.weights.group_backend import TensorMessage
 from runtime.weights.nccl_backend import NcclBackend
-from runtime.wire.pinned_memory import pin_memory, unpin_memory
 
 
 def main(lifeline_descriptor: int) -> None:
@@ -87,7 +87,7 @@ class _CourierGroup:
         self._store = _SendersStore(connection)
         self._backend: NcclBackend | None = None
         self._device = torch.device("cuda")
-        self._pinned_memory: memoryview | None = None
+        self._pin = MemoryPin("side groups")
         self._host_bytes = torch.empty(0, dtype=torch.uint8)
         self._gpu_bytes = self._host_bytes
 
@@ -105,7 +105,7 @@ class _CourierGroup:
         aborter.join()
         if self._backend is not None:
             self._backend.destroy()
-        self._unpin_memory()
+        self._pin.release()
         self._connection.close()
 
     def _serve_next_request(self) -> None:
@@ -128,22 +128,16 @@ class _CourierGroup:
         self._backend.connect()
 
     def _map_memory(self, size_bytes: int) -> None:
-        self._unpin_memory()
+        self._pin.release()
         descriptor = receive_descriptor(self._connection.socket)
         try:
             memory = memoryview(mmap.mmap(descriptor, size_bytes))
         finally:
             os.close(descriptor)
-        with suppress(RuntimeError):  # Pageable memory is only slower.
-            pin_memory(memory, self._device)
-            self._pinned_memory = memory
+        self._pin = MemoryPin("side groups")
+        self._pin.try_once(memory, self._device)
         self._host_bytes = torch.frombuffer(memory, dtype=torch.uint8)
         self._gpu_bytes = torch.empty(size_bytes, dtype=torch.uint8, device=self._device)
-
-    def _unpin_memory(self) -> None:
-        if self._pinned_memory is not None:
-            unpin_memory(self._pinned_memory, self._device)
-            self._pinned_memory = None
 
     def _send_round(self, request: SendRound) -> None:
         assert self._backend is not None

@@ -19,14 +19,13 @@ import torch
 from runtime.base import gpu, syscalls
 from runtime.base.geometry import Box
 from runtime.base.phrases import format_size
-from runtime.checkpoint import memory_budget
-from runtime.checkpoint.identity import count_local_ranks
+from runtime.calls.identity import count_local_ranks
 from runtime.errors import ResourceInsufficientError
+from runtime.transport import staging
 from runtime.transport.segments import SharedSegment, align_size
 from runtime.weights.layouts import PLAIN_FLOATS, RankLayout
 from runtime.weights.messages import MappingAddress
 from runtime.weights.shards import LocalTensors, get_dtype, name_dtype
-from runtime.wire.pinned_memory import pin_memory, unpin_memory
 
 logger = logging.getLogger(__name__)
 
@@ -80,8 +79,7 @@ class PublishedCopy:
         self._memory[:_TOKEN_BYTES] = token
         self.address = MappingAddress(os.getpid(), self._segment.fd, size, token)
         self.tensors = _view_tensors(self._memory, layout)
-        self._has_tried_to_pin_memory = False
-        self._unpinner: weakref.finalize[[memoryview, torch.device], PublishedCopy] | None = None
+        self._pin = staging.MemoryPin("published weights")
         _copies_of_this_process.add(self)
 
     def fill(self, model: LocalTensors) -> None:
@@ -89,8 +87,8 @@ class PublishedCopy:
         sources = [view for _, view in model.list_views()]
         targets = [view for _, view in self.tensors.list_views()]
         gpus = {source.device for source in sources if source.is_cuda}
-        if gpus and not self._has_tried_to_pin_memory:
-            self._pin_memory(next(iter(gpus)))
+        if gpus:
+            self._pin.try_once(self._memory, next(iter(gpus)))
         gpu.wait_for_offloading(sources)
         try:
             for source, target in zip(sources, targets, strict=True):
@@ -105,31 +103,8 @@ class PublishedCopy:
 
     def free(self) -> None:
         """Give the memory back to the system, although other processes may still map it."""
-        if self._unpinner is not None:
-            self._unpinner()
+        self._pin.release()
         self._segment.discard_pages()
-        _close_descriptor(self._segment)
-
-    def _pin_memory(self, device: torch.device) -> None:
-        """Pin the memory so that GPUs copy to it directly, or warn if that fails."""
-        self._has_tried_to_pin_memory = True
-        try:
-            pin_memory(self._memory, device)
-        except RuntimeError as error:
-            logger.warning(
-                "cannot pin the memory for published weights (%s), so they are copied from the "
-                "GPU more slowly. Check the host's free memory and `ulimit -l`",
-                error,
-            )
-            return
-        # The finalizer holds the view, so the memory is unpinned before it is unmapped.
-        self._unpinner = weakref.finalize(self, unpin_memory, self._memory, device)
-        self._unpinner.atexit = False  # At exit CUDA may be gone already.
-
-    def _disown_after_fork(self) -> None:
-        """Let go of the parent's memory in a forked child, which could outlive the parent."""
-        if self._unpinner is not None:
-            self._unpinner.detach()
         _close_descriptor(self._segment)
 
 
@@ -137,8 +112,9 @@ _copies_of_this_process = weakref.WeakSet[PublishedCopy]()
 
 
 def _disown_copies_after_fork() -> None:
+    """Let go of the parent's memory in a forked child, which could outlive the parent."""
     for copy in _copies_of_this_process:
-        copy._disown_after_fork()
+        _close_descriptor(copy._segment)
 
 
 os.register_at_fork(after_in_child=_disown_copies_after_fork)
@@ -148,14 +124,14 @@ def _create_file(size: int) -> int:
     """Create a file in memory with all its pages, and return its descriptor."""
     descriptor = syscalls.memfd_create(_FILE_NAME)
     try:
-        memory_budget.reserve(
+        staging.reserve(
             descriptor,
             size,
             count_local_ranks(),
             content="this rank's weights",
             remedy="publish with a smaller dtype=",
         )
-        memory_budget.allocate_pages(descriptor, 0, size)
+        staging.allocate_pages(descriptor, 0, size)
     except BaseException:
         os.close(descriptor)
         raise

@@ -6,8 +6,7 @@ of records into one message for a transport. Begin with `codec.py`.
 
     values       value_format (the rules), values (encoding), value_decoding; unsendable names
                  the part of a value that cannot be sent
-    tensors      tensors, gpu_copies, pinned_memory; reducers and sharded pickle the objects that
-                 hold tensors
+    tensors      tensors, gpu_copies; reducers and sharded pickle the objects that hold tensors
     exceptions   remote
     futures      carried
 

@@ -239,7 +239,7 @@ def check_a_forked_child_does_not_unpin(checkpoints):
 
 
 def check_a_failure_to_pin_warns_once(checkpoints):
-    log = logging.getLogger("runtime.checkpoint.memory")
+    log = logging.getLogger("runtime.transport.staging")
     with watching_registrations(error=2) as calls, mock.patch.object(log, "warning") as warning:
         for count in (1, 1, 8):
             state = draw_matrices(count)

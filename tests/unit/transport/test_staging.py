@@ -8,8 +8,8 @@ import pytest
 
 from runtime import CheckpointError, CheckpointManager
 from runtime.base import syscalls
-from runtime.checkpoint import memory_budget
 from runtime.processes import cgroups
+from runtime.transport import staging
 
 MIB = 1 << 20
 
@@ -35,32 +35,32 @@ class Limit:
 def limit(monkeypatch):
     limit = Limit()
     monkeypatch.setattr(cgroups, "find_memory_limits", lambda: [limit])
-    monkeypatch.setattr(memory_budget, "_ALLOCATION_STEP_BYTES", MIB)
-    monkeypatch.setattr(memory_budget, "_WRITER_PROCESS_BYTES", 0)
+    monkeypatch.setattr(staging, "_ALLOCATION_STEP_BYTES", MIB)
+    monkeypatch.setattr(staging, "_WRITER_PROCESS_BYTES", 0)
     yield limit
     for fd in limit.files:
         os.close(fd)
 
 
 def test_a_large_rank_and_a_late_rank_get_more_than_their_share_while_it_fits(limit):
-    memory_budget.reserve(limit.make_file(), 9 * MIB, local_ranks=3)
-    memory_budget.reserve(limit.make_file(), 4 * MIB, local_ranks=3)
+    staging.reserve(limit.make_file(), 9 * MIB, local_ranks=3)
+    staging.reserve(limit.make_file(), 4 * MIB, local_ranks=3)
     with pytest.raises(OSError, match=r"needs 4 MiB .* 1 MiB are free .* each of the 3 ranks"):
-        memory_budget.reserve(limit.make_file(), 4 * MIB, local_ranks=3)
+        staging.reserve(limit.make_file(), 4 * MIB, local_ranks=3)
 
 
 def test_a_rank_gives_up_when_another_takes_the_room_meanwhile(limit, monkeypatch):
     ours = limit.make_file()
     theirs = limit.make_file()
-    allocate = memory_budget.allocate_pages
+    allocate = staging.allocate_pages
 
     def allocate_in_both(fd, start, size):
         allocate(fd, start, size)
         allocate(theirs, start, size)
 
-    monkeypatch.setattr(memory_budget, "allocate_pages", allocate_in_both)
+    monkeypatch.setattr(staging, "allocate_pages", allocate_in_both)
     with pytest.raises(OSError, match="needs 10 MiB"):
-        memory_budget.reserve(ours, 10 * MIB, local_ranks=2)
+        staging.reserve(ours, 10 * MIB, local_ranks=2)
     assert limit.measure_room(0) > 0
 
 

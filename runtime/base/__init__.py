@@ -13,5 +13,6 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
     the machine         gpu, limits, syscalls
     sharded tensors     geometry computes their boxes, local_shards finds their memory, and
                         memory_layouts finds the memory that they share
+    for two features    hashing (datasets and pipelines), position_keys (datasets and checkpoints)
     public names        exports imports them on first use, and pickles stores objects under them
 """

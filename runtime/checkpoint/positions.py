@@ -9,16 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from runtime.base.position_keys import KEYS_THAT_MAY_DIFFER_BY_RANK, POSITION_KEYS, RANKS_DIFFERED
 from runtime.checkpoint.index import Path, decode_inline_value, open_node, walk
-
-RANKS_DIFFERED = "ranks_differed"
-"""The key that a restored position gains if the ranks differed. It lists their [epoch, position].
-
-The dataset refuses it when it is loaded, so a program that wants only the model is not hindered.
-"""
-
-_DATASET_STATE_KEYS = frozenset(("format", "mode", "epoch", "position", "own"))
-_KEYS_THAT_MAY_DIFFER_BY_RANK = ("epoch", "position", "own")
 
 
 def is_position(node: dict[str, Any]) -> bool:
@@ -27,7 +19,7 @@ def is_position(node: dict[str, Any]) -> bool:
     if "dict" not in node or len(node["dict"]) > 32:
         return False
     _, entries = open_node(node)
-    return _DATASET_STATE_KEYS.issubset(entries) and bool(entries["mode"] == "ordered")
+    return POSITION_KEYS.issubset(entries) and bool(entries["mode"] == "ordered")
 
 
 def mark_differing(tree: Any, list_saved: Callable[[Path], list[Any]]) -> None:
@@ -47,7 +39,7 @@ def _list_epochs_and_positions(
     states: list[dict[str, Any]], own: dict[str, Any]
 ) -> Iterator[list[int]]:
     """Yield [epoch, position] of each state that belongs to the same dataset as `own`."""
-    identifying_keys = own.keys() - _KEYS_THAT_MAY_DIFFER_BY_RANK
+    identifying_keys = own.keys() - KEYS_THAT_MAY_DIFFER_BY_RANK
     for state in states:
         if any(state.get(key) != own[key] for key in identifying_keys):
             continue

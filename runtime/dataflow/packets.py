@@ -13,8 +13,8 @@ from enum import Enum
 from typing import Any, NamedTuple
 from uuid import UUID
 
+from runtime.base.hashing import stable_hash
 from runtime.base.pickles import pickle_by_public_name
-from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
 from runtime.wire import codec
 

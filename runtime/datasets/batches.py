@@ -12,8 +12,8 @@ import numpy as np
 import torch
 from torch.utils.data import Dataset, default_collate, get_worker_info
 
+from runtime.base.hashing import stable_hash
 from runtime.datasets.cursors import ReadTask
-from runtime.datasets.ring import stable_hash
 from runtime.datasets.source import SampleSource
 from runtime.datasets.stages import Stage
 

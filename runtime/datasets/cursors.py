@@ -11,7 +11,7 @@ from argparse import Namespace
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
-from runtime.checkpoint.positions import RANKS_DIFFERED
+from runtime.base.position_keys import RANKS_DIFFERED
 from runtime.datasets.source import SampleSource
 from runtime.errors import MisuseError, join_names
 

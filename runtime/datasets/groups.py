@@ -9,6 +9,7 @@ from typing import Any
 
 from runtime.base import ranks
 from runtime.base.checks import check_int
+from runtime.base.hashing import stable_hash
 from runtime.base.private_names import Feature
 from runtime.base.running_loop import find_running_loop
 from runtime.calls import context, group_store
@@ -16,7 +17,6 @@ from runtime.calls.identity import identify_rank
 from runtime.control.shard_leases.messages import ClaimDataset, RegisterDataset
 from runtime.coordinator.links import ControlLink, InProcessLink, get_link
 from runtime.datasets.cursors import OrderedCursor, ReaderGroup
-from runtime.datasets.ring import stable_hash
 from runtime.errors import MisuseError
 
 log = logging.getLogger(__name__)

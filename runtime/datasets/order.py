@@ -13,7 +13,7 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
-from runtime.datasets.ring import stable_hash
+from runtime.base.hashing import stable_hash
 
 
 @lru_cache(8)

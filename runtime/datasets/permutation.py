@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from runtime.datasets.ring import stable_hash
+from runtime.base.hashing import stable_hash
 
 _FEISTEL_ROUNDS = 8
 _POSITIONS_PER_BLOCK = 4096

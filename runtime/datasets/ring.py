@@ -5,17 +5,11 @@ from __future__ import annotations
 import json
 from bisect import bisect
 from collections.abc import Iterable, Mapping
-from hashlib import blake2b
 
 from runtime.base.checks import check_int
+from runtime.base.hashing import stable_hash
 from runtime.base.pickles import pickle_by_public_name
 from runtime.errors import MisuseError
-
-
-def stable_hash(key: str | bytes | int) -> int:
-    """Return a hash of 64 bits that is the same in every process and in every release."""
-    data = key if isinstance(key, bytes) else str(key).encode(errors="surrogatepass")
-    return int.from_bytes(blake2b(data, digest_size=8).digest())
 
 
 def check_weight(weight: float) -> float:

@@ -242,30 +242,23 @@ async def background(work: Coroutine[Any, Any, T], name: str) -> AsyncIterator[a
 
 
 class Backoff:
-    """The growing delays between attempts, from `first` up to `limit` seconds.
+    """The doubling delays between attempts, from `first` up to `limit` seconds.
 
     Each delay is shortened at random by up to a half, so that processes do not retry in step.
     `random` is passed in, so that a test or a simulation can seed it.
     """
 
-    def __init__(
-        self, random: Random, *, first: float = 0.05, factor: float = 2.0, limit: float = 2.0
-    ) -> None:
-        if not 0 < first <= limit or factor < 1:
-            raise MisuseError(
-                f"backoff first={first} factor={factor} limit={limit}: "
-                "allowed are 0 < first <= limit and factor >= 1"
-            )
+    def __init__(self, random: Random, *, first: float = 0.05, limit: float = 2.0) -> None:
+        assert 0 < first <= limit
         self._random = random
         self._first = first
-        self._factor = factor
         self._limit = limit
         self._delay = first
 
     def next(self) -> float:
         """Return the seconds to wait before the next attempt, and lengthen the delay."""
         delay = self._delay
-        self._delay = min(self._delay * self._factor, self._limit)
+        self._delay = min(self._delay * 2, self._limit)
         return delay * (0.5 + self._random.random() / 2)
 
     def reset(self) -> None:

@@ -24,7 +24,7 @@ from runtime.launcher.host_search import (
     store_learned_hosts,
 )
 from runtime.status import jobs
-from runtime.status.curves import CurveQuery, JobCurves, join_curves, select_curves
+from runtime.status.curves import JobCurves, join_curves, select_curves
 from runtime.status.event_log import JobEvent, merge_events, parse_events
 from runtime.status.history_files import name_agent
 from runtime.status.messages import CurvesAnswer, CurvesRequest, EventsAnswer, EventsRequest
@@ -57,14 +57,13 @@ async def fetch_events(job: JobRecord) -> list[JobEvent]:
     return events
 
 
-async def fetch_metrics(job: JobRecord, query: CurveQuery | None = None) -> JobCurves:
-    """Return curves of what the workers have reported: by default, those of the lowest ranks."""
-    selection = query or CurveQuery()
-    collector = _FileCollector(job, lambda agent: CurvesRequest(agent, selection))
+async def fetch_metrics(job: JobRecord) -> JobCurves:
+    """Return curves of what the lowest ranks of each role have reported."""
+    collector = _FileCollector(job, CurvesRequest)
     await collector.run()
     answers = collector.answers.values()
     joined = join_curves(curve for answer in answers for curve in answer.curves)
-    curves, omitted_count = select_curves(joined, selection)
+    curves, omitted_count = select_curves(joined)
     omitted_count += sum(answer.omitted for answer in answers)
     problems = [
         f"the curves of {host.name} cannot be read: {problem}"

@@ -46,12 +46,12 @@ class _SearchResult(NamedTuple):
     """Why the job may still run, although the search is exhausted."""
 
 
-async def find_admin_host(job: JobRecord, login_limit: asyncio.Semaphore | None = None) -> JobHost:
+async def find_admin_host(job: JobRecord) -> JobHost:
     """Return a host whose agent runs or that knows the job's outcome, or else any that answers.
 
     Raise `RuntimeFault` if none answers.
     """
-    search = await _search_for_admin_host(job, login_limit)
+    search = await _search_for_admin_host(job, login_limit=None)
     return search.host
 
 

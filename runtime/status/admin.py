@@ -165,20 +165,20 @@ def _answer_from_files(
             content = history_files.read_file(_locate_history(envelope, request.agent).events)
             return EventsAnswer(is_found=content is not None, content=content or b"")
         case CurvesRequest():
-            return _answer_with_curves(_locate_history(envelope, request.agent), request)
+            return _answer_with_curves(_locate_history(envelope, request.agent))
 
 
 def _locate_history(envelope: AdminEnvelope, agent: str) -> history_files.HistoryFiles:
     return history_files.locate_history_files(find_log_folder(envelope.log_dir), agent)
 
 
-def _answer_with_curves(files: history_files.HistoryFiles, request: CurvesRequest) -> Payload:
+def _answer_with_curves(files: history_files.HistoryFiles) -> Payload:
     content = history_files.read_file(files.curves)
     if content is None:
         # An agent whose workers have reported nothing has only an event log.
         return CurvesAnswer(is_found=os.path.exists(files.events))
     try:
-        curves, omitted_count = read_curves(content, request.query)
+        curves, omitted_count = read_curves(content)
     except WireError as error:
         return Problem(f"{files.curves}: {error}")
     return CurvesAnswer(is_found=True, curves=curves, omitted=omitted_count)

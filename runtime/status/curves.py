@@ -21,6 +21,8 @@ MAX_POINTS = 600
 """The most points of a curve that is read."""
 MAX_CURVES = 512
 """The most curves in one answer."""
+_RANKS_PER_ROLE = 4
+"""Of the workers of a role that report a metric, so many are read, the lowest ranks first."""
 
 Axis = Literal["step", "report"]
 
@@ -42,21 +44,12 @@ class Curve(Payload, omit_defaults=False):
     """The last of the worker's processes that has added to the curve."""
 
 
-class CurveQuery(Payload):
-    """A filter that says which curves to read. None selects all workers, or all metrics."""
-
-    workers: list[str] | None = None
-    metrics: list[str] | None = None
-    ranks_per_role: int = 4
-    """Of the selected workers of a role that report a metric, take so many, the lowest first."""
-
-
 class JobCurves(Payload, omit_defaults=False):
-    """The curves of a job that a `CurveQuery` has selected."""
+    """The curves of a job that `select_curves` has selected."""
 
     curves: list[Curve] = field(default_factory=list)
     omitted: int = 0
-    """How many more curves would match, but for `ranks_per_role` and `MAX_CURVES`."""
+    """How many more curves there are, beyond `_RANKS_PER_ROLE` and `MAX_CURVES`."""
     problems: list[str] = field(default_factory=list)
     """A sentence for each host whose curves cannot be read."""
 
@@ -73,27 +66,21 @@ class _NamedCurve(Protocol):
 CurveT = TypeVar("CurveT", bound=_NamedCurve)
 
 
-def select_curves(curves: Iterable[CurveT], query: CurveQuery) -> tuple[list[CurveT], int]:
-    """Return the curves that `query` selects, and how many were left out because of a limit."""
-    matches = [
-        curve
-        for curve in curves
-        if (query.workers is None or curve.worker in query.workers)
-        and (query.metrics is None or curve.metric in query.metrics)
-    ]
-    matches.sort(key=lambda curve: (curve.rank, curve.role))
+def select_curves(curves: Iterable[CurveT]) -> tuple[list[CurveT], int]:
+    """Return the curves of the lowest ranks, and how many others were left out."""
+    by_rank = sorted(curves, key=lambda curve: (curve.rank, curve.role))
     rank_counts: Counter[tuple[str, str]] = Counter()
     places_and_curves = []
-    for curve in matches:
+    for curve in by_rank:
         place = rank_counts[curve.role, curve.metric]
         rank_counts[curve.role, curve.metric] += 1
-        if place < query.ranks_per_role:
+        if place < _RANKS_PER_ROLE:
             places_and_curves.append((place, curve))
 
     # In this order `MAX_CURVES` costs further ranks before it costs a metric.
     places_and_curves.sort(key=lambda pair: pair[0])
     selected = [curve for _, curve in places_and_curves[:MAX_CURVES]]
-    return selected, len(matches) - len(selected)
+    return selected, len(by_rank) - len(selected)
 
 
 def join_curves(curves: Iterable[Curve]) -> list[Curve]:

@@ -21,7 +21,7 @@ from runtime.control.membership.records import JobNode
 from runtime.diagnosis.look_packing import PackedLook
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
-from runtime.status.curves import Curve, CurveQuery
+from runtime.status.curves import Curve
 from runtime.status.logfiles import LogBatch, LogQuery
 from runtime.status.records import GpuStatus
 
@@ -141,7 +141,6 @@ class CurvesRequest(Request[CurvesAnswer], tag="curves"):
     """Ask for curves of the workers of an agent, which is named as in an `EventsRequest`."""
 
     agent: str
-    query: CurveQuery
 
 
 FileRequest = OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest

@@ -21,7 +21,6 @@ from runtime.status.curves import (
     MAX_POINTS,
     Axis,
     Curve,
-    CurveQuery,
     select_curves,
     thin_points,
 )
@@ -150,14 +149,14 @@ class MetricHistory:
         return msgspec.msgpack.encode(_StoredCurves(_FORMAT_VERSION, stored))
 
 
-def read_curves(content: bytes, query: CurveQuery) -> tuple[list[Curve], int]:
+def read_curves(content: bytes) -> tuple[list[Curve], int]:
     """Select curves of one agent's file, as `select_curves` does. Raise `WireError`."""
     try:
         version = msgspec.msgpack.decode(content, type=_StoredFormat).format
         if version != _FORMAT_VERSION:
             raise WireError(f"the file has format {version}, which only a later version reads")
         stored = msgspec.msgpack.decode(content, type=_StoredCurves)
-        selected, omitted_count = select_curves(stored.curves, query)
+        selected, omitted_count = select_curves(stored.curves)
         return [_unpack_curve(curve) for curve in selected], omitted_count
     except (msgspec.DecodeError, struct.error) as error:
         raise WireError(f"the file is damaged: {error}") from None

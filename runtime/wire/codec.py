@@ -38,7 +38,6 @@ def encode_arguments(
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None = None,
     *,
-    pickle: bool = True,
     wait_for_gpu: bool = True,
     for_staging: bool = False,
     carries_futures: bool = False,
@@ -54,7 +53,6 @@ def encode_arguments(
         arguments = [list(args), None]
     return encode(
         arguments,
-        pickle=pickle,
         what=_name_argument,
         wait_for_gpu=wait_for_gpu,
         for_staging=for_staging,

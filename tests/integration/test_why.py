@@ -14,7 +14,6 @@ import pytest
 
 from runtime.launcher import job_client
 from runtime.status import jobs
-from runtime.status.curves import CurveQuery
 from tests.integration.test_cli import Terminal
 from tests.support.job import Job
 
@@ -126,8 +125,8 @@ def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(
 
     monkeypatch.setenv("HOME", str(job.home))
     [record] = jobs.find_matching(None)
-    found = asyncio.run(job_client.fetch_metrics(record, CurveQuery(workers=["default-1"])))
-    curves = {curve.metric: curve for curve in found.curves}
+    found = asyncio.run(job_client.fetch_metrics(record))
+    curves = {curve.metric: curve for curve in found.curves if curve.worker == "default-1"}
     assert curves["loss"].steps == list(range(80))
     assert curves["loss"].values == [1.0] * 30 + [31.0] * 50
     assert curves["accuracy"].steps == curves["accuracy"].values == [0, 20, 40, 60]

@@ -238,9 +238,3 @@ async def test_backoff_waits_what_it_draws() -> None:
     before = loop.time()
     await Backoff(Random(3), first=8, limit=8).wait()
     assert loop.time() - before == pytest.approx(drawn)
-
-
-@pytest.mark.parametrize("settings", [{"first": 0}, {"first": 3, "limit": 2}, {"factor": 0.5}])
-def test_backoff_refuses_what_cannot_work(settings: dict[str, float]) -> None:
-    with pytest.raises(MisuseError, match="allowed are"):
-        Backoff(Random(0), **settings)

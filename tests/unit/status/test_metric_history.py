@@ -13,7 +13,7 @@ import pytest
 
 from runtime.errors import WireError
 from runtime.job import ActorInfo, Entry
-from runtime.status.curves import MAX_CURVES, MAX_POINTS, Curve, CurveQuery, join_curves
+from runtime.status.curves import MAX_POINTS, Curve, join_curves
 from runtime.status.metric_history import MAX_POINTS_PER_WORKER, MetricHistory, read_curves
 from runtime.status.progress import ReportedPoint
 from tests.support.worker_process import worker_spec
@@ -29,7 +29,7 @@ def make_points(steps: Iterable[int | None], value: float) -> list[ReportedPoint
 
 
 def read_all(history: MetricHistory) -> list[Curve]:
-    curves, _ = read_curves(history.encode(), CurveQuery())
+    curves, _ = read_curves(history.encode())
     return curves
 
 
@@ -107,7 +107,7 @@ def test_only_the_last_of_many_workers_that_have_ended_keep_their_curves() -> No
     assert {curve.role for curve in read_all(history)} == {f"actor{n}" for n in range(88, 600)}
 
 
-def test_a_query_gets_the_lowest_ranks_that_report_a_metric() -> None:
+def test_the_lowest_ranks_that_report_a_metric_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
     history = MetricHistory()
     points = make_points([1], 1.0)
     for rank in range(16):
@@ -115,13 +115,14 @@ def test_a_query_gets_the_lowest_ranks_that_report_a_metric() -> None:
     history.add(describe_worker(15), 0, {"last stage": points})
     content = history.encode()
 
-    curves, omitted = read_curves(content, CurveQuery(metrics=["m0", "last stage"]))
-    assert [curve.worker for curve in curves] == ["t-0", "t-15", "t-1", "t-2", "t-3"]
-    assert omitted == 12
-    curves, omitted = read_curves(content, CurveQuery(workers=["t-9"]))
-    assert (len(curves), omitted) == (63, 0)
-    curves, omitted = read_curves(content, CurveQuery(ranks_per_role=1000))
-    assert (len(curves), omitted) == (MAX_CURVES, 16 * 63 + 1 - MAX_CURVES)
+    curves, omitted = read_curves(content)
+    workers = [curve.worker for curve in curves if curve.metric in ("m0", "last stage")]
+    assert workers == ["t-0", "t-15", "t-1", "t-2", "t-3"]
+    assert omitted == 12 * 63
+
+    monkeypatch.setattr("runtime.status.curves.MAX_CURVES", 64)
+    curves, omitted = read_curves(content)
+    assert (len(curves), omitted) == (64, 16 * 63 + 1 - 64)
     assert "last stage" in [curve.metric for curve in curves]
 
 
@@ -130,7 +131,7 @@ def test_a_file_of_format_1_is_read() -> None:
     stored |= {"incarnation": 2, "steps": b"\7" + bytes(7), "values": bytes(7) + b"\x40", "new": 1}
     content = msgspec.msgpack.encode({"format": 1, "curves": [stored]})
     curve = Curve("t-0", "t", 0, "loss", "step", [7], [2.0], incarnation=2)
-    assert read_curves(content, CurveQuery()) == ([curve], 0)
+    assert read_curves(content) == ([curve], 0)
 
 
 @pytest.mark.parametrize(
@@ -139,4 +140,4 @@ def test_a_file_of_format_1_is_read() -> None:
 )
 def test_a_file_that_cannot_be_read_is_refused(content: bytes, words: str) -> None:
     with pytest.raises(WireError, match=words):
-        read_curves(content, CurveQuery())
+        read_curves(content)

@@ -261,8 +261,8 @@ def test_what_cannot_be_pickled_is_named_with_its_place() -> None:
         codec.encode_arguments([1, lock])
     with pytest.raises(MisuseError, match=r"argument 'lr'\['x'\] \(_thread.lock\)"):
         codec.encode_arguments([], {"lr": {"x": lock}})
-    with pytest.raises(MisuseError, match=r"argument 0 .*Colour\) would have to be pickled"):
-        codec.encode_arguments([Colour.RED], pickle=False)
+    with pytest.raises(MisuseError, match=r"the value\[0\] .*Colour\) would have to be pickled"):
+        codec.encode([Colour.RED], pickle=False)
 
 
 def test_arguments_come_out_as_they_went_in() -> None:

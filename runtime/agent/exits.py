@@ -6,13 +6,11 @@ import fcntl
 import json
 import logging
 import os
-import re
 import struct
 import time
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 from runtime.base.messages import decode, encode
@@ -32,24 +30,10 @@ _ERROR_DETAIL_TYPES = {"stage": str, "timed_out": bool}
 _MSGPACK_INTEGER_RANGE = range(-(1 << 63), 1 << 64)
 """The integers that msgpack can encode."""
 
-# These are indices in /proc/PID/stat, counted from the field after the name.
-_STAT_STATE_INDEX = 0
-_STAT_FLAGS_INDEX = 6
-_STAT_START_TIME_INDEX = 19
-_STAT_EXIT_CODE_INDEX = 49
-
-_EXITED_STATES = (b"Z", b"X")
-_PF_EXITING = 0x4
-
 # These three come from linux/pidfd.h.
 _PIDFD_GET_INFO = 0xC040FF0B
 _PIDFD_INFO_STRUCT = struct.Struct("=Q52xi")
 _PIDFD_INFO_EXIT = 8
-
-_MEMORY_CGROUP_LINE = re.compile(r"^\d+:(memory|):(.*)", re.MULTILINE)
-"""Matches the controller ("memory" in version 1, empty in version 2) and the cgroup's path."""
-
-_OOM_KILL_LINE = re.compile(r"^oom_kill (\d+)", re.MULTILINE)
 
 
 def read_wall_clock() -> float:
@@ -62,11 +46,11 @@ def is_exiting(pid: int) -> bool:
 
     That takes long for a large one, and others can see its connections close before it is gone.
     """
-    fields = _read_stat_fields(pid)
-    if not fields:
+    info = proctable.read_process(pid)
+    if info is None:
         return proctable.is_gone(pid)
     # gVisor shows no flags, so there the state has to tell.
-    return _has_exiting_flag(fields) or fields[_STAT_STATE_INDEX] in _EXITED_STATES
+    return info.has_exiting_flag or info.has_exited
 
 
 def read_exit_status(process: ProcessInfo | None, pidfd: int | None) -> ExitStatus | None:
@@ -93,18 +77,17 @@ def read_exit_status(process: ProcessInfo | None, pidfd: int | None) -> ExitStat
 
 def _read_status_of_zombie(process: ProcessInfo) -> ExitStatus | None:
     """Return the status that /proc shows for a process that is not reaped yet, if it is true."""
-    fields = _read_stat_fields(process.pid)
-    if len(fields) <= _STAT_EXIT_CODE_INDEX or fields[_STAT_STATE_INDEX] not in _EXITED_STATES:
+    zombie = proctable.read_process(process.pid)
+    if zombie is None or not zombie.has_exited:
         return None
-    if int(fields[_STAT_START_TIME_INDEX]) != process.started:
+    if zombie.started != process.started:
         return None  # Another process has got the pid.
 
     # A 0 may only fill the field. gVisor does that, and fills the flags likewise. Linux does it
     # for a process that we may not trace.
-    wait_status = int(fields[_STAT_EXIT_CODE_INDEX])
-    if wait_status == 0 and not (_has_exiting_flag(fields) and _may_trace_zombie(process.pid)):
+    if zombie.wait_status == 0 and not (zombie.has_exiting_flag and _may_trace_zombie(zombie.pid)):
         return None
-    return ExitStatus.from_status(wait_status)
+    return ExitStatus.from_status(zombie.wait_status)
 
 
 def _may_trace_zombie(pid: int) -> bool:
@@ -115,19 +98,6 @@ def _may_trace_zombie(pid: int) -> bool:
         # The link is missing as well if the zombie has been reaped just now.
         return isinstance(error, FileNotFoundError) and os.path.exists(f"/proc/{pid}")
     return True
-
-
-def _has_exiting_flag(stat_fields: list[bytes]) -> bool:
-    return bool(int(stat_fields[_STAT_FLAGS_INDEX]) & _PF_EXITING)
-
-
-def _read_stat_fields(pid: int) -> list[bytes]:
-    """Return the fields of /proc/PID/stat after the name, or none if the file cannot be read."""
-    try:
-        stat = Path(f"/proc/{pid}/stat").read_bytes()
-    except OSError:
-        return []
-    return stat.rpartition(b")")[2].split()
 
 
 def add_error_file(death: Death, path: str) -> Death:
@@ -210,24 +180,6 @@ def _backdate_death_to_error(death: Death, raised: float) -> Death:
     if death.host_time is None or raised >= death.host_time:
         return death
     return replace(death, host_time=raised, at=death.at - (death.host_time - raised))
-
-
-def count_oom_kills() -> int:
-    """Return how often the kernel has killed for lack of memory in our cgroup, or 0 if unknown."""
-    try:
-        own_cgroups = Path("/proc/self/cgroup").read_text()
-    except OSError:
-        return 0
-    for controller, own_group in _MEMORY_CGROUP_LINE.findall(own_cgroups):
-        file_name = "memory.oom_control" if controller else "memory.events"
-        # A container may have its own group mounted at the root.
-        for group in (own_group, ""):
-            with suppress(OSError):
-                counters = Path(f"/sys/fs/cgroup/{controller}{group}/{file_name}").read_text()
-                match = _OOM_KILL_LINE.search(counters)
-                if match:
-                    return int(match[1])
-    return 0
 
 
 def explain_memory_excess(spec: WorkerSpec, pid: int) -> str:

@@ -13,8 +13,8 @@ from functools import lru_cache
 import numpy as np
 from numpy.typing import NDArray
 
+from runtime.base.hashing import stable_hash
 from runtime.datasets.permutation import mix_bits
-from runtime.datasets.ring import stable_hash
 
 
 @lru_cache(8)

@@ -18,6 +18,7 @@ from runtime.base.local_shards import (
     is_storage_freed,
     is_wrapper,
 )
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.tensor_names import get_dtype, name_dtype
 from runtime.errors import MisuseError
 from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece, digest_layout
@@ -26,6 +27,7 @@ from runtime.weights.overlaps import check_no_overlap
 from runtime.weights.weak_view import WeakView
 
 
+@pickle_by_public_name
 @dataclass(frozen=True, eq=False)
 class TensorShard:
     """A part of a tensor that you have sharded yourself.

@@ -3,6 +3,8 @@
 To store the pickles of a release, run this in that release's checkout:
 
     PYTHONPATH=. python path/to/samples.py path/to/VERSION.pickle
+
+Use the oldest numpy and torch that are supported, since they cannot load what newer ones pickle.
 """
 
 import argparse

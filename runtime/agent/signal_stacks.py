@@ -34,7 +34,7 @@ async def collect_stacks(pid: int, stack_file: str, deadline: float) -> tuple[Th
     """
     loop = asyncio.get_running_loop()
     started = loop.time()
-    stats_before = _read_thread_process(pid)
+    stats_before = _read_thread_stats(pid)
     frames_by_thread = await signal_threads(pid, stack_file, deadline)
     if not frames_by_thread:
         return ()
@@ -54,7 +54,7 @@ async def signal_threads(
     """Return the frames of each thread that writes them to `stack_file` by the loop's time
     `deadline`. This must never run twice at once for one process.
     """
-    stats = _read_thread_process(pid)
+    stats = _read_thread_stats(pid)
     # The threads that matter most come first, in case the time runs out.
     thread_ids = sorted(stats, key=lambda tid: (stats[tid].state != "R", tid != pid))
     frames_by_thread = {}
@@ -118,7 +118,7 @@ async def _signal_thread(pid: int, thread_id: int, file: BinaryIO) -> str:
     return file.read().decode(errors="replace")
 
 
-def _read_thread_process(pid: int) -> dict[int, ProcessInfo]:
+def _read_thread_stats(pid: int) -> dict[int, ProcessInfo]:
     stats = {tid: proctable.read_process(pid, tid) for tid in proctable.list_thread_ids(pid)}
     return {thread_id: each for thread_id, each in stats.items() if each is not None}
 

@@ -25,7 +25,7 @@ from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan import by_value
 from runtime.plan.devices import MASK_VARIABLE
 from runtime.wire import tensors
-from runtime.worker.identity import find_changed_variables
+from runtime.worker.identity import find_changed_variables, keep_variables_here
 
 logger = logging.getLogger(__name__)
 
@@ -88,6 +88,7 @@ class RaySession:
         host_address = context.get_identity().host_address
         if host_address:
             os.environ[HOST_ADDRESS_VARIABLE] = host_address
+            keep_variables_here([HOST_ADDRESS_VARIABLE])
             cleanup.callback(os.environ.pop, HOST_ADDRESS_VARIABLE, None)
 
         # A Ray program waits for each step of its training, and would be warned each time.

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import functools
 import sys
+from collections.abc import Iterator
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -19,18 +20,26 @@ _REGISTRY_MODULE = "torch.distributed._composable_state"
 require = functools.partial(private_names.require, "using the shards of an FSDP2 model", "torch")
 
 
-def list_all_groups() -> list[Any]:
-    """Return the groups of all modules that the program has given to `fully_shard`."""
+def iter_all_groups() -> Iterator[Any]:
+    """Yield the groups of all modules that the program has given to `fully_shard`."""
     base = _find_module_base()
     # `fully_shard` makes a subclass for each class of module.
     if base is None or not base.__subclasses__():
-        return []
+        return
     require(_REGISTRY_MODULE, "_module_state_mapping")
     modules = sys.modules[_REGISTRY_MODULE]._module_state_mapping
     if isinstance(modules, WeakKeyDictionary):
         # A loop over the mapping itself would fail if another thread shards a module meanwhile.
         modules = [reference() for reference in modules.keyrefs()]
-    return [group for module in modules for group in list_groups(module)]
+    for module in modules:
+        yield from list_groups(module)
+
+
+def iter_all_parameters() -> Iterator[Any]:
+    """Yield the sharded parameters of all groups."""
+    for group in iter_all_groups():
+        for owner in group.fsdp_params:
+            yield owner.sharded_param
 
 
 def list_groups(module: Any) -> list[Any]:

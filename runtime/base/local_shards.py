@@ -37,6 +37,7 @@ _GUESSED_LITERAL = (
 
 _mesh_labels = weakref.WeakKeyDictionary[Any, str]()
 _logged_guesses: set[str] = set()
+_fsdp_storages = weakref.WeakSet[Any]()
 
 
 class LocalShard(NamedTuple):
@@ -139,7 +140,7 @@ def find_local_shard(tensor: Any, label: str, verb: str, *, warns: bool = True) 
         tiles, literal_tiles, guess = locate_tiles(tensor)
     except ValueError as error:
         raise MisuseError(f"{label}: {error}: redistribute() it first") from None
-    if warns and guess and guess not in _logged_guesses:
+    if warns and guess and guess not in _logged_guesses and not _is_fsdp_parameter(tensor):
         _logged_guesses.add(guess)
         logger.warning(guess, label)
 
@@ -169,17 +170,17 @@ def find_local_shard(tensor: Any, label: str, verb: str, *, warns: bool = True) 
     )
 
 
-class _Location(NamedTuple):
+class ShardLocation(NamedTuple):
     """The tiles that a rank holds of a DTensor."""
 
     tiles: list[Tile]
     literal_tiles: list[Tile] | None = None
     """As in `LocalShard`."""
     guess: str = ""
-    """The warning to give, if nothing proves that these are the tiles."""
+    """The warning to give, if the tensor is none of FSDP2's parameters."""
 
 
-def locate_tiles(tensor: Any) -> _Location:
+def locate_tiles(tensor: Any) -> ShardLocation:
     """Find this rank's tiles of a DTensor. Raises `ValueError` for an unknown placement.
 
     FSDP2 and `distribute_tensor` give different rows for some placements, and a tensor does not
@@ -187,46 +188,48 @@ def locate_tiles(tensor: Any) -> _Location:
     """
     splits = list_splits(tensor)
     if splits is None:
-        return _Location([])
+        return ShardLocation([])
     literal_tiles = locate_shard(tensor.shape, splits)
     fsdp_splits = order_as_fsdp(splits)
     # torch marks the strided shards that come from a view, and so not from FSDP2.
     may_be_fsdp = getattr(tensor._spec, "use_strided_shard_as_shard_order", True)
     if not may_be_fsdp or fsdp_splits == splits:
-        return _Location(literal_tiles)
+        return ShardLocation(literal_tiles)
     fsdp_tiles = locate_shard(tensor.shape, fsdp_splits)
     if fsdp_tiles == literal_tiles:
-        return _Location(literal_tiles)
+        return ShardLocation(literal_tiles)
 
     # An uneven shard may fit only one of the two.
     local_size = tensor._local_tensor.numel()
     if local_size != _count_elements(fsdp_tiles):
-        return _Location(literal_tiles, literal_tiles)
+        return ShardLocation(literal_tiles, literal_tiles)
     if local_size != _count_elements(literal_tiles):
-        return _Location(fsdp_tiles, literal_tiles)
+        return ShardLocation(fsdp_tiles, literal_tiles)
 
-    parameters = _list_fsdp_parameters_like(tensor)
-    if not parameters:
-        return _Location(literal_tiles, literal_tiles, _GUESSED_LITERAL)
-    is_parameter = find_storage(tensor) in map(find_storage, parameters)
-    return _Location(fsdp_tiles, literal_tiles, "" if is_parameter else _GUESSED_FSDP)
+    if any(_is_cut_alike(parameter, tensor) for parameter in fsdp_groups.iter_all_parameters()):
+        return ShardLocation(fsdp_tiles, literal_tiles, _GUESSED_FSDP)
+    return ShardLocation(literal_tiles, literal_tiles, _GUESSED_LITERAL)
 
 
-def _list_fsdp_parameters_like(tensor: Any) -> list[Any]:
-    """Return the parameters of FSDP2 that are cut as this DTensor is, into parts of equal lengths.
+def _is_cut_alike(parameter: Any, tensor: Any) -> bool:
+    """Return whether two DTensors are cut in the same way, into parts of equal lengths.
 
     The other dimensions may differ, as they do if an optimizer keeps one number for each row.
     """
+    if (parameter.placements, parameter.device_mesh) != (tensor.placements, tensor.device_mesh):
+        return False
     cut_dims = [placement.dim for placement in tensor.placements if hasattr(placement, "dim")]
-    groups = fsdp_groups.list_all_groups()
-    parameters = [owner.sharded_param for group in groups for owner in group.fsdp_params]
-    return [
-        parameter
-        for parameter in parameters
-        if parameter.placements == tensor.placements
-        and parameter.device_mesh == tensor.device_mesh
-        and all(parameter.shape[dim] == tensor.shape[dim] for dim in cut_dims)
-    ]
+    return all(parameter.shape[dim] == tensor.shape[dim] for dim in cut_dims)
+
+
+def _is_fsdp_parameter(tensor: Any) -> bool:
+    """Return whether a DTensor has the memory of one of FSDP2's parameters."""
+    storage = find_storage(tensor)
+    if storage not in _fsdp_storages:
+        # All are remembered at once, or each tensor of a model would search all the others.
+        storages = map(find_storage, fsdp_groups.iter_all_parameters())
+        _fsdp_storages.update(found for found in storages if found is not None)
+    return storage in _fsdp_storages
 
 
 def _count_elements(tiles: Sequence[Tile]) -> int:

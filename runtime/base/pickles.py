@@ -3,8 +3,9 @@
 A pickle names the module of each class, so a move would break it. Two things prevent that:
 
 - A public class is marked with `pickle_by_public_name`. Its pickles name only `runtime`.
-- Pickles of earlier releases, and private classes inside of a pickle, do name modules. When such a
-  module goes, it is listed in `_FORMER_MODULES`. If it stays, it keeps the old name as an alias.
+- Pickles of earlier releases, files of `torch.save`, and private classes inside of a pickle do name
+  modules. When such a module goes, it is listed in `_FORMER_MODULES`. If it stays, it keeps the old
+  name as an alias.
 
 `tests/unit/test_released_pickles.py` fails for a move that needs either. `import runtime` loads
 this file, so it imports nothing that the interpreter has not loaded anyway.
@@ -22,6 +23,9 @@ if TYPE_CHECKING:
     from typing import Any, TypeVar
 
     T = TypeVar("T")
+
+_PROTOCOL_OF_TORCH_FILES = 2
+"""`torch.load` accepts a class that the user has allowed only under the name of its module."""
 
 _DISCARDED = "types:SimpleNamespace"
 """Stands in for a class whose objects are thrown away by the object that holds them."""
@@ -61,16 +65,16 @@ def pickle_by_public_name(public_class: type[T]) -> type[T]:
     Setting `__module__` would do that too, but `inspect.getsource` and `typing.get_type_hints`
     would then look into the wrong file. A user's subclass is pickled as usual.
     """
-    import copyreg
 
-    copyreg.pickle(public_class, _reduce_by_public_name)
+    def reduce(value: Any, protocol: int) -> Any:
+        reduced = object.__reduce_ex__(value, protocol)
+        if type(value) is not public_class or protocol <= _PROTOCOL_OF_TORCH_FILES:
+            return reduced
+        _, (_, *arguments), *state_and_items = reduced
+        return _create, (public_class.__name__, *arguments), *state_and_items
+
+    public_class.__reduce_ex__ = reduce  # type: ignore[assignment, method-assign]
     return public_class
-
-
-def _reduce_by_public_name(value: Any) -> Any:
-    """Reduce `value` as pickle would, but with the name of its class in place of the class."""
-    _, (public_class, *arguments), *state_and_items = value.__reduce_ex__(2)
-    return _create, (public_class.__name__, *arguments), *state_and_items
 
 
 def _create(public_name: str, *arguments: object) -> object:

@@ -171,8 +171,8 @@ class ThreadRunner:
             try:
                 work()
             except BaseException:
-                # A handler has called `sys.exit()`. Its caller has been answered already.
-                logger.exception("%s: a handler asked the thread to end", self._name)
+                # The thread also outlives a handler's `sys.exit()`, whose caller has its answer.
+                logger.exception("%s: work failed", self._name)
             del work  # It may hold gigabytes, and the next work may be long in coming.
             with self._lock:
                 self._unfinished_work_count -= 1

@@ -47,6 +47,11 @@ class FailingMembers:
         streak = self._streaks.get((member, method))
         return streak is not None and streak.is_paused(now)
 
+    def needs_trial(self, member: str, method: str) -> bool:
+        """Return whether a member has been paused, and has given no result since."""
+        streak = self._streaks.get((member, method))
+        return streak is not None and streak.pause_s > 0
+
     def record_start(self, call: OutgoingCall, now: float) -> None:
         """Make `call` the trial of its member, if that member's pause is over."""
         streak = self._streaks.get((call.target, call.method))

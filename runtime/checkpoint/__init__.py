@@ -9,7 +9,7 @@ Begin with `manager.py`, which has the public class. `docs/checkpoint-format.md`
                        that the ranks find the same step
     bytes              series writes and reads them, through compress
     saving a state     snapshot lays it out, and lone_shards checks what one rank saves alone.
-                       staging copies it into the shared memory that memory allocates. The writer
+                       staging copies it into shared memory, which memory.py keeps. The writer
                        process stores it as blobs, and manifests commits the step
     saves in progress  background_saves (of this process), earlier_saves (of dead trainers),
                        identity (which rank this process is)

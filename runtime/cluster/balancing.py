@@ -38,6 +38,9 @@ class Balancer:
             target = self._choose_target(targets, loads)
             loads[target[0]] += 1
             parts.append(item._replace(ranks=target))
+            is_trial = self._strategy == "least_loaded" and self._caller.needs_trial(target, method)
+            if is_trial and not self._are_all_on_trial(method, targets):
+                targets = [other for other in targets if other != target]
         return parts
 
     def send(
@@ -69,6 +72,9 @@ class Balancer:
         # Among equally loaded targets, the one whose turn it is wins.
         rotated = targets[turn:] + targets[:turn]
         return min(rotated, key=lambda target: loads[target[0]])
+
+    def _are_all_on_trial(self, method: str, targets: list[list[int]]) -> bool:
+        return all(self._caller.needs_trial(target, method) for target in targets)
 
     def _wait_for_answer_unless_idle(self, targets: list[list[int]]) -> None:
         """Wait for the next answer from any target, unless one of them has nothing to do."""

@@ -81,6 +81,11 @@ class GroupCaller:
             if self._failing_members.is_paused(name, method, now)
         }
 
+    def needs_trial(self, ranks: list[int], method: str) -> bool:
+        """Return whether one of `ranks` is to get only one call of `method` until it succeeds."""
+        names = [self._actor_names[rank] for rank in ranks]
+        return any(self._failing_members.needs_trial(name, method) for name in names)
+
     def send(
         self,
         method: str,
@@ -144,7 +149,9 @@ class GroupCaller:
 
         def settle(signal: futures.SafeFuture[Any]) -> None:
             deciding = signal.result()
-            if not deciding.cancelled():
+            if deciding.cancelled():
+                joint.cancel()
+            else:
                 error = deciding.exception()
                 joint.settle(None if error else deciding.result(), error)
 

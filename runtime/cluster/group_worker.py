@@ -32,6 +32,7 @@ from runtime.errors import MisuseError
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.worker import process_group
 from runtime.worker.hosted_object import HostedObject, list_public_methods
+from runtime.worker.identity import keep_variables_here
 
 log = logging.getLogger(__name__)
 
@@ -167,6 +168,7 @@ def _run_configure_worker(user_class: Any, setup: WorkerSetup) -> dict[str, Any]
 
     env_vars = runtime_env.pop("env_vars", {}) | env_vars
     os.environ.update({name: str(value) for name, value in env_vars.items()})
+    keep_variables_here(env_vars)
     if runtime_env:
         raise MisuseError(
             "configure_worker: of a runtime_env only env_vars is taken, not "

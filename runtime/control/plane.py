@@ -204,7 +204,8 @@ class ControlPlane:
         """Apply a log entry that starts the state machine `name`, if it is a feature's and does
         not run yet.
         """
-        if name in _FEATURE_CLASS_NAMES and name not in self.state_machines:
+        is_of_job = "membership" in self.state_machines  # A standing coordinator has no actors.
+        if is_of_job and name in _FEATURE_CLASS_NAMES and name not in self.state_machines:
             # If the import fails, only this request must fail, and the log must not get the entry.
             pkgutil.resolve_name(_FEATURE_CLASS_NAMES[name])
             self.apply(FeatureEntry(now, name))

@@ -222,6 +222,7 @@ class BaseTask(ReplicaTask):
         stop_signals: set[StopSignal] = set()
         list_awaited = partial(self._list_awaited_input, threading.get_ident(), stop_signals)
         is_flagged = ctx.restart_count > 0  # The earlier process may have left its flag.
+        failures_in_a_row = 0
         while len(stop_signals) < ctx.wiring.producers:
             # The gets of a lease time out again and again, but they are one wait.
             with waits.Wait(list_awaited), waits.in_background():
@@ -236,9 +237,11 @@ class BaseTask(ReplicaTask):
             errors_before = self._error_count
             self._process_batch(functions[input_index], input_index, packets)
             have_all_failed = self._error_count - errors_before >= len(packets)
-            if have_all_failed != is_flagged and self._node.parallelism > 1:
-                is_flagged = have_all_failed
-                failing_replicas.set_flag(ctx.input_qd, is_flagged)
+            failures_in_a_row = failures_in_a_row + len(packets) if have_all_failed else 0
+            is_failing = failures_in_a_row >= failing_replicas.FAILURES_BEFORE_FLAG
+            is_flag_outdated = is_failing != is_flagged and self._node.parallelism > 1
+            if is_flag_outdated and failing_replicas.set_flag(ctx.input_qd, is_failing):
+                is_flagged = is_failing
             ctx.router.offer()
             if ctx.input_qd.shared and not self._node.replay:
                 ctx.wait_for_calls()  # Their callbacks may send results of this batch.

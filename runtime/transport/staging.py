@@ -41,9 +41,9 @@ def reserve(
     """
     limits = cgroups.find_memory_limits()
     # The other ranks may be taking a step just now, and each will need a writer.
-    spare = (local_ranks - 1) * min(
-        size, _ALLOCATION_STEP_BYTES
-    ) + local_ranks * _WRITER_PROCESS_BYTES
+    other_steps_bytes = (local_ranks - 1) * min(size, _ALLOCATION_STEP_BYTES)
+    writers_bytes = local_ranks * _WRITER_PROCESS_BYTES
+    spare = other_steps_bytes + writers_bytes
     os.ftruncate(fd, size)
     available, _ = _measure_available_memory(limits)
     share = (available - spare) // local_ranks

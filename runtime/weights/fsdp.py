@@ -49,7 +49,7 @@ def reshard_owners(values: Mapping[str, Any]) -> None:
 
     Raises `MisuseError` if a value is such a gathered form, since a write to that would be lost.
     """
-    groups = fsdp_groups.list_all_groups()
+    groups = list(fsdp_groups.iter_all_groups())
     if not groups:
         return
 

@@ -7,6 +7,7 @@ import os
 import pickle
 import threading
 import time
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn
 
 from runtime.base import start_variables
@@ -50,6 +51,8 @@ class Worker:
         self._phases = OpenPhases()
         # This is not `spec.env`, since what a wrapper around its Python has set stays with it.
         self._variables_at_start = dict(os.environ)
+        script_changes = start_variables.find_changes_by_checksums(os.environ)
+        self._inherited_changes = {**spec.changed_variables, **script_changes}
 
     @property
     def job_info(self) -> JobInfo:
@@ -184,12 +187,17 @@ def find_changed_variables() -> dict[str, str | None]:
     worker = _current_worker
     if worker is None:
         return {}
-    at_start = worker._variables_at_start
-    return {
-        **worker._spec.changed_variables,
-        **start_variables.find_changes_by_checksums(at_start),
-        **start_variables.find_changes(at_start, os.environ.copy()),
-    }
+    own_changes = start_variables.find_changes(worker._variables_at_start, os.environ.copy())
+    return {**worker._inherited_changes, **own_changes}
+
+
+def keep_variables_here(names: Iterable[str]) -> None:
+    """Do not count the present values of these variables as changes, which added roles would get.
+
+    This is for variables that the runtime has set, and that are true only of this process.
+    """
+    if _current_worker is not None:
+        _current_worker._variables_at_start.update({name: os.environ[name] for name in names})
 
 
 def set_identity(spec: WorkerSpec | None) -> None:

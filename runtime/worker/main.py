@@ -25,7 +25,7 @@ from runtime.errors import Closed, MisuseError
 from runtime.processes import spawn
 from runtime.worker import debugging, error_report, finalization, objects, rank_setup, scripts
 from runtime.worker.connection import JobConnection
-from runtime.worker.identity import Worker, current_worker, set_identity
+from runtime.worker.identity import Worker, current_worker, keep_variables_here, set_identity
 from runtime.worker.signals import STOPPED_EXIT_CODE
 from runtime.worker.stages import StageRunner
 from runtime.worker.watcher.thread import start_watcher
@@ -89,8 +89,7 @@ class _WorkerLifecycle:
             self._install_hooks()
             # It is never stopped: a program can also hang in its exit handlers.
             start_watcher(self._spec, self._worker._phases)
-            # The watcher's variables are no changes of the program's, which added roles would get.
-            self._worker._variables_at_start = dict(os.environ)
+            keep_variables_here(os.environ)  # The watcher has set some.
             if self._spec.entry.form == "object":
                 self._run_function_or_class()
             else:

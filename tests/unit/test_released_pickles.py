@@ -105,7 +105,7 @@ class RecordingUnpickler(pickle.Unpickler):
         return super().find_class(module, name)
 
 
-@pytest.mark.parametrize("protocol", [2, pickle.HIGHEST_PROTOCOL])
+@pytest.mark.parametrize("protocol", [pickle.DEFAULT_PROTOCOL, pickle.HIGHEST_PROTOCOL])
 def test_a_new_pickle_names_no_public_class_by_a_private_module(protocol):
     made = samples.make_values()
     unpickler = RecordingUnpickler(pickle.dumps(made, protocol))
@@ -120,6 +120,14 @@ def test_copies_and_torch_files_keep_the_values():
     file = io.BytesIO()
     torch.save(made, file)
     assert_same(torch.load(io.BytesIO(file.getvalue()), weights_only=False), made, "")
+
+
+def test_torch_loads_a_class_that_the_user_has_allowed():
+    file = io.BytesIO()
+    torch.save(runtime.Restart("one", 3), file)
+    with torch.serialization.safe_globals([runtime.Restart]):
+        loaded = torch.load(io.BytesIO(file.getvalue()), weights_only=True)
+    assert loaded == runtime.Restart("one", 3)
 
 
 class OwnBackend(runtime.LocalBackend):

@@ -78,6 +78,8 @@ def wait_for_reservation(job: JobState, query: WaitForReservation) -> Reservatio
     """
     reservation = reservations.get_reservation(job, query.key)
     if query.key not in job.reservations:
+        if job.stage != "running":
+            raise Closed(f"the job is {job.stage}: nothing is reserved for {reservation.name}")
         raise Closed(f"{reservation.name} was released")
     if not reservation.is_pending:
         return reservations.summarize_reservation(job, query.key)
@@ -156,7 +158,9 @@ def _describe_shortage(job: JobState, waiters: list[Role | Reservation]) -> str:
     free = FreeRoom(job)
     offers = []
     for name, number in find_usable_nodes(job).items():
-        offer = format_amounts(free.hosts[number].sum_up())
+        amounts = free.hosts[number].sum_up()
+        wanted = {kind: amounts[kind] for kind in amounts if kind in (amount_names or amounts)}
+        offer = format_amounts(wanted)
         if job.nodes[number].role is not None:
             offer += f"; kept for the role {job.nodes[number].role}"
         offers.append(f"{name} ({offer})")

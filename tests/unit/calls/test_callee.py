@@ -138,7 +138,7 @@ async def test_a_plain_handler_that_exits_fails_its_call_and_the_thread_goes_on(
         with pytest.raises(RemoteError, match=kind.__name__):
             await a.call("b-0", "leave")
         assert await a.call("b-0", "stay") == "here"
-    assert "asked the thread to end" in caplog.text
+    assert "work failed" in caplog.text
 
 
 async def test_a_process_may_give_a_runner_of_its_own() -> None:

@@ -140,3 +140,11 @@ def test_after_its_pause_a_worker_gets_one_trial_and_a_result_brings_it_back(ran
     ranks.release(0)
     trial.result(PATIENCE_S)
     assert not ranks.caller.find_paused_ranks("divide_or_hold")
+
+
+def test_a_worker_on_trial_gets_one_item_of_a_batch_unless_all_are_on_trial(ranks, monkeypatch):
+    balancer = Balancer(ranks.caller, "least_loaded")
+    fail_three_times(ranks, 0, monkeypatch, pause_s=1e-300)
+    assert choose(balancer, 20, [[0], [1]], "divide_or_hold").count([0]) == 1
+    fail_three_times(ranks, 1, monkeypatch, pause_s=1e-300)
+    assert choose(balancer, 20, [[0], [1]], "divide_or_hold").count([0]) == 10

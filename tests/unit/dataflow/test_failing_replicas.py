@@ -10,7 +10,7 @@ from runtime.dataflow.router import Edge
 from tests.unit.dataflow.support import make_queue, take_items
 
 
-def test_a_replica_is_flagged_from_a_failed_batch_until_a_good_one_or_its_end(env):
+def test_a_replica_is_flagged_from_three_failures_until_a_result_or_its_end(env):
     flags = []
     queues = set()
 
@@ -21,11 +21,13 @@ def test_a_replica_is_flagged_from_a_failed_batch_until_a_good_one_or_its_end(en
                 flags.append(failing_replicas.is_flagged(self.ctx.input_qd))
             return 1 / item
 
-    # The replicas take turns, so each gets 0, 1 and 0, in batches of one.
-    items = env.from_collection([0, 0, 1, 1, 0, 0]).key_by(str, strategy="round_robin")
+    # The replicas take turns, so each gets these numbers, in batches of one.
+    numbers = [0, 0, 0, 1, 0, 0, 0]
+    twice = [number for number in numbers for _ in range(2)]
+    items = env.from_collection(twice).key_by(str, strategy="round_robin")
     items.sink(Invert, parallelism=2, queue_size=1, on_error="skip")
     env.submit()
-    assert flags == [False, True, False]
+    assert flags == [False, False, False, True, False, False, False]
     assert [failing_replicas.is_flagged(queue) for queue in queues] == [False, False]
 
 

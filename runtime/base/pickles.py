@@ -67,7 +67,7 @@ def pickle_by_public_name(public_class: type[T]) -> type[T]:
     """
 
     def reduce(value: Any, protocol: int) -> Any:
-        reduced = object.__reduce_ex__(value, protocol)
+        reduced: Any = object.__reduce_ex__(value, protocol)
         if type(value) is not public_class or protocol <= _PROTOCOL_OF_TORCH_FILES:
             return reduced
         _, (_, *arguments), *state_and_items = reduced

@@ -156,8 +156,9 @@ class BaseServiceTask(ReplicaTask):
 
     def _release(self) -> None:
         super()._release()
-        self._threads.stop()
+        # The loop ends first, since a call that it begins would start another thread.
         self._loop.shut_down()
+        self._threads.stop()
 
     # -- calls --------------------------------------------------------------------------------
 
@@ -196,7 +197,11 @@ class BaseServiceTask(ReplicaTask):
         async with self._concurrency_slots:
             self._turn_began_at[call_id] = time.monotonic()
             try:
-                result = await asyncio.wrap_future(self._begin_on_thread(work))
+                # A coroutine that is made on a thread would be lost if the call ends meanwhile.
+                if inspect.iscoroutinefunction(work):
+                    result = work()
+                else:
+                    result = await asyncio.wrap_future(self._begin_on_thread(work))
                 if inspect.iscoroutine(result):
                     result = await _await_converting_exit_to_error(result)
                 packed = pack(result)

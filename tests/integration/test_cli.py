@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -14,6 +16,7 @@ from typing import Any
 
 import pytest
 
+from runtime import TrainingOrchestrator
 from tests.support.job import ROOT, Job
 
 STEPS = """
@@ -244,3 +247,22 @@ def test_an_agent_that_hangs_is_named_and_killed_and_one_that_was_killed_is_miss
     assert (code, ": lost" in out) == (1, True), out
     assert here.run("stop")[0] == 1
     assert "lost" in here.run("list")[1]
+
+
+async def test_the_coordinator_serves_until_sigterm(tmp_path, monkeypatch):
+    key_file = tmp_path / "coordinator.key"
+    monkeypatch.setenv("COORDINATOR_KEY_FILE", str(key_file))
+    command = [sys.executable, "-m", "runtime", "coordinator", "--address", "127.0.0.1:0"]
+    coordinator = await asyncio.create_subprocess_exec(*command, stdout=subprocess.PIPE)
+    try:
+        line = (await coordinator.stdout.readline()).decode()
+        address, path = re.fullmatch(r".* listens at (\S+); .* its key, (.*)\n", line).groups()
+        assert path == str(key_file)
+        monkeypatch.setenv("COORDINATOR_URL", address)
+        worker = TrainingOrchestrator("a", None, 1, 0)
+        await worker.register_worker("127.0.0.1", 80, gpu_count=0)
+        await worker.deregister()
+    finally:
+        coordinator.terminate()
+        code = await coordinator.wait()
+    assert code == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from concurrent.futures import InvalidStateError
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
@@ -95,7 +96,9 @@ class EncodedFuture(Future[T]):
             staging.add_done_callback(partial(self._settle_when_staged, payload))
 
     def set_result(self, result: T) -> None:
-        """Settle the future with a copy of `result`."""
+        """Settle the future with a copy of `result`. Raise `InvalidStateError` if it is done."""
+        if SafeFuture.done(self):
+            raise InvalidStateError(f"{self!r} is done already")
         self.store(result)
 
     def copy_outcome(self, done: EncodedFuture[T]) -> None:

@@ -98,6 +98,9 @@ class Worker:
     def map_in_old_pools(self, function):
         return [pool.submit(function, "abc").result() for pool in self.pools.values()]
 
+    def map_in_old_fork(self, function):
+        return self.pools["fork"].submit(function, "abc").result()
+
     def close_pools(self):
         for pool in self.pools.values():
             pool.shutdown()
@@ -158,6 +161,7 @@ def check_pools():
             assert group.run_rank_0("map_in_old_pools", function) == [Score(3 * SCALE)] * 2
         assert group.run_rank_0("map_in_old_pools", read_prefix) == [("child", SCALE)] * 2
         assert group.run_rank_0("map_in_old_pools", from_file) == [43, 43]
+    assert group.run_rank_0("map_in_old_fork", uses_handle), "it goes by name, with a warning"
     group.run_rank_0("close_pools")
 
 

@@ -24,6 +24,7 @@ KL = 0.3
 MODEL = None
 CACHE = {}
 CALLS = 0
+PASSED_CALLS = 0
 SEEDED = random.Random(0)
 UNSEEDED = numpy.random.default_rng()
 NOTHING = object()
@@ -260,6 +261,22 @@ def check_classes_that_workers_pass_on():
     Penalty.weight = 3
     assert second.call("do", Penalty()).result() == 6
     assert first.call("do", lambda: pass_on(CACHE.pop("penalty"), second)).result() == 6
+
+    class Counter:
+        def __call__(self):
+            global PASSED_CALLS
+            PASSED_CALLS += 1
+            return PASSED_CALLS
+
+    def count_down(self):
+        global PASSED_CALLS
+        PASSED_CALLS -= 1
+        return PASSED_CALLS
+
+    # A method that assigns a global is kept with a warning, since a copy has another's globals.
+    assert second.call("do", Counter()).result() == 1
+    Counter.__call__ = count_down
+    assert do(pass_on, Counter(), second) == 2
 
 
 def check_refusals():

@@ -26,22 +26,24 @@ def find_group(state, description):
 
 def look_at_waiting_rank(operation, description="the default group", waiting_rank=0):
     """Check that `waiting_rank` is in a collective that this rank has not entered."""
-    state = watchers.wait_for_state(
-        specs[waiting_rank],
-        lambda state: any(
-            operation in collective.operation  # torch 2.16 says _all_gather_base.
-            for group in state.groups
-            if group.description == description
-            for collective in group.open_collectives
-        ),
-    )
+
+    def list_open(state):
+        groups = [group for group in state.groups if group.description == description]
+        return [collective for group in groups for collective in group.open_collectives]
+
+    def has_only_this_one_open(state):
+        # torch 2.16 says _all_gather_base.
+        return [operation in collective.operation for collective in list_open(state)] == [True]
+
+    # gloo's thread records the end of a collective only after it has let the caller go on.
+    own_state = watchers.wait_for_state(own_spec, lambda state: not list_open(state))
+    state = watchers.wait_for_state(specs[waiting_rank], has_only_this_one_open)
     theirs = find_group(state, description)
-    ours = find_group(watchers.fetch_state(own_spec), description)
+    ours = find_group(own_state, description)
     assert state.recorder_problem == "", state
     assert (theirs.name, theirs.world, theirs.members) == (ours.name, ours.world, ours.members)
     assert (theirs.own_rank, ours.own_rank) == (waiting_rank, LATE)
     assert theirs.open_collectives[0].number == ours.last_entered + 1, (theirs, ours)
-    assert ours.open_collectives == (), ours
     return theirs
 
 

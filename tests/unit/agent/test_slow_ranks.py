@@ -1,9 +1,14 @@
 """The finder logs a slow rank once, outlives errors, and forgets the ranks that have restarted."""
 
 import asyncio
+from unittest import mock
 
 from runtime.agent import slow_ranks
+from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.slow_ranks import SlowRankHistory
+from runtime.job import JobSpec
+from runtime.plan.assignment import Assignment
 from tests.support.simulated_arrivals import SimulatedJob, plain_step
 
 
@@ -50,3 +55,28 @@ async def test_a_slow_rank_is_logged_once_and_forgotten_after_a_restart(monkeypa
 
         inspector.incarnation = 1
         await wait_until(lambda: not finder.slow_ranks)
+
+
+async def test_the_monitor_logs_each_time_that_a_rank_is_slow_but_shows_only_the_first():
+    inspector = SimulatedInspector()
+    inspector.reading_count = 2  # Its fault is over.
+    shown = []
+    logged = []
+    monitor = HangMonitor(
+        Assignment("j", JobSpec("j", {}), "h1", "", "", "/", {}),
+        endpoint=mock.Mock(),
+        session=None,
+        inspector=inspector,
+        outlets=MonitorOutlets(shown.append, event_log=logged),
+    )
+    monitor._tracker.update(await inspector.fetch_activity(), {"t": ROLE}, now=0.0)
+    finder = monitor._slow_rank_finder
+    for _ in range(2):
+        finder._history = SlowRankHistory()  # A restart does this.
+        for _ in range(4):
+            await finder._close_window()
+
+    assert [event.worker for event in logged] == ["t-1", "t-1"]
+    assert [message.text for message in shown] == [f"job j: {logged[0].text}"]
+    assert monitor.latest.verdict == "slow"
+    assert [(culprit.worker, culprit.pid) for culprit in monitor.latest.culprits] == [("t-1", 7)]

@@ -186,3 +186,12 @@ def test_the_snapshot_that_newer_versions_of_asyncio_read_has_the_outcome():
     assert answered._get_snapshot() == (True, False, 1, None)
     assert failed._get_snapshot() == (True, False, None, error)
     assert cancelled._get_snapshot() == (True, True, None, None)
+
+
+def test_a_future_keeps_its_first_result_and_shows_its_state():
+    future = waiting.SafeFuture()
+    assert repr(future) == "<SafeFuture pending>"
+    future.set_result(1)
+    with pytest.raises(concurrent.futures.InvalidStateError, match="<SafeFuture done> is done"):
+        future.set_result(2)
+    assert future.result() == 1

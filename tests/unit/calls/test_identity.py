@@ -29,3 +29,14 @@ def test_the_first_rank(monkeypatch, variables, group_size, expected):
     group = group_size and SimpleNamespace(get_rank=lambda: 0, get_world_size=lambda: group_size)
     monkeypatch.setattr(identity, "get_torch_distributed", lambda: group)
     assert identity.identify_rank() == expected
+
+
+@pytest.mark.parametrize(
+    ("rank", "size", "expected"), [(1, 2, True), (0, 2, False), (1, 4, False), (None, None, False)]
+)
+def test_a_process_group_is_as_launched_if_rank_and_size_agree(monkeypatch, rank, size, expected):
+    monkeypatch.setenv("RANK", "1")
+    monkeypatch.setenv("WORLD_SIZE", "2")
+    group = size and SimpleNamespace(get_rank=lambda: rank, get_world_size=lambda: size)
+    monkeypatch.setattr(identity, "get_torch_distributed", lambda: group)
+    assert identity.is_process_group_as_launched() is expected

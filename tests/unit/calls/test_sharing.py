@@ -6,6 +6,7 @@ import asyncio
 import copy
 import pickle
 import threading
+from concurrent.futures import InvalidStateError
 from typing import Any
 
 import pytest
@@ -142,6 +143,16 @@ async def test_a_call_that_must_not_block_waits_on_its_route(job: World) -> None
     assert later[1].result() is not later[1].result()
 
 
+async def test_a_result_that_is_set_by_hand_is_a_copy_and_is_set_once(job: World) -> None:
+    future = sharing.create_pending("a value")
+    value = [1]
+    future.set_result(value)
+    value.append(2)
+    with pytest.raises(InvalidStateError, match="is done already"):
+        future.set_result(value)
+    assert await future == [1]
+
+
 # -- borrowed futures ---------------------------------------------------------------------------
 
 
@@ -152,6 +163,7 @@ async def test_a_borrowed_future_is_fetched_only_when_it_is_read(job: World) -> 
     await sharing.when_ready([borrowed])
     assert held_values.count_bytes() <= held_by_owner
     assert borrowed.id == original.id
+    assert repr(borrowed) == "<Future: XXX>"
 
     first = await borrowed
     first[0] = 1

@@ -294,3 +294,32 @@ async def test_streams_given_up_at_any_time_leave_nothing(
     await until(lambda: not any(e.statistics().running for e in job._open))
     assert job._open[0].statistics().outstanding == 0
     assert await RoleGroup("w").call("who") == [0, 1, 2]
+
+
+class Unreadable:
+    """An object whose unpickling raises."""
+
+    def __reduce__(self) -> Any:
+        return int, ("no number",)
+
+
+async def test_an_item_that_cannot_be_read_ends_the_stream_and_closes_its_generator(
+    job: World,
+) -> None:
+    closed = asyncio.Event()
+
+    async def produce() -> AsyncIterator[Any]:
+        try:
+            yield "before"
+            yield Unreadable()
+            while True:
+                yield "behind"
+        finally:
+            closed.set()
+
+    worker(job, 0).export("produce", produce)
+    stream = RoleGroup("w")[0].stream("produce")
+    assert await anext(stream) == "before"
+    with pytest.raises(MisuseError, match=r"an item of w-0\.produce\(\) cannot be read here"):
+        await anext(stream)
+    await until(closed.is_set)

@@ -162,3 +162,12 @@ def test_plain_code_wakes_many_waiters_even_if_it_clears_the_event_at_once(loop)
     event.set()
     event.clear()
     assert all(waiter.result(LIMIT_S) for waiter in waiters)
+
+
+def test_another_thread_waits_in_run_until_complete_while_the_loop_runs_on_its_own(loop):
+    async def fail():
+        raise KeyError("needle")
+
+    assert loop.run_until_complete(get_thread()).name == user_loop.THREAD_NAME
+    with pytest.raises(KeyError, match="needle"):
+        loop.run_until_complete(fail())

@@ -1,10 +1,13 @@
 """A worker can register an OmegaConf resolver whose name has arrived with a config."""
 
+import threading
+
 import pytest
 from omegaconf import OmegaConf
 from omegaconf.basecontainer import BaseContainer
 
 from runtime.plan.code import resolvers
+from tests.support.by_value import dump, load
 
 
 @pytest.fixture(autouse=True)
@@ -28,3 +31,15 @@ def test_the_own_resolver_replaces_a_received_one_but_not_another_own(way):
     assert OmegaConf.create({"at": "${where:}"}).at == "worker"
     with pytest.raises((AssertionError, ValueError), match="already registered"):
         register("where", lambda: "again")
+
+
+def test_a_config_travels_without_a_resolver_that_cannot_be_sent(caplog):
+    lock = threading.Lock()
+    BaseContainer._resolvers["locked"] = lambda *_: lock.locked()
+    config = OmegaConf.create({"busy": "${locked:}", "rate": 0.1})
+    resolvers.warn_of_unsendable_resolver.cache_clear()
+
+    for _ in range(2):
+        arrived = OmegaConf.to_container(load(dump(config)))
+        assert arrived == {"busy": "${locked:}", "rate": 0.1}
+    assert caplog.text.count("resolver 'locked', which cannot be sent") == 1

@@ -178,6 +178,10 @@ async def test_a_backend_keeps_bytes_by_name(backend: LocalBackend) -> None:
     assert await backend.list() == ["b"]
 
 
+def test_a_backend_shows_its_folder(backend: LocalBackend, tmp_path: Path) -> None:
+    assert repr(backend) == f"LocalBackend('{tmp_path}/store')"
+
+
 async def test_a_name_that_is_not_there_is_not_found(backend: LocalBackend) -> None:
     for call in (backend.read, backend.stat, backend.delete):
         with pytest.raises(FileNotFoundError):

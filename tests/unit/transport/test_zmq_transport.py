@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from runtime.errors import ConfigError, MisuseError
+from runtime.transport import zmq_socket, zmq_transport
 from runtime.transport.address import parse, parse_all
 from runtime.transport.base import Record, TrafficClass
 from runtime.transport.settings import SocketSettings
@@ -243,3 +244,58 @@ async def test_addresses_of_both_kinds_may_be_let_in(host: str, directory: Path)
     await inbox.until_count(1)
     await a.close()
     await b.close()
+
+
+async def test_a_link_without_a_socket_is_lost_unless_it_is_closed_first(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*arguments: object) -> None:
+        raise OSError("no socket is left")
+
+    peers = Peers(IpcNetwork(directory))
+    a, at_a = await peers.start("a.1")
+    b, _ = await peers.start("b.1")
+    monkeypatch.setattr(zmq_transport, "RouterSocket", refuse)
+    a.connect("b.1", b.address).close()
+    link = a.connect("b.1", b.address)
+    link.send(Record(b"x"))
+    assert not link.send_now(Record(b"x"))
+    assert link.count_queued_bytes() == 0
+
+    await at_a.until(lambda: at_a.lost)
+    [(lost_link, reason)] = at_a.lost
+    assert lost_link is link
+    assert reason.startswith("a.1 cannot connect: ")
+    assert "no socket is left" in reason
+    await peers.close()
+
+
+async def test_a_message_that_fails_half_way_ends_its_link_and_no_other(
+    directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(part: object) -> None:
+        raise MemoryError
+
+    peers = Peers(IpcNetwork(directory))
+    a, at_a = await peers.start("a.1")
+    b, at_b = await peers.start("b.1", echo)
+    c, at_c = await peers.start("c.1", echo)
+    to_b = a.connect("b.1", b.address)
+    to_c = a.connect("c.1", c.address)
+    to_b.send(Record(b"first"))
+    to_c.send(Record(b"first"))
+    await at_a.until_count(2)
+
+    monkeypatch.setattr(zmq_socket, "_make_frame", refuse)
+    to_b.send(Record(b"large", [bytes(3_000_000)]))
+    to_c.send(Record(b"second"))
+    await at_c.until_count(2)
+    await at_a.until(lambda: at_a.lost)
+    await at_b.until(lambda: at_b.lost)
+
+    [(lost_link, reason)] = at_a.lost
+    assert lost_link is to_b
+    assert reason.startswith("a.1 cannot go on with the connection")
+    assert at_b.headers == [b"first"]
+    assert at_c.headers == [b"first", b"second"]
+    await peers.close()

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from runtime.errors import WireError
 from runtime.wire import codec, tensors
+from runtime.wire.gpu_copies import GpuBytes
 
 DTYPES = [
     getattr(torch, name)
@@ -244,3 +245,10 @@ def test_tensors_arrive_on_the_cpu_whatever_the_default_device_is(size: int) -> 
     encoded = codec.encode(torch.ones(size))
     with torch.device("meta"):
         assert codec.decode(*encoded).device.type == "cpu"
+
+
+def test_bytes_that_were_left_on_their_device_are_copied_when_they_are_read() -> None:
+    source = torch.arange(6, dtype=torch.uint8)
+    copied = bytes(GpuBytes(source[2:5]))
+    source.zero_()
+    assert copied == bytes([2, 3, 4])

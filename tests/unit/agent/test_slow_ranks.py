@@ -6,6 +6,7 @@ from unittest import mock
 from runtime.agent import slow_ranks
 from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.diagnosis.looks import WorkerActivity
+from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.slow_ranks import SlowRankHistory
 from runtime.job import JobSpec
 from runtime.plan.assignment import Assignment
@@ -69,7 +70,7 @@ async def test_the_monitor_logs_each_time_that_a_rank_is_slow_but_shows_only_the
         inspector=inspector,
         outlets=MonitorOutlets(shown.append, event_log=logged),
     )
-    monitor._tracker.update(await inspector.fetch_activity(), {"t": ROLE}, now=0.0)
+    monitor._tracker.update(await inspector.fetch_activity(), {"t": RoleState()}, now=0.0)
     finder = monitor._slow_rank_finder
     for _ in range(2):
         finder._history = SlowRankHistory()  # A restart does this.

@@ -163,7 +163,7 @@ async def test_a_borrowed_future_is_fetched_only_when_it_is_read(job: World) -> 
     await sharing.when_ready([borrowed])
     assert held_values.count_bytes() <= held_by_owner
     assert borrowed.id == original.id
-    assert repr(borrowed) == "<Future: XXX>"
+    assert repr(borrowed) == "<Future: the value of a future of me-0>"
 
     first = await borrowed
     first[0] = 1

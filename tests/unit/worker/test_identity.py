@@ -1,0 +1,33 @@
+"""What a worker knows of itself: its place in the job, and the variables that it has changed."""
+
+import pytest
+
+from runtime.job import Entry
+from runtime.worker import identity
+from tests.support.worker_process import worker_spec
+
+
+@pytest.fixture
+def worker(tmp_path, monkeypatch):
+    worker = identity.Worker(worker_spec(tmp_path, Entry("script", "train.py")))
+    monkeypatch.setattr(identity, "_current_worker", worker)
+    return worker
+
+
+def test_a_variable_that_is_kept_here_counts_only_when_it_changes_again(worker, monkeypatch):
+    monkeypatch.setenv("OF_THE_RUNTIME", "first")
+    monkeypatch.setenv("OF_THE_PROGRAM", "mine")
+    assert identity.find_changed_variables()["OF_THE_RUNTIME"] == "first"
+
+    identity.keep_variables_here(["OF_THE_RUNTIME"])
+    changes = identity.find_changed_variables()
+    assert "OF_THE_RUNTIME" not in changes
+    assert changes["OF_THE_PROGRAM"] == "mine"
+
+    monkeypatch.setenv("OF_THE_RUNTIME", "second")
+    assert identity.find_changed_variables()["OF_THE_RUNTIME"] == "second"
+
+
+def test_a_worker_shows_its_place_in_the_job(worker):
+    place = "trainer-0 (rank 0 of 1, local rank 0 of 1 on here, restart 0) of job 'demo' (j1)"
+    assert repr(worker) == f"<Worker {place}>"

@@ -82,6 +82,8 @@ def copy_objects(column: Any) -> Any:
 
 def truncate(column: Any, dim: int, length: int, only_width: int | None = None) -> Any:
     """Cut `dim` to `length` if the column has it. With `only_width`, only if it is that wide."""
+    if isinstance(column, list | tuple) and dim == 0 and only_width is None:
+        return column[:length]  # Its rows are its only dimension.
     has_dim = getattr(column, "ndim", 0) > dim
     if is_tensordict(column) and not has_dim:
         return column.apply(lambda entry: truncate(entry, dim, length, only_width))

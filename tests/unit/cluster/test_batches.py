@@ -50,6 +50,30 @@ def test_exact_values():
     ] == [True, False, True]
 
 
+def test_get_dict_gives_a_plain_dict_of_the_same_columns():
+    batch = rows(2)
+    columns = batch.get_dict()
+    assert (type(columns), list(columns)) == (dict, ["n", "array", "log"])
+    assert columns["n"] is batch["n"]
+
+
+def test_a_dimension_is_cut_in_all_columns_that_have_it():
+    batch = rows(4)
+    batch["ids"] = torch.arange(12).view(4, 3)
+    assert batch.truncate_tensors(1, 2) is batch
+    assert batch["ids"].tolist() == [[0, 1], [3, 4], [6, 7], [9, 10]]
+    assert numbers(batch) == [0, 1, 2, 3]
+
+    batch.truncate_tensors(0, 3)
+    assert (batch.size, numbers(batch)) == (3, [0, 1, 2])
+
+
+@pytest.mark.parametrize("other", [[1.0], np.ones(1), torch.ones(1, 1)])
+def test_columns_of_another_type_or_number_of_dimensions_are_not_joined(other):
+    with pytest.raises(MisuseError, match="'x' differs between the batches"):
+        BatchedDataDict.from_batches([{"x": torch.ones(1)}, {"x": other}])
+
+
 def test_batches_are_padded():
     joined = BatchedDataDict.from_batches(
         [{"x": torch.ones(1, n), "loss": n} for n in (1, 2)], {"x": -1}
@@ -131,6 +155,13 @@ def test_packed_shards_are_not_taken_for_something_else():
         spreading.count_items("data", both)
     with pytest.raises(MisuseError, match="for_packable_sequences"):
         next(shards[0].get_batch(0).make_microbatch_iterator_with_dynamic_shapes())
+
+
+def test_a_packed_shard_tells_its_number_of_micro_batches_and_the_tokens_of_the_fullest():
+    limits = {"max_tokens_per_microbatch": 8, "input_lengths_key": "lengths"}
+    batch = BatchedDataDict(lengths=[4, 3, 6])
+    (shard,), _ = batch.shard_by_batch_size(1, sequence_packing_args=limits)
+    assert shard.get_microbatch_iterator_for_packable_sequences_len() == (2, 7)
 
 
 def test_named_sharding():

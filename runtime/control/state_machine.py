@@ -154,7 +154,7 @@ class StateMachine:
 
     def handle_event(self, event: Any, now: float) -> list[Effect]:
         """React to an event that another state machine has emitted."""
-        return []
+        raise NotImplementedError
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Forget what the process `peer` held and waited for, because it is gone for good."""

@@ -185,6 +185,7 @@ def test_a_helper_that_dies_is_replaced(tmp_path, streams):
     )
     undo = runtime.patch_dataloader(1)
     try:
+        assert len(iter(DataLoader(range(5), 2))) == 3
         for bad, error in [(99, runtime.DatasetError), ("text", TypeError)]:
             with pytest.raises(error):
                 list(DataLoader([bad], collate_fn=collate))

@@ -61,6 +61,12 @@ def test_single_data_goes_to_all_with_its_keywords_and_timeout_is_one_of_them(ra
     assert results == [(rank, "x", {"timeout": 0}) for rank in range(4)]
 
 
+def test_get_results_takes_the_group_as_in_nemo_rl(ranks):
+    group = group_of(ranks)
+    future = group.run_all_workers_single_data_async("echo")
+    assert future.get_results(group) == [(0,), (1,), (2,), (3,)]
+
+
 def test_rank_0_only_axes_call_only_the_first_on_those_axes(ranks):
     group = group_of(ranks, grid=GRID)
     assert group.run_all_workers_single_data("echo", run_rank_0_only_axes=["tp"]) == [(0,), (2,)]

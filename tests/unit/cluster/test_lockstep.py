@@ -4,10 +4,13 @@ The workers only count collectives. Real ones are in `tests/integration/test_loc
 """
 
 import functools
+import queue
 import threading
+from logging.handlers import QueueHandler
 
 import pytest
 
+from runtime.cluster import lockstep
 from runtime.cluster.calls import CallPart
 from runtime.cluster.lockstep import find_ranks_ahead
 from runtime.cluster.multi_future import MultiWorkerFuture
@@ -88,12 +91,16 @@ def test_without_a_process_group_a_call_is_withdrawn_from_each_rank_that_has_it_
     assert members[1].steps == ["first", "third"]
 
 
-def test_a_failed_rank_holds_its_calls_until_a_slow_one_has_finished(ranks, start):
+def test_a_failed_rank_holds_its_calls_until_a_slow_one_has_finished(ranks, start, monkeypatch):
+    warnings = queue.SimpleQueue()
+    monkeypatch.setattr(lockstep.log, "handlers", [QueueHandler(warnings)])
     members = start(counts={})
     failing = send(ranks, "first", fails=[0], waits=[1])
     second = send(ranks, "second")
     failing[0].exception(PATIENCE_S)
     second[2].result(PATIENCE_S)
+    warning = warnings.get(timeout=PATIENCE_S).getMessage()
+    assert "step() of policy has failed in rank [0], whose later calls wait" in warning
     ranks.count_calls()
     assert members[0].steps == ["first"]
     members[1].gate.set()
@@ -105,6 +112,17 @@ def test_an_error_in_a_call_to_one_rank_holds_nothing(ranks, start):
     send(ranks, "slow", to=[1, 2], waits=[1])
     assert send(ranks, "alone", to=[0], fails=[0])[0].exception(PATIENCE_S)
     assert send(ranks, "next", to=[0, 2]).result(PATIENCE_S) == ["next"] * 2
+
+
+@pytest.mark.parametrize(("counts", "warning_count"), [({}, 1), (None, 0)])
+def test_an_error_in_a_call_that_is_no_step_is_warned_of_once_in_a_process_group(
+    caplog, counts, warning_count
+):
+    step = StepGate(lambda _: counts).wrap("step", Member(0, counts).step)
+    for _ in range(2):
+        with pytest.raises(ValueError, match="by another worker"):
+            step("by another worker", fails=[0])
+    assert caplog.text.count("step() has failed in rank 0 of a process group") == warning_count
 
 
 def test_a_rank_that_never_finishes_counts_as_stuck_when_a_restart_is_asked_for(ranks, start):

@@ -26,6 +26,11 @@ def test_a_wrong_option_is_refused_with_what_to_write(options, words):
         VirtualCluster([2], **options)
 
 
+def test_a_node_without_bundles_is_not_counted():
+    cluster = VirtualCluster([2, 0, 3])
+    assert (cluster.world_size(), cluster.node_count()) == (5, 2)
+
+
 @pytest.mark.parametrize(
     ("gpu_ids", "by_node"),
     [

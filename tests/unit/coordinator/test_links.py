@@ -1,15 +1,18 @@
 """Which control plane a dataset asks: a coordinator, or the ledger of its own process."""
 
+import asyncio
 import queue
 from logging.handlers import QueueHandler
 
 import pytest
 
+from runtime.base import waits
 from runtime.control.shard_leases.messages import LeaseShard
 from runtime.coordinator import connection
 from runtime.coordinator.links import CoordinatorLink, InProcessLink, get_link
 from runtime.coordinator.messages import ListRanks
 from runtime.errors import MisuseError, PeerLostError
+from tests.unit.calls.support import until
 from tests.unit.coordinator.support import coordinator
 
 
@@ -70,3 +73,17 @@ async def test_datasets_are_read_as_the_worker_that_has_registered():
         ids, absent = link.list_members(2, "epoch 0", has_added_workers=False)
     assert ids == ["worker-0", "worker-1", "worker-2"]
     assert absent == ["worker-1"]
+
+
+@pytest.mark.may_block
+async def test_the_members_are_listed_only_when_all_ranks_have_registered():
+    def list_awaited():
+        return [wait.what for wait in waits.list_open_waits()]
+
+    async with coordinator() as run:
+        await run.make_worker(rank=0, world_size=2).register_worker()
+        link = get_link(run.url)
+        listing = asyncio.create_task(asyncio.to_thread(link.list_members, 0, "epoch 0", False))
+        await until(lambda: "all ranks to register at the coordinator" in list_awaited())
+        await run.make_worker(rank=1, world_size=2).register_worker()
+        assert await listing == (["worker-0", "worker-1"], [])

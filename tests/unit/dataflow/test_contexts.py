@@ -9,7 +9,9 @@ from contextlib import suppress
 import pytest
 
 from runtime import DataflowError, MisuseError, Packet, Timeout
+from runtime.base import waits
 from runtime.errors import NotExposedError
+from tests.unit.calls.support import until
 from tests.unit.dataflow.support import PATIENCE_S
 
 
@@ -182,6 +184,24 @@ def test_asynchronous_calls_to_a_service_that_hangs_time_out(env):
 
     env.register_service("hang", hang)
     run_in_operator(env, work)
+
+
+def test_an_operator_that_has_ended_waits_for_what_its_asynchronous_calls_wait_for(env):
+    answers = []
+
+    def is_permit_awaited():
+        return any(wait.what == "a permit" for wait in waits.list_open_waits())
+
+    def wait_for_permit(call, proceed):
+        # A wait in the background is listed only while the operator waits for this call.
+        with waits.Wait(lambda: [waits.OpenWait("other", "a permit")]):
+            asyncio.run(until(is_permit_awaited))
+        return proceed(call)
+
+    env.register_service("judge", Judge)
+    env.add_interceptor(wait_for_permit)
+    run_in_operator(env, lambda ctx: answers.append(ctx.proxy.call_async("judge", "word", times=2)))
+    assert answers[0].result(0) == 8
 
 
 def test_a_grader_that_swallows_the_error_of_signal_alarm_is_warned_of(env, caplog):

@@ -6,7 +6,7 @@ import threading
 import pytest
 
 from runtime import DataflowError, MisuseError, Timeout
-from runtime.dataflow import BaseTask, JobManager, TaskFactory
+from runtime.dataflow import BaseTask, Dispatcher, JobManager, TaskFactory
 from tests.unit.dataflow.support import PATIENCE_S
 
 
@@ -170,6 +170,16 @@ def test_one_source_can_be_stopped_while_the_other_goes_on(env):
     run.receive_stop_signal("Prompts")
     run.wait(PATIENCE_S)
     assert items == [0, 1, 2]
+
+
+def test_a_dispatcher_that_is_made_by_hand_runs_when_it_is_submitted(env):
+    items = []
+    env.from_collection([1, 2]).sink(lambda item: items.append(item))
+    dispatcher = Dispatcher(env.graph, env)
+    assert dispatcher.status == "created"
+    dispatcher.submit()
+    dispatcher.wait(PATIENCE_S)
+    assert (dispatcher.status, items) == ("finished", [1, 2])
 
 
 def test_a_job_manager_finds_a_pipeline_by_its_id_also_after_its_end(env):

@@ -44,3 +44,7 @@ def test_an_operator_that_cannot_be_sent_is_named(env):
     env.from_collection([1]).sink(lambda item: lock, name="guarded")
     with pytest.raises(MisuseError, match=r"guarded .*lock"):
         request_role(env, "guarded")
+
+
+def test_the_wrapper_of_a_remote_task_shows_its_role_and_replica():
+    assert repr(remote.ActorWrapper("Score.a1", 2, restarts=0)) == "ActorWrapper('Score.a1', 2)"

@@ -164,3 +164,13 @@ def test_what_a_blend_cannot_do_is_refused(tmp_path):
         blend({files: 1}, [1])
     with pytest.raises(MisuseError, match="'all_exhausted' and a number"):
         blend([files], [1], epoch_size="all")
+
+
+def test_a_mapped_source_is_compared_with_the_saved_one_like_any_other():
+    def make_loader(size):
+        return loader(blend([ShardedDataset(range(size)).map(str)], [1], epoch_size=4))
+
+    state = make_loader(10).state_dict()
+    make_loader(10).load_state_dict(state)
+    with pytest.raises(MisuseError, match=r"samples 10 \(now 11\) in source 0"):
+        make_loader(11).load_state_dict(state)

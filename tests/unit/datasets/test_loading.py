@@ -182,3 +182,8 @@ def test_a_loader_can_be_pickled_for_a_spawned_rank():
     batches = loader(ALL, 50, collate_fn=list)
     next(iter(batches))
     assert list(pickle.loads(pickle.dumps(batches))) == [ALL[50:]]
+
+
+def test_the_sampler_gives_what_that_of_torchs_loader_of_a_stream_gives():
+    torch_sampler = DataLoader(ShardedDataset(ALL)).sampler
+    assert list(islice(loader(ALL).sampler, 3)) == list(islice(torch_sampler, 3))

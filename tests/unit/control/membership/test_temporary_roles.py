@@ -188,6 +188,16 @@ def test_a_worker_of_a_lost_host_waits_for_room_unless_it_is_bound_to_that_host(
     assert rig.where().endswith("a.1-0@h2:7")
 
 
+def test_workers_of_a_lost_host_that_do_not_all_fit_leave_the_room_to_others():
+    rig = job_on(0, 2)
+    add(rig, total=2, most=2, needs=GPU)
+    rig.loses(1)
+    add(rig, needs=GPU)
+    rig.joins("h2", devices=["7"])
+    assert describe(rig, "a.1")["state"] == "restarting"
+    assert rig.where().endswith("a.2-0@h2:7")
+
+
 def test_a_role_that_gives_back_its_needs_lives_on_without_its_reservation():
     rig = job_on(1)
     reserve(rig, "k", [GPU])

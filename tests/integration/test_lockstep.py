@@ -6,6 +6,7 @@ import pytest
 
 HEAD = """
 import concurrent.futures, os, pickle, signal, time
+from unittest import mock
 import torch
 import runtime
 from pytest import raises
@@ -98,6 +99,16 @@ def test_a_group_goes_on_while_its_ranks_are_in_step(run):
     open("cancelled", "w").close()
     assert third[0].result() == 8
     assert [steps[-4:] for steps in call("get_steps")] == [[3, 4, 5, 8]] * 2
+
+    # A call gives up on a rank that stays in it long after another has raised. That rank may be in
+    # a collective, so the group refuses calls until it has finished.
+    with mock.patch("runtime.cluster.lockstep.AFTER_ERROR_S", 0.01):
+        failing = send("evaluate", "given up")
+        raises(WorkerFailureError, failing.result).match("is still in the call")
+    raises(WorkerFailureError, call, "step", 9).match("workers still wait in a call")
+    open("given up", "w").close()
+    failing[0].result()
+    assert call("step", 9) == [9, 9]
     assert group.restart_failed_workers() == []
     """)
 

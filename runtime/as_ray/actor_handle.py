@@ -82,7 +82,7 @@ class ActorHandle(Generic[T]):
 
     @property
     def _method_shells(self) -> dict[str, ActorMethod]:
-        """Return all methods by name."""
+        """Return all methods by name. Frameworks read this inner name of Ray's to list them."""
         return {name: ActorMethod(self, name) for name in self._ray_outline.methods}
 
     def __getattr__(self, name: str) -> ActorMethod:

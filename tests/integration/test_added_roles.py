@@ -3,7 +3,7 @@
 from textwrap import dedent
 
 HEAD = """
-import os, threading, pytest, runtime
+import asyncio, os, threading, pytest, runtime
 from runtime import JobBuilder, RoleGroup, add_roles, remove_role, rpc
 
 class Server:
@@ -38,7 +38,8 @@ def test_a_program_gives_out_devices_and_takes_them_back(write, shell):
             assert gpus(add_roles(role("c", 1, 1), wait=True)) == ["1"]
             with pytest.raises(runtime.PeerLostError, match="its role was removed"):
                 b[0].call("config").result()
-            assert add_roles(role("b").config({"x": 2})).call("config").result() == [{"x": 2}]
+            again = asyncio.run(runtime.add_roles_async(role("b").config({"x": 2})))
+            assert again.call("config").result() == [{"x": 2}]
             run.restart("c")
             assert run.group("c").call("env", "RUNTIME_INCARNATION").result() == ["1"]
             print(*run.status().roles)
@@ -81,7 +82,7 @@ def test_a_worker_adds_roles_and_one_that_cannot_run_fails_alone(write, shell):
 
 
 TEMPORARY_HEAD = """
-import os, sys, pytest, runtime
+import asyncio, os, sys, pytest, runtime
 from runtime import JobBuilder, RoleGroup, remove_role, rpc
 from runtime.api.reservations import *
 from runtime.api.temporary_roles import *
@@ -173,16 +174,19 @@ def test_roles_and_reservations_are_pending_until_there_is_room(write, shell):
             later = reserve([{"accelerator": 1, "licence": 1}])
             with pytest.raises(runtime.Timeout, match="waiting for room"):
                 wait_for_reservation(later.key, timeout=0.05)
+            with pytest.raises(runtime.Timeout, match="waiting for room"):
+                asyncio.run(wait_for_reservation_async(later.key, timeout=0.05))
             outside, unwanted = [add_temporary_role(probe(), needs=half) for _ in range(2)]
             answer = outside.workers[0].call("env", "CUDA_VISIBLE_DEVICES")
             refusal = unwanted.workers[0].call("env")
             assert (outside.state, outside.hosts) == ("pending", [""])
-            remove_role(unwanted.name)
+            asyncio.run(runtime.remove_role_async(unwanted.name))
             with pytest.raises(runtime.PeerLostError, match="its role was removed"):
                 refusal.result()
 
             release_reservation(pair.key)
             assert wait_for_reservation(later.key).devices == [["0"]]
+            assert asyncio.run(wait_for_reservation_async(later.key)).devices == [["0"]]
             assert answer.result() == ["1"]
             assert describe_role(inside.name).cause == "its reservation was released"
             remove_role(inside.name)

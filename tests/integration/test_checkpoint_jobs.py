@@ -50,6 +50,7 @@ def test_a_trainer_that_dies_right_after_save_loses_nothing(write, launch, tmp_p
         "t.py",
         HEAD
         + dedent("""
+    import asyncio
     if not runtime.current_worker().actor_info.restart_count:
         print("held", save_held(7).pid, flush=True)
         runtime.barrier("saved")
@@ -60,6 +61,9 @@ def test_a_trainer_that_dies_right_after_save_loses_nothing(write, launch, tmp_p
     runtime.barrier("asked")
     runtime.notify_checkpoint(8, "elsewhere", metadata={"a": 1})
     assert runtime.latest_checkpoint()[:4] == (8, "elsewhere", None, {"a": 1})
+    runtime.barrier("asked again")
+    asyncio.run(runtime.notify_checkpoint_async(9, "later", 5, {"b": 2}))
+    assert asyncio.run(runtime.latest_checkpoint_async())[:4] == (9, "later", 5, {"b": 2})
     """),
     )
     job = launch("-n", "2", f"--max-restarts={restarts}", "--shutdown-timeout=1", "t.py")

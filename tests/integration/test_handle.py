@@ -292,7 +292,9 @@ def test_programs_attach_to_a_detached_job_and_leave_it_running(program):
                     which
                 ]
             assert run.status().stage == "running"
-        assert runtime.attach().stop() == 143
+        run = asyncio.run(runtime.attach_async())
+        assert repr(run) == f"<Run of job {job_id} (far)>"
+        assert run.stop() == 143
         assert runtime.attach(job_id).wait() == 143
     """)
 

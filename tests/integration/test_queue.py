@@ -53,14 +53,24 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
 queue.put("end")
 """
     consumer = """
+from runtime.errors import Full
+
 queue, got = DataQueue("q", is_master=True, size=10_000), []
 while "end" not in got:
     got += queue.get(100)
 print("in order", got == [*range(500), "end"])
+
+small = DataQueue("small", is_master=True, size=2)
+small.put_nowait("a")
+try:
+    small.put_nowait("b", "c")
+except Full as error:
+    print("taken", error.taken, "held", small.get(3))
 """
     roles = _role("producer", "producer") + _role("consumer", "consumer")
     lines = _run(launch, write, roles, producer=producer, consumer=consumer)
     assert "in order True" in lines
+    assert "taken 1 held ['a', 'b']" in lines
 
 
 def test_leased_items_of_a_killed_consumer_go_to_the_next_first_and_in_order(
@@ -74,6 +84,9 @@ if os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
     os.kill(os.getpid(), signal.SIGKILL)
 again = queue.get(10, lease=True)
 print("again", [item.value for item in again])
+again.pop(2).nack()
+again += queue.get(10, lease=True)
+print("given back", again[4:], "to", queue)
 for item in again:
     item.ack()
 queue.close()
@@ -87,6 +100,7 @@ while queue.statistics().put_total and not queue.statistics().closed:
     roles = _role("owner", "owner") + _role("consumer", "consumer")
     lines = _run(launch, write, roles, owner=owner, consumer=consumer)
     assert "again [0, 2, 3, 4, 5]" in lines
+    assert "given back [Leased(3)] to DataQueue('q')" in lines
 
 
 def test_waiting_puts_and_gets_go_on_with_the_next_owner(launch: Launch, write: Write) -> None:

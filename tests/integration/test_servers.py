@@ -8,7 +8,7 @@ from tests.support.http_server import COMMAND
 from tests.support.job import ROOT
 
 GET = """
-import os, sys, time, urllib.request
+import asyncio, os, sys, time, urllib.request
 import runtime
 
 def get(url):
@@ -18,6 +18,8 @@ def get(url):
 CLIENT = f"""{GET}
 first, second = urls = os.environ["RUNTIME_URLS_MY_LLM"].split(",")
 assert first != second and urls == runtime.server_urls("my-llm")
+assert asyncio.run(runtime.server_urls_async("my-llm")) == urls
+assert asyncio.run(runtime.server_url_async("my-llm", 1)) == second
 assert sys.argv[1:] == [f"--url={{first}}", "$HOME"] and os.environ["API"] == first + "/v1"
 assert [get(url + "/health")[0] for url in urls] == ["my-llm-0", "my-llm-1"]
 assert [m.state for m in runtime.members() if m.role == "my-llm"] == ["running"] * 2

@@ -1,5 +1,6 @@
 """Making actors, their handles, and the order of calls."""
 
+import copy
 import os
 import signal
 import threading
@@ -140,6 +141,18 @@ def test_a_handle_that_is_passed_on_reaches_the_same_actor(shared):
     assert (count, ray.get(back.read.remote())) == (1, ["by another"])
 
 
+def test_a_copy_of_a_handle_is_the_same_key_and_reaches_the_same_actor(shared):
+    pid_by_handle = {shared: ray.get(shared.pid.remote())}
+    for copied in (copy.copy(shared), copy.deepcopy(shared)):
+        assert ray.get(copied.pid.remote()) == pid_by_handle[copied]
+
+
+def test_a_handle_lists_the_methods_of_its_actor(shared):
+    for names in (dir(shared), shared._method_shells):
+        assert {"write", "_hidden", "double"} <= set(names)
+        assert "lines" not in names
+
+
 def test_an_actor_gets_an_actor_class_makes_one_and_returns_its_handle(shared):
     def make(self, kind):
         return kind.options(num_cpus=0).remote("grandchild")
@@ -158,6 +171,13 @@ def test_an_actor_class_shows_the_users_class():
     plain = Diary.__ray_actor_class__
     assert plain.__name__ == "Diary"
     assert plain("here").read() == ["here"]
+
+
+def test_an_actor_class_cannot_be_a_base_class():
+    with pytest.raises(TypeError, match="inherit"):
+
+        class SecretDiary(Diary):
+            pass
 
 
 def test_a_class_built_at_run_time_has_inherited_and_attached_methods():

@@ -1,6 +1,7 @@
 """Promises of our `ray` that Ray 2.60 does not keep."""
 
 import os
+import re
 import sys
 from contextlib import ExitStack
 
@@ -8,9 +9,11 @@ import psutil
 import pytest
 import ray
 from failures import Fragile, OverBudget
-from kit import count_attempt, is_name_free, stays_pending, wait_for_exit
+from kit import MIB, count_attempt, is_name_free, stays_pending, wait_for_exit
 from lifetime import Keeper
 from ray.exceptions import ActorDiedError, TaskCancelledError
+from ray.experimental.state import api as state_api
+from ray.scripts.scripts import memory_summary
 
 from runtime.as_ray import task_workers
 from runtime.as_ray.actor_handle import call_method
@@ -134,3 +137,50 @@ def test_an_idle_worker_of_tasks_ends_but_not_while_it_owns_a_value(monkeypatch)
     assert ray.get(reference) == 7
     del reference
     wait_for_exit(pid)
+
+
+def test_an_idle_worker_stays_for_the_tasks_that_it_has_started(monkeypatch, gate):
+    go = gate("go")
+    finished = gate("finished")
+    monkeypatch.setattr(task_workers, "_IDLE_TIMEOUT_S", 0.0)
+
+    @ray.remote(num_cpus=0)
+    def finish_later():
+        go.wait()
+        finished.open()
+
+    @ray.remote
+    def start_and_leave():
+        task_workers._IDLE_TIMEOUT_S = 3600.0  # No timer ends the workers of this one's tasks.
+        finish_later.remote()
+        return os.getpid()
+
+    pid = ray.get(start_and_leave.remote())
+    # By the end of a later worker, this one has been asked to end too.
+    in_other_worker = ray.remote(runtime_env={"env_vars": {"OTHER": "1"}})(lambda: os.getpid())
+    wait_for_exit(ray.get(in_other_worker.remote()))
+    go.open()
+    finished.wait()
+    wait_for_exit(pid)
+
+
+def test_the_state_of_an_actor_is_known_without_a_dashboard():
+    def describe(actor):
+        description = state_api.get_actor(actor._actor_id.hex())
+        return description["state"], description["name"]
+
+    living = Fragile.options(name="watched").remote()
+    pending = Fragile.options(resources={"not offered": 1}).remote()
+    ray.get(living.add.remote())
+    assert describe(living) == ("ALIVE", "watched")
+    assert describe(pending) == ("PENDING_CREATION", "")
+    for actor in (living, pending):
+        ray.kill(actor)
+        assert describe(actor) == ("DEAD", "")
+
+
+def test_the_summary_of_the_memory_counts_a_value_that_was_put():
+    _kept = ray.put(bytes(3 * MIB))
+    summary = memory_summary(stats_only=True)
+    held_mib = re.match(r"This process holds ([\d.]+) MiB", summary)[1]
+    assert float(held_mib) >= 3

@@ -102,9 +102,14 @@ def test_a_dead_actor_is_no_failed_method_and_the_job_goes_on(tmp_path):
 
 
 def test_a_restart_runs_the_constructor_again_and_repeats_the_call(tmp_path):
+    def was_restarted(_):
+        return ray.get_runtime_context().was_current_actor_reconstructed
+
     actor = Fragile.options(max_restarts=1, max_task_retries=-1).remote(10)
     assert ray.get([actor.add.remote(), actor.add.remote()]) == [11, 12]
+    assert not ray.get(actor.__ray_call__.remote(was_restarted))
     assert ray.get(actor.die_at_first.remote(tmp_path / "n")) == 11
+    assert ray.get(actor.__ray_call__.remote(was_restarted))
     with pytest.raises(RayActorError):  # its one restart is used up
         ray.get(actor.die_at_first.remote(tmp_path / "m"))
 

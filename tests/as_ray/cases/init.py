@@ -35,11 +35,14 @@ def test_shutdown_ends_actors_and_a_new_init_begins_afresh():
     ray.shutdown()
     assert not ray.is_initialized()
     wait_for_exit(pid)
-    start(num_cpus=2)
-    assert ray.cluster_resources()["CPU"] == 2
-    assert "first" not in ray.cluster_resources()
-    again = Process.remote()
-    assert ray.get(again.pid.remote()) != pid
+    with start(num_cpus=2):
+        assert ray.cluster_resources()["CPU"] == 2
+        assert "first" not in ray.cluster_resources()
+        again = Process.remote()
+        assert ray.get(again.pid.remote()) != pid
+        assert ray._private.worker.global_worker.connected
+    assert not ray.is_initialized()
+    assert not ray._private.worker.global_worker.connected
 
 
 def test_shutdown_while_tasks_wait_and_start_is_final(gate, capfd):
@@ -99,7 +102,10 @@ def test_a_script_without_main_guard_keeps_its_exit_code_and_leaves_no_actor(tmp
 
 
 def test_another_program_joins_by_address_and_its_shutdown_ends_nothing(tmp_path):
-    start(namespace="shared")
+    context = start(namespace="shared")
+    address = ray.get_runtime_context().gcs_address
+    assert context.address_info["address"] == address
+    assert ray._private.worker.global_worker.gcs_client.address == address
 
     @ray.remote
     class Board:
@@ -118,7 +124,7 @@ def test_another_program_joins_by_address_and_its_shutdown_ends_nothing(tmp_path
         ray.get(ray.get_actor("board").pin.remote([ray.put("from outside")]))
         ray.shutdown()
         """,
-        ray.get_runtime_context().gcs_address,
+        address,
     )
     assert done.returncode == 0, done.stderr
     assert ray.get(board.read.remote()) == "from outside"

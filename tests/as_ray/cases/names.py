@@ -32,10 +32,19 @@ def test_any_text_is_a_name_and_is_found_at_once_and_from_other_actors(own):
     name = "pool/Worker_0:1 (ü)"
     tag = own(Tag.options(name=name).remote("found"))
     assert ray.get_actor(name) == tag
-    assert ray.get(own(Tag.remote()).read_of.remote(name)) == "found"
+    nameless = own(Tag.remote())
+    assert ray.get(nameless.read_of.remote(name)) == "found"
     assert name in ray.util.list_named_actors()
     with pytest.raises(ValueError):
         ray.get_actor("nobody")
+
+    def introduce(_):
+        context = ray.get_runtime_context()
+        return context.get_actor_name(), context.namespace
+
+    assert ray.get(tag.__ray_call__.remote(introduce)) == (name, "home")
+    assert ray.get(nameless.__ray_call__.remote(introduce)) == ("", "home")
+    assert introduce(None) == (None, "home")
 
 
 def test_a_taken_name_is_refused_at_once_unless_get_if_exists(own):

@@ -67,9 +67,9 @@ def test_inner_names_that_frameworks_import_at_their_top_are_there():
     assert ObjectRef[int]
     assert ray.ObjectRef | None
     assert ray.actor.ActorHandle | None
-    Gauge("loss", description="of the last step", tag_keys=("kind",)).set(
-        0.5, tags={"kind": "train"}
-    )
+    gauge = Gauge("loss", description="of the last step", tag_keys=("kind",))
+    assert gauge.set_default_tags({"kind": "test"}) is gauge
+    gauge.set(0.5, tags={"kind": "train"})
     assert tuple(map(int, ray.__version__.split(".")[:2])) >= (2, 55)
     with pytest.raises(ImportError):
         import ray.no_such_library

@@ -149,6 +149,12 @@ def test_children_are_captured_by_the_group_when_asked(own):
     assert its.id == childs.id == group.id
     assert ray.util.get_current_placement_group() is None
 
+    def get_group_id(_):
+        return ray.get_runtime_context().get_placement_group_id()
+
+    assert ray.get(probe.__ray_call__.remote(get_group_id)) == group.id.binary().hex()
+    assert get_group_id(None) is None
+
     def ask_task_outside(_):
         task = ray.remote(lambda: ray.util.get_current_placement_group())
         return ray.get(task.options(placement_group=None).remote())

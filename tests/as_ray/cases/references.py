@@ -74,7 +74,7 @@ def test_references_are_equal_and_hash_alike_after_a_journey(hands):
     other = ray.put(1)
     [back] = ray.get(hands[0].run.remote(lambda box: box, [ref]))
     assert back == ref != other
-    assert back.hex() == ref.hex()
+    assert back.hex() == ref.hex() == ref.binary().hex()
     assert {ref: "found"}[back] == "found"
     assert ray.get(copy.deepcopy([ref])) == [1]
 

@@ -84,10 +84,19 @@ def test_items_arrive_before_the_generator_has_ended(source, gate):
     go = gate("go")
     stream = source.two_steps.remote(go)
     assert ray.get(next(stream)) == "early"
+    assert not stream.next_ready()
     go.open()
+    ray.wait([stream])
+    assert stream.next_ready()
     assert ray.get(next(stream)) == "late"
     with pytest.raises(StopIteration):
         next(stream)
+    assert not stream.next_ready()
+
+
+def test_a_stream_cannot_be_passed_on(source):
+    with pytest.raises(TypeError, match="ObjectRefGenerator"):
+        source.echo.remote(source.count.remote(1))
 
 
 def test_an_error_is_the_last_reference_of_the_stream(source):

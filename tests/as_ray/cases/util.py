@@ -56,6 +56,15 @@ def test_a_pool_maps_in_order(hands):
     assert list(squares) == [0, 1, 4, 9, 16, 25, 36]
 
 
+def test_a_pool_maps_in_the_order_in_which_the_results_come(hands, gate):
+    go = gate("go")
+    works = [go.wait, lambda: "quick"]
+    results = ActorPool(hands).map_unordered(lambda hand, work: hand.run.remote(work), works)
+    assert next(results) == "quick"
+    go.open()
+    assert list(results) == [None]
+
+
 def test_cloudpickle_is_there():
     import ray.cloudpickle
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from runtime import JobBuilder
 from runtime.errors import ConfigError
 from runtime.job.servers import expand_variables, list_awaited_servers
 from runtime.job_toml import job_from_toml
@@ -18,6 +19,15 @@ def test_servers_are_no_drivers_and_the_other_roles_wait_for_them():
     assert not job.roles["llm"].driver
     assert not job.roles["llm"].restart.only_killed
     assert job_from_toml(job.to_toml()) == job
+
+
+@pytest.mark.parametrize("servers", [[], ["b"], ["a", "b"]])
+def test_a_builder_names_the_servers_that_a_role_waits_for(servers):
+    builder = JobBuilder()
+    for name in ("a", "b"):
+        builder.role(name).run("serve $RUNTIME_PORT").ready("tcp")
+    job = builder.role("client").run("t.py").wait_for(*servers).build()
+    assert list_awaited_servers(job, job.roles["client"]) == servers
 
 
 def test_only_our_variables_are_replaced():

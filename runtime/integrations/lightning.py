@@ -84,6 +84,11 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
         """How many more batches of the present validation all ranks have."""
         self._reported_metrics: dict[str, Any] = {}
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a pickle, with first values for the attributes that its release did not have."""
+        RuntimeLightningCallback.__init__(self)
+        self.__dict__.update(state)
+
     # -- the beginning and the end ------------------------------------------------------------
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:

@@ -101,6 +101,11 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         self._can_save_at_once = _check_private_save()
         shield_data_workers()  # An evaluation before the training may start some that persist.
 
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        """Restore a pickle, with first values for the attributes that its release did not have."""
+        RuntimeTrainerCallback.__init__(self)
+        self.__dict__.update(state)
+
     def on_init_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
     ) -> None:

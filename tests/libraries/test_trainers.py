@@ -37,6 +37,7 @@ STOPS = [
     "lightning_stops.check_repeated_stops_when_metrics_steer",
     "lightning_stops.check_sharded_model",
 ]
+CALLBACKS = ["callbacks.check_trainer", "callbacks.check_lightning"]
 
 pytestmark = pytest.mark.timeout(1500)
 
@@ -134,6 +135,12 @@ def test_the_weights_are_those_of_torchrun_also_after_a_preemption(
 
 @pytest.mark.parametrize("task", STOPS)
 def test_a_signal_to_one_rank_at_any_moment_loses_no_step(under_torchrun, task):
+    """The checks are in the task, which gets a result only if they have passed."""
+    assert read_result(under_torchrun, task) is None
+
+
+@pytest.mark.parametrize("task", CALLBACKS)
+def test_a_callback_from_an_old_pickle_reports_training_and_prediction(under_torchrun, task):
     """The checks are in the task, which gets a result only if they have passed."""
     assert read_result(under_torchrun, task) is None
 

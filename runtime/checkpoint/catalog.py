@@ -78,8 +78,6 @@ class Catalog:
 
     def load(self, step: int | None) -> bytes:
         """Return the bytes saved as `step`. If it is None, use the newest undamaged step."""
-        if step == 0:
-            self._warn_of_later_steps()
         with suppress(FileNotFoundError):
             if step is not None:
                 return self.series.fetch(step)
@@ -87,7 +85,7 @@ class Catalog:
         advice = "a state, by save(): read it with restore()"
         raise self._explain_missing_step(step, self.list_state_steps(), advice)
 
-    def _warn_of_later_steps(self) -> None:
+    def warn_of_later_steps(self) -> None:
         """Warn a program that takes step 0 for "the latest", and would train from the start again.
 
         An error alone would not do, since programs take `FileNotFoundError` for their first run.

@@ -426,6 +426,8 @@ class CheckpointManager:
 
     def _load_bytes(self, step: int | None) -> bytes:
         agreement.check_ranks_agree(self._catalog, takes_newest=step is None)
+        if step == 0:
+            self._catalog.warn_of_later_steps()
         data = self._catalog.load(step)
         self._warn_if_rank_is_unknown()
         self._add_to_statistics(loads=1)

@@ -9,6 +9,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from runtime import CheckpointManager
 from runtime.checkpoint import export as module
 from runtime.cli import main
 from tests.unit.checkpoint.test_writer import bits, save, shard
@@ -185,3 +186,27 @@ def test_an_export_is_on_the_disk_before_the_old_one_goes(out, monkeypatch):
     export(out)
     assert calls[0] == "fsync"
     assert calls[-2:] == ["replace", "fsync"]
+
+
+def test_bytes_are_exported_as_they_are(caplog):
+    manager = CheckpointManager("saved")
+    manager.save_sync(b"first", 0)
+    manager.save_sync(b"second", 1)
+    assert run_export("out.bin") == 0
+    assert Path("out.bin").read_bytes() == b"second"
+    assert run_export("out.bin", "--step", "0") == 0
+    assert Path("out.bin").read_bytes() == b"first"
+    assert "load_latest()" not in caplog.text
+
+    assert run_export("out.bin", "--step", "2")
+    assert Path("out.bin").read_bytes() == b"first"
+
+
+@pytest.mark.parametrize(
+    "arguments", ["out/", "out.safetensors", "out.pt --key model", "out.pt --dtype bfloat16"]
+)
+def test_the_options_for_tensors_are_refused_for_bytes(arguments, capsys):
+    CheckpointManager("saved").save_sync(b"data", 1)
+    assert run_export(*arguments.split())
+    assert "step 1 was saved as bytes" in capsys.readouterr().err
+    assert not list(Path().glob("out*"))

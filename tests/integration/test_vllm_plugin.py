@@ -45,6 +45,7 @@ def check_updates(llm, publish):
     print("delivery", delivery.result())
     assert (receiver.version, llm.label, generate(llm)) == (1, "1", [10, 10])
     assert llm.events == ["reset", "reset"]
+    assert repr(receiver) == "<VllmWeightReceiver 'policy', version 1>"
 
     publish(1, 11).result()
     assert (receiver.newest, receiver.update(), generate(llm)) == (1, 1, [11, 11])

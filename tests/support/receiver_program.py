@@ -7,6 +7,7 @@ With hosts of 4, 2 and 2 slots, each role has a host of its own.
 import asyncio
 import gc
 import os
+import pickle
 import signal
 import sys
 import threading
@@ -24,6 +25,7 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 import runtime
 from runtime.base import waits
+from runtime.weights import receiving
 from runtime.weights.lane_sending import LaneSender
 
 WAIT_S = 120
@@ -167,6 +169,9 @@ class Checks:
         def wait_in_vain(engine):
             assert engine.receiver.version is None
             assert engine.receiver.newest is None
+            assert repr(engine.receiver) == "<WeightReceiver 'policy', version None>"
+            with pytest.raises(TypeError, match="stays in its process"):
+                pickle.dumps(engine.receiver)
             with pytest.raises(runtime.Timeout, match=NAME):
                 engine.receiver.update(timeout=0)
             with pytest.raises(runtime.MisuseError, match="already"):
@@ -179,6 +184,7 @@ class Checks:
                 runtime.WeightReceiver("other", engine.model, replica=[0, 9])
 
         self.do(self.plain[0], wait_in_vain)
+        assert self.do(self.trainers, lambda trainer: trainer.sender.name) == [NAME] * 2
 
     def check_each_rank_receives_its_slices(self):
         def measure(engine):
@@ -229,6 +235,25 @@ class Checks:
         self.do(self.parallel[:2], be_refused, old_version)
         self.do(self.parallel[1], lambda engine: delattr(engine.model, "unheard_of"))
         assert self.update(self.parallel)[0][0] == self.version
+
+    def check_verify_names_a_piece_that_other_code_has_written_to(self):
+        def update_while_writing(engine):
+            checksum_piece = receiving.checksum_piece
+
+            def write_before_checksum(tensors, piece, dtype):
+                if piece.name == "2.bias":
+                    tensors.find_view(piece).zero_()
+                return checksum_piece(tensors, piece, dtype)
+
+            writing = mock.patch.object(receiving, "checksum_piece", write_before_checksum)
+            message = r"intact at plain-0: the \[4\] elements at \[0\] of '2.bias' .* trainer-0"
+            with writing, pytest.raises(runtime.RuntimeFault, match=message):
+                engine.receiver.update()
+            assert engine.receiver.version is None
+
+        version = self.publish()
+        self.do(self.plain[0], update_while_writing)
+        assert self.update(self.plain[0])[0] == version
 
     def check_load_gets_whole_tensors(self):
         def load_twice(engine, version):

@@ -140,7 +140,13 @@ def check_bad_arguments(group):
     ]:
         with pytest.raises(runtime.MisuseError, match=words):
             call()
-    assert pickle.loads(pickle.dumps(group)).members == [FIRST, SECOND, TEACHER]
+
+
+def check_a_pickled_group_is_the_same(group):
+    unpickled = pickle.loads(pickle.dumps(group))
+    assert unpickled.name == "logits"
+    assert unpickled.members == [FIRST, SECOND, TEACHER]
+    assert repr(unpickled) == "TensorGroup('logits', roles=['student', 'teacher'])"
 
 
 def check_timeouts_lose_no_tensor(group):

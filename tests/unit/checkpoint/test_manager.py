@@ -80,6 +80,10 @@ def test_plain_code_has_a_twin_of_everything(manager: CheckpointManager) -> None
     assert manager.load_latest_sync() == b"1"
 
 
+def test_a_manager_shows_its_path(manager: CheckpointManager, tmp_path: Path) -> None:
+    assert repr(manager) == f"CheckpointManager('{tmp_path}')"
+
+
 async def test_a_load_sees_the_saves_before_it_without_waiting(manager: CheckpointManager) -> None:
     await manager.save_async(b"x" * 1_000_000, 3)
     assert await manager.load(3) == b"x" * 1_000_000

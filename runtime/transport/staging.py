@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import ctypes
 import errno
-import functools
 import logging
 import os
 import weakref
@@ -18,6 +17,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
+from runtime.base.logs import warn_once
 from runtime.base.phrases import format_size
 from runtime.base.serial import SerialExecutor
 from runtime.processes import cgroups
@@ -133,7 +133,12 @@ class MemoryPin:
         try:
             SerialExecutor("pin memory").submit(_register_with_cuda, view, device).result()
         except RuntimeError as error:
-            _warn_of_pageable_memory(self._content, str(error))
+            # A state that grows would repeat the warning with every save.
+            warn_once(
+                logger,
+                f"cannot pin the memory for {self._content} ({error}), so GPUs copy more slowly. "
+                "Check the host's free memory and `ulimit -l`",
+            )
             return
         self._unpin = weakref.finalize(self, _unregister_from_cuda, view, device, os.getpid())
         self._unpin.atexit = False  # At exit CUDA may be gone, and the kernel frees everything.
@@ -164,13 +169,3 @@ def _unregister_from_cuda(view: memoryview, device: Any, owner_pid: int) -> None
 
 def _get_address(view: memoryview) -> int:
     return ctypes.addressof(ctypes.c_char.from_buffer(view))
-
-
-@functools.cache  # A state that grows would repeat the warning with every save.
-def _warn_of_pageable_memory(content: str, reason: str) -> None:
-    logger.warning(
-        "cannot pin the memory for %s (%s), so GPUs copy more slowly. "
-        "Check the host's free memory and `ulimit -l`",
-        content,
-        reason,
-    )

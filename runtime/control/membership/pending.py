@@ -159,8 +159,9 @@ def _describe_shortage(job: JobState, waiters: list[Role | Reservation]) -> str:
     offers = []
     for name, number in find_usable_nodes(job).items():
         amounts = free.hosts[number].sum_up()
-        wanted = {kind: amounts[kind] for kind in amounts if kind in (amount_names or amounts)}
-        offer = format_amounts(wanted)
+        if amount_names:  # A role that waits inside a bundle names none.
+            amounts = {kind: amount for kind, amount in amounts.items() if kind in amount_names}
+        offer = format_amounts(amounts)
         if job.nodes[number].role is not None:
             offer += f"; kept for the role {job.nodes[number].role}"
         offers.append(f"{name} ({offer})")

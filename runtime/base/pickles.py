@@ -30,6 +30,9 @@ _PROTOCOL_OF_TORCH_FILES = 2
 _DISCARDED = "types:SimpleNamespace"
 """Stands in for a class whose objects are thrown away by the object that holds them."""
 
+_REAPER = {"start_guarded": "runtime.processes.reaper:fork_agent"}
+"""Launchers of version 0.1 call this on a host. They then report that the versions differ."""
+
 _FORMER_MODULES: dict[str, dict[str, str]] = {
     "runtime.builder": {"JobBuilder": "runtime:JobBuilder"},
     "runtime.checkpoint.backends": {
@@ -50,28 +53,33 @@ _FORMER_MODULES: dict[str, dict[str, str]] = {
         "QueueStatistics": "runtime.queues.messages:QueueStatistics",
         "_joined": "runtime.queues.queue:_join_queue",
     },
+    "runtime.launcher.guard": _REAPER,
     "runtime.peer": {},
     "runtime.peer.actor": {"RoleActor": "runtime:RoleActor"},
     "runtime.peer.batch": {"Whole": "runtime:Whole"},
     "runtime.peer.group": {"RoleGroup": "runtime:RoleGroup"},
     "runtime.peer.outgoing": {"CallOptions": "runtime.calls.outgoing:CallOptions"},
+    "runtime.processes.guard": _REAPER,
 }
-"""The modules that are gone. Each has the names that pickles use, and where those are now."""
+"""The modules that are gone. Each has the names that are still used, and where those are now."""
 
 
 def pickle_by_public_name(public_class: type[T]) -> type[T]:
-    """Have the objects of a class that `runtime` exports pickled under that name.
+    """Have a class that `runtime` or `runtime.dataflow` exports pickled under that name.
 
     Setting `__module__` would do that too, but `inspect.getsource` and `typing.get_type_hints`
     would then look into the wrong file. A user's subclass is pickled as usual.
     """
+    public_name = public_class.__name__
+    if public_name not in sys.modules["runtime"].__all__:
+        public_name = f"dataflow.{public_name}"
 
     def reduce(value: Any, protocol: int) -> Any:
         reduced: Any = object.__reduce_ex__(value, protocol)
         if type(value) is not public_class or protocol <= _PROTOCOL_OF_TORCH_FILES:
             return reduced
         _, (_, *arguments), *state_and_items = reduced
-        return _create, (public_class.__name__, *arguments), *state_and_items
+        return _create, (public_name, *arguments), *state_and_items
 
     public_class.__reduce_ex__ = reduce  # type: ignore[assignment, method-assign]
     return public_class
@@ -79,7 +87,9 @@ def pickle_by_public_name(public_class: type[T]) -> type[T]:
 
 def _create(public_name: str, *arguments: object) -> object:
     """Create an object of a public class without calling its constructor, as pickle does."""
-    public_class = getattr(sys.modules["runtime"], public_name)
+    public_class: Any = sys.modules["runtime"]
+    for part in public_name.split("."):
+        public_class = getattr(public_class, part)
     return public_class.__new__(public_class, *arguments)
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import context, role_owners, submit
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.future import Future
@@ -29,6 +30,7 @@ def raise_missing_attribute(self: object, name: str) -> NoReturn:
     raise AttributeError(text)
 
 
+@pickle_by_public_name
 class RoleActor:
     """One member of a role, with its `name` ("actor-3"), `role`, `rank` and planned `info`."""
 
@@ -125,13 +127,18 @@ class RoleActor:
     def __repr__(self) -> str:
         return f"RoleActor({self.name!r})"
 
-    def __reduce__(self) -> Any:
+    def __getstate__(self) -> tuple[ActorInfo, CallOptions]:
         """Pickle without the endpoint. The process that unpickles the actor calls with its own."""
         role_owners.pin(self.info.role)
-        return RoleActor._unpickle, (self.info, self._options)
+        return self.info, self._options
+
+    def __setstate__(self, state: tuple[ActorInfo, CallOptions]) -> None:
+        info, options = state
+        RoleActor.__init__(self, info, context.get_current().endpoint, options)
 
     @classmethod
     def _unpickle(cls, info: ActorInfo, options: CallOptions) -> RoleActor:
+        """Load a pickle of version 0.7 or earlier."""
         return cls(info, context.get_current().endpoint, options)
 
     _here = _unpickle  # Pickles of version 0.1 use this name.

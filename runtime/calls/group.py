@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, overload
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import batch, context, submit
 from runtime.calls.actor import RoleActor, raise_missing_attribute
 from runtime.calls.balance import BalancedCall, choose_member
@@ -35,6 +36,7 @@ _CallToStart = tuple[str, PreparedCall, AnswerCallback, list[OutgoingCall]]
 """The arguments of `submit.start_call` for one member, without the endpoint."""
 
 
+@pickle_by_public_name
 class RoleGroup(Sequence[RoleActor]):
     """The members of one role or of several, in rank order.
 

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.dataflow.contexts import ServiceContext, TaskContext, Wiring
 from runtime.dataflow.operator_task import BaseTask
 from runtime.dataflow.service_task import BaseServiceTask
 
 
+@pickle_by_public_name
 class TaskFactory:
     """Makes the tasks of a pipeline, in the processes where they run.
 

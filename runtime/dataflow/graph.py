@@ -30,6 +30,7 @@ log = logging.getLogger(__name__)
 Node = GraphNode  # Pickles of version 0.1 use this name.
 
 
+@pickle_by_public_name
 @dataclass
 class ExecutionGraph:
     """The operators and services of a pipeline, by name."""

@@ -10,6 +10,7 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any, ClassVar, Self
 
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.wait_records import OpenWait
 from runtime.errors import Closed, MisuseError, RuntimeFault, Timeout
 from runtime.queues.queue import DataQueue
@@ -27,6 +28,7 @@ class Aborted(BaseException):
     """The exception that ends a task once its pipeline has ended. `except Exception` misses it."""
 
 
+@pickle_by_public_name
 @dataclass(frozen=True)
 class QueueDescriptor:
     """A reference to a queue, which can be pickled.

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from runtime.api.roles import build_add_request, build_hosting_role
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls.actor import RoleActor
 from runtime.calls.group import RoleGroup
 from runtime.calls.method import rpc, runtime_rpc
@@ -68,6 +69,7 @@ class ReplicaEntryPoint:
         return getattr(self._task, method)(*args, **kwargs)
 
 
+@pickle_by_public_name
 class ActorWrapper:
     """Stands for a task in another process, and forwards `status` and method calls to it.
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Protocol
 
 from runtime.base import gpu, waits
 from runtime.base.checks import check_seconds
+from runtime.base.pickles import pickle_by_public_name
 from runtime.base.threads import ThreadRunner
 from runtime.base.wait_records import OpenWait
 from runtime.dataflow.packets import pack, unpack
@@ -31,6 +32,7 @@ class NoService(MisuseError):
     """A call names a service that is unknown or closed. This fails the task despite `on_error`."""
 
 
+@pickle_by_public_name
 class ServiceCall(NamedTuple):
     """One call of a service, as an interceptor gets it. `caller` is the operator's name."""
 

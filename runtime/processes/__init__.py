@@ -13,7 +13,6 @@ Starting and ending processes:
     titles.py       what `ps` shows for a worker or a zygote
     tunables.py     the C library's settings for workers
     reaper.py       the agent's parent, which cleans up if the agent is killed
-    guard.py        the reaper's name in version 0.1
     writers.py      starts checkpoint writers
 
 Watching processes:

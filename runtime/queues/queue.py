@@ -11,6 +11,7 @@ from typing import Any, Generic, TypeVar
 from runtime.base import waits
 from runtime.base.checks import check_int, check_seconds
 from runtime.base.messages import AnswerT
+from runtime.base.pickles import pickle_by_public_name
 from runtime.calls import peer_loop
 from runtime.calls.context import get_current
 from runtime.calls.future import Future
@@ -80,6 +81,7 @@ class Leased(Generic[T]):
         return f"Leased({self.value!r})"
 
 
+@pickle_by_public_name
 class DataQueue(Generic[T]):
     """A queue that the processes of a job share by name.
 
@@ -429,9 +431,13 @@ class DataQueue(Generic[T]):
     def __repr__(self) -> str:
         return f"DataQueue({self._name!r})"
 
-    def __reduce__(self) -> Any:
+    def __getstate__(self) -> tuple[str, float | None]:
         """Pickle the queue by its name. The copy is a client, never the owner."""
-        return _join_queue, (type(self), self._name, self._lease_s)
+        return self._name, self._lease_s
+
+    def __setstate__(self, state: tuple[str, float | None]) -> None:
+        name, lease_s = state
+        type(self).__init__(self, name, lease_s=lease_s)
 
     # -- requests ---------------------------------------------------------------------------------
 
@@ -479,7 +485,7 @@ class DataQueue(Generic[T]):
 
 
 def _join_queue(queue_class: type[DataQueue[T]], name: str, lease_s: float | None) -> DataQueue[T]:
-    """Create a client of a queue that was pickled."""
+    """Create a client of a queue that version 0.7 or earlier has pickled."""
     return queue_class(name, lease_s=lease_s)
 
 

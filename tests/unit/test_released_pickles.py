@@ -5,6 +5,7 @@ pickles anew: users have the same ones.
 """
 
 import copy
+import importlib
 import inspect
 import io
 import pickle
@@ -15,6 +16,7 @@ import pytest
 import torch
 
 import runtime
+from runtime.processes import reaper
 from tests.unit.calls.conftest import job as job
 from tests.unit.released import samples
 
@@ -104,14 +106,33 @@ class RecordingUnpickler(pickle.Unpickler):
         self.names.add((module, name))
         return super().find_class(module, name)
 
+    def list_modules_of_public_classes(self):
+        public_names = {*runtime.__all__, *runtime.dataflow.__all__}
+        return {module for module, name in self.names if name in public_names}
+
 
 @pytest.mark.parametrize("protocol", [pickle.DEFAULT_PROTOCOL, pickle.HIGHEST_PROTOCOL])
 def test_a_new_pickle_names_no_public_class_by_a_private_module(protocol):
     made = samples.make_values()
     unpickler = RecordingUnpickler(pickle.dumps(made, protocol))
     assert_same(unpickler.load(), made, "")
-    modules = {module for module, name in unpickler.names if name in runtime.__all__}
-    assert modules == {"runtime.errors"}
+    assert unpickler.list_modules_of_public_classes() == {"runtime.errors"}
+
+
+async def test_a_new_pickle_of_a_handle_names_no_module_of_its_class(job):
+    pickles = read_pickles("0.7")
+    handles = [pickle.loads(pickles[name]) for name in ("RoleActor", "RoleGroup", "DataQueue")]
+    unpickler = RecordingUnpickler(pickle.dumps(handles))
+    actor, group, queue = unpickler.load()
+    assert unpickler.list_modules_of_public_classes() == set()
+    assert await actor.call("who") == 1
+    assert await group.call("who") == [1]
+    assert queue.name == "queue"
+
+
+@pytest.mark.parametrize("module", ["runtime.launcher.guard", "runtime.processes.guard"])
+def test_launchers_of_the_first_version_find_the_reaper(module):
+    assert importlib.import_module(module).start_guarded is reaper.fork_agent
 
 
 def test_copies_and_torch_files_keep_the_values():

@@ -21,7 +21,7 @@ from runtime.base.checks import parse_size
 from runtime.base.version import VERSION
 from runtime.check import flags as check_flags
 from runtime.errors import RuntimeFault
-from runtime.launcher import commands, why_command
+from runtime.launcher import commands, completion, why_command
 from runtime.launcher.flags import FLAGS_BY_NAME
 from runtime.processes import spawn
 from runtime.status import logfiles
@@ -43,7 +43,12 @@ _LAUNCH_FLAGS_OF_JOIN = (
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command, and return its exit code. `argv` defaults to the process's arguments."""
     spawn.fill_standard_streams()
-    arguments = _build_parser().parse_args(argv)
+    parser = _build_parser()
+    words = sys.argv[1:] if argv is None else argv
+    if not words:
+        parser.print_help()
+        parser.exit(2)
+    arguments = parser.parse_args(words)
     try:
         # A command returns either its exit code or a coroutine that gives it.
         result = arguments.run(arguments)
@@ -63,10 +68,14 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 def _build_parser() -> argparse.ArgumentParser:
     """Return the parser of all commands. It stores the function to call as `run`."""
-    parser = argparse.ArgumentParser(prog=get_own_command(), description="Start, see and end jobs.")
+    parser = argparse.ArgumentParser(
+        prog=get_own_command(),
+        description="Start, watch and stop jobs.",
+        epilog="`COMMAND --help` explains one command.",
+    )
     parser.add_argument("--version", action="version", version=VERSION)
     subparsers = parser.add_subparsers(title="commands", required=True, metavar="COMMAND")
-    subparsers.add_parser("launch", help="start a job (`launch --help` lists the options)")
+    subparsers.add_parser("launch", help="start a job")
     _add_status_command(subparsers)
     _add_why_command(subparsers)
     _add_logs_command(subparsers)
@@ -79,6 +88,7 @@ def _build_parser() -> argparse.ArgumentParser:
     _add_ckpt_command(subparsers)
     _add_coordinator_command(subparsers)
     _add_ray_path_command(subparsers)
+    _add_completion_command(subparsers)
     return parser
 
 
@@ -98,7 +108,7 @@ def _add_job_arguments(
         "job",
         nargs="?",
         metavar="JOB",
-        help="its id or the beginning of it, or its name "
+        help="the job's name, its id, or the beginning of its id "
         f"(default: the {default_job} one that runs)",
     )
     parser.add_argument(
@@ -109,41 +119,49 @@ def _add_job_arguments(
 
 
 def _add_json_switch(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="as JSON")
+    parser.add_argument("--json", action="store_true", help="print JSON, for scripts")
 
 
 def _add_status_command(subparsers: _Subparsers) -> None:
-    summary = "what a job does: its stage, hosts and workers"
+    summary = "show a job's stage, hosts and workers"
     parser = _add_command(subparsers, "status", commands.show_status, summary)
     _add_job_arguments(parser)
-    parser.add_argument("--watch", action="store_true", help="again each second, until it ends")
+    parser.add_argument(
+        "--watch", action="store_true", help="refresh each second, until the job ends"
+    )
 
 
 def _add_why_command(subparsers: _Subparsers) -> None:
-    summary = "why a job stands still, is slow, or has failed"
+    summary = "say why a job stands still, is slow, or has failed"
     _add_job_arguments(_add_command(subparsers, "why", why_command.show_why, summary))
 
 
 def _add_logs_command(subparsers: _Subparsers) -> None:
     """Add the command `logs`."""
-    summary = "what the workers of a job printed"
+    summary = "print the output of a job's workers"
     parser = _add_command(subparsers, "logs", commands.show_logs, summary)
     _add_job_arguments(parser)
-    parser.add_argument("-f", "--follow", action="store_true", help="and print, until it ends")
+    parser.add_argument(
+        "-f", "--follow", action="store_true", help="keep printing new output until the job ends"
+    )
     parser.add_argument(
         "-n",
         "--lines",
         type=_parse_line_count,
         default=10,
         metavar="LINES",
-        help="the last so many of each rank's streams (10), or all",
+        help="print the last LINES lines of each worker's streams, or `all` (default: 10)",
     )
-    parser.add_argument("--role", help="only of this role, or of the actors of this name or class")
-    parser.add_argument("--rank", type=int, help="only of this rank of each role")
+    parser.add_argument("--role", help="show only this role, or the actors of this name or class")
+    parser.add_argument("--rank", type=int, help="show only this rank of each role")
     stream_switches = parser.add_mutually_exclusive_group()
     for stream in logfiles.STREAMS:
         stream_switches.add_argument(
-            f"--{stream}", dest="stream", action="store_const", const=stream, help=f"only {stream}"
+            f"--{stream}",
+            dest="stream",
+            action="store_const",
+            const=stream,
+            help=f"show only {stream}",
         )
 
 
@@ -158,7 +176,7 @@ def _parse_line_count(text: str) -> int | None:
 
 def _add_stack_command(subparsers: _Subparsers) -> None:
     """Add the command `stack`."""
-    summary = "which line each worker of a job, and each of its children, is executing"
+    summary = "show the line that each worker is executing"
     parser = _add_command(subparsers, "stack", _run_stack_command, summary)
     _add_job_arguments(parser)
     parser.add_argument(
@@ -166,9 +184,11 @@ def _add_stack_command(subparsers: _Subparsers) -> None:
         dest="workers",
         action="append",
         metavar="NAME",
-        help="only this worker, such as trainer-3, or this role, actor or class; may be repeated",
+        help="show only this worker (such as trainer-3), role, actor or class; may be repeated",
     )
-    parser.add_argument("--full", action="store_true", help="all threads and all library frames")
+    parser.add_argument(
+        "--full", action="store_true", help="show all threads and all library frames"
+    )
 
 
 async def _run_stack_command(arguments: argparse.Namespace) -> int:
@@ -178,11 +198,14 @@ async def _run_stack_command(arguments: argparse.Namespace) -> int:
 
 
 def _add_dashboard_command(subparsers: _Subparsers) -> None:
-    summary = "serve a web page about a job on this machine, until Ctrl-C"
+    summary = "serve a web page about a job, until Ctrl-C"
     parser = _add_command(subparsers, "dashboard", _run_dashboard_command, summary)
     _add_job_arguments(parser, has_json=False)
     parser.add_argument(
-        "--port", type=_parse_port, default=0, help="of 127.0.0.1 (default: any free port)"
+        "--port",
+        type=_parse_port,
+        default=0,
+        help="the port to listen on, at 127.0.0.1 (default: any free one)",
     )
 
 
@@ -199,14 +222,16 @@ async def _run_dashboard_command(arguments: argparse.Namespace) -> int:
 
 
 def _add_stop_command(subparsers: _Subparsers) -> None:
-    summary = "end a job, and see that nothing of it is left"
+    summary = "end a job, and check that nothing of it is left"
     parser = _add_command(subparsers, "stop", commands.stop_job, summary)
     _add_job_arguments(parser, default_job="only")
-    parser.add_argument("--force", action="store_true", help="kill it, and agents that hang")
+    parser.add_argument(
+        "--force", action="store_true", help="kill the workers at once, and agents that hang"
+    )
 
 
 def _add_list_command(subparsers: _Subparsers) -> None:
-    summary = "jobs that run, and those that ended lately"
+    summary = "list the running and the recent jobs"
     parser = _add_command(subparsers, "list", commands.list_jobs, summary)
     _add_json_switch(parser)
 
@@ -221,11 +246,36 @@ def _print_ray_path(arguments: argparse.Namespace) -> int:
     return 0
 
 
+def _add_completion_command(subparsers: _Subparsers) -> None:
+    summary = "print a script that makes Tab complete these commands"
+    parser = _add_command(subparsers, "completion", _print_completion, summary)
+    parser.epilog = 'Put this into ~/.bashrc: eval "$(peer-runtime completion bash)"'
+    parser.add_argument(
+        "shell",
+        nargs="?",
+        choices=tuple(completion.SCRIPT_BY_SHELL),
+        default="bash",
+        help="the shell that is to run the script (default: bash)",
+    )
+    parser.add_argument("--suggest", action="store_true", help=argparse.SUPPRESS)
+
+
+def _print_completion(arguments: argparse.Namespace) -> int:
+    """Print a shell's script, or the words that may end the line which that script has sent."""
+    if not arguments.suggest:
+        sys.stdout.write(completion.SCRIPT_BY_SHELL[arguments.shell])
+        return 0
+    line = os.fsdecode(sys.stdin.buffer.read()).removesuffix("\n")
+    for word in completion.suggest_words(_build_parser(), line):
+        sys.stdout.write(f"{word}\n")
+    return 0
+
+
 def _add_join_command(subparsers: _Subparsers) -> None:
     """Add the command `join`. Its arguments are stored under the names of `LaunchOptions`."""
-    summary = "make this machine a host of a job, until the job ends or Ctrl-C"
+    summary = "make this machine a host of a running job"
     parser = _add_command(subparsers, "join", commands.join_job, summary)
-    parser.add_argument("join", metavar="JOB", help="its id, or its name")
+    parser.add_argument("join", metavar="JOB", help="the job's id or name")
     location = parser.add_mutually_exclusive_group()
     location.add_argument(
         "--host",
@@ -234,17 +284,17 @@ def _add_join_command(subparsers: _Subparsers) -> None:
         help="a host of the job, which is asked by ssh (needless with a shared home directory)",
     )
     location.add_argument(
-        "--rdzv-endpoint", metavar="HOST:PORT", help="ask there instead, with RUNTIME_JOB_KEY"
+        "--rdzv-endpoint",
+        metavar="HOST:PORT",
+        help="join through this endpoint instead; needs RUNTIME_JOB_KEY",
     )
     for name in _LAUNCH_FLAGS_OF_JOIN:
         flag = FLAGS_BY_NAME[name]
-        parser.add_argument(
-            name, type=flag.convert or str, metavar=flag.metavar, help="as for launch"
-        )
+        parser.add_argument(name, type=flag.convert or str, metavar=flag.metavar, help=flag.help)
 
 
 def _add_check_command(subparsers: _Subparsers) -> None:
-    summary = "test this machine or a cluster: ssh, versions, GPUs, all-reduce, calls, checkpoints"
+    summary = "test a machine or a cluster: ssh, GPUs, all-reduce and more"
     parser = subparsers.add_parser("check", help=summary, description=summary, allow_abbrev=False)
     parser.set_defaults(run=_run_check_command)
     check_flags.add_flags(parser)
@@ -262,7 +312,7 @@ def _add_ckpt_command(subparsers: _Subparsers) -> None:
     parser.set_defaults(run=_run_ckpt_command)
     verbs = parser.add_subparsers(dest="verb", required=True, metavar="COMMAND")
 
-    ls = _add_ckpt_subcommand(verbs, "ls", "the steps that there are")
+    ls = _add_ckpt_subcommand(verbs, "ls", "list the saved steps")
     _add_json_switch(ls)
 
     verify = _add_ckpt_subcommand(verbs, "verify", "read all bytes and check them")
@@ -286,7 +336,7 @@ def _add_ckpt_command(subparsers: _Subparsers) -> None:
         "--max-shard-size",
         type=_parse_shard_size,
         metavar="SIZE",
-        help="of a folder's files; default: 5GB",
+        help="the largest size of a file in FOLDER/; default: 5GB",
     )
 
     rm = _add_ckpt_subcommand(verbs, "rm", "remove steps")
@@ -301,7 +351,9 @@ def _add_ckpt_subcommand(verbs: _Subparsers, name: str, summary: str) -> argpars
         metavar="PATH",
         help="a folder, or s3://bucket/prefix; PATH/NAME for a series that has a name",
     )
-    parser.add_argument("--endpoint-url", metavar="URL", help="of an S3 server")
+    parser.add_argument(
+        "--endpoint-url", metavar="URL", help="the address of an S3 server other than Amazon's"
+    )
     return parser
 
 
@@ -325,14 +377,16 @@ def _run_ckpt_command(arguments: argparse.Namespace) -> int:
 
 def _add_coordinator_command(subparsers: _Subparsers) -> None:
     """Add the command `coordinator`."""
-    summary = "serve datasets and barriers to workers that are no job, until Ctrl-C"
+    summary = "serve datasets and barriers to workers outside a job"
     parser = _add_command(subparsers, "coordinator", _run_coordinator, summary)
     parser.add_argument(
         "--address",
         metavar="HOST:PORT",
         help="where to listen (127.0.0.1:50051); 0.0.0.0 for other hosts",
     )
-    parser.add_argument("--config", metavar="FILE", help="in place of runtime.toml")
+    parser.add_argument(
+        "--config", metavar="FILE", help="read the settings from FILE, not from runtime.toml"
+    )
 
 
 async def _run_coordinator(arguments: argparse.Namespace) -> int:

@@ -60,7 +60,17 @@ _USAGE_EXIT_CODE = 2
 _GC_THRESHOLD = 100_000
 """The number of new objects after which the collector runs. The imports create fewer."""
 _FLAGS_WITHOUT_PRESTARTED_AGENT = frozenset(
-    ("-h", "--help", "--dry-run", "--dry_run", "--detach", "--hosts", "--hostfile", "-H")
+    (
+        "-h",
+        "--help",
+        "--help-all",
+        "--dry-run",
+        "--dry_run",
+        "--detach",
+        "--hosts",
+        "--hostfile",
+        "-H",
+    )
 )
 """The flags with which the local agent is not started in advance.
 
@@ -116,13 +126,16 @@ def _launch(
 
     from runtime.launcher import slurm
     from runtime.launcher.facts import gather_facts
-    from runtime.launcher.options import format_help, parse_options
+    from runtime.launcher.options import parse_options
     from runtime.launcher.run import Launcher
     from runtime.launcher.terminal import add_terminal_to_options, run_in_terminal
 
     options = parse_options(argv, os.environ)
     if options.help:
-        _print(format_help(command=_get_command_name()))
+        from runtime.launcher.help import format_full_help, format_short_help
+
+        format_help = format_full_help if options.help == "full" else format_short_help
+        _print(format_help(_get_command_name()))
         return 0
     if options.as_ray:
         options = _announce_and_add_ray_job(options)

@@ -25,6 +25,7 @@ from runtime.agent.messages import (
     LogEvent,
     MessageEvent,
     OpenRowsEvent,
+    OwnVariablesEvent,
     PingCommand,
     PongEvent,
     RestartingEvent,
@@ -33,10 +34,11 @@ from runtime.agent.messages import (
     VerdictEvent,
 )
 from runtime.errors import WireError
+from runtime.job import format_actor_name
 from runtime.plan.assignment import Assignment
-from runtime.processes.channel import Channel, FrameKind
+from runtime.processes.channel import Channel, FrameKind, pack_output
 from runtime.processes.disks import run_on_disk
-from runtime.processes.streams import OpenRows, StreamName
+from runtime.processes.streams import OpenRows, StreamId, StreamName
 from runtime.status.report import describe_restart
 
 logger = logging.getLogger(__name__)
@@ -105,8 +107,25 @@ class LauncherConnection:
         assignment: Assignment = pickle.loads(frame.body)
         self._silence_timeout_s = assignment.settings.coordinator.heartbeat_timeout_ms / 1000
         if was_greeted:
-            return _add_local_environment(assignment)
+            return self._add_local_environment(assignment)
         return assignment
+
+    def _add_local_environment(self, assignment: Assignment) -> Assignment:
+        """Add this host's environment variables to the assignment, since a launcher on another host
+        cannot know them. Tell the launcher which of its values they override.
+        """
+        own_env = {name: value for name, value in os.environ.items() if not name.startswith("SSH_")}
+        env = {**assignment.default_env, **own_env, **assignment.env}
+        overridden_names = [
+            name
+            for name, value in assignment.default_env.items()
+            if own_env.get(name, value) != value
+            and name not in assignment.env
+            and name not in assignment.job.global_env
+        ]
+        if overridden_names:
+            self.send_event(OwnVariablesEvent(overridden_names))
+        return replace(assignment, env=env, default_env={})
 
     async def receive_command(self) -> JobCommand | None:
         """Return the launcher's next command, and answer its pings meanwhile.
@@ -169,9 +188,10 @@ class LauncherConnection:
             with suppress(RuntimeError):  # The loop has ended.
                 self._loop.call_soon_threadsafe(self.send_event, event)
 
-    async def send_output(self, stream: StreamName, lines: bytes) -> None:
-        """Send lines that workers have printed, and wait until the pipe has room for more."""
-        self._channel.send(_FRAME_KIND_BY_STREAM[stream], lines)
+    async def send_output(self, stream: StreamId, lines: bytes, prefix_size: int) -> None:
+        """Send lines that a worker has printed, and wait until the pipe has room for more."""
+        body = pack_output(format_actor_name(stream.role, stream.rank), prefix_size, lines)
+        self._channel.send(_FRAME_KIND_BY_STREAM[stream.name], body)
         await self._channel.drain()
 
     def offer_open_rows(self, open_rows: OpenRows) -> bool:
@@ -197,14 +217,6 @@ class LauncherConnection:
         os.close(fd)
         self.send_event(DetachedEvent())
         self.is_detached = True
-
-
-def _add_local_environment(assignment: Assignment) -> Assignment:
-    """Add this host's environment variables to the assignment, since a launcher on another host
-    cannot know them.
-    """
-    own_env = {name: value for name, value in os.environ.items() if not name.startswith("SSH_")}
-    return replace(assignment, env={**own_env, **assignment.env})
 
 
 def _format_event_for_log(event: AgentEvent) -> str:

@@ -257,6 +257,12 @@ class MessageEvent(AgentEvent, tag="message"):
     text: str
 
 
+class OwnVariablesEvent(AgentEvent, tag="own_variables"):
+    """The host keeps its own values of these variables, which differ from the launcher's."""
+
+    names: list[str]
+
+
 class VerdictEvent(AgentEvent, tag="verdict"):
     """The job stands still. `box` has several lines that say who is waited for, and where."""
 
@@ -363,6 +369,7 @@ AnyEvent = (
     | DetachedEvent
     | LogEvent
     | MessageEvent
+    | OwnVariablesEvent
     | VerdictEvent
     | DrainingEvent
     | RefusedEvent

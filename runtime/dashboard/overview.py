@@ -13,6 +13,7 @@ from runtime.base.wait_records import QueueLevel
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.records import JobStatus, WorkerStatus
+from runtime.status.report import SIGNAL_EXIT_CODES
 
 _ENDED_STAGES = ("finished", "failed", "lost")
 _MAX_NAME_RANGES = 6
@@ -60,6 +61,8 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
         "stage": status.stage,
         "stage_age_s": now - status.since if status.since else None,
         "has_ended": snapshot.has_ended,
+        "was_stopped": status.exit_code in SIGNAL_EXIT_CODES
+        and snapshot.verdict.verdict != "failed",
         "exit_code": status.exit_code,
         "restarts": status.restarts,
     }

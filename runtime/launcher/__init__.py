@@ -3,11 +3,12 @@
 Begin with `run.py`, whose `Launcher` goes through the steps of a launch. Then read `session.py`,
 which talks to the agents while the job runs.
 
-    the command line         flags, flag_values, options, envfile, overrides
+    the command line         flags, flag_values, options, envfile, overrides; help, completion
     from options to a plan   facts, host_selection, prepare; accelerate_config only warns
     reaching the hosts       dial, link, ssh, slurm; sync copies files first; submit runs sbatch
-    starting the agents      addresses, assigning
-    while the job runs       session, agent_state; terminal, cause_first and console show it
+    starting the agents      addresses, assigning; exported says which variables they get
+    while the job runs       session, agent_state
+    showing the job          terminal, tracebacks, cause_first, console
     one launcher per host    per_node, joining
     a job from outside       commands, stack_command, job_client, host_search, admin_client
     its history              why_command, history_client

@@ -6,7 +6,7 @@ import os
 import pickle
 import socket
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
@@ -15,13 +15,15 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from runtime.config import Config
-from runtime.errors import ConfigError, suggest_name
+from runtime.errors import ConfigError, join_names, suggest_name
+from runtime.job import JobSpec
 from runtime.launcher import per_node
 from runtime.launcher.dial import build_remote_shell
+from runtime.launcher.exported import VariableKind, select_variables
 from runtime.launcher.flags import select_console_streams
 from runtime.launcher.link import AgentLink
 from runtime.launcher.options import LaunchOptions
-from runtime.launcher.ssh import DialSettings, select_forwarded_env
+from runtime.launcher.ssh import DialSettings
 from runtime.plan.assignment import Assignment
 from runtime.plan.hang_policy import HangPolicy
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
@@ -58,7 +60,11 @@ def build_assignments(
 
         accept_from = () if is_open(options, plan) else addresses.accept_from
         common = replace(common, accept_from=accept_from, security=generate_keys())
-    remote_env = {**select_forwarded_env(common.env), **make_tunables(common.env)}
+    remote_env: dict[str, str] = {}
+    remote_default_env: dict[str, str] = {}
+    if not all(link.local for link in links):
+        remote_env = select_variables(common.env, VariableKind.OVERRIDE) | make_tunables(common.env)
+        remote_default_env = select_variables(common.env, VariableKind.DEFAULT)
     ports_by_host = _collect_master_ports(plan)
 
     assignments = []
@@ -73,9 +79,10 @@ def build_assignments(
             ports=tuple(ports_by_host[host.name]),
             job_dir=link.hello.job_dir if link.hello else common.job_dir,
         )
+        if not link.local:
+            assignment = replace(assignment, env=remote_env, default_env=remote_default_env)
         if addresses is not None:
-            inherited_env = common.env if link.local else remote_env
-            env = {**addresses.build_env(host.name), **inherited_env}
+            env = {**addresses.build_env(host.name), **assignment.env}
             assignment = replace(assignment, address=addresses.address[host.name], env=env)
         if options.traceless and options.log_dir is None:
             # The job's folder is removed however the job ends, and the logs with it.
@@ -87,6 +94,19 @@ def build_assignments(
     endpoint = _choose_rendezvous_endpoint(options, plan, facts)
     assignments[0] = replace(assignments[0], entry=plan.begin, endpoint=endpoint)
     return assignments
+
+
+def describe_withheld_secrets(job: JobSpec, env: Mapping[str, str]) -> str:
+    """Return a line that names the secrets in `env` which other hosts do not get, or ""."""
+    names = set(select_variables(env, VariableKind.SECRET)) - set(job.global_env)
+    for role in job.roles.values():
+        names -= set(role.env)
+    if not names:
+        return ""
+    return (
+        f"not passed to other hosts, as they may be secrets: {join_names(sorted(names))} "
+        f"(-x {min(names)} passes one)"
+    )
 
 
 def is_open(options: LaunchOptions, plan: Plan) -> bool:

@@ -1,7 +1,7 @@
 """Declares the launcher's flags: how each is spelled, what its value may be, and what it does.
 
 The names are torchrun's first, then DeepSpeed's and mpirun's, then our own. `options.py` derives
-the parser, the environment variables, the suggestions for typos and `--help` from this one table.
+the parser, the environment variables, the suggestions for typos and the help from this one table.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--hosts", "hosts with their slots; gpu[01-04]:8 is four", "H1:8,H2:8", parse_text),
         Flag("-H --hostfile", "one host a line: host slots=8, host:8", "FILE", parse_path),
         Flag("-i --include", "only these hosts, or these slots of them", "H1@H2:0,2", parse_text),
-        Flag("-e --exclude", "all but these", "H1@H2:0,2", parse_text),
+        Flag("-e --exclude", "leave out these hosts or slots", "H1@H2:0,2", parse_text),
         Flag(
             "--launcher",
             "local: only this machine; ssh: each by ssh; "
@@ -193,7 +193,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--connect-timeout",
-            "every host must have answered by then (30)",
+            "how long the hosts have to answer at the start (30)",
             "SECONDS",
             parse_seconds,
         ),
@@ -214,9 +214,9 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
     ),
     "Rendezvous": (
-        Flag("--rdzv-id --job-id", "id of the job (drawn)", "ID", parse_job_id, dest="job_id"),
+        Flag("--rdzv-id --job-id", "id of the job (a new one)", "ID", parse_job_id, dest="job_id"),
         Flag("--master-addr", "address that rank 0 of a role listens on", "ADDR", parse_text),
-        Flag("--master-port", "its port (a free one)", "PORT", make_int_parser(0, MAX_PORT)),
+        Flag("--master-port", "port of rank 0 (a free one)", "PORT", make_int_parser(0, MAX_PORT)),
         Flag("--port-range", "free ports are looked for here", "LOW:HIGH", parse_port_range),
         Flag(
             "--rdzv-backend",
@@ -306,7 +306,9 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             parse_local_ranks,
         ),
         Flag("--tag-output", "a prefix before each line on the console (default)"),
-        Flag("--no-tag-output", "lines as they come", dest="tag_output", switch_value=False),
+        Flag(
+            "--no-tag-output", "print lines without a prefix", dest="tag_output", switch_value=False
+        ),
         Flag("--timestamp --timestamp-output", "the time in the prefix", dest="timestamp"),
         Flag("--log-prefix", f"another prefix, of {PREFIX_FIELDS}", "TEMPLATE", parse_log_prefix),
         Flag(
@@ -327,7 +329,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--monitor-interval",
-            "as torchrun's; ends of workers are seen at once",
+            "accepted as in torchrun, and ignored: exits are seen at once",
             "SECONDS",
             parse_seconds,
         ),
@@ -361,7 +363,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
     ),
     "The launcher itself": (
-        Flag("--name", "of the job, for status, logs and stop (the program's)", "NAME", parse_text),
+        Flag("--name", "the job's name in other commands (the program's)", "NAME", parse_text),
         Flag(
             "--stdin",
             "the worker that reads the launcher's input (rank 0)",
@@ -378,8 +380,9 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--detach", "leave the job running when the launcher has started it"),
         Flag("--dashboard", "serve a web page about the job on this machine, while it runs"),
         Flag("--dry-run", "print the plan and start nothing"),
-        Flag("--json", "the plan as JSON"),
-        Flag("-h --help", "this text"),
+        Flag("--json", "with --dry-run, print the plan as JSON"),
+        Flag("-h --help", "show examples and the common options", switch_value="short"),
+        Flag("--help-all", "show all options", dest="help", switch_value="full"),
     ),
 }
 FLAGS = tuple(itertools.chain.from_iterable(FLAGS_BY_SECTION.values()))

@@ -34,6 +34,7 @@ from runtime.launcher.addresses import (
 from runtime.launcher.admin_client import connect_admin
 from runtime.launcher.assigning import build_assignments, build_record
 from runtime.launcher.dial import build_remote_shell
+from runtime.launcher.exported import VariableKind, select_variables
 from runtime.launcher.host_search import find_admin_host
 from runtime.launcher.host_selection import count_workers_on
 from runtime.launcher.link import AgentLink, HostsFailed
@@ -363,6 +364,8 @@ def _adapt_first_host_assignment(
         raise ConfigError(f"the job's working directory is needed here, too: {problems[0]}")
 
     name = link.host.name
+    overriding_env = select_variables(common.env, VariableKind.OVERRIDE)
+    env = {**select_forwarded_env(common.env), **facts.env, **overriding_env}
     output = replace(
         common.output,
         console={},
@@ -376,7 +379,7 @@ def _adapt_first_host_assignment(
         host=name,
         address=addresses.address[name],
         job_dir=link.hello.job_dir,
-        env={**facts.env, **select_forwarded_env(common.env), **addresses.build_env(name)},
+        env={**env, **addresses.build_env(name)},
         output=output,
     )
 

@@ -23,7 +23,6 @@ from runtime.launcher.flags import (
     ADVICE_BY_FOREIGN_FLAG,
     FLAGS,
     FLAGS_BY_NAME,
-    FLAGS_BY_SECTION,
     Flag,
     StreamSelection,
 )
@@ -41,7 +40,7 @@ class LaunchOptions:
     means that the user did not choose, and so the plan decides.
     """
 
-    help: bool = False
+    help: Literal["short", "full"] | None = None
     entry: Entry | None = None
     job_file: str | None = None
     overrides: tuple[Override, ...] = ()
@@ -189,8 +188,9 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
     """
     problems: list[str] = []
     uses, program = _scan_command_line(argv, problems)
-    if any(use.flag.field == "help" for use in uses):
-        return LaunchOptions(help=True)
+    for use in uses:
+        if use.flag.field == "help":
+            return LaunchOptions(help=use.flag.switch_value)
 
     values = _parse_flag_values(uses, problems)
     values |= _read_flags_from_environment(values, program, env, problems)
@@ -514,39 +514,3 @@ def _find_conflicting_flags(values: Mapping[str, Any]) -> list[str]:
     if "none" in preload and len(preload) > 1:
         problems.append("--preload none: goes with no other module")
     return problems
-
-
-# Help
-
-_MIN_HELP_WIDTH = 60
-_HELP_TEXT_COLUMN = 30
-"""The column at which the description of each flag begins."""
-_USAGE = """\
-usage: {command} [options] script.py [its arguments]
-       {command} [options] -m pkg.mod [its arguments]
-       {command} [options] --entry pkg.mod:function_or_class
-       {command} [options] --job job.toml
-
-Starts the workers of a job, watches them, and exits as they did. Options end
-where the program begins. Each option is also read from RUNTIME_<OPTION>, then
-from PET_<OPTION>; - and _ are alike.
-"""
-
-
-def format_help(width: int = 100, command: str = "python -m runtime.launch") -> str:
-    """Return the text of `--help` for a terminal of `width` columns."""
-    import textwrap
-
-    description_width = max(_MIN_HELP_WIDTH, width) - _HELP_TEXT_COLUMN
-    lines = [_USAGE.format(command=command).rstrip()]
-    for title, flags in FLAGS_BY_SECTION.items():
-        lines += ["", f"{title}:"]
-        for flag in flags:
-            heading = f"  {', '.join(flag.spellings)} {flag.metavar}".rstrip()
-            description = textwrap.wrap(flag.help, description_width, break_long_words=False)
-            # A short heading leaves room for the description to begin on the same line.
-            if len(heading) < _HELP_TEXT_COLUMN:
-                heading = heading.ljust(_HELP_TEXT_COLUMN) + description.pop(0)
-            lines.append(heading)
-            lines += [" " * _HELP_TEXT_COLUMN + line for line in description]
-    return "\n".join(lines) + "\n"

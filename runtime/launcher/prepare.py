@@ -19,6 +19,7 @@ from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.job.validation import validate
 from runtime.launcher import per_node, slurm
 from runtime.launcher.envfile import parse_env_file
+from runtime.launcher.exported import VariableKind, looks_secret, select_variables
 from runtime.launcher.host_selection import (
     choose_hosts,
     distribute_workers,
@@ -242,7 +243,7 @@ def build_dial_settings(
     options: LaunchOptions, hosts: Sequence[Host], facts: Facts, config: Config
 ) -> DialSettings:
     """Return how the other hosts are reached, and what the job needs there."""
-    from runtime.launcher.ssh import DialSettings, select_forwarded_env  # A plan does without.
+    from runtime.launcher.ssh import DialSettings  # A plan does without.
 
     paths = []
     pythons = []
@@ -255,8 +256,13 @@ def build_dial_settings(
             if role.python and not options.python:
                 pythons.append(role.python)
 
-    forwarded_env = select_forwarded_env(facts.env).items()
-    startup_env = [(name, value) for name, value in forwarded_env if name.startswith(READ_AT_START)]
+    # These become a part of ssh's command line, which other users can read.
+    read_at_start = {
+        name: value
+        for name, value in facts.env.items()
+        if name.startswith(READ_AT_START) and not looks_secret(name, value)
+    }
+    startup_env = select_variables(read_at_start, VariableKind.OVERRIDE).items()
     # ssh should give up a silent connection no sooner than the master gives up a silent agent.
     heartbeat_timeout_s = config.coordinator.heartbeat_timeout_ms / 1000
     alive_interval_s = max(1, math.ceil(heartbeat_timeout_s / DialSettings.alive_count))

@@ -20,7 +20,12 @@ from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.launcher import accelerate_config, per_node
-from runtime.launcher.assigning import build_assignments, build_record, is_open
+from runtime.launcher.assigning import (
+    build_assignments,
+    build_record,
+    describe_withheld_secrets,
+    is_open,
+)
 from runtime.launcher.dial import StartAgent, dial_all
 from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.link import AgentLink, HostsFailed
@@ -255,6 +260,12 @@ class Launcher:
         used_links = [unused_links.pop(host.name) for host in plan.hosts]
         await asyncio.gather(*(link.close() for link in unused_links.values()))
         self._links = used_links
+
+        # srun passes on the whole environment by itself.
+        if settings.carrier == "ssh" and not all(link.local for link in used_links):
+            withheld_secrets = describe_withheld_secrets(plan.job, self._facts.env)
+            if withheld_secrets:
+                await listener(LaunchEvent("message", withheld_secrets))
         return plan
 
     async def _claim_job_id(self, listener: EventListener, is_per_node: bool) -> None:

@@ -37,6 +37,7 @@ from runtime.agent.messages import (
     MasterEvent,
     MessageEvent,
     OpenRowsEvent,
+    OwnVariablesEvent,
     PingCommand,
     RefusedEvent,
     RegisterCommand,
@@ -53,12 +54,12 @@ from runtime.base import aio
 from runtime.base.messages import decode
 from runtime.control.failures import HOST_LOST, USAGE
 from runtime.control.quorum import VOTER_COUNT
-from runtime.errors import ConfigError, WireError
+from runtime.errors import ConfigError, WireError, join_names
 from runtime.job import format_actor_name
 from runtime.launcher.agent_state import AgentState, describe_link_exit, explain_master_loss
 from runtime.launcher.link import AgentLink
 from runtime.plan.assignment import Assignment
-from runtime.processes.channel import Frame, FrameKind
+from runtime.processes.channel import Frame, FrameKind, unpack_output
 from runtime.processes.disks import run_in_home, run_on_disk
 from runtime.processes.jobdir import remove_job_dir
 from runtime.processes.streams import OpenRows, StreamId
@@ -92,7 +93,7 @@ class LaunchEvent(NamedTuple):
 
     - "begun": all hosts are there, and the workers that `text` lists are being started
     - "started", "exited": the worker `name` has started, or has ended for the cause `text`
-    - "stdout", "stderr": `data` has whole lines of workers, each with its prefix
+    - "stdout", "stderr": `data` has whole lines of the worker `name`, each with its prefix
     - "rows": `open_rows` has a worker's progress bars; only a launcher on a terminal gets these
     - "restarting", "message": `text` is for the user
     - "verdict": the job hangs, and `text` has the lines that say who is waited for
@@ -105,6 +106,8 @@ class LaunchEvent(NamedTuple):
     was_killed: bool = False
     """A signal has ended the worker that has exited, and the job had not asked it to stop."""
     open_rows: OpenRows | None = None
+    prefix_size: int = 0
+    """The number of bytes that the prefix takes in each line of `data`."""
 
 
 EventListener = Callable[[LaunchEvent], Awaitable[None]]
@@ -153,6 +156,8 @@ class LaunchSession(aio.Service):
         self._job_over = asyncio.Event()
         self._open_rows: list[dict[StreamId, OpenRows]] = [{} for _ in self._agents]
         """The progress bars that the terminal shows, for each agent."""
+        self._reported_variables: set[str] = set()
+        """The variables of which the user knows that a host keeps its own value."""
 
         # The control plane, as node indices. An index beyond our agents is a host that has joined.
         self._master = 0
@@ -265,7 +270,11 @@ class LaunchSession(aio.Service):
     async def _handle_frame(self, agent: AgentState, frame: Frame) -> None:
         """Pass output on, or handle an event. Raise `WireError` if the link carries garbage."""
         if frame.kind in (FrameKind.STDOUT, FrameKind.STDERR):
-            await self._listener(LaunchEvent(frame.kind.name.lower(), data=frame.body))
+            worker, prefix_size, lines = unpack_output(frame.body)
+            stream = frame.kind.name.lower()
+            await self._listener(
+                LaunchEvent(stream, name=worker, data=lines, prefix_size=prefix_size)
+            )
             return
         data = frame.unpack()
         try:
@@ -318,6 +327,8 @@ class LaunchSession(aio.Service):
                 await self._listener(LaunchEvent("restarting", text))
             case MessageEvent():
                 await self._show_message(event.text)
+            case OwnVariablesEvent():
+                await self._report_own_variables(agent, event.names)
             case VerdictEvent():
                 await self._listener(LaunchEvent("verdict", event.box))
             case LogEvent():
@@ -338,6 +349,16 @@ class LaunchSession(aio.Service):
             if rows:
                 await self._listener(LaunchEvent("rows", open_rows=OpenRows(stream, [])))
                 await self._listener(LaunchEvent(stream.name, data=b"\n".join(rows) + b"\n"))
+
+    async def _report_own_variables(self, agent: AgentState, names: list[str]) -> None:
+        """Name the variables whose values differ on a host, but each for only one host."""
+        new_names = sorted(set(names) - self._reported_variables)
+        self._reported_variables.update(new_names)
+        if new_names:
+            await self._show_message(
+                f"{agent.name} keeps its own value of {join_names(new_names)} "
+                f"(-x {new_names[0]} gives all hosts yours)"
+            )
 
     async def _show_message(self, text: str) -> None:
         await self._listener(LaunchEvent("message", text))

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+from runtime.launcher.exported import VariableKind, select_variables
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
 
@@ -33,35 +34,6 @@ _FIXED_SSH_OPTIONS = (
     "ClearAllForwardings=yes",
 )
 """The user's `--ssh-args` cannot override these options."""
-
-_FORWARDED_ENV_NAMES = (
-    "PATH",
-    "LD_LIBRARY_PATH",
-    "LIBRARY_PATH",
-    "VIRTUAL_ENV",
-    "CONDA_PREFIX",
-    "SLURM_CPUS_PER_TASK",
-    "TERM",
-    "COLORTERM",
-    "NO_COLOR",
-)
-_FORWARDED_ENV_PREFIXES = (
-    "PYTHON",
-    "CUDA",
-    "TORCH",
-    "PYTORCH",
-    "NCCL",
-    "UCX",
-    "GLOO",
-    "HF_",
-    "HUGGINGFACE",
-    "WANDB",
-    "MLFLOW",
-    "OMP_",
-    "MKL_",
-    "TOKENIZERS_",
-    "RUNTIME_",
-)
 
 _ADVICE_BY_SSH_ERROR_PATTERN = {
     r"REMOTE HOST IDENTIFICATION HAS CHANGED": (
@@ -194,15 +166,8 @@ def parse_marker(line: bytes, token: str) -> str | None:
 
 
 def select_forwarded_env(env: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that workers on other hosts inherit. `-x NAME` passes on any other."""
-    forwarded = {
-        name: value
-        for name, value in env.items()
-        if name in _FORWARDED_ENV_NAMES or name.startswith(_FORWARDED_ENV_PREFIXES)
-    }
-    # Each host decides for itself which of its devices are visible.
-    forwarded.pop("CUDA_VISIBLE_DEVICES", None)
-    return forwarded
+    """Return the variables that travel to other hosts. `-x NAME` passes on any other."""
+    return select_variables(env, VariableKind.OVERRIDE, VariableKind.DEFAULT)
 
 
 # Failures

@@ -20,6 +20,7 @@ from runtime.launcher.console import Console
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
+from runtime.launcher.tracebacks import TracebackFolder
 from runtime.processes import spawn
 from runtime.processes.ptys import TerminalSize, can_redraw, measure_terminal
 from runtime.status import report
@@ -75,6 +76,7 @@ class _Terminal:
         self._on_begun = on_begun
         self._console = Console()
         self._events = CauseFirstQueue(self._show_event)
+        self._tracebacks = TracebackFolder(self._events.put)
         self._running_workers: set[str] = set()
         self._signal_count = 0
         self._has_scheduler_warning = False
@@ -90,7 +92,7 @@ class _Terminal:
         try:
             async with aio.background(self._report_remaining_workers(), "remaining workers"):
                 outcome = await self._launcher.run(self._handle_event)
-            self._events.flush()
+            self._show_held_events()
             if outcome is None:
                 self._console.write("stdout", f"{self._launcher.job.job_id}\n".encode())
                 self._print_unless_quiet(_describe_detached_job(self._launcher.job))
@@ -101,7 +103,7 @@ class _Terminal:
                 self._print_unless_quiet(_describe_finished_job(outcome, duration))
             return outcome.code
         finally:
-            self._events.flush()
+            self._show_held_events()
             # The job is over, so a signal now only ends the wait for a slow reader.
             for number in _STOP_SIGNALS:
                 loop.add_signal_handler(number, self._signal_received.set)
@@ -118,9 +120,13 @@ class _Terminal:
 
     async def _handle_event(self, event: LaunchEvent) -> None:
         """Have an event shown, and wait if it has filled the console with output."""
-        self._events.put(event)
+        self._tracebacks.put(event)
         if event.data:
             await self._console.drain()
+
+    def _show_held_events(self) -> None:
+        self._tracebacks.flush()
+        self._events.flush()
 
     def _show_event(self, event: LaunchEvent) -> None:
         """Print an event's output or text, and keep track of the workers that run."""
@@ -146,7 +152,7 @@ class _Terminal:
 
     def _handle_stop_signal(self, number: signal.Signals) -> None:
         """Stop the job, more forcefully with each signal."""
-        self._events.flush()
+        self._show_held_events()
         is_ctrl_c = number is signal.SIGINT
         self.has_seen_ctrl_c |= is_ctrl_c
         if self._has_scheduler_warning and not is_ctrl_c:

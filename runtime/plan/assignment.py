@@ -52,6 +52,8 @@ class Assignment:
     workdir: str
     env: Mapping[str, str]
     """The environment that workers inherit."""
+    default_env: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    """More variables of a launcher on another host. This host's own values override them."""
     output: OutputSettings = field(default_factory=OutputSettings)
     transport: Literal["auto", "zmq"] = "auto"
     arena: int | None = None

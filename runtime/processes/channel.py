@@ -42,7 +42,7 @@ class FrameKind(IntEnum):
     JOB = 1  # down: a pickled `Assignment`
     COMMAND = 2  # down: a message in msgpack
     EVENT = 3  # up: a message in msgpack
-    STDOUT = 4  # up: whole lines that workers have printed, with their prefix
+    STDOUT = 4  # up: whole lines that a worker has printed, as `pack_output` makes them
     STDERR = 5  # up: the same for standard error
 
 
@@ -71,6 +71,20 @@ class Frame(NamedTuple):
     def decode(self, expected: object) -> Any:
         """Return the body as `expected`, a message class or a union. Raise `WireError` if not."""
         return messages.decode(self.unpack(), expected)
+
+
+def pack_output(worker: str, prefix_size: int, lines: bytes) -> bytes:
+    """Return the body of a frame with a worker's lines, whose prefixes have `prefix_size` bytes."""
+    return f"{prefix_size} {worker}\n".encode(errors="backslashreplace") + lines
+
+
+def unpack_output(body: bytes) -> tuple[str, int, bytes]:
+    """Return the arguments of `pack_output`. Raise `WireError` if it has not made `body`."""
+    header, _, lines = body.partition(b"\n")
+    prefix_size, _, worker = header.partition(b" ")
+    if not prefix_size.isdigit():
+        raise WireError("a frame of output does not say whose it is")
+    return worker.decode(errors="replace"), int(prefix_size), lines
 
 
 def pack_message(message: messages.Payload | dict[str, Any]) -> bytes:

@@ -56,6 +56,8 @@ class LineFormatter:
         self._is_for_terminal = for_terminal
         self._active_styles: list[bytes] = []
         """The colours that the last line has left on, and with which the next one begins."""
+        self.prefix_size = 0
+        """The number of bytes in the prefix of the lines that were formatted last."""
 
     def format_lines(self, lines: bytes, *, is_last: bool = False) -> bytes:
         """Return what a `Screen` has finished as whole lines. `is_last` marks the stream's end."""
@@ -70,6 +72,7 @@ class LineFormatter:
         if self._is_for_terminal and (self._active_styles or b"\x1b" in lines):
             lines = self._end_styles_with_lines(_SCREEN_COMMAND.sub(b"", lines))
         prefix = self._make_prefix()
+        self.prefix_size = len(prefix)
         return prefix + lines[:-1].replace(b"\n", b"\n" + prefix) + b"\n"
 
     def format_rows(self, rows: list[bytes]) -> list[bytes]:

@@ -50,8 +50,8 @@ class OpenRows(NamedTuple):
 class ConsoleSink(Protocol):
     """Takes the output that is to appear on the launcher's console."""
 
-    async def send_output(self, stream: StreamName, lines: bytes) -> None:
-        """Send whole, prefixed lines, and return when there is room for more."""
+    async def send_output(self, stream: StreamId, lines: bytes, prefix_size: int) -> None:
+        """Send whole lines with prefixes of `prefix_size` bytes, and wait for room for more."""
 
     def offer_open_rows(self, open_rows: OpenRows) -> bool:
         """Send the open rows of a stream, unless the console is behind. Return whether it did."""
@@ -216,7 +216,7 @@ class StreamCopier:
     async def _write_to_console(self, lines: bytes, *, is_last: bool) -> None:
         if self._console is not None and lines:
             formatted = self._formatter.format_lines(lines, is_last=is_last)
-            await self._console.send_output(self._stream.name, formatted)
+            await self._console.send_output(self._stream, formatted, self._formatter.prefix_size)
 
     def _update_terminal(self) -> None:
         """Send the open rows to the launcher's terminal, if they have changed."""

@@ -17,7 +17,6 @@ from runtime.status.records import EndedJob, MissingJob
 from runtime.status.report import Outcome, describe_cause
 
 _STALL_VERDICTS = ("busy", "hang", *DEADLOCK_KINDS)
-_SIGNAL_EXIT_CODES = range(129, 160)
 
 
 def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
@@ -36,9 +35,10 @@ def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdi
         note = f"the job has ended in this state: {outcome.summary} (exit code {outcome.code})"
         return replace(stall, notes=[note, *stall.notes])
 
-    was_stopped = outcome.code in _SIGNAL_EXIT_CODES
     notes = [outcome.detail] if outcome.detail else []
-    return Verdict("none" if was_stopped else "failed", summary=outcome.summary, notes=notes)
+    return Verdict(
+        "none" if outcome.was_stopped else "failed", summary=outcome.summary, notes=notes
+    )
 
 
 def _find_last_stall(events: Sequence[JobEvent]) -> Verdict | None:

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
 MAX_LATER_FAILURES = 16
 """The report of a failed job lists at most this many failures after the first."""
+SIGNAL_EXIT_CODES = range(129, 160)
 _MIN_BOX_WIDTH = 40
 _LABEL_WIDTH = 10
 _MAX_TRACEBACK_LINES = 60
@@ -62,6 +63,11 @@ class Outcome:
     """Lines that say what each role of a stopped job has saved."""
     quorum_lost: bool = False
     """The job ended because too many of the control plane's voters were lost at once."""
+
+    @property
+    def was_stopped(self) -> bool:
+        """Return whether a signal or a command has ended the job, and no failure."""
+        return not self.failures and self.code in SIGNAL_EXIT_CODES
 
     @property
     def reason(self) -> str:
@@ -164,7 +170,7 @@ def _format_job_id_and_name(outcome: Outcome) -> str:
 
 def _format_first_failure(failure: Death, width: int) -> list[str]:
     """Return the lines with a failure's place, cause, traceback and last output."""
-    place = f"{failure.role} rank {failure.rank} on {failure.host}"
+    place = f"{failure.name} on {failure.host}"
     if failure.pid:
         place += f", pid {failure.pid}"
     if failure.at:

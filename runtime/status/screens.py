@@ -43,6 +43,8 @@ _COLOUR_BY_STATE = {
     "failed": _RED,
     "lost": _RED,
 }
+_STOPPED = "stopped"
+"""Screens show this stage for a job that was stopped. Programs get "failed" for it."""
 _LABEL_WIDTH = 11
 _MIN_COLUMN_WIDTH = 8
 _COLUMN_GAP = "  "
@@ -136,6 +138,8 @@ def format_ended(
 ) -> str:
     """Format the status of a job that no longer answers, with its failure box if it has one."""
     status = build_ended_status(job, end)
+    if isinstance(end, EndedJob) and end.outcome.was_stopped:
+        status = status._replace(stage=_STOPPED)
     footer = ""
     if isinstance(end, EndedJob) and end.outcome.failures:
         status = status._replace(reason="", exit_code=None)  # The box shows both.
@@ -200,7 +204,7 @@ def _format_headline(status: JobStatus, now: float, colour: bool) -> str:
     if not status.since:
         return headline
     duration = format_duration(now - status.since)
-    if status.stage in ("finished", "failed"):
+    if status.stage in ("finished", "failed", _STOPPED):
         return f"{headline} {duration} ago"
     return f"{headline} for {duration}"
 
@@ -252,7 +256,10 @@ def _build_job_row(entry: ListedJob, now: float) -> tuple[str, ...]:
     age = format_duration(now - job.started) + " ago"
     exit_code = "" if entry.end is None else str(entry.end.code)
     command = " ".join(job.command.split())
-    return job.job_id, job.name, entry.stage, age, hosts, exit_code, command
+    stage = entry.stage
+    if entry.end is not None and entry.end.outcome.was_stopped:
+        stage = _STOPPED
+    return job.job_id, job.name, stage, age, hosts, exit_code, command
 
 
 def _narrow_columns(widths: list[int], table_width: int) -> list[int]:

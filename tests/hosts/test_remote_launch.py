@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import signal
 import sys
+import textwrap
 import time
 from pathlib import Path
 
@@ -52,6 +53,49 @@ def test_options_and_environment_reach_the_workers_of_other_hosts(
         f"{host} {told}" for host in ("host2", "host2", "host3")
     )
     assert (tmp_path / "python.used").exists()
+    hosts.assert_empty()
+
+
+def test_exported_variables_reach_all_ranks_and_secrets_only_on_request(
+    hosts: Hosts, tmp_path: Path
+) -> None:
+    (tmp_path / "show.py").write_text(
+        textwrap.dedent("""
+            import glob, os, socket
+            commands = b""
+            for path in glob.glob("/proc/[0-9]*/cmdline"):
+                try:
+                    commands += open(path, "rb").read()
+                except OSError:
+                    pass
+            assert b"hunter2" not in commands
+            assert os.environb[b"ODD"] == b"'$a\\n\\xff" * 20_000
+            lengths = [len(os.getenv(name, "")) for name in ("A_KEY", "DB", "B_KEY", "PYTHON_KEY")]
+            print(socket.gethostname(), os.getenv("FI_PROVIDER"), os.getenv("OWN"), *lengths)
+        """)
+    )
+    # The wrapper stands in for the start-up files of the other host's shell.
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nOWN=theirs FI_PROVIDER=efa exec {sys.executable} "$@"\n')
+    python.chmod(0o755)
+    (tmp_path / "hosts").write_text(f"host1\nhost2\nhost3 python={python}\n")
+    env = dict.fromkeys(["A_KEY", "B_KEY", "PYTHON_KEY"], "hunter2") | {
+        "DB": "db://me:hunter2@db",
+        "FI_PROVIDER": "efa",
+        "OWN": "ours",
+        "ODD": "'$a\n\udcff" * 20_000,
+    }
+    options = ("-H", "hosts", "--no-tag-output", "--log-dir", tmp_path / "logs", "-x", "B_KEY")
+    done = hosts.python("host1", "-m", "runtime.launch", *options, "show.py", cwd=tmp_path, env=env)
+    assert sorted(done.stdout.splitlines()) == [
+        "host1 efa ours 7 18 7 7",
+        "host2 efa ours 0 0 7 7",
+        "host3 efa theirs 0 0 7 7",
+    ]
+    assert "may be secrets: A_KEY, DB (-x A_KEY passes one)\n" in done.stderr
+    assert "runtime: host3 keeps its own value of OWN (" in done.stderr
+    logs = [path.read_bytes() for path in tmp_path.glob("logs/**/*") if path.is_file()]
+    assert b"hunter2" not in b"".join([done.stderr.encode(), *logs])
     hosts.assert_empty()
 
 

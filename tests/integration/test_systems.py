@@ -126,6 +126,16 @@ def test_help_and_errors_name_the_command_that_was_typed(shell, command):
     assert f"\n{command.removeprefix('python -m ')}: error: " in out
 
 
+def test_bash_completes_the_word_at_the_cursor(shell):
+    out = shell("""
+        eval "$(peer-runtime completion bash)"
+        complete -p peer-runtime
+        COMP_LINE="peer-runtime launch --max-r train.py" COMP_POINT=27 _peer_runtime
+        echo "offers ${COMPREPLY[@]}."
+    """)
+    assert "-F _peer_runtime peer-runtime\noffers --max-restarts.\n" in out
+
+
 def test_on_a_full_disk_a_good_job_is_finished_and_its_log_has_a_mark(write, shell):
     need_root()
     write("t.py", LOUD)

@@ -134,6 +134,24 @@ def test_a_bug_runs_once_and_the_box_has_its_exception_once_and_whole(write, lau
     assert [box(job).count(word) for word in (text, "Traceback", "  ran\n", "\ntook ")] == [1] * 4
 
 
+def test_equal_tracebacks_are_shown_once_and_each_log_has_its_own(write, launch, tmp_path):
+    script = """
+        import os, sys, traceback
+        try:
+            raise ValueError("boom")
+        except ValueError:
+            traceback.print_exc()
+        print("goes on", file=sys.stderr)
+    """
+    job = launch("-n", "4", "--timestamp", "--log-dir", tmp_path / "own", write("t.py", script))
+    assert job.wait() == 0
+    counts = [job.err.count(words) for words in ("Traceback", "ValueError: boom", "goes on")]
+    assert counts == [1, 1, 4], job.describe()
+    assert "the same traceback as default-" in job.err
+    logs = [path.read_text() for path in tmp_path.glob("own/**/stderr.log")]
+    assert [log.count("ValueError: boom") for log in logs] == [1] * 4
+
+
 @pytest.mark.parametrize("first", ["--detach", ""])
 def test_two_jobs_with_one_id_are_told_apart_and_stop_asks_which(write, shell, tmp_path, first):
     write("t.py", WAITS)

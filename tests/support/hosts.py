@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 
+from runtime.launcher.exported import VariableKind, select_variables
 from runtime.processes.jobdir import remove_job_dir
 from tests.support import processes
 from tests.support.job import ROOT
@@ -225,6 +226,8 @@ class Hosts:
 
 def _make_environment(host: str, added: Mapping[str, str] | None) -> dict[str, str]:
     env = {k: v for k, v in os.environ.items() if not k.startswith(("RUNTIME_", "PET_"))}
+    for name in select_variables(env, VariableKind.SECRET):
+        del env[name]  # Each launch would name the secrets of whoever runs the tests.
     env.update(PYTHONPATH=str(ROOT), HOSTNAME=host, AWS_EC2_METADATA_DISABLED="true")
     env.update(added or {})
     return env

@@ -66,7 +66,7 @@ def test_an_ended_job_is_remembered(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert main(["status", "train"]) == 0
     shown = capsys.readouterr().out
     assert "job j1 (train): failed 0 s ago\n" in shown
-    assert "first      t rank 1 on h, pid 7\n" in shown, "the box of the launcher"
+    assert "first      t-1 on h, pid 7\n" in shown, "the box of the launcher"
     assert "exit code  137\n" in shown
     assert main(["status", "--watch", "--json"]) == 0, "there is nothing to wait for"
     assert json.loads(capsys.readouterr().out)["exit_code"] == 137
@@ -74,6 +74,25 @@ def test_an_ended_job_is_remembered(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert "has ended before: t-1 on h: SIGKILL" in capsys.readouterr().err
     assert main(["list"]) == 0
     assert capsys.readouterr().out.splitlines()[1].split()[:3] == ["j1", "train", "failed"]
+
+
+def test_a_stopped_job_is_shown_as_stopped_and_stays_failed_for_scripts(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    ended(tmp_path, Outcome(130, "stopped by Ctrl-C"))
+    for command in ("status", "list"):
+        assert main([command]) == 0
+        shown = capsys.readouterr().out
+        assert "stopped" in shown.split()
+        assert "failed" not in shown.split()
+        assert main([command, "--json"]) == 0
+        assert '"stage": "failed"' in capsys.readouterr().out
+
+
+def test_without_a_command_the_commands_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(SystemExit):
+        main([])
+    assert {"launch", "status", "logs", "stop"} <= set(capsys.readouterr().out.split())
 
 
 def test_the_logs_of_an_ended_job_are_read(
@@ -172,7 +191,7 @@ def test_the_files_of_format_1_are_read(capsys: pytest.CaptureFixture[str]) -> N
     assert jobs.read("j1").hosts[0].machine == "node1"
     assert main(["status", "j1"]) == 0
     out = capsys.readouterr().out
-    for words in ("default rank 0 on localhost", "ValueError: boom", "exit code  1"):
+    for words in ("default-0 on localhost", "ValueError: boom", "exit code  1"):
         assert words in out
 
 

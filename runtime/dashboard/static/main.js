@@ -39,7 +39,7 @@ function renderOverview(overview) {
 
 function renderHeader({ job, workers, headline }) {
   const hosts = new Set(workers.map((worker) => worker.host));
-  let stage = job.stage;
+  let stage = job.was_stopped ? "stopped" : job.stage;
   if (job.stage_age_s !== null) {
     const duration = formatDuration(job.stage_age_s);
     stage += job.has_ended ? ` ${duration} ago` : ` for ${duration}`;

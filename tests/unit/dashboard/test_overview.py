@@ -45,6 +45,7 @@ def test_a_job_that_has_ended_in_a_hang_says_so_and_nobody_waits_any_more() -> N
     workers = [make_worker("a", rank, state="exited") for rank in range(2)]
     overview = build_overview(JobSnapshot(JobStatus("failed", 130, 0, {"a": workers}), verdict), 0)
     assert overview["headline"]["title"] == "Ended: hang"
+    assert (overview["job"]["stage"], overview["job"]["was_stopped"]) == ("failed", True)
     assert [worker["condition"] for worker in overview["workers"]] == ["culprit", "ended"]
 
 

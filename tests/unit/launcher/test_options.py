@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from runtime.errors import ConfigError
 from runtime.job import Entry
 from runtime.launcher.flags import FLAGS, FLAGS_BY_NAME, StreamSelection
-from runtime.launcher.options import LaunchOptions, format_help, parse_options
+from runtime.launcher.help import format_full_help, format_short_help
+from runtime.launcher.options import LaunchOptions, parse_options
 
 
 def options(line: str, **env: str) -> LaunchOptions:
@@ -332,10 +333,22 @@ def test_an_empty_program_name_is_refused() -> None:
 
 
 def test_help_wins_over_mistakes_and_names_every_flag_within_the_width() -> None:
-    assert options("--bogus --help").help
-    text = format_help(80)
+    assert options("--bogus --help-all").help == "full"
+    text = format_full_help("python -m runtime.launch", 80)
     assert max(map(len, text.splitlines())) <= 80
     assert all(name in text for name in FLAGS_BY_NAME)
+
+
+def test_the_short_help_fits_a_screen_and_its_examples_and_flags_exist() -> None:
+    assert options("--bogus --help").help == "short"
+    command = "python -m runtime.launch"
+    lines = format_short_help(command).splitlines()
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 80
+    examples = [line.removeprefix(f"  {command}") for line in lines if f"  {command}" in line]
+    assert [bool(options(example)) for example in examples] == [True] * 3
+    flags = {line.split()[0].rstrip(",") for line in lines if line.startswith("  -")}
+    assert flags <= set(FLAGS_BY_NAME)
 
 
 def test_no_spelling_is_used_twice_and_every_field_exists() -> None:

@@ -16,7 +16,6 @@ from runtime.launcher.ssh import (
     explain_failure,
     is_server_busy,
     parse_marker,
-    select_forwarded_env,
 )
 from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Host
@@ -96,33 +95,6 @@ def test_the_marker_is_found_after_noise_on_its_line_and_by_its_token(
     line: bytes, version: str | None
 ) -> None:
     assert parse_marker(line, "f00") == version
-
-
-def test_the_environment_is_forwarded_by_the_list_of_prefixes() -> None:
-    passed = {
-        "PATH": "/bin",
-        "LD_LIBRARY_PATH": "x",
-        "PYTHONPATH": "x",
-        "CUDA_HOME": "x",
-        "NCCL_DEBUG": "INFO",
-        "HF_HOME": "x",
-        "OMP_NUM_THREADS": "2",
-        "VIRTUAL_ENV": "x",
-        "RUNTIME_LOG": "debug",
-        "TOKENIZERS_PARALLELISM": "0",
-    }
-    kept_back = {
-        "SSH_AUTH_SOCK": "x",
-        "SSH_CONNECTION": "x",
-        "SLURM_PROCID": "1",
-        "DISPLAY": ":0",
-        "HOME": "/home/me",
-        "SECRET_TOKEN": "x",
-        "PATHS": "x",
-        "CUDA_VISIBLE_DEVICES": "0",
-        "HFX": "x",
-    }
-    assert select_forwarded_env({**passed, **kept_back}) == passed
 
 
 def words(code: int, *stderr: str, signal: str = "", noise: str = "") -> ShellExit:

@@ -64,8 +64,7 @@ def _list_candidates(
     positionals = [action for action in actions if not action.option_strings]
     choices = positionals[0].choices if positionals else None
 
-    has_subcommands = isinstance(choices, dict)
-    if has_subcommands and earlier_words:
+    if isinstance(choices, dict) and earlier_words:  # The choices are subcommands.
         subparser = choices.get(earlier_words[0])
         if subparser is None:
             return []

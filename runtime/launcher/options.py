@@ -233,7 +233,7 @@ def _scan_command_line(
                 words.pop(0)
         elif flag is None:
             problems.append(
-                f"{word}: unknown option{suggest_name(name, FLAGS_BY_NAME)}; --help lists all"
+                f"{word}: unknown option{suggest_name(name, FLAGS_BY_NAME)}; --help-all lists them"
             )
         elif flag.convert is None:
             uses += _expand_switches(flag, name, attached_value, problems)

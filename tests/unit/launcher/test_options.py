@@ -174,13 +174,13 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ("-m", "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"),
         (
             "--nproc 2 t.py",
-            "--nproc: unknown option (did you mean --nproc-per-node?); --help lists all",
+            "--nproc: unknown option (did you mean --nproc-per-node?); --help-all lists them",
         ),
         (
             "--max-restart=2 t.py",
-            "--max-restart=2: unknown option (did you mean --max-restarts?); --help lists all",
+            "--max-restart=2: unknown option (did you mean --max-restarts?); --help-all lists them",
         ),
-        ("-z t.py", "-z: unknown option; --help lists all"),
+        ("-z t.py", "-z: unknown option; --help-all lists them"),
         (
             "--nproc-per-node 0 t.py",
             "--nproc-per-node 0: must be a whole number of at least 1, or gpu, cpu or auto",
@@ -314,7 +314,7 @@ def test_only_a_limit_of_the_users_own_may_end_a_hung_worker(flags: str) -> None
 
 def test_all_mistakes_come_together() -> None:
     assert problems("--bogus --nproc-per-node 0 --nnodes x --json t.py") == [
-        "--bogus: unknown option; --help lists all",
+        "--bogus: unknown option; --help-all lists them",
         "--nproc-per-node 0: must be a whole number of at least 1, or gpu, cpu or auto",
         "--nnodes x: must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX",
         "--json: prints the plan, so it goes with --dry-run",

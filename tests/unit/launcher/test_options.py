@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from runtime.errors import ConfigError
 from runtime.job import Entry
 from runtime.launcher.flags import FLAGS, FLAGS_BY_NAME, StreamSelection
-from runtime.launcher.options import LaunchOptions, format_help, parse_options
+from runtime.launcher.help import format_full_help, format_short_help
+from runtime.launcher.options import LaunchOptions, parse_options
 
 
 def options(line: str, **env: str) -> LaunchOptions:
@@ -173,13 +174,13 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ("-m", "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"),
         (
             "--nproc 2 t.py",
-            "--nproc: unknown option (did you mean --nproc-per-node?); --help lists all",
+            "--nproc: unknown option (did you mean --nproc-per-node?); --help-all lists them",
         ),
         (
             "--max-restart=2 t.py",
-            "--max-restart=2: unknown option (did you mean --max-restarts?); --help lists all",
+            "--max-restart=2: unknown option (did you mean --max-restarts?); --help-all lists them",
         ),
-        ("-z t.py", "-z: unknown option; --help lists all"),
+        ("-z t.py", "-z: unknown option; --help-all lists them"),
         (
             "--nproc-per-node 0 t.py",
             "--nproc-per-node 0: must be a whole number of at least 1, or gpu, cpu or auto",
@@ -313,7 +314,7 @@ def test_only_a_limit_of_the_users_own_may_end_a_hung_worker(flags: str) -> None
 
 def test_all_mistakes_come_together() -> None:
     assert problems("--bogus --nproc-per-node 0 --nnodes x --json t.py") == [
-        "--bogus: unknown option; --help lists all",
+        "--bogus: unknown option; --help-all lists them",
         "--nproc-per-node 0: must be a whole number of at least 1, or gpu, cpu or auto",
         "--nnodes x: must be N or MIN:MAX, whole numbers with 1 <= MIN <= MAX",
         "--json: prints the plan, so it goes with --dry-run",
@@ -332,10 +333,22 @@ def test_an_empty_program_name_is_refused() -> None:
 
 
 def test_help_wins_over_mistakes_and_names_every_flag_within_the_width() -> None:
-    assert options("--bogus --help").help
-    text = format_help(80)
+    assert options("--bogus --help-all").help == "full"
+    text = format_full_help("python -m runtime.launch", 80)
     assert max(map(len, text.splitlines())) <= 80
     assert all(name in text for name in FLAGS_BY_NAME)
+
+
+def test_the_short_help_fits_a_screen_and_its_examples_and_flags_exist() -> None:
+    assert options("--bogus --help").help == "short"
+    command = "python -m runtime.launch"
+    lines = format_short_help(command).splitlines()
+    assert len(lines) < 24
+    assert max(map(len, lines)) <= 80
+    examples = [line.removeprefix(f"  {command}") for line in lines if f"  {command}" in line]
+    assert [bool(options(example)) for example in examples] == [True] * 3
+    flags = {line.split()[0].rstrip(",") for line in lines if line.startswith("  -")}
+    assert flags <= set(FLAGS_BY_NAME)
 
 
 def test_no_spelling_is_used_twice_and_every_field_exists() -> None:

@@ -114,7 +114,7 @@ def _launch(
     from contextlib import ExitStack, closing
     from dataclasses import replace
 
-    from runtime.launcher import slurm
+    from runtime.launcher import slurm, slurm_step
     from runtime.launcher.facts import gather_facts
     from runtime.launcher.options import format_help, parse_options
     from runtime.launcher.run import Launcher
@@ -126,6 +126,7 @@ def _launch(
         return 0
     if options.as_ray:
         options = _announce_and_add_ray_job(options)
+    options = slurm_step.complete_options(options, os.environ)
     facts = gather_facts(options)
     # Creating the launcher checks the settings file, which a dry run must do, too.
     launcher = Launcher(
@@ -152,7 +153,12 @@ def _launch(
             on_begun = dashboard.start
         # `asyncio.run` would wait for threads at its end, and one may be stuck on a hanging disk.
         loop = stack.enter_context(closing(asyncio.new_event_loop()))
-        return loop.run_until_complete(run_in_terminal(launcher, on_begun))
+        code = loop.run_until_complete(run_in_terminal(launcher, on_begun))
+    if options.slurm_step and not launcher.is_first:
+        from runtime.launcher.joining import wait_for_first_node
+
+        return wait_for_first_node(options, code)
+    return code
 
 
 def _announce_and_add_ray_job(options: LaunchOptions) -> LaunchOptions:
@@ -168,10 +174,17 @@ def _explain_idle_launcher(options: LaunchOptions, facts: Facts) -> None:
     """Say that another launcher starts the job. Of many Slurm tasks, only the second says so."""
     is_second_task = facts.env.get("SLURM_PROCID") == "1"
     if (options.node_rank or is_second_task) and options.verbosity >= 0:
-        sys.stderr.write(
-            "runtime: nothing to do here: the first launcher starts the job on all nodes "
-            "(--standalone gives each launcher a job of its own)\n"
+        text = (
+            "nothing to do here: the first launcher starts the job on all nodes "
+            "(--standalone gives each launcher a job of its own)"
         )
+        if is_second_task and not options.dry_run:
+            text += (
+                ". The workers run outside any container of this step, and `srun --wait` ends "
+                "them. To avoid both, give srun --ntasks-per-node=1, and give the launcher no -n "
+                "and no option that chooses hosts"
+            )
+        sys.stderr.write(f"runtime: {text}\n")
 
 
 def _print_plan(options: LaunchOptions, facts: Facts) -> None:

@@ -257,6 +257,12 @@ class MessageEvent(AgentEvent, tag="message"):
     text: str
 
 
+class InvitedEvent(AgentEvent, tag="invited"):
+    """A running job, whose first node had this host's name, lets this host in at `endpoint`."""
+
+    endpoint: tuple[str, int]
+
+
 class VerdictEvent(AgentEvent, tag="verdict"):
     """The job stands still. `box` has several lines that say who is waited for, and where."""
 
@@ -363,6 +369,7 @@ AnyEvent = (
     | DetachedEvent
     | LogEvent
     | MessageEvent
+    | InvitedEvent
     | VerdictEvent
     | DrainingEvent
     | RefusedEvent

@@ -28,8 +28,9 @@ from runtime.agent.messages import EndEvent, RefusedEvent
 from runtime.agent.monitor import HangMonitor, MonitorOutlets
 from runtime.agent.record import RecordKeeper
 from runtime.agent.saves import Saves
-from runtime.agent.session import AgentSession, ControlAccess, UndecidedEnd, list_local_failures
+from runtime.agent.session import AgentSession, UndecidedEnd, list_local_failures
 from runtime.agent.supervisor import Supervisor
+from runtime.base import aio
 from runtime.base.logs import LogSpec, configure_logging
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
@@ -240,7 +241,7 @@ class _Agent:
             monitor,
             admin_server,
             self._record_keeper,
-            _make_rendezvous_server(assignment, endpoint, session.control),
+            self._make_rendezvous_service(endpoint, session),
         ):
             if is_first:
                 listening = messages.ListeningEvent(
@@ -253,6 +254,28 @@ class _Agent:
             local_end = await self._supervise_workers(session, supervisor, outputs)
             await history.wait_until_announced()
             return await session.exchange_final_reports(local_end), list_local_failures(local_end)
+
+    def _make_rendezvous_service(
+        self, endpoint: Endpoint, session: AgentSession
+    ) -> AbstractAsyncContextManager[object]:
+        """Return what serves the job's rendezvous on this host, or else looks after it."""
+        assignment = self._assignment
+        if assignment.endpoint is None and assignment.rendezvous is None:
+            return nullcontext()
+        from runtime.agent import rendezvous
+
+        welcome = partial(make_welcome, assignment, session.control, {})
+        if assignment.endpoint is None:
+            inviting = rendezvous.keep_inviting_first_node(
+                assignment, endpoint, welcome, lambda: session.is_master
+            )
+            return aio.background(inviting, "invitations")
+
+        def pass_invitation_on(invited_to: tuple[str, int]) -> None:
+            if assignment.node_rank == 0 and assignment.rendezvous is not None:
+                self._launcher.send_event(messages.InvitedEvent(invited_to))
+
+        return rendezvous.RendezvousServer(assignment, endpoint, welcome, pass_invitation_on)
 
     async def _wait_for_master_address(self) -> PeerAddress | None:
         """Return the address of the job's master, or None if the launcher ends the job first."""
@@ -477,14 +500,3 @@ def _make_endpoint(assignment: Assignment) -> Endpoint:
     )
     transport = HostTransport(peer, address, settings=settings)
     return Endpoint(transport, role="@agent", rank=assignment.node_rank)
-
-
-def _make_rendezvous_server(
-    assignment: Assignment, endpoint: Endpoint, control: ControlAccess
-) -> AbstractAsyncContextManager[object]:
-    """Return a service that listens for joining hosts, if the job has a rendezvous endpoint."""
-    if assignment.endpoint is None:
-        return nullcontext()
-    from runtime.agent.rendezvous import RendezvousServer
-
-    return RendezvousServer(assignment, endpoint, partial(make_welcome, assignment, control, {}))

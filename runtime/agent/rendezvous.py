@@ -9,6 +9,10 @@
 The three messages are lines of JSON on plain TCP, each with an HMAC under `RUNTIME_JOB_KEY`. A line
 that is replayed is of no use without the secret half of its key. Without `RUNTIME_JOB_KEY`, whoever
 reaches the endpoint can join. Other versions read these messages, so their keys must not change.
+
+A job may outlive its first node. If a node of that name comes back, as a pod does, it cannot know
+of the job, and begins to gather a new one at the endpoint. So a later master keeps looking there,
+and answers the offer of another job with an `Invitation` to a rendezvous of its own.
 """
 
 from __future__ import annotations
@@ -19,7 +23,8 @@ import json
 import logging
 import os
 from collections.abc import Callable, Mapping
-from contextlib import closing
+from contextlib import closing, suppress
+from dataclasses import replace
 from typing import Any
 
 from runtime.agent import applicants
@@ -41,6 +46,7 @@ logger = logging.getLogger(__name__)
 
 _READ_LINE_TIMEOUT_S = 10.0
 _WELCOME_TIMEOUT_S = 30.0
+_INVITATION_INTERVAL_S = 1.0
 _MAX_CONNECTIONS = 128
 _LINE_PREFIX = b"peer-runtime"
 
@@ -74,6 +80,12 @@ class JoinRequest(_JoinRequestHead):
     token: str
     """The random part of the peer name under which the node listens."""
     applicant: Applicant
+
+
+class Invitation(Payload):
+    """What a running job sends in place of a `JoinRequest`: where it lets the first node in."""
+
+    invited_to: tuple[str, int]
 
 
 class JoinResult(Payload):
@@ -140,17 +152,23 @@ async def _receive_step_message(
 class RendezvousServer(aio.Service):
     """Listens for nodes, and hands each the result of `make_welcome`.
 
-    Starting it raises `ConfigError` if the port is taken.
+    `on_invitation` gets the endpoint of each `Invitation`. Starting the server raises `ConfigError`
+    if the port is taken.
     """
 
     def __init__(
-        self, assignment: Assignment, endpoint: Endpoint, make_welcome: Callable[[], Payload]
+        self,
+        assignment: Assignment,
+        endpoint: Endpoint,
+        make_welcome: Callable[[], Payload],
+        on_invitation: Callable[[tuple[str, int]], object] = lambda endpoint: None,
     ) -> None:
         super().__init__("rendezvous")
+        self._on_invitation = on_invitation
         self._assignment = assignment
         self._endpoint = endpoint
         self._make_welcome = make_welcome
-        self._key = assignment.env.get(JOB_KEY_VARIABLE, "")
+        self._key = assignment.rendezvous_key
         self._first_node = applicants.describe_applicant(assignment.host, assignment.job)
         self._server: asyncio.Server | None = None
 
@@ -160,11 +178,18 @@ class RendezvousServer(aio.Service):
         host, port = self._assignment.endpoint
         # A host name may stand for another address here than on other nodes. So the server
         # listens on all addresses, unless the endpoint is a loopback address.
-        listen_host = host if is_local(host, ()) else None
+        # With port 0 each address would get another port, and `host` is this host's own address.
+        listen_host = host if is_local(host, ()) or not port else None
         try:
             self._server = await asyncio.start_server(self._accept_connection, listen_host, port)
         except OSError as error:
             raise ConfigError(f"cannot listen at {host}:{port}: {error.strerror}") from None
+
+    @property
+    def port(self) -> int:
+        """Return the port on which the server listens."""
+        assert self._server is not None
+        return int(self._server.sockets[0].getsockname()[1])
 
     async def _on_close(self) -> None:
         if self._server is not None:
@@ -210,6 +235,9 @@ class RendezvousServer(aio.Service):
         """Send the job's assignment to the node that asks to join, or refuse the node. Return the
         result to send to it, or None if it gets no answer.
         """
+        if "invited_to" in data:
+            self._on_invitation(decode(data, Invitation).invited_to)
+            return None
         head = decode(data, _JoinRequestHead)
         if head.version != VERSION:
             node = f"the node at {parse(head.address).target}"
@@ -240,7 +268,49 @@ def _make_refusal(reason: str) -> JoinResult:
     return JoinResult(reason, refused=True)
 
 
+# -- a later master's side ------------------------------------------------------------------------
+
+
+async def keep_inviting_first_node(
+    assignment: Assignment,
+    endpoint: Endpoint,
+    make_welcome: Callable[[], Payload],
+    is_master: Callable[[], bool],
+) -> None:
+    """While this agent is the master, invite each new first node at the job's rendezvous once."""
+    assert assignment.rendezvous is not None
+    assert assignment.security is not None
+    key = assignment.rendezvous_key
+    known_job_keys = {assignment.security[0].hex()}
+    # With `--port-range` the rendezvous port is the one that is known to be reachable.
+    own_port = assignment.rendezvous[1] if assignment.port_range else 0
+    own_assignment = replace(assignment, endpoint=(assignment.address, own_port))
+    while True:
+        await asyncio.sleep(_INVITATION_INTERVAL_S)
+        if not is_master():
+            continue
+        # Usually nobody is there. Anybody else may be, too, and may send anything.
+        with suppress(OSError, RuntimeFault, ValueError):
+            async with asyncio.timeout(_READ_LINE_TIMEOUT_S):
+                reader, writer = await asyncio.open_connection(*assignment.rendezvous)
+            with closing(writer):
+                offer = decode(await _receive_step_message(reader, 1, key), JobOffer)
+                if offer.key in known_job_keys:
+                    continue
+                async with RendezvousServer(own_assignment, endpoint, make_welcome) as server:
+                    known_job_keys.add(offer.key)
+                    writer.write(seal_line(2, Invitation((assignment.address, server.port)), key))
+                    await asyncio.sleep(_READ_LINE_TIMEOUT_S)
+
+
 # -- the joining node's side ----------------------------------------------------------------------
+
+
+async def check_listening(rendezvous: tuple[str, int]) -> None:
+    """Raise `OSError` unless somebody listens at `rendezvous`."""
+    async with asyncio.timeout(_READ_LINE_TIMEOUT_S):
+        _, writer = await asyncio.open_connection(*rendezvous)
+    writer.close()
 
 
 async def request_welcome(

@@ -56,7 +56,7 @@ from runtime.control.state_machine import ControlRequest, Event
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.job_setup import HostDescription, JobSetup
-from runtime.processes import lease
+from runtime.processes import lease, spawn
 from runtime.status.outcome import list_failures
 
 logger = logging.getLogger(__name__)
@@ -81,6 +81,8 @@ _MIN_HEARTBEAT_WAIT_S = 1.5
 
 _WAIT_FOR_JOB_STOP_S = 1.0
 """The time that the master gets to stop the whole job, before a joined host leaves by itself."""
+
+_CODES_OF_SCHEDULER_SIGNALS = (STOPPED, *(128 + number for number in spawn.WARNING_SIGNALS))
 
 
 class UndecidedEnd(JobEnd):
@@ -420,12 +422,13 @@ class AgentSession(Service):
         await asyncio.wait({asking}, timeout=_COMMAND_WAIT_S)
 
     async def handle_launcher_gone(self, reason: str, head_start_s: float) -> None:
-        """React to the loss of the launcher: end the whole job if this agent is the master of the
-        launch, and else only the workers of this host.
+        """React to the loss of the launcher: end the whole job if this agent is the master and the
+        other hosts have no launchers of their own, and else only the workers of this host.
 
         A launcher that is still alive has `head_start_s` to give the master a better reason.
         """
-        if not self.is_master or self._has_joined_after_launch:
+        has_other_launchers = self._assignment.rendezvous is not None and not self._is_sole_voter
+        if not self.is_master or self._has_joined_after_launch or has_other_launchers:
             await self._stop_and_report_host_lost(reason, head_start_s)
             return
         if len(self._replica.voters) > 1:
@@ -457,9 +460,9 @@ class AgentSession(Service):
         announced_grace_s = self._assignment.shutdown_timeout_s
         grace_s = 0.0
         if isinstance(command, StopCommand):
-            if command.code == STOPPED:
-                # Kubernetes signals all pods of a job at once. Then the master's order of stops
-                # applies.
+            if command.code in _CODES_OF_SCHEDULER_SIGNALS:
+                # Kubernetes and Slurm signal all nodes of a job at once. Then the master's order
+                # of stops applies.
                 await asyncio.sleep(_WAIT_FOR_JOB_STOP_S)
                 if self._job_is_stopping:
                     return

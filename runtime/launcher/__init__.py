@@ -8,7 +8,7 @@ which talks to the agents while the job runs.
     reaching the hosts       dial, link, ssh, slurm; sync copies files first; submit runs sbatch
     starting the agents      addresses, assigning
     while the job runs       session, agent_state; terminal, cause_first and console show it
-    one launcher per host    per_node, joining
+    one launcher per host    per_node, joining; under srun also slurm_step and step_key
     a job from outside       commands, stack_command, job_client, host_search, admin_client
     its history              why_command, history_client
 

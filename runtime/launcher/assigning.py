@@ -58,6 +58,9 @@ def build_assignments(
 
         accept_from = () if is_open(options, plan) else addresses.accept_from
         common = replace(common, accept_from=accept_from, security=generate_keys())
+    if per_node.is_selected(options, facts.env):
+        common = replace(common, rendezvous=per_node.get_endpoint(options))
+    common = replace(common, rendezvous_key=facts.env.get(JOB_KEY_VARIABLE, ""))
     remote_env = {**select_forwarded_env(common.env), **make_tunables(common.env)}
     ports_by_host = _collect_master_ports(plan)
 

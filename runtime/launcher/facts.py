@@ -27,11 +27,14 @@ def gather_facts(options: LaunchOptions) -> Facts:
     files = {path: _read_file(path, options) for path in list_needed_files(options)}
     hostfile_text = files.get(options.hostfile or "", "")
     mentioned_hosts = f"{options.hosts or ''} {hostfile_text}"
+    own_names = list_own_names(mentioned_hosts)
+    if "SLURMD_NODENAME" in os.environ:  # Slurm's name may not be the hostname, as in a container.
+        own_names = (os.environ["SLURMD_NODENAME"], *own_names)
     return Facts(
         job_id=f"{timestamp}-{os.urandom(2).hex()}",
         cwd=cwd,
         python=sys.executable,
-        own_names=list_own_names(mentioned_hosts),
+        own_names=own_names,
         cpu_count=len(os.sched_getaffinity(0)),
         gpu_count=count_gpus(),
         env=dict(os.environ),

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import os
 import pickle
+import signal
 import socket
+import time
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -24,7 +26,7 @@ from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError
-from runtime.launcher import job_client, per_node
+from runtime.launcher import job_client, per_node, step_key
 from runtime.launcher.addresses import (
     ChosenAddresses,
     choose_addresses,
@@ -49,6 +51,7 @@ from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local, parse_hosts
 from runtime.plan.job_setup import HostDescription
 from runtime.plan.plan import Facts, Plan
 from runtime.plan.planning import compute_capacities
+from runtime.processes import spawn
 from runtime.processes.ports import is_free
 from runtime.status import jobs
 from runtime.status.messages import WelcomeAnswer, WelcomeRequest
@@ -59,6 +62,9 @@ _FIRST_WAITING_NOTICE_S = 2.0
 """After this time, the user is told that we wait for the first node."""
 _WAITING_NOTICE_INTERVAL_S = 30.0
 _RESOLVE_TIMEOUT_S = 5.0
+_CONNECT_TIMEOUT_S = 10.0
+_FIRST_LAUNCHER_EXIT_S = 1.0
+"""The time from the rendezvous's end until the first launcher has shown the job's outcome."""
 
 
 class Welcome(NamedTuple):
@@ -95,10 +101,29 @@ async def request_welcome(
         answer = await _ask_admin_endpoint(options, facts)
     else:
         own_job = plan.job if plan else None
-        applicant = describe_applicant(facts.own_names[0], own_job, options.join or options.job_id)
+        # Under Slurm the key tells jobs apart, and the first node may have changed a taken id.
+        job_id = None if options.slurm_step else options.join or options.job_id
+        applicant = describe_applicant(facts.own_names[0], own_job, job_id)
         answer = await _ask_rendezvous(options, facts, applicant, listener, locks)
     if answer is None:
         return None
+    return _open_welcome(answer)
+
+
+async def follow_invitation(
+    options: LaunchOptions, facts: Facts, plan: Plan, endpoint: tuple[str, int]
+) -> Welcome:
+    """Ask the job that has invited this node to let it in. Raise `OSError` or `RuntimeFault`."""
+    applicant = describe_applicant(facts.own_names[0], plan.job, options.job_id)
+    key = facts.env.get(JOB_KEY_VARIABLE, "")
+    answer = await rendezvous.request_welcome(endpoint, applicant, key, options.port_range)
+    welcome = _open_welcome(decode(answer, WelcomeAnswer))
+    # The other nodes look for the job here, so this node serves the rendezvous again.
+    return welcome._replace(common=replace(welcome.common, endpoint=per_node.get_endpoint(options)))
+
+
+def _open_welcome(answer: WelcomeAnswer) -> Welcome:
+    """Unpack an agent's answer. Raise `RuntimeFault` if this host cannot join its job."""
     if not answer.hello:
         raise ConfigError(
             "that job has one host and opens no port; "
@@ -189,25 +214,30 @@ async def _ask_rendezvous(
     deadline = clock() + timeout_s
     next_notice_at = clock() + _FIRST_WAITING_NOTICE_S
     while True:
-        if options.join is None:
-            if await _may_be_first_node(options, facts) and _claim_rendezvous_port(port, locks):
+        if options.join is None and await _may_be_first_node(options, facts):
+            if _claim_rendezvous_port(port, locks):
                 return None
             if per_node.get_node_rank(options) == 0:
+                remedy = "give all nodes another one"
+                if options.slurm_step:
+                    remedy += ", or run srun again if you have named none"
                 raise ConfigError(
-                    f"port {port} is in use here, where --node-rank 0 is to listen; "
-                    "give all nodes another one"
+                    f"port {port} is in use here, where --node-rank 0 is to listen; {remedy}"
                 )
         try:
+            if options.slurm_step and not key:
+                await rendezvous.check_listening(endpoint)
+                key = await step_key.fetch(options, facts)
             answer = await rendezvous.request_welcome(endpoint, applicant, key, options.port_range)
             return decode(answer, WelcomeAnswer)
         except OSError as error:
             awaited = f"the first node at {host}:{port} ({_describe_connect_error(error)})"
 
         if clock() >= deadline:
-            raise _RendezvousTimeout(
-                f"waited {timeout_s:g} s for {awaited}; "
-                "if that is this node, say --rdzv-conf is_host=1"
-            )
+            remedy = "if that is this node, say --rdzv-conf is_host=1"
+            if options.slurm_step:
+                remedy = "with --hosts slurm, one launcher starts all nodes by srun"
+            raise _RendezvousTimeout(f"waited {timeout_s:g} s for {awaited}; {remedy}")
         if clock() >= next_notice_at:
             next_notice_at = clock() + _WAITING_NOTICE_INTERVAL_S
             await listener(LaunchEvent("message", f"waiting up to {timeout_s:g} s for {awaited}"))
@@ -266,6 +296,7 @@ def build_ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
     return DialSettings(
         facts.python,
         facts.cwd,
+        carrier="srun" if options.slurm_step else "ssh",
         ssh_port=options.ssh_port,
         ssh_config=options.ssh_config,
         ssh_args=options.ssh_args,
@@ -297,8 +328,7 @@ async def build_session(
         _check_same_roles(options, plan, common)
         (own,) = build_assignments(options, plan, common.settings, [link], addresses, facts)
         assignment = _adopt_job_identity(own, common)
-        # The job can go on without this node's launcher.
-        node = msgspec.structs.replace(plan.begin.nodes[0], has_launcher=False)
+        node = plan.begin.nodes[0]
 
     job = build_record([link], [assignment], build_ssh_settings(options, facts))
 
@@ -308,7 +338,8 @@ async def build_session(
         f"{link.host.name} joins job {job.job_id} ({job.name}) of {common.first_host}; "
         f"logs in {job.log_dir}"
     )
-    await listener(LaunchEvent("message", notice))
+    if not options.slurm_step:  # `srun` merges the output of all nodes, and the first says it too.
+        await listener(LaunchEvent("message", notice))
     return LaunchSession([link], [assignment], job, listener)
 
 
@@ -407,6 +438,7 @@ def _adopt_job_identity(own: Assignment, common: Assignment) -> Assignment:
         accept_from=common.accept_from,
         node_rank=common.node_rank,
         endpoint=common.endpoint,
+        rendezvous_key=common.rendezvous_key,
         ports=common.ports,
     )
 
@@ -430,3 +462,27 @@ def _check_same_roles(options: LaunchOptions, plan: Plan, common: Assignment) ->
                 f"role {name} has another kind or total on {common.first_host}; "
                 "give all nodes the same --job"
             )
+
+
+# Leaving a Slurm step
+
+
+def wait_for_first_node(options: LaunchOptions, code: int) -> int:
+    """Keep this task of `srun` alive while the first node runs the job. Return the task's code.
+
+    With `--wait` or `--kill-on-bad-exit`, Slurm kills all tasks soon after one has ended. But the
+    job may go on without this node, or may still be committing a checkpoint.
+    """
+    for number in (signal.SIGTERM, *spawn.WARNING_SIGNALS):
+        signal.signal(number, signal.SIG_IGN)  # The first node gets them too, and ends the job.
+    has_waited = False
+    with suppress(OSError):
+        while True:
+            socket.create_connection(per_node.get_endpoint(options), _CONNECT_TIMEOUT_S).close()
+            has_waited = True
+            time.sleep(_RETRY_INTERVAL_S)
+    if code == HOST_LOST and has_waited:
+        return 0  # `srun` exits with the highest code, and only the first node knows the job's.
+    if code:
+        time.sleep(_FIRST_LAUNCHER_EXIT_S)
+    return code

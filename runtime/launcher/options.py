@@ -133,6 +133,10 @@ class LaunchOptions:
     """The hosts to use, in place of those that the flags or a Slurm allocation name."""
     traceless: bool = False
     """The job leaves no record for `status` and `list`, and no logs unless `log_dir` is given."""
+    slurm_step: str = ""
+    """If `srun` has started a launcher on each node, a name that only this job's launchers have."""
+    is_spare: bool = False
+    """This node of a per-node launch stays idle until it replaces another one."""
 
 
 PER_ROLE_FLAGS = {

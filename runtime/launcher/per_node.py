@@ -24,6 +24,8 @@ _DEFAULT_RDZV_TIMEOUTS_S = {"join_timeout": 600.0, "last_call_timeout": 30.0}
 
 def is_selected(options: LaunchOptions, env: Mapping[str, str]) -> bool:
     """Return whether this launcher is one of several, each of which starts only its own node."""
+    if options.slurm_step:
+        return True
     if options.nnodes is None:
         return False
     _, most_nodes = options.nnodes
@@ -103,7 +105,8 @@ def describe_missing_hosts(options: LaunchOptions, plan: Plan, env: Mapping[str,
     )
     if settings.fewest < settings.most:
         text += f", or {settings.last_call_s:g} s after it has {settings.fewest}"
-    if not env.get(JOB_KEY_VARIABLE) and not is_local(host, ()):
+    has_key = options.slurm_step or env.get(JOB_KEY_VARIABLE)
+    if not has_key and not is_local(host, ()):
         text += f". Anybody who reaches that port can join; {JOB_KEY_VARIABLE} prevents that"
     return text
 

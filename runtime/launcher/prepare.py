@@ -119,6 +119,8 @@ def _describe_hosts(
         nodes.append(node)
     if per_node.is_selected(options, facts.env):
         nodes[0].order = per_node.get_node_rank(options)
+        nodes[0].spare = options.is_spare
+        nodes[0].has_launcher = False  # Every node has one, so the job needs none of them.
     return nodes
 
 
@@ -149,6 +151,8 @@ def _build_job_settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> J
         fewest=fewest,
         most=most,
         join_timeout_s=join_timeout_s,
+        # Slurm starts no task again, so nobody would come.
+        waits_after_loss=not options.slurm_step or options.join_timeout is not None,
         last_call_s=last_call_s,
         node_num=job.node_num,
     )

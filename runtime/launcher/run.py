@@ -31,7 +31,7 @@ from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
 from runtime.plan.entries import check_plan
 from runtime.plan.hostinfo import list_interfaces
-from runtime.plan.hosts import HostFailure
+from runtime.plan.hosts import JOB_KEY_VARIABLE, HostFailure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import run_in_home, run_on_disk
@@ -42,6 +42,7 @@ from runtime.status.report import Outcome
 
 if TYPE_CHECKING:
     from runtime.launcher.addresses import ChosenAddresses
+    from runtime.launcher.joining import Welcome
 
 
 def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
@@ -79,6 +80,8 @@ class Launcher:
         self._session: LaunchSession | None = None
         self._outcome_before_session: Outcome | None = None
         """The outcome of a launch that was stopped before it had a session."""
+        self._invitation: Welcome | None = None
+        """The welcome of a running job, for which this first node has given up its own."""
 
     @property
     def job(self) -> JobRecord:
@@ -92,10 +95,10 @@ class Launcher:
         `ConfigError` and `HostsFailed` are raised only before any worker has been started.
         """
         try:
-            delay_s = 0 if self._outcome_before_session else None
-            async with asyncio.timeout(delay_s) as self._setup_timeout:
-                self._session = await self._set_up_session(listener)
-            return self._outcome_before_session or await self._session.run()
+            outcome = await self._run_session(listener)
+            if self._invitation is not None:
+                outcome = await self._run_session(listener)
+            return outcome
         except TimeoutError:
             if self._outcome_before_session is None:
                 raise
@@ -105,6 +108,14 @@ class Launcher:
             self.abandon()
             self._open_files.close()
             await asyncio.gather(*(link.close() for link in self._links))
+
+    async def _run_session(self, listener: EventListener) -> Outcome | None:
+        """Set up a session and run it. Raise `TimeoutError` if `stop` interrupts the setup."""
+        delay_s = 0 if self._outcome_before_session else None
+        async with asyncio.timeout(delay_s) as self._setup_timeout:
+            self._session = await self._set_up_session(listener)
+        self._setup_timeout = None
+        return self._outcome_before_session or await self._session.run()
 
     def stop(
         self, reason: str, code: int = STOPPED, *, force: bool = False, grace_s: float | None = None
@@ -157,8 +168,14 @@ class Launcher:
             session = await self._join_job(listener, is_per_node)
             if session is not None:
                 return session
+        if self.options.slurm_step and not self._facts.env.get(JOB_KEY_VARIABLE):
+            from runtime.launcher import step_key
+
+            key = await step_key.create(self.options, self._facts, self._open_files)
+            self._facts = replace(self._facts, env={**self._facts.env, JOB_KEY_VARIABLE: key})
         if self.options.job_id:
-            await self._claim_job_id(listener, is_per_node)
+            is_id_shared = is_per_node and not self.options.slurm_step
+            await self._claim_job_id(listener, is_id_shared)
         if self.options.detach:
             # The agent outlives us, so it must not hold our standard error open.
             log_fd = await self._open_agent_log()
@@ -172,10 +189,13 @@ class Launcher:
         options = self.options
         facts = self._facts
         plan = plan_launch(options, facts) if is_per_node else None
-        welcome = await joining.request_welcome(options, facts, plan, listener, self._open_files)
+        welcome = self._invitation or await joining.request_welcome(
+            options, facts, plan, listener, self._open_files
+        )
         if welcome is None:
             return None
         self.is_first = False
+        await asyncio.gather(*(link.close() for link in self._links))  # Those of a job given up.
         settings = joining.build_ssh_settings(options, facts)
         self._links = await dial_all([Host(facts.own_names[0])], settings, self._start_local_agent)
         return await joining.build_session(options, facts, welcome, plan, self._links[0], listener)
@@ -203,7 +223,22 @@ class Launcher:
             addresses = await self._choose_addresses(plan, settings, is_per_node)
         assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
         record = build_record(links, assignments, settings, plan.launches)
-        return LaunchSession(links, assignments, record, listener)
+        on_invitation = partial(self._accept_invitation, plan)
+        return LaunchSession(links, assignments, record, listener, on_invitation)
+
+    async def _accept_invitation(self, plan: Plan, endpoint: tuple[str, int]) -> None:
+        """Give up this node's own job, which has not begun, if the inviting job lets it in."""
+        from runtime.launcher import joining
+
+        try:
+            welcome = await joining.follow_invitation(self.options, self._facts, plan, endpoint)
+        except (OSError, RuntimeFault):
+            return  # That is some other job, which once had the same endpoint.
+        assert self._session is not None
+        reason = f"given up for the running job {welcome.common.job_id}"
+        self._session.stop(STOPPED, reason, force=True)
+        self._session = None
+        self._invitation = welcome
 
     async def _choose_addresses(
         self, plan: Plan, settings: DialSettings, is_per_node: bool
@@ -257,12 +292,15 @@ class Launcher:
         self._links = used_links
         return plan
 
-    async def _claim_job_id(self, listener: EventListener, is_per_node: bool) -> None:
-        """Lock the id that the user has chosen. If another job has it, add a random suffix."""
-        if not await self._is_job_id_taken(is_per_node):
+    async def _claim_job_id(self, listener: EventListener, is_id_shared: bool) -> None:
+        """Lock the id that the user has chosen. If another job has it, add a random suffix.
+
+        `is_id_shared` says that other nodes ask for the job by this id.
+        """
+        if not await self._is_job_id_taken(is_id_shared):
             return
         taken_id = self._job_id
-        if is_per_node:  # The other nodes would go on asking for the id that they were given.
+        if is_id_shared:  # The other nodes would go on asking for the id that they were given.
             raise ConfigError(
                 f"--rdzv-id {taken_id}: a job of this id runs already; give all nodes another one"
             )
@@ -271,7 +309,7 @@ class Launcher:
         text = f"another job has the id {taken_id}: this one is {self._job_id}"
         await listener(LaunchEvent("message", text))
 
-    async def _is_job_id_taken(self, is_per_node: bool) -> bool:
+    async def _is_job_id_taken(self, is_id_shared: bool) -> bool:
         """Try to lock the id. Return whether another launcher or a detached job has it."""
         from runtime.launcher import job_client  # Few launches choose their id.
 
@@ -281,10 +319,13 @@ class Launcher:
                 return True
             self._open_files.enter_context(lock)
             earlier_job = await run_on_disk(jobs.read, self._job_id)
+            if is_id_shared and not earlier_job.detached:
+                # That job has lost its first launcher. If it still runs, it invites this node.
+                return False
             state = await job_client.query_state(earlier_job)
             if state.stage == "unknown":
                 # A per-node launch cannot choose another id, so it assumes that the job has ended.
-                return not is_per_node
+                return not is_id_shared
             return state.stage not in ("finished", "failed", "lost")
         return False
 

@@ -28,6 +28,7 @@ from runtime.agent.messages import (
     HoldCommand,
     HostGoneCommand,
     HostsEvent,
+    InvitedEvent,
     JobCommand,
     KillCommand,
     LeaveCommand,
@@ -109,6 +110,12 @@ class LaunchEvent(NamedTuple):
 
 EventListener = Callable[[LaunchEvent], Awaitable[None]]
 """A receiver of events. A host's next event waits until it returns, which throttles output."""
+InvitationHandler = Callable[[tuple[str, int]], Awaitable[None]]
+"""This is told where a running job lets this host in, while the session's job has not begun."""
+
+
+async def _ignore_invitation(endpoint: tuple[str, int]) -> None:
+    pass
 
 
 class LaunchSession(aio.Service):
@@ -124,9 +131,11 @@ class LaunchSession(aio.Service):
         assignments: Sequence[Assignment],
         job: JobRecord,
         listener: EventListener,
+        on_invitation: InvitationHandler = _ignore_invitation,
     ) -> None:
         super().__init__("session")
         self.job = job
+        self._on_invitation = on_invitation
         self._listener = listener
         self._agents: list[AgentState] = []
         now = asyncio.get_running_loop().time()
@@ -302,6 +311,8 @@ class LaunchSession(aio.Service):
                     not self._has_joined_existing_job
                 ):  # For a host that joins, the job began long ago.
                     await self._listener(LaunchEvent("begun", describe_start(self.job)))
+            case InvitedEvent() if not self._has_job_begun and not self._first_stop_request:
+                await self._on_invitation(event.endpoint)
             case StartedEvent():
                 self._started_workers.add(event.name)
                 self._detach_if_ready()
@@ -541,7 +552,8 @@ class LaunchSession(aio.Service):
         launcher's hosts are gone.
         """
         has_ended = self._find_report_with_outcome() is not None
-        needs_this_machine = any(agent.link.local for agent in self._agents)
+        is_per_node = self._first_assignment.rendezvous is not None
+        needs_this_machine = not is_per_node and any(agent.link.local for agent in self._agents)
         if has_ended or needs_this_machine or len(self.job.hosts) < VOTER_COUNT:
             return []
         return [host.name for host in self.job.hosts if host.joined and not host.lost]

@@ -2,8 +2,8 @@
 
 Inside an allocation, its nodes are the job's hosts. Each agent is a step of one task, whose
 standard input and output carry the frames. We read only Slurm's variables and never query Slurm.
-If every task of a step runs the launcher (`srun -N3 python -m runtime.launch ...`), the first one
-launches on all nodes of the step. `submit.py` handles launches from outside an allocation.
+`slurm_step.py` handles launchers that `srun` has started on each node, and `submit.py` launches
+from outside an allocation.
 """
 
 from __future__ import annotations
@@ -89,12 +89,15 @@ def needs_submission(options: LaunchOptions, env: Mapping[str, str]) -> bool:
 
 
 def is_follower(options: LaunchOptions, env: Mapping[str, str]) -> bool:
-    """Return whether this launcher has nothing to do, because another one starts all hosts."""
+    """Return whether this launcher has nothing to do, because another one starts all hosts.
+
+    That is so only for what `slurm_step.py` cannot make a per-node launch of.
+    """
     is_in_allocation = uses_allocation(options, env)
     if is_in_allocation and is_one_of_several_tasks(env):
         if env.get("SLURM_PROCID", "0") != "0":
             return True
-        if len(_list_step_nodes(env)) != 1:
+        if len(list_step_nodes(env)) != 1:
             return False  # The step's first task launches, whichever node rank it was given.
     knows_all_hosts = is_in_allocation or options.hosts or options.hostfile
     return bool(options.node_rank and knows_all_hosts)
@@ -122,7 +125,7 @@ def list_allocated_hosts(options: LaunchOptions, env: Mapping[str, str]) -> tupl
         return tuple(replace(host, slots=int(gpu_count)) for host in hosts)
     if "SLURM_NTASKS" not in env and "SLURM_NTASKS_PER_NODE" not in env:
         return hosts  # One task per node is only Slurm's default, not the user's choice.
-    if 0 < len(_list_step_nodes(env)) < len(hosts):
+    if 0 < len(list_step_nodes(env)) < len(hosts):
         return hosts  # The task counts describe our step, not the whole allocation.
 
     tasks_per_node = env.get("SLURM_TASKS_PER_NODE", "")
@@ -142,7 +145,7 @@ def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, s
     """
     if options.launcher == "ssh" or _NODELIST_VARIABLE not in env:
         return False
-    allocated_names = {host.name for host in _list_allocation_nodes(env)}
+    allocated_names = {host.name for host in list_allocation_nodes(env)}
     remote_names = {host.name for host in hosts if not host.local}
     if not remote_names <= allocated_names:
         return False
@@ -162,11 +165,12 @@ def build_srun_argv(host: Host, command: str) -> list[str]:
     return [*argv, *_SRUN_COMMAND, f"--nodelist={host.name}", "sh", "-c", command]
 
 
-def _list_allocation_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
+def list_allocation_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
+    """Return all nodes of the allocation, in Slurm's order."""
     return parse_hosts(env[_NODELIST_VARIABLE], _NODELIST_VARIABLE)
 
 
-def _list_step_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
+def list_step_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
     """Return the nodes of the step that we run in, or none outside of a step."""
     step_id = env.get("SLURM_STEP_ID", "0")
     nodelist = env.get("SLURM_STEP_NODELIST")
@@ -178,8 +182,8 @@ def _list_step_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:
 
 def _choose_nodes(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
     """Return the nodes of our step if they are enough for the job, or else of the allocation."""
-    allocation_nodes = _list_allocation_nodes(env)
-    step_nodes = _list_step_nodes(env)
+    allocation_nodes = list_allocation_nodes(env)
+    step_nodes = list_step_nodes(env)
     if not step_nodes or options.hosts == NAME:
         return allocation_nodes
     fewest, most = options.nnodes or (1, 1)

@@ -102,6 +102,10 @@ class Assignment:
     """The first host's slots, which a host that joins is compared with."""
     endpoint: tuple[str, int] | None = None
     """The address and the port at which the first agent listens for hosts that join."""
+    rendezvous: tuple[str, int] | None = None
+    """In a per-node launch, the `endpoint` of the first agent. Every host has it."""
+    rendezvous_key: str = field(default="", repr=False)
+    """The secret that a host must know to join at `endpoint`. Without one, anybody can."""
     traceless: bool = False
     """Whether no record of the job is written, on any host."""
     hang_policy: HangPolicy = field(default_factory=HangPolicy)

@@ -31,10 +31,17 @@ class JobSettings(Payload):
     """How long a job that has the `fewest` hosts waits for more."""
     join_timeout_s: float = 0.0
     """How long a job or role that has too few hosts waits for another one to join."""
+    waits_after_loss: bool = True
+    """Whether `join_timeout_s` also applies once the job has begun."""
     node_num: int | None = None
     """The `JobSpec.node_num` of the job."""
     embedded: bool = False
     """Whether torchrun, srun or mpirun has started the workers."""
+
+    @property
+    def replacement_timeout_s(self) -> float:
+        """Return how long a running job waits for a host to replace a lost one."""
+        return self.join_timeout_s if self.waits_after_loss else 0.0
 
 
 class HostDescription(Payload):

@@ -343,16 +343,18 @@ def _read_private_file(path: str) -> bytes:
     """Read a file if both it and its folder are private to this user. Raise `ConfigError`."""
     folder = os.path.dirname(path)
     try:
-        _check_private(os.lstat(folder), folder, stat.S_ISDIR)
+        check_private(os.lstat(folder), folder, stat.S_ISDIR)
         fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error
     with open(fd, "rb") as file:
-        _check_private(os.fstat(fd), path, stat.S_ISREG)
+        check_private(os.fstat(fd), path)
         return file.read(_MAX_RECORD_BYTES)
 
 
-def _check_private(info: os.stat_result, path: str, has_right_type: Callable[[int], bool]) -> None:
+def check_private(
+    info: os.stat_result, path: str, has_right_type: Callable[[int], bool] = stat.S_ISREG
+) -> None:
     """Raise `ConfigError` unless `path` has the right type, is ours, and is closed to others."""
     if not has_right_type(info.st_mode):
         raise ConfigError(f"{path} is not believed: it is no regular file or folder")

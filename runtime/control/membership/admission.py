@@ -158,7 +158,7 @@ def _add_node(job: JobState, node: JobNode) -> int:
         raise MisuseError(f"the job is {job.stage}")
 
     # A host with the --node-rank of another one is its replacement.
-    for number, other in enumerate(job.nodes[1:], 1):
+    for number, other in enumerate(job.nodes):
         if node.order is not None and node.order == other.order:
             cause = f"{node.name} has come with its --node-rank {node.order}"
             host_loss.lose_host(job, number, cause)

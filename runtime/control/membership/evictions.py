@@ -109,7 +109,7 @@ def _can_job_do_without_node(job: JobState, node: int) -> bool:
     placement.move_unplaced_actors(trial)
     for role in trial.roles.values():
         is_stuck = any(actor.start_pending and trial.is_unplaced(actor) for actor in role.actors)
-        join_timeout_s = role.join_timeout_s or job.settings.join_timeout_s
+        join_timeout_s = role.join_timeout_s or job.settings.replacement_timeout_s
         may_wait = role.temporary is not None or (join_timeout_s and not role.reservation)
         if is_stuck and not may_wait and placement.resize_role(trial, role) is None:
             return False

@@ -227,7 +227,7 @@ def _wait_for_host(job: JobState, role: Role, stuck: list[Actor]) -> None:
         _fail_job_or_role(job, role, stuck, f"the host of {names} is lost")
         return
 
-    timeout_s = role.join_timeout_s or job.settings.join_timeout_s
+    timeout_s = role.join_timeout_s or job.settings.replacement_timeout_s
     if role.deadline is None:
         role.deadline = job.now + timeout_s
         if timeout_s:

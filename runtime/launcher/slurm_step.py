@@ -1,0 +1,130 @@
+"""Makes a per-node launch of the launchers that `srun` has started. Nothing here does I/O.
+
+In `srun ... peer-runtime launch ...` each node has a launcher already, inside the container and
+with the CPUs and GPUs that the user has asked for. So each launcher starts its own node's workers,
+as torchrun does. Slurm's variables supply the options that tell the launchers how to meet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from zlib import crc32
+
+from runtime.errors import ConfigError
+from runtime.launcher import per_node, slurm
+from runtime.launcher.options import LaunchOptions
+from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
+
+_RENDEZVOUS_PORTS = (20_000, 29_399)
+"""These lie below torch's default ports and the kernel's ephemeral ports."""
+
+
+def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOptions:
+    """Return the options of a per-node launch, if this launcher is a task of `srun` that starts
+    only its own node. Otherwise return `options` unchanged. Raise `ConfigError`.
+    """
+    node_count = len(slurm.list_step_nodes(env))
+    if not node_count or not slurm.uses_allocation(options, env):
+        return options
+    is_interactive = "SLURM_PTY_PORT" in env  # The user types only in the first task's shell.
+    if is_interactive or _needs_one_launcher(options):
+        return options
+
+    task_count = int(env.get("SLURM_STEP_NUM_TASKS", "1"))
+    fewest, most = options.nnodes or (node_count, node_count)
+    if most == 1:
+        return options
+    if task_count == 1 or task_count < fewest:
+        has_other_steps = options.node_rank is not None or _names_endpoint(options)
+        if not has_other_steps or options.spares:
+            return options
+        options = _complete_for_several_steps(options, env)
+    elif task_count == node_count or fewest > node_count:
+        options = _complete_for_one_step(options, env, node_count, task_count)
+    else:
+        return options  # The tasks stand for workers, and each owns only a share of its node.
+
+    worker_count = options.nproc_per_node
+    gpu_count = env.get("SLURM_GPUS_ON_NODE", "")
+    owns_its_node = task_count == node_count
+    if worker_count is None and owns_its_node and gpu_count.isdecimal():
+        worker_count = int(gpu_count) or None
+    return replace(options, launcher="local", nproc_per_node=worker_count)
+
+
+def _needs_one_launcher(options: LaunchOptions) -> bool:
+    """Return whether the options ask for what only a launcher of all hosts can do."""
+    chooses_hosts = options.hosts or options.include or options.exclude or options.witness
+    plans_for_all_hosts = options.total is not None or options.dry_run
+    reaches_hosts = options.launcher == "ssh" or options.sync is not None or options.detach
+    return bool(chooses_hosts or plans_for_all_hosts or reaches_hosts)
+
+
+def _complete_for_one_step(
+    options: LaunchOptions, env: Mapping[str, str], node_count: int, task_count: int
+) -> LaunchOptions:
+    """Complete the options of a task whose step has all launchers of the job.
+
+    Slurm's order and first node replace those of the command line. So a line need not name them,
+    and several steps can run the same line at once.
+    """
+    working_count = task_count - options.spares
+    fewest, most = options.nnodes or (working_count, working_count)
+    most = min(most, working_count)
+    if not 0 < fewest <= most:
+        raise ConfigError(
+            f"--spares {options.spares}: leaves too few of this step's {task_count} tasks to work; "
+            "give srun more nodes"
+        )
+
+    step = f"{env['SLURM_JOB_ID']}.{env['SLURM_STEP_ID']}"
+    port = _derive_port(options, step)
+    if env.get(JOB_KEY_VARIABLE) and _names_endpoint(options):
+        _, port = per_node.get_endpoint(options)  # With that key, other hosts may join there.
+    first_node = slurm.list_step_nodes(env)[0].name
+    is_first = env["SLURM_NODEID"] == "0" and env["SLURM_LOCALID"] == "0"
+    place = int(env["SLURM_NODEID" if task_count == node_count else "SLURM_PROCID"])
+    is_spare = place >= most
+    return replace(
+        options,
+        slurm_step=step,
+        nnodes=(fewest, most),
+        node_rank=None if is_spare else place,
+        is_spare=is_spare,
+        spares=0,
+        rdzv_backend="static",
+        rdzv_endpoint=f"{first_node}:{port}",
+        rdzv_conf={**options.rdzv_conf, "is_host": str(is_first)},
+        dashboard=options.dashboard and is_first,
+    )
+
+
+def _complete_for_several_steps(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOptions:
+    """Complete the options of a task whose job has further steps, as in a loop over `srun -N1`.
+
+    Such launchers meet as they would outside Slurm, or else at the allocation's first node.
+    """
+    slurm_id = env["SLURM_JOB_ID"]
+    if not _names_endpoint(options):
+        first_node = slurm.list_allocation_nodes(env)[0].name
+        is_on_first_node = env.get("SLURMD_NODENAME") == first_node
+        options = replace(
+            options,
+            rdzv_endpoint=f"{first_node}:{_derive_port(options, slurm_id)}",
+            rdzv_conf={**options.rdzv_conf, "is_host": str(is_on_first_node)},
+        )
+    _, port = per_node.get_endpoint(options)
+    return replace(options, slurm_step=f"{slurm_id}-{port}")
+
+
+def _names_endpoint(options: LaunchOptions) -> bool:
+    """Return whether the options name a rendezvous that other nodes can reach."""
+    host, port = per_node.get_endpoint(options)
+    return port != 0 and not is_local(host, ())
+
+
+def _derive_port(options: LaunchOptions, name: str) -> int:
+    """Return a port on which all launchers that know `name` agree."""
+    low, high = options.port_range or _RENDEZVOUS_PORTS
+    return low + crc32(name.encode()) % (high - low + 1)

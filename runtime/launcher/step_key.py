@@ -1,0 +1,125 @@
+"""Gives the launchers that `srun` has started a common key, so that no other user can join them.
+
+Slurm gives its tasks no secret. So the first node draws one, and stores it in private files while
+its launcher runs. It uses several folders, since a container may share any one of them with the
+other nodes. A node that sees none of these files has `srun` read one on the first node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import shlex
+import subprocess
+from contextlib import ExitStack, suppress
+
+from runtime.errors import ConfigError
+from runtime.launcher import per_node, slurm
+from runtime.launcher.options import LaunchOptions
+from runtime.plan.hosts import JOB_KEY_VARIABLE
+from runtime.plan.plan import Facts, Host
+from runtime.processes.disks import run_on_disk
+from runtime.status.jobs import check_private
+
+_KEY_BYTES = 32
+_SRUN_TIMEOUT_S = 120.0
+
+
+async def create(options: LaunchOptions, facts: Facts, cleanup: ExitStack) -> str:
+    """Draw the key, and store it for the other nodes until `cleanup` is closed."""
+    key = secrets.token_hex(_KEY_BYTES)
+    for path in [*_list_shared_paths(options, facts), _locate_local_file(options)]:
+        with suppress(OSError, ConfigError):
+            await run_on_disk(_write_key, path, key)
+            cleanup.callback(_remove_file, path)
+    return key
+
+
+async def fetch(options: LaunchOptions, facts: Facts) -> str:
+    """Return the key that the first node has stored. Raise `ConfigError` if it is out of reach.
+
+    Call this only once the first node listens. NFS remembers for a while that a file was missing.
+    """
+    paths = _list_shared_paths(options, facts)
+    for path in paths:
+        with suppress(OSError, ConfigError):
+            return await run_on_disk(_read_key, path)
+    with suppress(OSError, subprocess.SubprocessError):
+        return await asyncio.to_thread(_read_key_by_srun, options, facts)
+
+    first_node, _ = per_node.get_endpoint(options)
+    folders = ", ".join(os.path.dirname(path) for path in paths)
+    raise ConfigError(
+        f"this node cannot get the job's key from {first_node}: they share none of the folders "
+        f"{folders} for writing, and srun did not bring it. Mount one of these on all nodes, "
+        f"or put this before srun: export {JOB_KEY_VARIABLE}=$(openssl rand -hex 32)"
+    )
+
+
+def _list_shared_paths(options: LaunchOptions, facts: Facts) -> list[str]:
+    """Return the key's files in the folders that all nodes are likely to see."""
+    folders = [os.path.expanduser("~"), facts.cwd]
+    if options.entry is not None and options.entry.form == "script":
+        folders.append(os.path.dirname(os.path.abspath(options.entry.target)))
+    return [os.path.join(folder, _name_file(options)) for folder in dict.fromkeys(folders)]
+
+
+def _locate_local_file(options: LaunchOptions) -> str:
+    """Return the key's file for `srun`, which is there even if no other folder can be written."""
+    return os.path.join("/tmp", _name_file(options))
+
+
+def _name_file(options: LaunchOptions) -> str:
+    return f".runtime-key-{os.getuid()}-{options.slurm_step}"
+
+
+def _write_key(path: str, key: str) -> None:
+    """Write a new private file. Raise `ConfigError` on a file system that ignores modes."""
+    _remove_file(path)  # A job that was killed and requeued has left one.
+    with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
+        try:
+            check_private(os.fstat(file.fileno()), path)
+        except ConfigError:
+            _remove_file(path)
+            raise
+        file.write(key)
+
+
+def _read_key(path: str) -> str:
+    """Read a key. Raise `ConfigError` if another user may have written or read its file."""
+    with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
+        check_private(os.fstat(file.fileno()), path)
+        return _check_key(file.read(), path)
+
+
+def _read_key_by_srun(options: LaunchOptions, facts: Facts) -> str:
+    """Read the key on the first node. Slurm runs the command only for the allocation's user."""
+    # An endpoint may be an address or a full name, but srun knows only Slurm's own names.
+    endpoint_host, _ = per_node.get_endpoint(options)
+    names = [node.name for node in slurm.list_allocation_nodes(facts.env)]
+    short_name = endpoint_host.partition(".")[0]
+    first_node = next((name for name in names if name in (endpoint_host, short_name)), names[0])
+
+    # Another user could have made the file in /tmp, so its owner and mode are checked there.
+    path = shlex.quote(_locate_local_file(options))
+    command = f"find {path} -type f -user {os.getuid()} -perm 600 -exec cat {{}} +"
+    srun = subprocess.run(
+        slurm.build_srun_argv(Host(first_node), command),
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        timeout=_SRUN_TIMEOUT_S,
+    )
+    return _check_key(srun.stdout.decode(errors="replace"), path)
+
+
+def _check_key(text: str, path: str) -> str:
+    """Return `text` if it is a whole key, since an empty one would trust anybody."""
+    if len(text) != 2 * _KEY_BYTES:
+        raise FileNotFoundError(path)
+    return text
+
+
+def _remove_file(path: str) -> None:
+    with suppress(OSError):
+        os.unlink(path)

@@ -212,7 +212,9 @@ async def _ask_rendezvous(
     timeout_s = per_node.get_timeout(options, "join_timeout")
     clock = asyncio.get_running_loop().time
     deadline = clock() + timeout_s
-    next_notice_at = clock() + _FIRST_WAITING_NOTICE_S
+    # Under `srun` all nodes write to one place, and the first node is sure to come.
+    first_notice_s = _WAITING_NOTICE_INTERVAL_S if options.slurm_step else _FIRST_WAITING_NOTICE_S
+    next_notice_at = clock() + first_notice_s
     while True:
         if options.join is None and await _may_be_first_node(options, facts):
             if _claim_rendezvous_port(port, locks):

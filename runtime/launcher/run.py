@@ -89,6 +89,13 @@ class Launcher:
         assert self._session is not None
         return self._session.job
 
+    @property
+    def shows_outcome(self) -> bool:
+        """Return False if another launcher shows the job's outcome in the same output of `srun`."""
+        if not self.options.slurm_step or self._session is None:
+            return True
+        return not self._session.has_outcome_from_other_master
+
     async def run(self, listener: EventListener) -> Outcome | None:
         """Run the job to its end. Return None if it is detached and goes on. Cancelling kills it.
 

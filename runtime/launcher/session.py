@@ -198,6 +198,12 @@ class LaunchSession(aio.Service):
         await self._store_outcome(outcome)
         return outcome
 
+    @property
+    def has_outcome_from_other_master(self) -> bool:
+        """Return whether the job has ended, and its master was an agent of another launcher."""
+        end_report = self._find_report_with_outcome()
+        return end_report is not None and not (end_report.decides or end_report.undecided)
+
     # Commands
 
     def stop(

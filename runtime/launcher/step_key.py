@@ -29,7 +29,7 @@ _SRUN_TIMEOUT_S = 120.0
 async def create(options: LaunchOptions, facts: Facts, cleanup: ExitStack) -> str:
     """Draw the key, and store it for the other nodes until `cleanup` is closed."""
     key = secrets.token_hex(_KEY_BYTES)
-    for path in [*_list_shared_paths(options, facts), _locate_local_file(options)]:
+    for path in [*_list_shared_paths(options, facts), _locate_local_file(options, facts)]:
         with suppress(OSError, ConfigError):
             await run_on_disk(_write_key, path, key)
             cleanup.callback(_remove_file, path)
@@ -62,21 +62,24 @@ def _list_shared_paths(options: LaunchOptions, facts: Facts) -> list[str]:
     folders = [os.path.expanduser("~"), facts.cwd]
     if options.entry is not None and options.entry.form == "script":
         folders.append(os.path.dirname(os.path.abspath(options.entry.target)))
-    return [os.path.join(folder, _name_file(options)) for folder in dict.fromkeys(folders)]
+    file_name = _name_file(options, facts)
+    return [os.path.join(folder, file_name) for folder in dict.fromkeys(folders)]
 
 
-def _locate_local_file(options: LaunchOptions) -> str:
+def _locate_local_file(options: LaunchOptions, facts: Facts) -> str:
     """Return the key's file for `srun`, which is there even if no other folder can be written."""
-    return os.path.join("/tmp", _name_file(options))
+    return os.path.join("/tmp", _name_file(options, facts))
 
 
-def _name_file(options: LaunchOptions) -> str:
-    return f".runtime-key-{os.getuid()}-{options.slurm_step}"
+def _name_file(options: LaunchOptions, facts: Facts) -> str:
+    # A requeued job keeps its id, and a node may still have the file of an earlier run.
+    run_number = facts.env.get("SLURM_RESTART_COUNT", "0")
+    return f".runtime-key-{os.getuid()}-{options.slurm_step}-{run_number}"
 
 
 def _write_key(path: str, key: str) -> None:
     """Write a new private file. Raise `ConfigError` on a file system that ignores modes."""
-    _remove_file(path)  # A job that was killed and requeued has left one.
+    _remove_file(path)  # A launcher that was killed may have left one.
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         try:
             check_private(os.fstat(file.fileno()), path)
@@ -102,7 +105,7 @@ def _read_key_by_srun(options: LaunchOptions, facts: Facts) -> str:
     first_node = next((name for name in names if name in (endpoint_host, short_name)), names[0])
 
     # Another user could have made the file in /tmp, so its owner and mode are checked there.
-    path = shlex.quote(_locate_local_file(options))
+    path = shlex.quote(_locate_local_file(options, facts))
     command = f"find {path} -type f -user {os.getuid()} -perm 600 -exec cat {{}} +"
     srun = subprocess.run(
         slurm.build_srun_argv(Host(first_node), command),

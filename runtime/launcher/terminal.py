@@ -95,6 +95,8 @@ class _Terminal:
                 self._console.write("stdout", f"{self._launcher.job.job_id}\n".encode())
                 self._print_unless_quiet(_describe_detached_job(self._launcher.job))
                 return 0
+            if not self._launcher.shows_outcome:
+                return outcome.code
             duration = format_duration(loop.time() - started_at)
             self._print(report.format_failure_box(outcome, _measure_failure_box_width(), duration))
             if not outcome.code:

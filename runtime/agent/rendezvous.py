@@ -277,11 +277,11 @@ async def keep_inviting_first_node(
     make_welcome: Callable[[], Payload],
     is_master: Callable[[], bool],
 ) -> None:
-    """While this agent is the master, invite each new first node at the job's rendezvous once."""
+    """While this agent is the master, invite whoever gathers another job at our rendezvous."""
     assert assignment.rendezvous is not None
     assert assignment.security is not None
     key = assignment.rendezvous_key
-    known_job_keys = {assignment.security[0].hex()}
+    own_job_key = assignment.security[0].hex()
     # With `--port-range` the rendezvous port is the one that is known to be reachable.
     own_port = assignment.rendezvous[1] if assignment.port_range else 0
     own_assignment = replace(assignment, endpoint=(assignment.address, own_port))
@@ -295,10 +295,9 @@ async def keep_inviting_first_node(
                 reader, writer = await asyncio.open_connection(*assignment.rendezvous)
             with closing(writer):
                 offer = decode(await _receive_step_message(reader, 1, key), JobOffer)
-                if offer.key in known_job_keys:
+                if offer.key == own_job_key:
                     continue
                 async with RendezvousServer(own_assignment, endpoint, make_welcome) as server:
-                    known_job_keys.add(offer.key)
                     writer.write(seal_line(2, Invitation((assignment.address, server.port)), key))
                     await asyncio.sleep(_READ_LINE_TIMEOUT_S)
 
@@ -311,6 +310,24 @@ async def check_listening(rendezvous: tuple[str, int]) -> None:
     async with asyncio.timeout(_READ_LINE_TIMEOUT_S):
         _, writer = await asyncio.open_connection(*rendezvous)
     writer.close()
+
+
+async def wait_for_invitation(port: int, key: str, timeout_s: float) -> tuple[str, int]:
+    """Listen at the rendezvous without a job, and return where a running job lets this node in.
+
+    Raise `OSError` if none does within `timeout_s`.
+    """
+    connections: asyncio.Queue[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = asyncio.Queue()
+    server = await asyncio.start_server(lambda *ends: connections.put_nowait(ends), port=port)
+    no_job = JobOffer(job="", name="", key="", ip="", version=VERSION)
+    with closing(server):
+        async with asyncio.timeout(timeout_s):
+            while True:
+                reader, writer = await connections.get()
+                with closing(writer), suppress(OSError, RuntimeFault, ValueError):
+                    writer.write(seal_line(1, no_job, key))
+                    answer = await _receive_step_message(reader, 2, key)
+                    return decode(answer, Invitation).invited_to
 
 
 async def request_welcome(

@@ -25,7 +25,7 @@ from runtime.agent.messages import GreetCommand, Hello
 from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
-from runtime.errors import ConfigError, MisuseError, RendezvousError
+from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
 from runtime.launcher import job_client, per_node, step_key
 from runtime.launcher.addresses import (
     ChosenAddresses,
@@ -63,6 +63,8 @@ _FIRST_WAITING_NOTICE_S = 2.0
 _WAITING_NOTICE_INTERVAL_S = 30.0
 _RESOLVE_TIMEOUT_S = 5.0
 _CONNECT_TIMEOUT_S = 10.0
+_INVITATION_TIMEOUT_S = 15.0
+"""The time in which a job that has lost its first node elects a master, and that one invites it."""
 _FIRST_LAUNCHER_EXIT_S = 1.0
 """The time from the rendezvous's end until the first launcher has shown the job's outcome."""
 
@@ -100,10 +102,7 @@ async def request_welcome(
     if options.join is not None and options.rdzv_endpoint is None:
         answer = await _ask_admin_endpoint(options, facts)
     else:
-        own_job = plan.job if plan else None
-        # Under Slurm the key tells jobs apart, and the first node may have changed a taken id.
-        job_id = None if options.slurm_step else options.join or options.job_id
-        applicant = describe_applicant(facts.own_names[0], own_job, job_id)
+        applicant = _describe_node(options, facts, plan)
         answer = await _ask_rendezvous(options, facts, applicant, listener, locks)
     if answer is None:
         return None
@@ -114,12 +113,29 @@ async def follow_invitation(
     options: LaunchOptions, facts: Facts, plan: Plan, endpoint: tuple[str, int]
 ) -> Welcome:
     """Ask the job that has invited this node to let it in. Raise `OSError` or `RuntimeFault`."""
-    applicant = describe_applicant(facts.own_names[0], plan.job, options.job_id)
+    applicant = _describe_node(options, facts, plan)
     key = facts.env.get(JOB_KEY_VARIABLE, "")
     answer = await rendezvous.request_welcome(endpoint, applicant, key, options.port_range)
     welcome = _open_welcome(decode(answer, WelcomeAnswer))
     # The other nodes look for the job here, so this node serves the rendezvous again.
     return welcome._replace(common=replace(welcome.common, endpoint=per_node.get_endpoint(options)))
+
+
+async def ask_to_return(options: LaunchOptions, facts: Facts, plan: Plan) -> Welcome | None:
+    """Wait for the job that has lost this first node to invite it. Return None if it does not."""
+    _, port = per_node.get_endpoint(options)
+    key = facts.env.get(JOB_KEY_VARIABLE, "")
+    try:
+        endpoint = await rendezvous.wait_for_invitation(port, key, _INVITATION_TIMEOUT_S)
+        return await follow_invitation(options, facts, plan, endpoint)
+    except (OSError, RuntimeFault):
+        return None
+
+
+def _describe_node(options: LaunchOptions, facts: Facts, plan: Plan | None) -> Applicant:
+    # Under Slurm the key tells jobs apart, and the first node may have changed a taken id.
+    job_id = None if options.slurm_step else options.join or options.job_id
+    return describe_applicant(facts.own_names[0], plan.job if plan else None, job_id)
 
 
 def _open_welcome(answer: WelcomeAnswer) -> Welcome:

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 from runtime.agent.messages import ResizeCommand, ResumedCommand, SuspendedCommand
 from runtime.config import read_config
-from runtime.control.failures import STOPPED
+from runtime.control.failures import HOST_LOST, STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import accelerate_config, per_node
+from runtime.launcher import accelerate_config, per_node, step_key
 from runtime.launcher.assigning import build_assignments, build_record, is_open
 from runtime.launcher.dial import StartAgent, dial_all
 from runtime.launcher.host_selection import choose_hosts
@@ -80,6 +80,7 @@ class Launcher:
         self._session: LaunchSession | None = None
         self._outcome_before_session: Outcome | None = None
         """The outcome of a launch that was stopped before it had a session."""
+        self._has_stored_key = False
         self._invitation: Welcome | None = None
         """The welcome of a running job, for which this first node has given up its own."""
 
@@ -103,6 +104,8 @@ class Launcher:
         """
         try:
             outcome = await self._run_session(listener)
+            if self.options.slurm_step and self.is_first and self._invitation is None:
+                await self._return_to_job(outcome)
             if self._invitation is not None:
                 outcome = await self._run_session(listener)
             return outcome
@@ -113,6 +116,8 @@ class Launcher:
         finally:
             self._setup_timeout = None
             self.abandon()
+            if self._has_stored_key:
+                await step_key.remove(self.options, self._facts)
             self._open_files.close()
             await asyncio.gather(*(link.close() for link in self._links))
 
@@ -176,9 +181,8 @@ class Launcher:
             if session is not None:
                 return session
         if self.options.slurm_step and not self._facts.env.get(JOB_KEY_VARIABLE):
-            from runtime.launcher import step_key
-
-            key = await step_key.create(self.options, self._facts, self._open_files)
+            self._has_stored_key = True
+            key = await step_key.create(self.options, self._facts)
             self._facts = replace(self._facts, env={**self._facts.env, JOB_KEY_VARIABLE: key})
         if self.options.job_id:
             is_id_shared = is_per_node and not self.options.slurm_step
@@ -298,6 +302,19 @@ class Launcher:
         await asyncio.gather(*(link.close() for link in unused_links.values()))
         self._links = used_links
         return plan
+
+    async def _return_to_job(self, outcome: Outcome | None) -> None:
+        """Try to get back into a job that goes on without this first node's agent.
+
+        Slurm does not start this task again, and would take its exit for the job's failure.
+        """
+        from runtime.launcher import joining
+
+        is_lost = outcome is not None and outcome.code == HOST_LOST
+        if is_lost and self._session and self._session.list_hosts_that_may_continue_job():
+            self._session = None
+            plan = plan_launch(self.options, self._facts)
+            self._invitation = await joining.ask_to_return(self.options, self._facts, plan)
 
     async def _claim_job_id(self, listener: EventListener, is_id_shared: bool) -> None:
         """Lock the id that the user has chosen. If another job has it, add a random suffix.

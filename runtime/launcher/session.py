@@ -451,7 +451,7 @@ class LaunchSession(aio.Service):
         launcher did not start.
         """
         is_registered = bool(self.job.peer)
-        if is_registered and not self._list_hosts_that_may_continue_job():
+        if is_registered and not self.list_hosts_that_may_continue_job():
             with suppress(OSError):
                 await run_on_disk(
                     jobs.remember_outcome, self.job, outcome, timeout_s=_DISK_TIMEOUT_S
@@ -540,7 +540,7 @@ class LaunchSession(aio.Service):
         code, summary = self._first_stop_request or (HOST_LOST, "lost a host")
         loss = explain_master_loss(self._agents, self._voters)
         detail = loss.text
-        successors = self._list_hosts_that_may_continue_job()
+        successors = self.list_hosts_that_may_continue_job()
         if successors:
             command = f"{report.get_own_command()} status {self.job.job_id}"
             detail += f". The job may go on at {', '.join(successors)}: `{command}` tells"
@@ -553,7 +553,7 @@ class LaunchSession(aio.Service):
             quorum_lost=loss.is_quorum_lost,
         )
 
-    def _list_hosts_that_may_continue_job(self) -> list[str]:
+    def list_hosts_that_may_continue_job(self) -> list[str]:
         """Return the hosts that joined later, and that may keep the job running now that this
         launcher's hosts are gone.
         """

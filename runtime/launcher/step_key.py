@@ -12,7 +12,7 @@ import os
 import secrets
 import shlex
 import subprocess
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 
 from runtime.errors import ConfigError
 from runtime.launcher import per_node, slurm
@@ -26,14 +26,20 @@ _KEY_BYTES = 32
 _SRUN_TIMEOUT_S = 120.0
 
 
-async def create(options: LaunchOptions, facts: Facts, cleanup: ExitStack) -> str:
-    """Draw the key, and store it for the other nodes until `cleanup` is closed."""
+async def create(options: LaunchOptions, facts: Facts) -> str:
+    """Draw the key, and store it for the other nodes."""
     key = secrets.token_hex(_KEY_BYTES)
-    for path in [*_list_shared_paths(options, facts), _locate_local_file(options, facts)]:
+    for path in _list_all_paths(options, facts):
         with suppress(OSError, ConfigError):
             await run_on_disk(_write_key, path, key)
-            cleanup.callback(_remove_file, path)
     return key
+
+
+async def remove(options: LaunchOptions, facts: Facts) -> None:
+    """Remove the files that `create` has written."""
+    for path in _list_all_paths(options, facts):
+        with suppress(OSError):
+            await run_on_disk(os.unlink, path)
 
 
 async def fetch(options: LaunchOptions, facts: Facts) -> str:
@@ -57,11 +63,15 @@ async def fetch(options: LaunchOptions, facts: Facts) -> str:
     )
 
 
+def _list_all_paths(options: LaunchOptions, facts: Facts) -> list[str]:
+    return [*_list_shared_paths(options, facts), _locate_local_file(options, facts)]
+
+
 def _list_shared_paths(options: LaunchOptions, facts: Facts) -> list[str]:
     """Return the key's files in the folders that all nodes are likely to see."""
     folders = [os.path.expanduser("~"), facts.cwd]
     if options.entry is not None and options.entry.form == "script":
-        folders.append(os.path.dirname(os.path.abspath(options.entry.target)))
+        folders.append(os.path.dirname(os.path.join(facts.cwd, options.entry.target)))
     file_name = _name_file(options, facts)
     return [os.path.join(folder, file_name) for folder in dict.fromkeys(folders)]
 
@@ -79,13 +89,10 @@ def _name_file(options: LaunchOptions, facts: Facts) -> str:
 
 def _write_key(path: str, key: str) -> None:
     """Write a new private file. Raise `ConfigError` on a file system that ignores modes."""
-    _remove_file(path)  # A launcher that was killed may have left one.
+    with suppress(FileNotFoundError):
+        os.unlink(path)  # A launcher that was killed may have left one.
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-        try:
-            check_private(os.fstat(file.fileno()), path)
-        except ConfigError:
-            _remove_file(path)
-            raise
+        check_private(os.fstat(file.fileno()), path)
         file.write(key)
 
 
@@ -121,8 +128,3 @@ def _check_key(text: str, path: str) -> str:
     if len(text) != 2 * _KEY_BYTES:
         raise FileNotFoundError(path)
     return text
-
-
-def _remove_file(path: str) -> None:
-    with suppress(OSError):
-        os.unlink(path)

@@ -5,6 +5,7 @@ Among the long tests, RUNTIME_TEST_MOMENTS=n cuts the power at n seeded moments 
 work.
 """
 
+import json
 import os
 import random
 import re
@@ -150,6 +151,31 @@ def test_nodes_by_hand_come_and_go_and_need_the_key(start):
     assert third.wait() == 143, third.describe()
     finish(second, first)
     second.assert_nothing_left()
+
+
+def test_nodes_by_hand_outlive_the_first_one_and_take_it_back(hosts, start, tmp_path):
+    env = {"PET_NNODES": "2", "PET_RDZV_ENDPOINT": "host1", "RUNTIME_JOB_KEY": "k"}
+    first = start("t.py", **env)
+    second = start("t.py", "host2", **env)
+    says(second, "attempt 0: 1 of 2")
+    spare = start("t.py", "host3", **env)
+    says(first, "host host3 has joined")
+
+    def has_three_voters():
+        env = {"HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
+        status = hosts.python("host1", "-m", "runtime", "status", "--json", env=env)
+        return sum(host["voter"] for host in json.loads(status.stdout)["hosts"]) == 3
+
+    first.wait_until(has_three_voters, "three voters", 120)
+    first.kill("host1", LAUNCHER, signal.SIGKILL)
+    says(spare, "attempt 1: . of 2")
+    back = start("t.py", **env)
+    second.wait_until(lambda: "host1 has joined" in second.err + spare.err, "host1", 120)
+    later = start("t.py", "host4", **env)  # It finds the job at the endpoint again.
+    second.wait_until(lambda: "host4 has joined" in second.err + spare.err, "host4", 120)
+    (tmp_path / "enough").touch()
+    for job in (second, spare, back, later):
+        assert job.wait() == 0, job.describe()
 
 
 def test_with_static_ranks_every_node_ends_as_the_job_does(start, tmp_path):

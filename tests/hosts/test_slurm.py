@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -18,6 +19,7 @@ from tests.support.checking import CHECK, PATIENT, Report
 from tests.support.driving import PRELUDE
 from tests.support.hosts import Hosts
 from tests.support.testbed.slurm import run_slurm
+from tests.support.testbed.waiting import wait_for
 
 HELLO = """
     import os, socket
@@ -112,12 +114,65 @@ def test_a_server_and_its_client_are_one_command(
     assert f"is ready at http://{hosts.address('host2')}:" in done.stderr
 
 
-def test_a_launcher_in_each_task_of_a_step_launches_once(
-    hosts: Hosts, on_host1: Callable[..., list[object]], write: Callable[[str, str], Path]
+def test_each_task_of_a_step_starts_its_own_node_and_stays(
+    hosts: Hosts,
+    on_host1: Callable[..., list[object]],
+    write: Callable[[str, str], Path],
+    tmp_path: Path,
 ) -> None:
-    step = ("salloc", "-Q", "-N3", "srun", "-N3", "--ntasks-per-node=1")
-    done = hosts.exec("host1", *on_host1(*step, script=write("hello.py", HELLO)))
+    # As in a container, there is no srun, the home is not shared, and each task has its own world.
+    container = ("sh", "-c", 'TASK=$SLURM_PROCID PATH=/nowhere HOME=/tmp exec "$@"', "sh")
+    step = ("salloc", "-Q", "-N3", "srun", "-N3", "--ntasks-per-node=1", *container)
+    script = write("hello.py", HELLO + '    assert os.environ["TASK"] == os.environ["RANK"]\n')
+    done = hosts.exec("host1", *on_host1(*step, script=script), cwd=tmp_path, timeout=120)
     assert ranks(done.stdout) == ON_THREE
+    assert done.stderr.count("finished in") == 1
+
+
+def test_tasks_that_share_no_folder_get_their_key_by_srun(hosts, on_host1, write):
+    copying = ("sh", "-c", 'cp "$0" /tmp; HOME=/tmp exec "$@"', write("hello.py", HELLO))
+    words = on_host1("srun", "-N2", "-whost[1-2]", "-D/tmp", *copying, script="hello.py")
+    done = hosts.exec("host1", *words, timeout=120)
+    assert ranks(done.stdout) == ["0 host1 2", "1 host2 2"]
+
+
+RESTARTED = """
+    import os, socket, time
+    if os.environ["RUNTIME_INCARNATION"] == "0":
+        print("up", flush=True)
+        time.sleep(600)
+    while not os.path.exists(os.path.dirname(__file__) + "/enough"):
+        time.sleep(0.05)
+    print(os.environ["RANK"], socket.gethostname())
+"""
+
+
+@pytest.mark.parametrize(
+    ("lost", "expected"), [("host1", ["0 host3", "1 host2"]), ("host2", ["0 host1", "1 host3"])]
+)
+def test_a_spare_replaces_a_node_and_no_task_makes_srun_kill_the_job(
+    hosts, on_host1, write, tmp_path, lost, expected
+):
+    env = {"HOME": str(tmp_path)}
+    out = tmp_path / "out.txt"
+    step = ("srun", "-N3", "-whost[1-3]", "--kill-on-bad-exit", "--wait=20", f"-o{out}")
+    words = on_host1(*step, options="--spares 1", script=write("t.py", RESTARTED))
+    job = hosts.popen("host1", *words, env=env)
+
+    def list_hosts():
+        status = hosts.python("host4", "-m", "runtime", "status", "--json", env=env)
+        return json.loads(status.stdout)["hosts"]
+
+    wait_for(lambda: out.exists() and out.read_text().count("] up") == 2, "both ranks")
+    wait_for(lambda: sum(host["voter"] for host in list_hosts()) == 3, "three voters")
+    (agent,) = (host["pid"] for host in list_hosts() if host["host"] == lost)
+    hosts.exec(lost, "sh", "-c", f"kill -KILL {agent}")
+    awaited = "host1 has joined" if lost == "host1" else "restarting"
+    wait_for(lambda: awaited in out.read_text(), awaited)
+    (tmp_path / "enough").touch()
+
+    assert job.wait(120) == 0, out.read_text()
+    assert ranks(out.read_text()) == [*expected, "up", "up"]
 
 
 def test_the_code_of_a_rank_that_fails_on_another_node_comes_through(

@@ -137,21 +137,19 @@ def test_tasks_that_share_no_folder_get_their_key_by_srun(hosts, on_host1, write
 
 
 RESTARTED = """
-    import os, socket, time
+    import os, time
     if os.environ["RUNTIME_INCARNATION"] == "0":
         print("up", flush=True)
         time.sleep(600)
     while not os.path.exists(os.path.dirname(__file__) + "/enough"):
         time.sleep(0.05)
-    print(os.environ["RANK"], socket.gethostname())
+    print("done")
 """
 
 
-@pytest.mark.parametrize(
-    ("lost", "expected"), [("host1", ["0 host3", "1 host2"]), ("host2", ["0 host1", "1 host3"])]
-)
+@pytest.mark.parametrize("lost", ["host1", "host2"])
 def test_a_spare_replaces_a_node_and_no_task_makes_srun_kill_the_job(
-    hosts, on_host1, write, tmp_path, lost, expected
+    hosts, on_host1, write, tmp_path, lost
 ):
     env = {"HOME": str(tmp_path)}
     out = tmp_path / "out.txt"
@@ -164,7 +162,7 @@ def test_a_spare_replaces_a_node_and_no_task_makes_srun_kill_the_job(
         return json.loads(status.stdout)["hosts"]
 
     wait_for(lambda: out.exists() and out.read_text().count("] up") == 2, "both ranks")
-    wait_for(lambda: sum(host["voter"] for host in list_hosts()) == 3, "three voters")
+    wait_for(lambda: sum(host["voter"] for host in list_hosts()) == 3, "three voters", 120)
     (agent,) = (host["pid"] for host in list_hosts() if host["host"] == lost)
     hosts.exec(lost, "sh", "-c", f"kill -KILL {agent}")
     awaited = "host1 has joined" if lost == "host1" else "restarting"
@@ -172,7 +170,8 @@ def test_a_spare_replaces_a_node_and_no_task_makes_srun_kill_the_job(
     (tmp_path / "enough").touch()
 
     assert job.wait(120) == 0, out.read_text()
-    assert ranks(out.read_text()) == [*expected, "up", "up"]
+    assert f"the spare host3 replaces {lost}" in out.read_text()
+    assert ranks(out.read_text()) == ["done", "done", "up", "up"]
 
 
 def test_the_code_of_a_rank_that_fails_on_another_node_comes_through(

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import shlex
 import subprocess
 from contextlib import suppress
@@ -28,7 +27,7 @@ _SRUN_TIMEOUT_S = 120.0
 
 async def create(options: LaunchOptions, facts: Facts) -> str:
     """Draw the key, and store it for the other nodes."""
-    key = secrets.token_hex(_KEY_BYTES)
+    key = os.urandom(_KEY_BYTES).hex()
     for path in _list_all_paths(options, facts):
         with suppress(OSError, ConfigError):
             await run_on_disk(_write_key, path, key)

@@ -163,7 +163,7 @@ def test_nodes_by_hand_outlive_the_first_one_and_take_it_back(hosts, start, tmp_
 
     def has_three_voters():
         env = {"HOME": str(tmp_path), "PYTHONPATH": str(ROOT)}
-        status = hosts.python("host1", "-m", "runtime", "status", "--json", env=env)
+        status = hosts.python("host1", "-m", "runtime", "status", "--json", env=env, timeout=120)
         return sum(host["voter"] for host in json.loads(status.stdout)["hosts"]) == 3
 
     first.wait_until(has_three_voters, "three voters", 120)

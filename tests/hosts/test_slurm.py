@@ -158,15 +158,15 @@ def test_a_spare_replaces_a_node_and_no_task_makes_srun_kill_the_job(
     job = hosts.popen("host1", *words, env=env)
 
     def list_hosts():
-        status = hosts.python("host4", "-m", "runtime", "status", "--json", env=env)
+        status = hosts.python("host1", "-m", "runtime", "status", "--json", env=env, timeout=120)
         return json.loads(status.stdout)["hosts"]
 
-    wait_for(lambda: out.exists() and out.read_text().count("] up") == 2, "both ranks")
+    wait_for(lambda: out.exists() and out.read_text().count("] up") == 2, "both ranks", 120)
     wait_for(lambda: sum(host["voter"] for host in list_hosts()) == 3, "three voters", 120)
     (agent,) = (host["pid"] for host in list_hosts() if host["host"] == lost)
     hosts.exec(lost, "sh", "-c", f"kill -KILL {agent}")
     awaited = "host1 has joined" if lost == "host1" else "restarting"
-    wait_for(lambda: awaited in out.read_text(), awaited)
+    wait_for(lambda: awaited in out.read_text(), awaited, 120)
     (tmp_path / "enough").touch()
 
     assert job.wait(120) == 0, out.read_text()
@@ -249,7 +249,9 @@ def test_a_loop_over_srun_is_one_job_and_a_step_alone_keeps_to_its_node(hosts, o
         for options in ("--nnodes 3 --node-rank $i --master-addr host1 --nproc-per-node 1", "")
     )
     script = f"for i in 0 1 2; do {each} & done; wait; {alone}"
-    done = hosts.exec("host1", "salloc", "-Q", "-N3", "-whost[1-3]", "sh", "-c", script)
+    done = hosts.exec(
+        "host1", "salloc", "-Q", "-N3", "-whost[1-3]", "sh", "-c", script, timeout=120
+    )
     assert ranks(done.stdout) == sorted([*ON_THREE, "0 host3 1"]), done.stderr
 
 

@@ -263,6 +263,12 @@ class OwnVariablesEvent(AgentEvent, tag="own_variables"):
     names: list[str]
 
 
+class InvitedEvent(AgentEvent, tag="invited"):
+    """A running job, whose first node had this host's name, lets this host in at `endpoint`."""
+
+    endpoint: tuple[str, int]
+
+
 class VerdictEvent(AgentEvent, tag="verdict"):
     """The job stands still. `box` has several lines that say who is waited for, and where."""
 
@@ -370,6 +376,7 @@ AnyEvent = (
     | LogEvent
     | MessageEvent
     | OwnVariablesEvent
+    | InvitedEvent
     | VerdictEvent
     | DrainingEvent
     | RefusedEvent

@@ -28,6 +28,7 @@ from runtime.agent.messages import (
     HoldCommand,
     HostGoneCommand,
     HostsEvent,
+    InvitedEvent,
     JobCommand,
     KillCommand,
     LeaveCommand,
@@ -112,6 +113,12 @@ class LaunchEvent(NamedTuple):
 
 EventListener = Callable[[LaunchEvent], Awaitable[None]]
 """A receiver of events. A host's next event waits until it returns, which throttles output."""
+InvitationHandler = Callable[[tuple[str, int]], Awaitable[None]]
+"""This is told where a running job lets this host in, while the session's job has not begun."""
+
+
+async def _ignore_invitation(endpoint: tuple[str, int]) -> None:
+    pass
 
 
 class LaunchSession(aio.Service):
@@ -127,9 +134,11 @@ class LaunchSession(aio.Service):
         assignments: Sequence[Assignment],
         job: JobRecord,
         listener: EventListener,
+        on_invitation: InvitationHandler = _ignore_invitation,
     ) -> None:
         super().__init__("session")
         self.job = job
+        self._on_invitation = on_invitation
         self._listener = listener
         self._agents: list[AgentState] = []
         now = asyncio.get_running_loop().time()
@@ -193,6 +202,12 @@ class LaunchSession(aio.Service):
         outcome = self._build_outcome()
         await self._store_outcome(outcome)
         return outcome
+
+    @property
+    def has_outcome_from_other_master(self) -> bool:
+        """Return whether the job has ended, and its master was an agent of another launcher."""
+        end_report = self._find_report_with_outcome()
+        return end_report is not None and not (end_report.decides or end_report.undecided)
 
     # Commands
 
@@ -311,6 +326,8 @@ class LaunchSession(aio.Service):
                     not self._has_joined_existing_job
                 ):  # For a host that joins, the job began long ago.
                     await self._listener(LaunchEvent("begun", describe_start(self.job)))
+            case InvitedEvent() if not self._has_job_begun and not self._first_stop_request:
+                await self._on_invitation(event.endpoint)
             case StartedEvent():
                 self._started_workers.add(event.name)
                 self._detach_if_ready()
@@ -455,7 +472,7 @@ class LaunchSession(aio.Service):
         launcher did not start.
         """
         is_registered = bool(self.job.peer)
-        if is_registered and not self._list_hosts_that_may_continue_job():
+        if is_registered and not self.list_hosts_that_may_continue_job():
             with suppress(OSError):
                 await run_on_disk(
                     jobs.remember_outcome, self.job, outcome, timeout_s=_DISK_TIMEOUT_S
@@ -544,7 +561,7 @@ class LaunchSession(aio.Service):
         code, summary = self._first_stop_request or (HOST_LOST, "lost a host")
         loss = explain_master_loss(self._agents, self._voters)
         detail = loss.text
-        successors = self._list_hosts_that_may_continue_job()
+        successors = self.list_hosts_that_may_continue_job()
         if successors:
             command = f"{report.get_own_command()} status {self.job.job_id}"
             detail += f". The job may go on at {', '.join(successors)}: `{command}` tells"
@@ -557,12 +574,13 @@ class LaunchSession(aio.Service):
             quorum_lost=loss.is_quorum_lost,
         )
 
-    def _list_hosts_that_may_continue_job(self) -> list[str]:
+    def list_hosts_that_may_continue_job(self) -> list[str]:
         """Return the hosts that joined later, and that may keep the job running now that this
         launcher's hosts are gone.
         """
         has_ended = self._find_report_with_outcome() is not None
-        needs_this_machine = any(agent.link.local for agent in self._agents)
+        is_per_node = self._first_assignment.rendezvous is not None
+        needs_this_machine = not is_per_node and any(agent.link.local for agent in self._agents)
         if has_ended or needs_this_machine or len(self.job.hosts) < VOTER_COUNT:
             return []
         return [host.name for host in self.job.hosts if host.joined and not host.lost]

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import sys
 from datetime import datetime
 
 from runtime.base.textfile import read_text
 from runtime.errors import ConfigError
+from runtime.launcher import per_node
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import list_needed_files
 from runtime.plan.hostinfo import count_gpus, list_own_names
 from runtime.plan.plan import Facts
+
+_SCONTROL_TIMEOUT_S = 30.0
 
 
 def gather_facts(options: LaunchOptions) -> Facts:
@@ -36,7 +40,31 @@ def gather_facts(options: LaunchOptions) -> Facts:
         gpu_count=count_gpus(),
         env=dict(os.environ),
         files=files,
+        slurm_job=_describe_slurm_job(options),
     )
+
+
+def _describe_slurm_job(options: LaunchOptions) -> str:
+    """Return `scontrol`'s line about our allocation, or "" if it is not needed or not given."""
+    slurm_id = os.environ.get("SLURM_JOB_ID")
+    if not slurm_id or options.standalone or options.launcher == "local":
+        return ""
+    if per_node.is_selected(options, os.environ):
+        return ""  # Each launcher knows its own node, and hundreds would all ask at once.
+    try:
+        scontrol = subprocess.run(
+            ["scontrol", "--details", "--oneliner", "show", "job", slurm_id],
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            timeout=_SCONTROL_TIMEOUT_S,
+        )
+    except (OSError, subprocess.TimeoutExpired):
+        return ""
+    # One job of an array has the id of the whole array, and Slurm then describes all of them.
+    lines = scontrol.stdout.splitlines()
+    return next((line for line in lines if line.startswith(f"JobId={slurm_id} ")), "")
 
 
 def _read_file(path: str, options: LaunchOptions) -> str:

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from runtime.errors import ConfigError
 from runtime.job import WITNESS, JobSpec
-from runtime.launcher import per_node, slurm
+from runtime.launcher import per_node, slurm, slurm_gpus
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.overrides import read_job_with_overrides
 from runtime.plan.devices import MASK_VARIABLE, parse_mask
@@ -63,7 +63,7 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
         return options.chosen_hosts
     uses_allocation = slurm.uses_allocation(options, facts.env)
     if uses_allocation:
-        hosts = slurm.list_allocated_hosts(options, facts.env)
+        hosts = slurm.list_allocated_hosts(options, facts)
     elif options.hosts is not None:
         hosts = parse_hosts(options.hosts)
     elif options.hostfile is not None:
@@ -79,6 +79,9 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     # A task of a Slurm step owns only a share of this node, so even here srun starts the agent.
     owns_only_a_share = uses_allocation and slurm.is_one_of_several_tasks(facts.env)
     if options.launcher == "ssh" or owns_only_a_share:
+        hosts = tuple(replace(host, local=False) for host in hosts)
+
+    if uses_allocation and slurm_gpus.are_out_of_reach(facts):
         hosts = tuple(replace(host, local=False) for host in hosts)
 
     remote_names = ", ".join(host.name for host in hosts if not host.local)

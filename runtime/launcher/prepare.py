@@ -17,7 +17,7 @@ from runtime.config import Config
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.job.validation import validate
-from runtime.launcher import per_node, slurm
+from runtime.launcher import per_node, slurm, slurm_gpus
 from runtime.launcher.envfile import parse_env_file
 from runtime.launcher.host_selection import (
     choose_hosts,
@@ -266,6 +266,7 @@ def build_dial_settings(
         pythons=tuple(pythons),
         paths=tuple(dict.fromkeys(paths)),
         carrier="srun" if slurm.uses_srun(options, hosts, facts.env) else "ssh",
+        srun_gpu_options=slurm_gpus.build_srun_options([host.name for host in hosts], facts),
         ssh_port=options.ssh_port,
         ssh_config=options.ssh_config,
         ssh_args=options.ssh_args,

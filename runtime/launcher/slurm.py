@@ -1,7 +1,7 @@
 """Finds the hosts of a Slurm allocation, and builds the `srun` command that starts an agent there.
 
 Inside an allocation, its nodes are the job's hosts. Each agent is a step of one task, whose
-standard input and output carry the frames. We read only Slurm's variables and never query Slurm.
+standard input and output carry the frames. `slurm_gpus.py` says which GPUs that step asks for.
 If every task of a step runs the launcher (`srun -N3 python -m runtime.launch ...`), the first one
 launches on all nodes of the step. `submit.py` handles launches from outside an allocation.
 """
@@ -13,9 +13,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from runtime.errors import ConfigError
+from runtime.launcher import slurm_gpus
 from runtime.launcher.options import LaunchOptions
 from runtime.plan.hosts import parse_hosts
-from runtime.plan.plan import Host
+from runtime.plan.plan import Facts, Host
 
 NAME = "slurm"
 """The value of `--hosts` and `--launcher` that selects Slurm."""
@@ -41,7 +42,14 @@ _SRUN_COMMAND = (
 )
 _SRUN_VARIABLES_TO_UNSET = (
     "SLURM_GPUS_PER_TASK",
+    "SLURM_GPUS",
+    "SLURM_GPUS_PER_NODE",
+    "SLURM_GPUS_PER_SOCKET",
+    "SLURM_GPU_BIND",
+    "SLURM_GRES",
     "SLURM_NTASKS_PER_GPU",
+    "SLURM_NTASKS_PER_TRES",
+    "SLURM_TRES_BIND",
     "SLURM_TRES_PER_TASK",
     "SLURM_LABELIO",
     "SLURM_UNBUFFEREDIO",
@@ -108,18 +116,20 @@ def is_one_of_several_tasks(env: Mapping[str, str]) -> bool:
     return env.get("SLURM_STEP_NUM_TASKS", "1") != "1"
 
 
-def list_allocated_hosts(options: LaunchOptions, env: Mapping[str, str]) -> tuple[Host, ...]:
+def list_allocated_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     """Return the job's nodes, each with one slot per GPU, or else per requested task.
 
     With `--nproc-per-node N` the slots stay open. Raise `ConfigError` if Slurm's variables
-    contradict each other.
+    contradict each other, or if only some nodes have N GPUs.
     """
+    env = facts.env
     hosts = _choose_nodes(options, env)
+    gpu_counts = slurm_gpus.count_by_node([host.name for host in hosts], facts)
     if isinstance(options.nproc_per_node, int):
+        slurm_gpus.check_spread(gpu_counts, options.nproc_per_node)
         return hosts
-    gpu_count = env.get("SLURM_GPUS_ON_NODE", "")
-    if gpu_count.isdecimal() and int(gpu_count):
-        return tuple(replace(host, slots=int(gpu_count)) for host in hosts)
+    if any(gpu_counts.values()):
+        return tuple(replace(host, slots=gpu_counts[host.name] or None) for host in hosts)
     if "SLURM_NTASKS" not in env and "SLURM_NTASKS_PER_NODE" not in env:
         return hosts  # One task per node is only Slurm's default, not the user's choice.
     if 0 < len(_list_step_nodes(env)) < len(hosts):
@@ -154,12 +164,12 @@ def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, s
     return True
 
 
-def build_srun_argv(host: Host, command: str) -> list[str]:
+def build_srun_argv(host: Host, command: str, gpu_options: Sequence[str] = ()) -> list[str]:
     """Return the local command that runs the shell command `command` on an allocated node."""
     argv = ["env"]
     for variable in _SRUN_VARIABLES_TO_UNSET:
         argv += ["-u", variable]
-    return [*argv, *_SRUN_COMMAND, f"--nodelist={host.name}", "sh", "-c", command]
+    return [*argv, *_SRUN_COMMAND, *gpu_options, f"--nodelist={host.name}", "sh", "-c", command]
 
 
 def _list_allocation_nodes(env: Mapping[str, str]) -> tuple[Host, ...]:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 
 from runtime.plan.hosts import HostFailure
@@ -96,6 +96,8 @@ class DialSettings:
     """Files and folders that must exist on every host."""
     carrier: Literal["ssh", "srun"] = "ssh"
     """The program that starts the agents and carries their frames."""
+    srun_gpu_options: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """By host, the options with which `srun` asks for its GPUs."""
     ssh_port: int | None = None
     ssh_config: str | None = None
     ssh_args: tuple[str, ...] = ()

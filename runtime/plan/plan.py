@@ -82,3 +82,5 @@ class Facts:
     """By name, the `CUDA_VISIBLE_DEVICES` of those hosts."""
     lost: frozenset[str] = frozenset()
     """The hosts that could not be reached."""
+    slurm_job: str = ""
+    """What `scontrol` says of the allocation that we run in. It is empty if that is not known."""

@@ -3,7 +3,9 @@
 import contextlib
 import os
 import shutil
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
 
 from tests.support.hosts import Hosts
 from tests.support.needs import need
@@ -36,13 +38,18 @@ SlurmctldTimeout=10
 KillWait=5
 MinJobAge=300
 SchedulerParameters=batch_sched_delay=0,sched_interval=2
-NodeName={nodes} CPUs=2 RealMemory=4000 State=UNKNOWN
+NodeName=DEFAULT CPUs=2 RealMemory=4000 State=UNKNOWN
+{nodes}
 PartitionName=all Nodes=ALL Default=YES MaxTime=INFINITE State=UP
 """
 
 # A host's mounts are its own, so the machine's /etc/slurm stays as it is.
+# Slurm takes any device file for a GPU, so these are twins of /dev/null.
 START = """
 mkdir -p /tmp/slurm/ctld /tmp/slurm/d
+for number in 0 1 2 3; do
+    mknod /tmp/slurm/gpu$number c 1 3
+done
 mount --bind "$1" /etc/slurm
 munged --force --key-file=/etc/slurm/munge.key --socket=/run/munge.socket \
     --pid-file=/run/munged.pid --log-file=/tmp/slurm/munged.log --seed-file=/tmp/slurm/munge.seed
@@ -64,12 +71,15 @@ rm -rf /tmp/slurm /run/munge.socket* /run/munged.pid /run/slurm*.pid
 
 
 @contextlib.contextmanager
-def run_slurm(hosts: Hosts) -> Iterator[None]:
-    """Keep Slurm running for a `with` block, which begins when all nodes are idle."""
+def run_slurm(hosts: Hosts, gpus: Mapping[str, Sequence[str]] | None = None) -> Iterator[None]:
+    """Keep Slurm running for a `with` block, which begins when all nodes are idle.
+
+    `gpus` has, for some hosts, the type of each GPU, such as `{"host1": ["a100", "a100"]}`.
+    """
     need(shutil.which("slurmctld"), "slurm-wlm and munge")
     settings = hosts.state / "slurm"
     settings.mkdir(exist_ok=True)
-    (settings / "slurm.conf").write_text(SETTINGS.format(nodes=",".join(hosts.names)))
+    _write_settings(settings, hosts.names, gpus or {})
     key = settings / "munge.key"
     key.touch(mode=0o600)
     key.write_bytes(os.urandom(1024))
@@ -81,6 +91,19 @@ def run_slurm(hosts: Hosts) -> Iterator[None]:
     finally:
         for host in filter(hosts.has_power, hosts.names):
             hosts.exec(host, "sh", "-c", STOP)
+
+
+def _write_settings(folder: Path, names: Sequence[str], gpus: Mapping[str, Sequence[str]]) -> None:
+    node_lines = ["GresTypes=gpu"] if gpus else []
+    gpu_lines = []
+    for name in names:
+        types = gpus.get(name, ())
+        gres = ",".join(f"gpu:{type_}:{count}" for type_, count in Counter(types).items())
+        node_lines.append(f"NodeName={name} Gres={gres}" if gres else f"NodeName={name}")
+        for number, type_ in enumerate(types):
+            gpu_lines.append(f"NodeName={name} Name=gpu Type={type_} File=/tmp/slurm/gpu{number}\n")
+    (folder / "slurm.conf").write_text(SETTINGS.format(nodes="\n".join(node_lines)))
+    (folder / "gres.conf").write_text("".join(gpu_lines))
 
 
 def _are_all_idle(hosts: Hosts) -> bool:

@@ -102,7 +102,7 @@ def test_nnodes_takes_the_first_nodes() -> None:
 def test_slots_are_gpus_or_the_tasks_that_were_asked_for(
     env: dict[str, str], slots: list[int | None]
 ) -> None:
-    found = slurm.list_allocated_hosts(RUN, {**BATCH, **env})
+    found = slurm.list_allocated_hosts(RUN, Facts("job", env={**BATCH, **env}))
     assert [host.slots for host in found] == slots
 
 
@@ -115,7 +115,7 @@ def test_workers_per_node_that_are_said_are_not_held_to_slurms_tasks() -> None:
 def test_task_counts_that_do_not_fit_the_nodes_are_refused(text: str) -> None:
     env = {**BATCH, "SLURM_NTASKS": "4", "SLURM_TASKS_PER_NODE": text}
     with pytest.raises(ConfigError, match=r"SLURM_TASKS_PER_NODE=.* nodes, but .*login names 4"):
-        slurm.list_allocated_hosts(RUN, env)
+        slurm.list_allocated_hosts(RUN, Facts("job", env=env))
 
 
 # One launcher in each task

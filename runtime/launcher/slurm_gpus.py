@@ -1,0 +1,93 @@
+"""Finds how many GPUs a Slurm job has on each node, and asks for them in the step of an agent.
+
+Slurm's variables count only the GPUs of the node that we run on, and `--gpus` may spread a job's
+GPUs unequally. So `facts.py` asks `scontrol` once, and this module reads the answer. It does no I/O.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+
+from runtime.errors import ConfigError
+from runtime.plan.hosts import parse_hosts
+from runtime.plan.plan import Facts
+
+_NODES_PATTERN = r" Nodes=(?P<nodes>\S+) CPU_IDs=\S* Mem=\S* GRES=(?P<resources>\S*)"
+"""`scontrol` describes each run of equal nodes so."""
+_GPU_COUNT_PATTERN = r"(?:^|,)gpu(?::[^,(]+)?(?::|\(CNT:)(\d+)[()]"
+"""This finds the 2 in "gpu:2(IDX:0-1)", "gpu:a100:2(IDX:0,3)" and "gpu(CNT:2)"."""
+
+
+def count_by_node(names: Sequence[str], facts: Facts) -> dict[str, int]:
+    """Return how many GPUs the workers have on each of these allocated nodes."""
+    env = facts.env
+    own_text = env.get("SLURM_GPUS_ON_NODE", "")
+    own_count = int(own_text) if own_text.isdecimal() else 0
+    allocated = _read_allocated_counts(facts.slurm_job)
+    # If Slurm has not answered, the best guess is that all nodes are like ours.
+    counts = {name: allocated.get(name, own_count) for name in names}
+
+    # A lone launcher starts its node's workers itself, and its step may have only a few GPUs.
+    own_node = env.get("SLURMD_NODENAME")
+    if own_node in counts and env.get("SLURM_STEP_NUM_TASKS", "1") == "1":
+        counts[own_node] = own_count
+    return counts
+
+
+def are_out_of_reach(facts: Facts) -> bool:
+    """Return whether the job has GPUs, but the launcher runs in no step, as under `salloc`.
+
+    Slurm hands out GPUs only to steps. Any other process sees none, or those of other jobs too.
+    """
+    is_in_step = "SLURMD_NODENAME" in facts.env
+    return not is_in_step and any(_read_allocated_counts(facts.slurm_job).values())
+
+
+def check_spread(counts: Mapping[str, int], workers_per_node: int) -> None:
+    """Raise `ConfigError` if some nodes have a GPU for each worker, and others have not.
+
+    If no node has, the workers are taken to share their GPUs on purpose.
+    """
+    poorest = min(counts, key=counts.__getitem__)
+    richest = max(counts, key=counts.__getitem__)
+    if 0 < counts[poorest] < workers_per_node <= counts[richest]:
+        raise ConfigError(
+            f"--nproc-per-node {workers_per_node}: Slurm has spread the GPUs unequally, "
+            f"{counts[richest]} on {richest} and {counts[poorest]} on {poorest}; ask it for "
+            f"--gpus-per-node={workers_per_node}, or leave --nproc-per-node out "
+            "for one worker per GPU"
+        )
+
+
+def build_srun_options(names: Sequence[str], facts: Facts) -> dict[str, tuple[str, ...]]:
+    """Return, by node, the options with which a step of one task gets the job's GPUs there.
+
+    A step that names no GPUs repeats the job's request. `--gpus` is then too much for one node,
+    and `--gpus-per-task` too little.
+    """
+    # A step that names GPUs inherits no other resource, such as the NIC of --gres=gpu:8,nic:1.
+    other_resources = _list_other_resources(facts.slurm_job)
+    gres_options = [f"--gres={','.join(other_resources)}"] if other_resources else []
+    # Slurm refuses a type that the job did not ask for by name, so the step names none.
+    counts = count_by_node(names, facts)
+    return {name: (f"--gpus={count}", *gres_options) for name, count in counts.items() if count}
+
+
+def _read_allocated_counts(slurm_job: str) -> dict[str, int]:
+    counts = {}
+    for match in re.finditer(_NODES_PATTERN, slurm_job):
+        counts_by_type = re.findall(_GPU_COUNT_PATTERN, match["resources"])
+        for node in parse_hosts(match["nodes"], "scontrol show job"):
+            counts[node.name] = sum(map(int, counts_by_type))
+    return counts
+
+
+def _list_other_resources(slurm_job: str) -> list[str]:
+    """Return what the job's `--gres` has asked for besides GPUs."""
+    match = re.search(r" TresPerNode=(\S+)", slurm_job)
+    if match is None:
+        return []
+    # Versions of Slurm write "nic:1", "gres:nic:1", "gres/nic:1" or "gres/nic=1".
+    resources = re.sub(r"\bgres[:/]", "", match[1]).replace("=", ":").split(",")
+    return [resource for resource in resources if resource.partition(":")[0] != "gpu"]

@@ -1,0 +1,183 @@
+"""Slurm's ways to ask for GPUs, and the files of examples/clusters, on test hosts."""
+
+from __future__ import annotations
+
+import os
+import re
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.hosts import Hosts
+from tests.support.job import ROOT
+from tests.support.testbed.slurm import run_slurm
+from tests.support.testbed.waiting import wait_for
+
+RECIPES = ROOT / "examples" / "clusters"
+GPUS = {
+    "host1": ["a100", "a100"],
+    "host2": ["a100", "a100"],
+    "host3": ["a100"],
+    "host4": ["a100", "h100"],
+}
+
+SHOW_GPU = """
+    import os, socket
+    gpus = os.environ["CUDA_VISIBLE_DEVICES"].split(",")
+    print(f"uses {socket.gethostname()}:{gpus[int(os.environ['LOCAL_RANK'])]}")
+"""
+
+# It trains until it is told to stop, and its save lasts until the test allows it to end.
+SAVE_AND_RESUME = """
+    import os, time
+    from pathlib import Path
+    from runtime import current_worker
+
+    checkpoint = Path(f"checkpoint-{os.environ['RANK']}")
+    if checkpoint.exists():
+        print("resumed")
+    else:
+        worker = current_worker()
+        assert not worker.should_stop
+        print("training")
+        while not worker.should_stop:
+            time.sleep(0.05)
+        print("saving")
+        while not Path("may-save").exists():
+            time.sleep(0.05)
+        checkpoint.touch()
+"""
+
+
+class Cluster:
+    """A user's shell on host1, in a folder that all hosts share."""
+
+    def __init__(self, hosts: Hosts, folder: Path) -> None:
+        self.hosts = hosts
+        self.folder = folder
+        path = os.pathsep.join([str(folder), os.path.dirname(sys.executable), os.environ["PATH"]])
+        self.env = {"HOME": str(folder), "PATH": path}
+
+    def run(self, line: str, check: bool = True) -> str:
+        """Run a command line, and return all that it prints."""
+        done = self.hosts.exec(
+            "host1", "sh", "-c", line, cwd=self.folder, env=self.env, check=check, timeout=120
+        )
+        return done.stdout + done.stderr
+
+    def submit(self, line: str) -> str:
+        """Submit a recipe for two nodes of two GPUs, and return the job's number."""
+        options = "--parsable --output=out --nodelist=host1,host2 --gpus-per-node=2"
+        return self.run(f"sbatch {options} {line}").strip()
+
+    def read_output(self) -> str:
+        output = self.folder / "out"
+        return output.read_text() if output.exists() else ""
+
+    def wait_for_ranks(self, word: str) -> None:
+        """Wait until all four ranks of the submitted job have printed `word`."""
+        wait_for(lambda: self.read_output().count(f"] {word}") == 4, f"all ranks to say {word}", 90)
+
+    def wait_for_state(self, job: str, state: str) -> str:
+        """Wait until a job is in `state`, and return Slurm's description of it."""
+        show = f"scontrol show job {job}"
+        return self.run(f"until {show} | grep -q JobState={state}; do sleep 0.1; done; {show}")
+
+    def count_checkpoints(self) -> int:
+        return len(list(self.folder.glob("checkpoint-*")))
+
+
+@pytest.fixture(scope="module")
+def _slurm(testbed: Hosts) -> Iterator[None]:
+    with run_slurm(testbed, GPUS):
+        yield
+
+
+@pytest.fixture
+def cluster(
+    _slurm: None, hosts: Hosts, tmp_path: Path, write: Callable[[str, str], Path]
+) -> Iterator[Cluster]:
+    write("show_gpu.py", SHOW_GPU)
+    write("train.py", SAVE_AND_RESUME)
+    cluster = Cluster(hosts, tmp_path)
+    yield cluster
+    print(cluster.read_output())  # pytest shows it if the test has failed.
+    cluster.run("scancel --quiet --user=root")
+    wait_for(lambda: not cluster.run("squeue --noheader"), "Slurm's jobs to end")
+
+
+# Ways to ask for GPUs
+
+
+def list_used_gpus(output: str) -> list[str]:
+    return sorted(re.findall(r"\] uses (\S+)", output))
+
+
+@pytest.mark.parametrize(
+    ("request_", "expected"),
+    [
+        ("-N2 -w host1,host3 --gpus=a100:3", "host1:0 host1:1 host3:0"),
+        (
+            "-N2 -w host1,host4 -n4 --gpus-per-task=1 --gpu-bind=single:1",
+            "host1:0 host1:1 host4:0 host4:1",
+        ),
+    ],
+)
+def test_each_rank_of_a_batch_script_has_its_own_gpu(
+    cluster: Cluster, request_: str, expected: str
+) -> None:
+    # `sbatch --wait` would poll for the end only every few seconds.
+    job = cluster.run(
+        f"sbatch --parsable -o out {request_} --wrap 'peer-runtime launch show_gpu.py'"
+    )
+    cluster.wait_for_state(job.strip(), "COMPLETED")
+    assert list_used_gpus(cluster.read_output()) == expected.split()
+
+
+def test_the_ranks_under_salloc_leave_the_gpu_of_another_job_alone(cluster: Cluster) -> None:
+    other_job = cluster.run("sbatch --parsable -w host1 --gpus=1 --mem=1 --wrap 'sleep 600'")
+    cluster.wait_for_state(other_job.strip(), "RUNNING")
+    salloc = "salloc -N2 -w host1,host2 --gpus=3 --ntasks-per-gpu=1 --mem=1"
+    output = cluster.run(f"{salloc} peer-runtime launch show_gpu.py")
+    assert list_used_gpus(output) == ["host1:1", "host2:0", "host2:1"]
+
+
+# The batch scripts
+
+BATCH_SCRIPTS = [f"{RECIPES}/train.sbatch"]
+
+
+@pytest.mark.parametrize("script", BATCH_SCRIPTS, ids=os.path.basename)
+def test_a_job_saves_at_the_warning_and_goes_on_after_a_requeue(
+    cluster: Cluster, script: str
+) -> None:
+    (cluster.folder / "may-save").touch()
+    job = cluster.submit(f"{script} train.py")
+    cluster.wait_for_ranks("training")
+    # This is what `--signal=B:USR1@…` sends. Slurm looks at time limits only every 30 s.
+    cluster.run(f"scancel --batch --signal=USR1 {job}")
+    cluster.wait_for_state(job, "PENDING")
+    assert cluster.count_checkpoints() == 4
+
+    cluster.run(f"scontrol update job {job} StartTime=now")  # Else it would wait for two minutes.
+    assert "Restarts=1" in cluster.wait_for_state(job, "COMPLETED")
+    assert cluster.read_output().count("] resumed") == 4
+    assert cluster.read_output().count("] training") == 4
+
+
+@pytest.mark.parametrize("script", BATCH_SCRIPTS, ids=os.path.basename)
+def test_a_job_that_is_cancelled_while_it_saves_finishes_the_save_and_stays_cancelled(
+    cluster: Cluster, script: str
+) -> None:
+    job = cluster.submit(f"{script} train.py")
+    cluster.wait_for_ranks("training")
+    cluster.run(f"scancel --batch --signal=USR1 {job}")
+    cluster.wait_for_ranks("saving")
+    cluster.run(f"scancel {job}")
+    wait_for(lambda: "CANCELLED AT" in cluster.read_output(), "Slurm's SIGTERM")
+    (cluster.folder / "may-save").touch()
+
+    assert "Restarts=0" in cluster.wait_for_state(job, "CANCELLED")
+    assert cluster.count_checkpoints() == 4

@@ -66,12 +66,23 @@ def build_srun_options(names: Sequence[str], facts: Facts) -> dict[str, tuple[st
     A step that names no GPUs repeats the job's request. `--gpus` is then too much for one node,
     and `--gpus-per-task` too little.
     """
-    # A step that names GPUs inherits no other resource, such as the NIC of --gres=gpu:8,nic:1.
+    allocated = _read_allocated_counts(facts.slurm_job)
     other_resources = _list_other_resources(facts.slurm_job)
-    gres_options = [f"--gres={','.join(other_resources)}"] if other_resources else []
-    # Slurm refuses a type that the job did not ask for by name, so the step names none.
-    counts = count_by_node(names, facts)
-    return {name: (f"--gpus={count}", *gres_options) for name, count in counts.items() if count}
+    options_by_node = {}
+    for name, count in count_by_node(names, facts).items():
+        if not count:
+            continue
+        # Slurm refuses a type of GPU that the job did not ask for by name, so this names none.
+        options = [f"--gpus={count}"]
+        # A step that names GPUs inherits no other resource, such as the NIC of gpu:8,nic:1.
+        if other_resources:
+            options.append(f"--gres={','.join(other_resources)}")
+        # Slurm 22.05 refuses the step if any earlier node has too few, in spite of --nodelist.
+        poorer_nodes = [other for other in allocated if allocated[other] < count]
+        if poorer_nodes:
+            options.append(f"--exclude={','.join(poorer_nodes)}")
+        options_by_node[name] = tuple(options)
+    return options_by_node
 
 
 def _read_allocated_counts(slurm_job: str) -> dict[str, int]:

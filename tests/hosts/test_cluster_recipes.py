@@ -103,7 +103,7 @@ def cluster(
     write("train.py", SAVE_AND_RESUME)
     cluster = Cluster(hosts, tmp_path)
     yield cluster
-    print(cluster.read_output())  # pytest shows it if the test has failed.
+    print(cluster.read_output(), cluster.run("squeue"))  # pytest shows these if the test has failed.
     cluster.run("scancel --quiet --user=root")
     wait_for(lambda: not cluster.run("squeue --noheader"), "Slurm's jobs to end")
 
@@ -139,7 +139,7 @@ def test_each_rank_of_a_batch_script_has_its_own_gpu(
 def test_the_ranks_under_salloc_leave_the_gpu_of_another_job_alone(cluster: Cluster) -> None:
     other_job = cluster.run("sbatch --parsable -w host1 --gpus=1 --mem=1 --wrap 'sleep 600'")
     cluster.wait_for_state(other_job.strip(), "RUNNING")
-    salloc = "salloc -N2 -w host1,host2 --gpus=3 --ntasks-per-gpu=1 --mem=1"
+    salloc = "salloc -N2 -w host1,host2 --gpus=3 --mem=1"
     output = cluster.run(f"{salloc} peer-runtime launch show_gpu.py")
     assert list_used_gpus(output) == ["host1:1", "host2:0", "host2:1"]
 
@@ -161,7 +161,8 @@ def test_a_job_saves_at_the_warning_and_goes_on_after_a_requeue(
     cluster.wait_for_state(job, "PENDING")
     assert cluster.count_checkpoints() == 4
 
-    cluster.run(f"scontrol update job {job} StartTime=now")  # Else it would wait for two minutes.
+    # Slurm would wait for two minutes. Its nodes refuse a job in the second in which it has ended.
+    cluster.run(f"scontrol update job {job} StartTime=now+2")
     assert "Restarts=1" in cluster.wait_for_state(job, "COMPLETED")
     assert cluster.read_output().count("] resumed") == 4
     assert cluster.read_output().count("] training") == 4

@@ -23,7 +23,7 @@ save_and_requeue() {
 }
 trap save_and_requeue USR1
 
-# `scancel` sends SIGTERM to all processes. If this shell died of it, Slurm would cut the save short.
+# `scancel` sends SIGTERM to all processes. If this shell died, Slurm would cut the save short.
 trap 'wait $launcher; exit $?' TERM
 
 wait $launcher

@@ -97,7 +97,7 @@ def build_remote_argv(
 ) -> list[str]:
     """Return the ssh or srun command that runs the shell command `command` on `host`."""
     if settings.carrier == "srun":
-        return slurm.build_srun_argv(host, command, settings.srun_gpu_options.get(host.name, ()))
+        return slurm.build_srun_argv(host, command, settings.srun_gpu_options.get(host.name))
     return ssh.build_ssh_argv(host, settings, command, connect_s)
 
 

@@ -167,8 +167,15 @@ def uses_srun(options: LaunchOptions, hosts: Sequence[Host], env: Mapping[str, s
     return True
 
 
-def build_srun_argv(host: Host, command: str, gpu_options: Sequence[str] = ()) -> list[str]:
-    """Return the local command that runs the shell command `command` on an allocated node."""
+def build_srun_argv(
+    host: Host, command: str, gpu_options: Sequence[str] | None = None
+) -> list[str]:
+    """Return the local command that runs the shell command `command` on an allocated node.
+
+    Without `gpu_options`, the command gets no GPUs.
+    """
+    if gpu_options is None:
+        gpu_options = ["--gres=none"]
     argv = ["env"]
     for variable in _SRUN_VARIABLES_TO_UNSET:
         argv += ["-u", variable]

@@ -1,7 +1,7 @@
 """Finds how many GPUs a Slurm job has on each node, and asks for them in the step of an agent.
 
 Slurm's variables count only the GPUs of the node that we run on, and `--gpus` may spread a job's
-GPUs unequally. So `facts.py` asks `scontrol` once, and this module reads the answer. It does no I/O.
+GPUs unequally. So `facts.py` asks `scontrol` once, and this module reads the answer, without I/O.
 """
 
 from __future__ import annotations
@@ -68,9 +68,10 @@ def build_srun_options(names: Sequence[str], facts: Facts) -> dict[str, tuple[st
     """
     allocated = _read_allocated_counts(facts.slurm_job)
     other_resources = _list_other_resources(facts.slurm_job)
-    options_by_node = {}
+    options_by_node: dict[str, tuple[str, ...]] = {}
     for name, count in count_by_node(names, facts).items():
         if not count:
+            options_by_node[name] = ()
             continue
         # Slurm refuses a type of GPU that the job did not ask for by name, so this names none.
         options = [f"--gpus={count}"]

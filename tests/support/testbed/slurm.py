@@ -5,7 +5,6 @@ import os
 import shutil
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from pathlib import Path
 
 from tests.support.hosts import Hosts
 from tests.support.needs import need
@@ -35,7 +34,7 @@ SwitchType=switch/none
 ReturnToService=2
 SlurmdTimeout=10
 SlurmctldTimeout=10
-KillWait=5
+KillWait={kill_wait_s}
 MinJobAge=300
 SchedulerParameters=batch_sched_delay=0,sched_interval=2
 NodeName=DEFAULT CPUs=2 RealMemory=4000 State=UNKNOWN
@@ -71,15 +70,20 @@ rm -rf /tmp/slurm /run/munge.socket* /run/munged.pid /run/slurm*.pid
 
 
 @contextlib.contextmanager
-def run_slurm(hosts: Hosts, gpus: Mapping[str, Sequence[str]] | None = None) -> Iterator[None]:
+def run_slurm(
+    hosts: Hosts, gpus: Mapping[str, Sequence[str]] | None = None, kill_wait_s: int = 5
+) -> Iterator[None]:
     """Keep Slurm running for a `with` block, which begins when all nodes are idle.
 
     `gpus` has, for some hosts, the type of each GPU, such as `{"host1": ["a100", "a100"]}`.
+    `kill_wait_s` is the time between Slurm's SIGTERM and its SIGKILL.
     """
     need(shutil.which("slurmctld"), "slurm-wlm and munge")
     settings = hosts.state / "slurm"
     settings.mkdir(exist_ok=True)
-    _write_settings(settings, hosts.names, gpus or {})
+    nodes, gres = _describe_nodes(hosts.names, gpus or {})
+    (settings / "slurm.conf").write_text(SETTINGS.format(nodes=nodes, kill_wait_s=kill_wait_s))
+    (settings / "gres.conf").write_text(gres)
     key = settings / "munge.key"
     key.touch(mode=0o600)
     key.write_bytes(os.urandom(1024))
@@ -93,7 +97,8 @@ def run_slurm(hosts: Hosts, gpus: Mapping[str, Sequence[str]] | None = None) -> 
             hosts.exec(host, "sh", "-c", STOP)
 
 
-def _write_settings(folder: Path, names: Sequence[str], gpus: Mapping[str, Sequence[str]]) -> None:
+def _describe_nodes(names: Sequence[str], gpus: Mapping[str, Sequence[str]]) -> tuple[str, str]:
+    """Return the lines about the nodes for slurm.conf, and those for gres.conf."""
     node_lines = ["GresTypes=gpu"] if gpus else []
     gpu_lines = []
     for name in names:
@@ -102,8 +107,7 @@ def _write_settings(folder: Path, names: Sequence[str], gpus: Mapping[str, Seque
         node_lines.append(f"NodeName={name} Gres={gres}" if gres else f"NodeName={name}")
         for number, type_ in enumerate(types):
             gpu_lines.append(f"NodeName={name} Name=gpu Type={type_} File=/tmp/slurm/gpu{number}\n")
-    (folder / "slurm.conf").write_text(SETTINGS.format(nodes="\n".join(node_lines)))
-    (folder / "gres.conf").write_text("".join(gpu_lines))
+    return "\n".join(node_lines), "".join(gpu_lines)
 
 
 def _are_all_idle(hosts: Hosts) -> bool:

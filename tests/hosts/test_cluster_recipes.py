@@ -229,7 +229,9 @@ def test_a_job_that_is_cancelled_while_it_saves_finishes_the_save_and_stays_canc
     wait_for(lambda: "CANCELLED AT" in cluster.read_output(), "Slurm's SIGTERM")
     (cluster.folder / "may-save").touch()
 
-    assert "Restarts=0" in cluster.wait_for_state(job, "CANCELLED")
+    description = cluster.wait_for_state(job, "CANCELLED")
+    assert "Restarts=0" in description
+    assert "ExitCode=138:0" in description  # The script has outlived SIGTERM, and waited.
     assert cluster.count_checkpoints() == 4
 
 

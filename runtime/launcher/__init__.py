@@ -5,7 +5,8 @@ which talks to the agents while the job runs.
 
     the command line         flags, flag_values, options, envfile, overrides
     from options to a plan   facts, host_selection, prepare; accelerate_config only warns
-    reaching the hosts       dial, link, ssh, slurm, slurm_gpus; sync copies files; submit runs sbatch
+    reaching the hosts       dial, link, ssh; sync copies files first
+    on Slurm                 slurm, slurm_gpus; submit runs sbatch
     starting the agents      addresses, assigning
     while the job runs       session, agent_state; terminal, cause_first and console show it
     one launcher per host    per_node, joining; under srun also slurm_step and step_key

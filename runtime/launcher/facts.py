@@ -50,7 +50,9 @@ def gather_facts(options: LaunchOptions) -> Facts:
 def _describe_slurm_job(options: LaunchOptions) -> str:
     """Return `scontrol`'s line about our allocation, or "" if it is not needed or not given."""
     slurm_id = os.environ.get("SLURM_JOB_ID")
-    if not slurm_id or options.standalone or options.launcher == "local":
+    if not slurm_id or "SLURM_JOB_NODELIST" not in os.environ:
+        return ""
+    if options.standalone or options.launcher == "local":
         return ""
     if per_node.is_selected(options, os.environ):
         return ""  # Each launcher knows its own node, and hundreds would all ask at once.

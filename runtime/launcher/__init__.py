@@ -5,7 +5,8 @@ which talks to the agents while the job runs.
 
     the command line         flags, flag_values, options, envfile, overrides; help, completion
     from options to a plan   facts, host_selection, prepare; accelerate_config only warns
-    reaching the hosts       dial, link, ssh, slurm; sync copies files first; submit runs sbatch
+    reaching the hosts       dial, link, ssh; sync copies files first
+    on Slurm                 slurm, slurm_gpus; submit runs sbatch
     starting the agents      addresses, assigning; exported says which variables they get
     while the job runs       session, agent_state
     showing the job          terminal, tracebacks, cause_first, console

@@ -209,6 +209,9 @@ def run_and_exit(argv: Sequence[str]) -> NoReturn:
         signal.signal(number, _exit_on_early_signal)
     # During the imports the collector would take a twentieth of the time, and find nothing.
     gc.set_threshold(_GC_THRESHOLD)
+    from runtime.processes import titles
+
+    titles.set_name("runtime launch")
     try:
         code = _launch_and_report_errors(argv)
         sys.stdout.flush()

@@ -46,7 +46,7 @@ from runtime.control.membership.messages import JobEnd
 from runtime.control.state_machine import Event
 from runtime.errors import ConfigError, RuntimeFault
 from runtime.plan.assignment import Assignment
-from runtime.processes import child, lease, proctable, reaper, spawn, zygote
+from runtime.processes import child, lease, proctable, reaper, spawn, titles, zygote
 from runtime.processes.disks import make_log_folder, run_in_home, run_on_disk
 from runtime.processes.jobdir import make_job_dir, remove_job_dir
 from runtime.processes.output import Outputs
@@ -79,6 +79,7 @@ def main(timeout_s: int = 0, first_zygote: zygote.StartedZygote | None = None) -
     The agent waits `timeout_s` seconds for its assignment, or forever if that is 0. `first_zygote`
     was started before this module was imported. An agent that adopts its workers has none.
     """
+    titles.set_name("runtime agent")
     child.restore_path()
     for number in (signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS):
         signal.signal(number, signal.SIG_IGN)  # The launcher handles these, and sends a command.

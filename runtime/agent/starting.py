@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from runtime.agent.servers import ServerPorts
 from runtime.agent.session import ControlAccess
-from runtime.base import aio
+from runtime.base import aio, pythons
 from runtime.base.start_variables import apply_changes
 from runtime.control.membership.messages import (
     AttachedIdentity,
@@ -315,8 +315,11 @@ def _add_python_folder_to_path(env: dict[str, str], role: RoleSpec) -> dict[str,
 
     Over ssh, no virtual environment is activated.
     """
-    folder = os.path.dirname(role.python or sys.executable)
-    if role.entry.form != "program" or not folder:
+    if role.entry.form != "program":
+        return env
+    python = pythons.split_command(role.python)[0] if role.python else sys.executable
+    folder = os.path.dirname(python)
+    if not folder:
         return env
     path = env.get("PATH", os.defpath).split(os.pathsep)
     if role.python is not None or (role.is_server and folder not in path):

@@ -6,7 +6,8 @@ on the import path of one job (`base/ray_path.py`), and is never installed.
 An actor is a temporary role of one worker, and an `ObjectRef` wraps a future. Begin with
 `actor_class.py`, and follow `.remote()` to `actor_role.py` and `actor_worker.py`.
 
-    starting and ending   session, runtime_context
+    starting and ending   session, runtime_context, program_python
+    the command `ray`     command, which `bin/ray` runs
     values                object_ref, values
     cancelling a call     cancellation
     making an actor       decorator, actor_class, options, runtime_env, env_vars, placement,
@@ -18,5 +19,5 @@ An actor is a temporary role of one worker, and an `ObjectRef` wraps a future. B
                           task_workers, task_runner
     hosts and bundles     hosts, placement_groups
     helpers of Ray        shared_queue, actor_pool, introspection, metrics
-    errors                exceptions, failures, refusals, command
+    errors                exceptions, failures, refusals
 """

@@ -24,6 +24,7 @@ from runtime.as_ray.object_ref import unwrap_arguments
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.session import ProgramSettings, RaySession
 from runtime.as_ray.signatures import READY_METHOD
+from runtime.base import pythons
 from runtime.base.start_variables import apply_changes
 from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop, sharing
@@ -50,6 +51,17 @@ class ActorSetup(NamedTuple):
     max_task_retries: int
     late_variables: Mapping[str, str]
     """The variables that a shell cannot name. A role does not take them, so the actor sets them."""
+    maker_version: str
+    """The version of the maker's Python, such as "3.11"."""
+
+    def check_python_version(self) -> None:
+        """Raise `RuntimeError` if this Python cannot run the code that the maker has pickled."""
+        if self.maker_version != pythons.OWN_VERSION:
+            raise RuntimeError(
+                f"the actor's Python, {sys.executable}, is {pythons.OWN_VERSION}, but its maker's "
+                f"is {self.maker_version}: name a Python {self.maker_version} in py_executable. "
+                f"To `uv run`, add `--python {self.maker_version}`"
+            )
 
 
 def start_actor(
@@ -73,6 +85,7 @@ def start_actor(
         late_variables={
             name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)
         },
+        maker_version=pythons.OWN_VERSION,
     )
     # As in Ray, what the program changes after its `init` does not reach the actor.
     job = JobWithEarlierVariables(
@@ -223,6 +236,7 @@ def _build_role(
         },
         restart=restart,
         python=settings.runtime_env.py_executable,
+        workdir=settings.runtime_env.working_dir,
         auto_visible_device=not keeps_mask,
         rank_variables=False,
     )

@@ -63,6 +63,7 @@ class ActorWorker:
         """Construct the user's object. If that fails, end the actor for good, with the reason."""
         os.environ.update(self._setup.late_variables)
         try:
+            self._setup.check_python_version()
             self._construct_and_export(self._setup.constructor_call.load())
         except Exception as error:
             text = failures.format_traceback(f"{self._class_name}.__init__", error)

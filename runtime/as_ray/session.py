@@ -15,9 +15,9 @@ from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple, Self
 
-from runtime.as_ray import cancellation, options
+from runtime.as_ray import cancellation, options, program_python
 from runtime.as_ray.refusals import refuse
-from runtime.as_ray.runtime_env import RuntimeEnv
+from runtime.as_ray.runtime_env import RuntimeEnv, read_submitted
 from runtime.base import ray_path
 from runtime.base.start_variables import VariableChanges
 from runtime.calls import context, future
@@ -134,7 +134,7 @@ def ensure_started() -> RaySession:
 def begin_in_actor(settings: ProgramSettings, role: str) -> RaySession:
     """Give the process of an actor its session, which lasts as long as the process."""
     global _current
-    ray_path.activate()
+    ray_path.activate(settings.runtime_env.working_dir)
     by_value.enable()
     _current = RaySession(settings, ExitStack(), role)
     return _current
@@ -155,7 +155,7 @@ def init(
     `num_cpus`, `num_gpus` and `resources` say what this host offers.
     """
     global _current
-    amounts = _read_amounts(host_options)
+    amounts = read_amounts(host_options)
     if namespace is not None:
         options.check_text("namespace", namespace)
     with _lock:
@@ -166,12 +166,12 @@ def init(
                 "ray.init() was called twice: call ray.shutdown() first, or give "
                 "ignore_reinit_error=True"
             )
-        checked_runtime_env = RuntimeEnv().merge(runtime_env)
+        checked_runtime_env = read_submitted().merge(runtime_env)
         with ExitStack() as cleanup:
             has_started_job = _enter_job(address, log_to_driver, cleanup)
             settings = ProgramSettings(
                 namespace=namespace or os.environ.get("RAY_NAMESPACE") or str(uuid.uuid4()),
-                runtime_env=checked_runtime_env,
+                runtime_env=_add_program_python(checked_runtime_env),
                 changed_variables=find_changed_variables(),
                 has_device_mask=MASK_VARIABLE in os.environ,
                 has_thread_count="OMP_NUM_THREADS" in os.environ,
@@ -208,7 +208,16 @@ def shutdown() -> None:
             session.close()
 
 
-def _read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
+def _add_program_python(runtime_env: RuntimeEnv) -> RuntimeEnv:
+    """Return `runtime_env` with this program's Python, unless it names another."""
+    if runtime_env.py_executable is not None:
+        return runtime_env
+    has_other_hosts = bool(context.get_identity().host_address)
+    command = program_python.find_command(has_other_hosts=has_other_hosts)
+    return runtime_env._replace(py_executable=command)
+
+
+def read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
     """Return the amounts among the options of `init`, by the runtime's names. Refuse the rest."""
     amounts: dict[str, float] = {}
     for name, value in host_options.items():
@@ -231,7 +240,7 @@ def _enter_job(address: str | None, prints_output: bool, cleanup: ExitStack) -> 
 
     if address is None or address == "auto":
         address = os.environ.get("RAY_ADDRESS") or address
-    if address is not None and "://" in address:
+    if address is not None and address.startswith("ray://"):
         refuse(f"Ray Client ({address})", "run the program on a host of the job")
     if context.get_identity() is not None:
         return False
@@ -243,6 +252,9 @@ def _enter_job(address: str | None, prints_output: bool, cleanup: ExitStack) -> 
     if address in _ADDRESSES_OF_NO_JOB:
         cleanup.enter_context(implicit_job.use(None, {"output": prints_output}))
         return True
+    # A launch script exports such an address for `ray job submit`, so it is fine in a job.
+    if address is not None and "://" in address:
+        refuse(f"the address of a Ray cluster ({address})", "use `peer-runtime launch --as-ray`")
     if address == "auto":
         raise ConnectionError(
             "ray.init(address='auto'): this program runs in no job, and RAY_ADDRESS names none. "

@@ -209,9 +209,10 @@ class TaskScheduler:
             place = place._replace(needs={})  # An idle worker holds no CPUs.
         variables = frozenset(task.runtime_env.get("env_vars", {}).items())
         python = task.runtime_env.get("py_executable")
+        working_dir = task.runtime_env.get("working_dir")
         needs = frozenset(place.needs.items())
         location = (place.group, place.bundle, place.captures_children, place.host, place.soft_host)
-        key = (variables, python, needs, location)
+        key = (variables, python, working_dir, needs, location)
         if key not in self._pools:
             self._pools[key] = TaskWorkerPool(self._session, task.runtime_env, place)
             if not self._keeps_idle_workers:

@@ -10,7 +10,7 @@ Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every b
                         start_variables
     text for the user   logs, phrases, columns, strict_json
     libraries' insides  private_names checks them; running_loop and thread_frames read Python's
-    the machine         gpu, limits, syscalls
+    the machine         gpu, limits, syscalls; pythons lets other interpreters join a job
     sharded tensors     geometry computes their boxes, local_shards finds their memory,
                         memory_layouts the memory that they share, and fsdp_groups those of FSDP2
     for two features    hashing (datasets and pipelines), position_keys (datasets and checkpoints),

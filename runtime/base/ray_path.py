@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Mapping
 
+from runtime.base import pythons
 from runtime.base.version import VERSION
 
 _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
@@ -15,8 +17,32 @@ _PACKAGE_FOLDER = os.path.dirname(os.path.dirname(os.path.abspath(__file__)))
 FOLDER = os.path.join(_PACKAGE_FOLDER, "as_ray", "import-path")
 """The folder that holds the package `ray` and nothing else."""
 
+COMMAND_FOLDER = os.path.join(_PACKAGE_FOLDER, "as_ray", "bin")
+"""The folder that holds the command `ray` and nothing else."""
+
+NEEDED_MODULES = ("cloudpickle", "msgpack", "msgspec", "psutil", "zmq")
+"""What the Python of a Ray program needs, beside this package."""
+
 JOB_VARIABLE = "RUNTIME_PROVIDES_RAY"
 """The variable that marks the workers which get our `ray` from their job, and their children."""
+
+PYTHON_VARIABLE = "RUNTIME_JOB_PYTHON"
+"""In those workers, the path of the job's Python on their host."""
+
+PACKAGES_VARIABLE = "RUNTIME_JOB_PACKAGES"
+"""In those workers, the `pythons.describe_packages` of that Python."""
+
+REAL_RAY_VARIABLE = "RAY_LOG_MONITOR_MAX_OPEN_FILES"
+"""Real Ray passes this variable to `int` while it is imported, so a text in it stops the import.
+
+Nothing of ours runs in a program whose script has replaced PYTHONPATH. Only this can tell the user.
+"""
+
+_REAL_RAY_MESSAGE = (
+    "peer-runtime has stopped the import of real Ray in a job of --as-ray. PYTHONPATH has lost our "
+    "ray: where the script sets it, write PYTHONPATH=$PYTHONPATH:FOLDER"
+)
+"""The error of `int` shows at most 200 characters."""
 
 DRIVER_ROLE = "driver"
 """The role that runs the program of `launch --as-ray`."""
@@ -24,19 +50,38 @@ DRIVER_ROLE = "driver"
 ANNOUNCEMENT = f"runtime: `ray` is not Ray here, but peer-runtime {VERSION} in its place\n"
 
 
-def prepend_to_python_path(python_path: str | None) -> str:
-    """Return a value for PYTHONPATH that has `FOLDER` first, and then `python_path`."""
+def prepend_to_python_path(python_path: str | None, first: str = FOLDER) -> str:
+    """Return a value for PYTHONPATH that has the folder `first`, and then `python_path`."""
     folders = python_path.split(os.pathsep) if python_path else []
-    other_folders = [folder for folder in folders if folder != FOLDER]
-    return os.pathsep.join([FOLDER, *other_folders])
+    other_folders = [folder for folder in folders if folder != first]
+    return os.pathsep.join([first, *other_folders])
 
 
-def activate() -> None:
-    """Make this process and its children import our `ray`."""
-    other_folders = [folder for folder in sys.path if folder != FOLDER]
-    sys.path[:] = [FOLDER, *other_folders]
-    os.environ["PYTHONPATH"] = prepend_to_python_path(os.environ.get("PYTHONPATH"))
+def make_worker_variables(env: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that give our `ray` to a worker of this host, whose others are `env`."""
+    variables = {
+        "PYTHONPATH": prepend_to_python_path(env.get("PYTHONPATH")),
+        PYTHON_VARIABLE: sys.executable,
+        PACKAGES_VARIABLE: pythons.describe_packages(),
+        REAL_RAY_VARIABLE: _REAL_RAY_MESSAGE,
+    }
+    if env.get("RUNTIME_ROLE") == DRIVER_ROLE:
+        variables["PATH"] = os.pathsep.join([COMMAND_FOLDER, env.get("PATH", os.defpath)])
+    return variables
+
+
+def activate(working_dir: str | None = None) -> None:
+    """Make this process and its children import our `ray`, and then from `working_dir`."""
+    if working_dir is not None:
+        _put_first(working_dir)
+    _put_first(FOLDER)
     os.environ[JOB_VARIABLE] = "1"
+
+
+def _put_first(folder: str) -> None:
+    other_folders = [other for other in sys.path if other != folder]
+    sys.path[:] = [folder, *other_folders]
+    os.environ["PYTHONPATH"] = prepend_to_python_path(os.environ.get("PYTHONPATH"), folder)
 
 
 def announce_outside_of_jobs() -> None:

@@ -171,6 +171,9 @@ _ADVICE_BY_MISTAKEN_SCRIPT = {
 }
 """Patterns of what users write in place of a script, and what they should write."""
 
+_RAY_LAUNCH_PROGRAM_PATTERN = r"(.*/)?(bash|sh|uv)"
+"""The programs with which Ray's users start theirs. With `--as-ray` they need no `--no-python`."""
+
 
 class _FlagUse(NamedTuple):
     """One use of a flag, on the command line or in the environment."""
@@ -438,7 +441,8 @@ def _parse_program(values: Mapping[str, Any], program: list[str], problems: list
     args = tuple(program[1:])
     if not target:
         problems.append("the program's name is empty")
-    if values.get("no_python"):
+    is_launch_script = values.get("as_ray") and re.fullmatch(_RAY_LAUNCH_PROGRAM_PATTERN, target)
+    if values.get("no_python") or (is_launch_script and not values.get("module")):
         return Entry("program", target, args)
     if values.get("module"):
         if not is_module_name(target):

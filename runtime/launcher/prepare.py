@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from runtime.base.pythons import split_command
 from runtime.config import Config
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
@@ -252,8 +253,13 @@ def build_dial_settings(
     else:
         for role in load_job_file(options, facts).roles.values():
             paths += _list_required_paths(role.entry, options.workdir or role.workdir)
-            if role.python and not options.python:
+            if role.python and not options.python and not _is_command(role.python):
                 pythons.append(role.python)
+
+    # A command such as `uv run` starts only the workers, in their own directory and environment.
+    agent_python = facts.python
+    if options.python and not _is_command(options.python):
+        agent_python = options.python
 
     forwarded_env = select_forwarded_env(facts.env).items()
     startup_env = [(name, value) for name, value in forwarded_env if name.startswith(READ_AT_START)]
@@ -261,7 +267,7 @@ def build_dial_settings(
     heartbeat_timeout_s = config.coordinator.heartbeat_timeout_ms / 1000
     alive_interval_s = max(1, math.ceil(heartbeat_timeout_s / DialSettings.alive_count))
     return DialSettings(
-        python=options.python or facts.python,
+        python=agent_python,
         workdir=facts.cwd,
         pythons=tuple(pythons),
         paths=tuple(dict.fromkeys(paths)),
@@ -273,6 +279,12 @@ def build_dial_settings(
         timeout_s=options.connect_timeout,
         alive_interval_s=alive_interval_s,
     )
+
+
+def _is_command(python: str) -> bool:
+    """Tell a command from a path, which may have spaces and exist only on the other hosts."""
+    program, *arguments = split_command(python)
+    return bool(arguments) and (os.sep not in program or os.path.isfile(program))
 
 
 def _list_required_paths(entry: Entry, workdir: str | None) -> list[str]:

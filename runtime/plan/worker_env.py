@@ -145,7 +145,7 @@ def make_worker_env(
     env = {name: value for name, value in inherited.items() if name not in UNINHERITED_VARIABLES}
     env.update(planned)
     if ray_path.JOB_VARIABLE in env:
-        env["PYTHONPATH"] = ray_path.prepend_to_python_path(env.get("PYTHONPATH"))
+        env.update(ray_path.make_worker_variables(env))
     env["RUNTIME_INCARNATION"] = str(start.incarnation)
     if start.rank_variables:
         env["TORCHELASTIC_RESTART_COUNT"] = str(start.incarnation)

@@ -26,12 +26,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
 
-from runtime.base import program, syscalls
+from runtime.base import program, pythons, syscalls
 from runtime.processes import exit_handlers, family, proctable, spawn, titles
 
 _REPARENTING_TIMEOUT_S = 10.0
 _REPARENTING_POLL_INTERVAL_S = 0.0005
 _PR_SET_PTRACER = 0x59616D61
+_RUN_CODE_SCRIPT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "run_code.py")
 
 
 class ChildSpec(NamedTuple):
@@ -69,7 +70,8 @@ def read_spec(fd: int) -> ChildSpec:
 
 def make_command(python: str, spec_fd: int) -> list[str]:
     """Return the command line of a worker that is started by exec."""
-    return [python, "-c", spawn.make_bootstrap_code("runtime.processes.child", spec_fd)]
+    code = spawn.make_bootstrap_code(__name__, spec_fd, pythons.describe_packages())
+    return [python, _RUN_CODE_SCRIPT, code]
 
 
 def restore_path() -> None:
@@ -83,12 +85,13 @@ def restore_path() -> None:
         sys.path.append(root)
 
 
-def main(spec_fd: int) -> None:
+def main(spec_fd: int, job_packages: str) -> None:
     """Run a worker that was started by exec, and so has its session and standard streams.
 
     A wrapper such as `uv run` may have set variables on the way, and may stay as its parent.
     """
-    restore_path()
+    del sys.path[0]  # The bootstrap code has put the package's root there.
+    pythons.borrow_packages(job_packages)
     spec = read_spec(spec_fd)
     is_below_wrapper = os.getsid(0) != os.getpid()
     parent = os.getppid() if is_below_wrapper else spec.agent_pid

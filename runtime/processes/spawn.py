@@ -160,6 +160,7 @@ def start(
     streams: StandardStreams = _DEFAULT_STREAMS,
     pass_fds: Sequence[int] = (),
     tied: bool = False,
+    cwd: str | None = None,
 ) -> int:
     """Start a program in a session of its own, and return its pid. The caller must reap it.
 
@@ -175,6 +176,7 @@ def start(
         stdout=streams.stdout,
         stderr=streams.stderr,
         pass_fds=pass_fds,
+        cwd=cwd,
         close_fds=True,
         start_new_session=True,
     )
@@ -183,13 +185,13 @@ def start(
     return process.pid
 
 
-def make_bootstrap_code(module: str, *arguments: int, first: str | None = None) -> str:
+def make_bootstrap_code(module: str, *arguments: int | str, first: str | None = None) -> str:
     """Return code for `python -c` that calls `module.main(*arguments)` of this very package.
 
     `first` names a function ("module:function") that is called before `module` is imported. Its
     result becomes the last argument of `main`.
     """
-    main_arguments = [str(argument) for argument in arguments]
+    main_arguments = [repr(argument) for argument in arguments]
     statements = [
         "import gc, sys",
         # During imports the garbage collector would take a tenth of the time, and find nothing.

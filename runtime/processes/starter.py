@@ -13,8 +13,6 @@ import asyncio
 import logging
 import os
 import pickle
-import shlex
-import shutil
 import signal
 import socket
 import sys
@@ -22,6 +20,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
+from runtime.base import pythons
 from runtime.errors import RuntimeFault
 from runtime.job.validation import IDENTITY_ENV
 from runtime.processes import child, spawn, zygote
@@ -331,31 +330,27 @@ def _find_common_env(specs: Sequence[child.ChildSpec]) -> dict[str, str]:
 
 def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
     """Start each worker as a fresh interpreter, and return their pids."""
-    *wrapper, interpreter = _split_python_command(python)
+    *wrapper, interpreter = pythons.split_command(python)
+    if wrapper and os.sep in wrapper[0]:
+        wrapper[0] = os.path.abspath(wrapper[0])
     pids = []
     for worker in workers:
-        spec_fd = child.pack_spec(worker.spec)
+        # A command such as `uv run` looks for its project in the directory in which it starts.
+        workdir = os.path.abspath(worker.spec.workdir)
+        starts_in_workdir = bool(wrapper) and os.path.isdir(workdir)
+        spec_fd = child.pack_spec(worker.spec._replace(workdir=workdir))
         try:
             pid = spawn.start(
                 [*wrapper, *child.make_command(interpreter, spec_fd)],
                 env=worker.spec.env,
                 streams=spawn.StandardStreams(worker.stdin, worker.stdout, worker.stderr),
                 pass_fds=[spec_fd],
+                cwd=workdir if starts_in_workdir else None,
             )
         finally:
             os.close(spec_fd)
         pids.append(pid)
     return pids
-
-
-def _split_python_command(python: str) -> list[str]:
-    """Return the words of a role's `python`, which is a path or a command such as "uv run"."""
-    if shutil.which(python):
-        return [python]  # A path may have spaces.
-    try:
-        return shlex.split(python) or [python]
-    except ValueError:
-        return [python]  # It is no command line either, and fails as a path that is not found.
 
 
 def _warn_of_exec_fallback(spec: child.ChildSpec, error: _ZygoteLost) -> None:

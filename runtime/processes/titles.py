@@ -1,4 +1,4 @@
-"""Set what `ps` and `top` show for a forked process, in place of its parent's command line."""
+"""Set what `ps` and `top` show for our processes, in place of "python" and its arguments."""
 
 from __future__ import annotations
 
@@ -47,5 +47,13 @@ def set_title(worker_name: str, job_id: str) -> None:
     """
     set_command_line(f"runtime worker {worker_name} of job {job_id}")
     # This comes last, since setproctitle also sets the name, to the beginning of the title.
+    set_name(worker_name)
+
+
+def set_name(name: str) -> None:
+    """Set the name that `top` shows, and that `pkill` and `killall` look at.
+
+    Many launch scripts begin by ending all processes whose name contains "python" or "ray".
+    """
     with suppress(OSError), open("/proc/self/comm", "w") as file:
-        file.write(worker_name[:_MAX_PROCESS_NAME_LENGTH])
+        file.write(name[:_MAX_PROCESS_NAME_LENGTH])

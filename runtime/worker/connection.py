@@ -7,16 +7,14 @@ So its node starts on first use, or when it defines its first `@rpc` function.
 from __future__ import annotations
 
 import contextlib
-import importlib.util
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterable
 from functools import partial
 from queue import Empty, SimpleQueue
 from typing import TYPE_CHECKING, Any
 
-from runtime.base import gpu
+from runtime.base import gpu, pythons
 from runtime.calls import context, method
 from runtime.errors import Closed
 from runtime.worker import rank_setup
@@ -31,17 +29,6 @@ _CLOSE_TIMEOUT_S = 3.0
 _MAX_JOIN_DELAY_S = 5.0
 """How long after its node's start a script joins, even if it has not defined all its functions."""
 _MODULES_OF_NODE = ("msgpack", "msgspec", "zmq")
-
-
-def _check_modules_of_node() -> None:
-    """Name the Python and the remedy if a role's own Python lacks a module that a node needs."""
-    for name in _MODULES_OF_NODE:
-        if name not in sys.modules and importlib.util.find_spec(name) is None:
-            raise ModuleNotFoundError(
-                f"No module named {name!r} in this worker's Python, {sys.executable}: install "
-                "peer-runtime there, too",
-                name=name,
-            )
 
 
 class JobConnection:
@@ -60,7 +47,7 @@ class JobConnection:
     def start_in_background(self) -> NodeThread:
         """Start the node's thread unless it runs, and return it without waiting for the node."""
         if self._node_thread is None:
-            _check_modules_of_node()
+            pythons.check_modules(_MODULES_OF_NODE)
             from runtime.worker.node import Node
             from runtime.worker.node_thread import NodeThread
 

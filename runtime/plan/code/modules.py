@@ -15,12 +15,14 @@ from typing import Any
 
 import cloudpickle
 
+from runtime.base import pythons
 from runtime.plan.entries import find_module_files
 
 PYTHON_LIBRARY_FOLDERS = (
     os.path.dirname(os.__file__),
     *site.getsitepackages(),
     site.getusersitepackages(),
+    *pythons.borrowed_folders,
 )
 """Where the standard library and the installed packages are."""
 

@@ -3,6 +3,9 @@
 The modules of this package only name what `runtime.as_ray` defines.
 """
 
+from ray import _find_runtime  # noqa: F401 - it must come first
+
+# isort: split
 from ray import _private, actor, cloudpickle, exceptions, remote_function, runtime_env, types, util
 from runtime.as_ray import refusals
 from runtime.as_ray.actor_handle import get_actor, kill

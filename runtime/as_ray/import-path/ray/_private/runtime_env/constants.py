@@ -1,4 +1,4 @@
-"""Name the variable in which `ray job submit` describes a job. It is never set here."""
+"""Name the variable in which `ray job submit` describes a job."""
 
 from runtime.as_ray import refusals
 

@@ -1,0 +1,68 @@
+"""Let another Python take part in a job, although peer-runtime is not installed in it.
+
+The *job's Python* is the one that runs a host's agent. A role or a Ray program may run in another.
+If both have the same version, that one *borrows* the packages that it lacks.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import sys
+from collections.abc import Iterable
+
+OWN_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+_PACKAGE_FOLDER_NAMES = ("site-packages", "dist-packages")
+_DISTRIBUTION_BY_MODULE = {"zmq": "pyzmq"}
+
+borrowed_folders: list[str] = []
+"""The folders of the job's Python that `borrow_packages` has added to `sys.path`."""
+
+
+def split_command(python: str) -> list[str]:
+    """Return the words of a role's `python`, which is a path or a command such as "uv run"."""
+    import shlex  # Most workers never get here.
+
+    if os.path.isfile(python):
+        return [python]  # A path may have spaces.
+    try:
+        return shlex.split(python) or [python]
+    except ValueError:
+        return [python]  # It is no command line either, and fails as a path that is not found.
+
+
+def describe_packages() -> str:
+    """Return this Python's version and the folders of its packages, for `borrow_packages`."""
+    folders = [folder for folder in sys.path if os.path.basename(folder) in _PACKAGE_FOLDER_NAMES]
+    return os.pathsep.join([OWN_VERSION, *folders])
+
+
+def borrow_packages(description: str) -> None:
+    """Put the packages of the Python that has made `description` behind this one's own."""
+    version, *folders = description.split(os.pathsep)
+    if version != OWN_VERSION:
+        return  # Their compiled modules would not load.
+    for folder in folders:
+        if folder not in sys.path:
+            sys.path.append(folder)
+            borrowed_folders.append(folder)
+    if _ROOT not in sys.path:  # This package runs from a checkout.
+        sys.path.append(_ROOT)
+
+
+def check_modules(names: Iterable[str]) -> None:
+    """Raise `ModuleNotFoundError`, and say what to add, if this Python lacks any of `names`."""
+    unimported = [name for name in names if name not in sys.modules]
+    missing = [name for name in unimported if importlib.util.find_spec(name) is None]
+    if not missing:
+        return
+    distributions = [_DISTRIBUTION_BY_MODULE.get(name, name) for name in missing]
+    raise ModuleNotFoundError(
+        f"No module named {missing[0]!r} in {sys.executable}, which can borrow packages only from "
+        f"a job that also runs on Python {OWN_VERSION}. Add them with `pip install "
+        f"{' '.join(distributions)}` or `uv run --with {','.join(distributions)}`, or install "
+        f"peer-runtime for Python {OWN_VERSION} and launch the job with that",
+        name=missing[0],
+    )

@@ -124,6 +124,8 @@ def _is_off_the_import_path(module: ModuleType) -> bool:
     has_run_python_code = "__builtins__" in vars(module)
     if name == "__main__" or not has_run_python_code or is_installed(module):
         return False
+    if name.partition(".")[0] == "runtime":
+        return False  # Every worker has this package, even if its path leads to another or none.
     file: str | None = vars(module).get("__file__")
     files_on_path = find_module_files(name, sys.path)
     if len(files_on_path) > name.count("."):

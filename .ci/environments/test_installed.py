@@ -16,3 +16,7 @@ def test_jobs_import_the_wheel(write, run_job, shell):
     write("where.py", "import runtime\nprint(runtime.__file__)")
     assert INSTALLED in run_job("where.py")
     assert INSTALLED in shell("peer-runtime launch where.py")
+
+
+def test_the_wheel_has_the_command_ray(shell):
+    assert "node_" in shell("peer-runtime launch --as-ray sh -c 'ray status'")

@@ -26,7 +26,7 @@ def find_command(*, has_other_hosts: bool) -> str | None:
         parent_words = parent_line.removesuffix("\0").split("\0")
         uv_command = extract_uv_command(parent_words, sys.orig_argv)
         if uv_command is not None:
-            return shlex.join(uv_command)
+            return shlex.join(_name_project(uv_command))
     return shlex.join([sys.executable])
 
 
@@ -55,6 +55,16 @@ def extract_uv_command(parent_words: Sequence[str], own_words: Sequence[str]) ->
         elif word not in _UV_FLAGS_OF_PROGRAM and not word.startswith("--directory="):
             kept.append(word)
     return kept
+
+
+def _name_project(uv_command: list[str]) -> list[str]:
+    """Add this environment's project, which uv may have found by the place of the script."""
+    project = os.path.dirname(sys.prefix)
+    is_chosen = any(word.startswith(("--project", "--no-project")) for word in uv_command)
+    if is_chosen or not os.path.isfile(os.path.join(project, "pyproject.toml")):
+        return uv_command
+    options_start = uv_command.index("run") + 1
+    return [*uv_command[:options_start], "--project", project, *uv_command[options_start:]]
 
 
 def _locate(python: str) -> tuple[str, str]:

@@ -7,15 +7,20 @@ If both have the same version, that one *borrows* the packages that it lacks.
 from __future__ import annotations
 
 import importlib.util
+import itertools
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 OWN_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
-_ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+"""The folder that contains the package."""
+
 _PACKAGE_FOLDER_NAMES = ("site-packages", "dist-packages")
 _DISTRIBUTION_BY_MODULE = {"zmq": "pyzmq"}
+_UV_OPTIONS_WITH_PATH = ("-p", "--python", "--project", "--directory")
+"""The value of these options may end in "python", without being the program to run."""
 
 borrowed_folders: list[str] = []
 """The folders of the job's Python that `borrow_packages` has added to `sys.path`."""
@@ -28,9 +33,26 @@ def split_command(python: str) -> list[str]:
     if os.path.isfile(python):
         return [python]  # A path may have spaces.
     try:
-        return shlex.split(python) or [python]
+        words = shlex.split(python) or [python]
     except ValueError:
         return [python]  # It is no command line either, and fails as a path that is not found.
+
+    # `uv run` has no option `-c`. Given a script of ours, it would choose that script's project.
+    if _is_uv_run_without_python(words):
+        words.append("python")
+    return words
+
+
+def _is_uv_run_without_python(words: Sequence[str]) -> bool:
+    names = [os.path.basename(word) for word in words]
+    if "uv" not in names or "run" not in names:
+        return False
+    for previous, word in itertools.pairwise(words):
+        is_python = os.path.basename(word).rstrip("0123456789.") == "python"
+        is_option = word.startswith("-") or previous in _UV_OPTIONS_WITH_PATH
+        if is_python and not is_option:
+            return False
+    return True
 
 
 def describe_packages() -> str:
@@ -48,8 +70,8 @@ def borrow_packages(description: str) -> None:
         if folder not in sys.path:
             sys.path.append(folder)
             borrowed_folders.append(folder)
-    if _ROOT not in sys.path:  # This package runs from a checkout.
-        sys.path.append(_ROOT)
+    if ROOT not in sys.path:  # This package runs from a checkout.
+        sys.path.append(ROOT)
 
 
 def check_modules(names: Iterable[str]) -> None:

@@ -9,7 +9,6 @@ Starting and ending processes:
     starter.py      starts workers by fork or by exec; it is the agent's side of the zygote
     zygote.py       the fork server, which imports torch once
     child.py        what a new worker process does before its `main`
-    run_code.py     the script with which a worker is executed, in place of `python -c`
     exit_handlers.py  runs the exit handlers of C libraries when a worker ends
     titles.py       what `ps` and `top` show for our processes
     tunables.py     the C library's settings for workers

@@ -32,7 +32,10 @@ from runtime.processes import exit_handlers, family, proctable, spawn, titles
 _REPARENTING_TIMEOUT_S = 10.0
 _REPARENTING_POLL_INTERVAL_S = 0.0005
 _PR_SET_PTRACER = 0x59616D61
-_RUN_CODE_SCRIPT = os.path.join(os.path.dirname(os.path.abspath(__file__)), "run_code.py")
+_VERSION_CHECK_CODE = (
+    "import sys; sys.version_info < (3, 11) and "
+    "sys.exit('peer-runtime needs Python 3.11 or newer, and ' + sys.executable + ' is older')"
+)
 
 
 class ChildSpec(NamedTuple):
@@ -71,7 +74,7 @@ def read_spec(fd: int) -> ChildSpec:
 def make_command(python: str, spec_fd: int) -> list[str]:
     """Return the command line of a worker that is started by exec."""
     code = spawn.make_bootstrap_code(__name__, spec_fd, pythons.describe_packages())
-    return [python, _RUN_CODE_SCRIPT, code]
+    return [python, "-c", f"{_VERSION_CHECK_CODE}; {code}"]
 
 
 def restore_path() -> None:

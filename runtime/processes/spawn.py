@@ -20,11 +20,9 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from runtime.base import limits, syscalls
+from runtime.base.pythons import ROOT as ROOT
 from runtime.processes import proctable
 from runtime.processes.tunables import make_zygote_variables
-
-ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-"""The folder that contains the package."""
 
 WARNING_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 """The signals with which a scheduler announces the end of a job (Slurm's `--signal`)."""

@@ -1,22 +1,22 @@
-"""Unchanged verl from PyPI trains by GRPO on our `ray`.
+"""Unchanged verl from PyPI trains by GRPO on our `ray`, on two hosts and by `ray job submit`.
 
-The run has two FSDP2 ranks on pretended GPUs, TransferQueue, an agent loop, a reward worker and a
-rollout server. A tiny random model is rewarded for one of its 16 words. `verl_on_cpu/` holds that
-task, and the plug-in that lets verl run without GPUs and vLLM.
+The run has an FSDP2 rank on a pretended GPU of each host, TransferQueue, an agent loop, a reward
+worker and a rollout server. A tiny random model is rewarded for one of its 16 words. `verl_on_cpu/`
+holds that task, and the plug-in that lets verl run without GPUs and vLLM.
 """
 
 import json
 import os
 import subprocess
 import sys
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
 from tests.support import venvs
-from tests.support.job import ROOT, Job
-from tests.support.needs import need_root
+from tests.support.hosts import Hosts
+from tests.support.hosts_job import HostsJob
+from tests.support.job import ROOT
 
 PLUGIN_FOLDER = Path(__file__).parent / "verl_on_cpu"
 STEPS = 12
@@ -62,13 +62,18 @@ OVERRIDES = [
     "transfer_queue.backend.SimpleStorage.num_data_storage_units=1",
     "trainer.device=cpu",
     "trainer.logger=file",
-    "trainer.nnodes=1",
-    "trainer.n_gpus_per_node=2",
+    "trainer.nnodes=2",
+    "trainer.n_gpus_per_node=1",
     "trainer.val_before_train=False",
     f"trainer.total_training_steps={STEPS}",
-    "ray_kwargs.ray_init.num_cpus=16",
-    "+ray_kwargs.ray_init.num_gpus=2",
 ]
+
+SCRIPT = """
+export RAY_ADDRESS=http://127.0.0.1:8265
+ray start --head --num-cpus 8 --num-gpus 1
+ray start --address host1:6379 --node-ip-address host2 --num-cpus 8 --num-gpus 1
+ray job submit --address="$RAY_ADDRESS" --runtime-env-json="$(cat env.json)" --no-wait -- "$@"
+"""
 
 ACTOR_CLASSES = [
     "AgentLoopWorkerTQ",
@@ -98,7 +103,7 @@ def read_rewards(metrics_file: Path) -> list[float]:
     return [record["data"]["critic/rewards/mean"] for record in records]
 
 
-def list_actor_classes(job: Job) -> list[str]:
+def list_actor_classes(job: HostsJob) -> list[str]:
     """Return the class of each actor that was a worker of the job, by the names of their logs."""
     role_folders = (job.logs / "latest" / "attempt_0").iterdir()
     names = [folder.name.partition(".")[0] for folder in role_folders]
@@ -106,8 +111,7 @@ def list_actor_classes(job: Job) -> list[str]:
 
 
 @pytest.mark.timeout(1800)
-def test_grpo_raises_the_reward(launch: Callable[..., Job], tmp_path: Path) -> None:
-    need_root()
+def test_grpo_raises_the_reward(hosts: Hosts, tmp_path: Path) -> None:
     import_path = [PLUGIN_FOLDER, install_verl(), ROOT]
     variables = VARIABLES | {
         "PYTHONPATH": os.pathsep.join(map(str, import_path)),
@@ -116,10 +120,17 @@ def test_grpo_raises_the_reward(launch: Callable[..., Job], tmp_path: Path) -> N
     make_task = [sys.executable, PLUGIN_FOLDER / "make_task.py"]
     subprocess.run(make_task, cwd=tmp_path, env=os.environ | variables, check=True)
 
-    # If real Ray were installed and a fault let it start, it would ask addresses on the internet.
-    program = ["-m", "verl.trainer.main_ppo", *OVERRIDES]
-    job = launch("--as-ray", *program, env=variables, offline=True)
-    assert job.wait(JOB_TIMEOUT_S) == 0, job.describe()
+    runtime_env = {"working_dir": ".", "env_vars": variables}
+    (tmp_path / "env.json").write_text(json.dumps(runtime_env))
+    (tmp_path / "run.sh").write_text(SCRIPT)
+    program = [sys.executable, "-m", "verl.trainer.main_ppo", *OVERRIDES]
+    words = ["--as-ray", "--hosts", "host1,host2", "bash", "-e", "run.sh", *program]
+    job = HostsJob(hosts, *words, cwd=tmp_path)
+    try:
+        assert job.wait(JOB_TIMEOUT_S) == 0, job.describe()
+        job.assert_nothing_left()
+    finally:
+        job.close()
 
     # A model that learns nothing gets 1/16, with a standard deviation of 0.015 over the 256 tokens
     # of a step. One that learns passes the second limit at about half of the steps.
@@ -130,4 +141,3 @@ def test_grpo_raises_the_reward(launch: Callable[..., Job], tmp_path: Path) -> N
 
     assert list_actor_classes(job) == ACTOR_CLASSES
     assert "Traceback" not in job.err, job.describe()
-    job.assert_nothing_left()

@@ -24,7 +24,6 @@ from collections.abc import Callable, Mapping, Sequence
 from glob import glob
 from pathlib import Path
 
-from bench.offline import wrap as wrap_offline
 from tests.support import processes, shared_memory
 from tests.support.processes import Process
 
@@ -86,9 +85,8 @@ class Job:
     `options` are the arguments after `-m runtime.launch` (or another `program`). `terminal=True`
     gives it a controlling terminal as its standard streams (`out` then holds both); with
     `read_output=False` the test reads `popen.stdout` and `popen.stderr` itself; `out_file` takes
-    stdout instead of a pipe; `offline=True` leaves it no network but a loopback of its own. The
-    runtime directory and TMPDIR are this job's own, so that what is left in them is known to be
-    its.
+    stdout instead of a pipe. The runtime directory and TMPDIR are this job's own, so that what is
+    left in them is known to be its.
     """
 
     def __init__(
@@ -101,7 +99,6 @@ class Job:
         read_output: bool = True,
         out_file: Path | None = None,
         program: str = "runtime.launch",
-        offline: bool = False,
     ) -> None:
         self.cwd, self.logs = cwd, cwd / "logs"
         self.marker = f"{MARKER}={uuid.uuid4().hex}"
@@ -116,8 +113,6 @@ class Job:
         self._master = -1
         self.argv = [sys.executable, "-m", program, "--log-dir", str(self.logs)]
         self.argv += [str(option) for option in options]
-        if offline:
-            self.argv = wrap_offline(self.argv)
         self.started = time.monotonic()
         self.popen = self._start(self._environment(env or {}), terminal, out_file)
         self._streams = self._collect(terminal) if read_output else []

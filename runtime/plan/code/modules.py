@@ -28,6 +28,8 @@ PYTHON_LIBRARY_FOLDERS = (
 
 _LIBRARY_PREFIXES = tuple(os.path.join(folder, "") for folder in PYTHON_LIBRARY_FOLDERS)
 
+_OWN_PREFIX = os.path.join(pythons.ROOT, "runtime", "")
+
 _INITIAL_SYS_PATH = frozenset(map(os.path.abspath, sys.path))
 """`sys.path` before this process has started any worker. Every worker gets at least these."""
 
@@ -124,9 +126,9 @@ def _is_off_the_import_path(module: ModuleType) -> bool:
     has_run_python_code = "__builtins__" in vars(module)
     if name == "__main__" or not has_run_python_code or is_installed(module):
         return False
-    if name.partition(".")[0] == "runtime":
-        return False  # Every worker has this package, even if its path leads to another or none.
     file: str | None = vars(module).get("__file__")
+    if file is not None and file.startswith(_OWN_PREFIX):
+        return False  # Every worker has this package, even if its path leads to another or none.
     files_on_path = find_module_files(name, sys.path)
     if len(files_on_path) > name.count("."):
         # The path may lead to another file of the same name.

@@ -2,7 +2,6 @@
 
 import os
 import re
-import sys
 from contextlib import ExitStack
 
 import psutil
@@ -109,13 +108,6 @@ def test_an_error_whose_constructor_does_not_take_its_args_keeps_its_class():
     with pytest.raises(Refused, match="status 429") as caught:
         ray.get(Fragile.remote().__ray_call__.remote(fail))
     assert caught.value.cause.status == 429
-
-
-def test_a_python_that_lacks_our_dependencies_is_named():
-    without_packages = {"py_executable": f"{sys.executable} -I -S"}
-    actor = Fragile.options(runtime_env=without_packages).remote()
-    with pytest.raises(ActorDiedError, match=f"Python, {sys.executable}: install peer-runtime"):
-        ray.get(actor.add.remote())
 
 
 def test_a_crash_does_not_take_the_answers_of_the_calls_before_it():

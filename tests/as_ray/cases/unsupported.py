@@ -24,7 +24,7 @@ class Idle:
         ({"memory": 2**30}, "leave it out"),
         ({"num_gpu": 1}, "did you mean num_gpus"),
         ({"runtime_env": {"pip": ["emoji"]}}, "install the packages"),
-        ({"runtime_env": {"working_dir": "."}}, "--sync"),
+        ({"runtime_env": {"working_dir": "s3://bucket/code.zip"}}, "--sync"),
         ({"runtime_env": {"image_uri": "x"}}, "env_vars and py_executable"),
     ],
 )
@@ -62,23 +62,21 @@ def test_the_libraries_of_ray_do_not_exist():
             getattr(ray, name)
 
 
-@pytest.mark.parametrize(
-    ("arguments", "advice"),
-    [("start --head", "leave it out"), ("job submit -- true", "directly"), ("", "status")],
-)
-def test_the_command_of_an_installed_ray_says_what_replaces_it(arguments, advice):
+def test_the_command_of_an_installed_ray_is_ours_and_needs_a_launched_job():
     # This is the script that pip installs as `ray`.
     script = "import sys; from ray.scripts.scripts import main; sys.exit(main())"
-    command = [sys.executable, "-c", script, *arguments.split()]
+    command = [sys.executable, "-c", script, "start", "--head"]
     ended = subprocess.run(command, capture_output=True, text=True, check=False)
     assert ended.returncode == 2
-    assert re.search(f"{REFUSAL}.*{advice}", ended.stderr)
+    assert re.search(f"{REFUSAL}.*launch --as-ray", ended.stderr)
 
 
 def test_addresses_of_ray_are_refused_without_a_connection():
     ray.shutdown()
     with pytest.raises(ValueError, match=f"{REFUSAL}run the program on a host"):
         ray.init("ray://localhost:10001")
+    with pytest.raises(ValueError, match=f"{REFUSAL}use `peer-runtime launch"):
+        ray.init("http://localhost:8265")
     with pytest.raises(ConnectionError, match="An address is the id of a job"):
         ray.init("localhost:6379")
     assert not ray.is_initialized()

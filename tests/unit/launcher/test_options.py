@@ -37,6 +37,7 @@ def test_defaults_are_those_of_torchrun_with_a_grace_of_ten_seconds() -> None:
         ("--entry pkg.mod:run", Entry("object", "pkg.mod:run")),
         ("--entry pkg.mod.Cls", Entry("object", "pkg.mod:Cls")),
         ("--no-python ./a.out 1", Entry("program", "./a.out", ("1",))),
+        ("--as-ray bash -e run.sh", Entry("program", "bash", ("-e", "run.sh"))),
         ("-- --odd.py x", Entry("script", "--odd.py", ("x",))),
         ("train.py -- x", Entry("script", "train.py", ("--", "x"))),
         ("--nnodes=1 -- train.py", Entry("script", "train.py")),

@@ -199,6 +199,12 @@ def test_what_the_job_needs_on_other_hosts_is_asked_for_there() -> None:
     assert (settings.pythons, settings.paths) == (("/other",), ("w",))
 
 
+def test_a_command_as_python_is_left_to_the_workers() -> None:
+    job = '[roles.a]\nentry = "m:f"\ntotal = 1\npython = "uv run"\n'
+    settings = dialled("--hosts h1 --job job.toml", files={"job.toml": job})
+    assert settings.pythons == ()
+
+
 def test_the_files_that_options_name_are_asked_for() -> None:
     def files(line: str) -> tuple[str, ...]:
         return list_needed_files(parse_options(line.split(), {}))

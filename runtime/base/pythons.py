@@ -10,7 +10,7 @@ import importlib.util
 import itertools
 import os
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 OWN_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -18,7 +18,14 @@ ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__)
 """The folder that contains the package."""
 
 _PACKAGE_FOLDER_NAMES = ("site-packages", "dist-packages")
-_DISTRIBUTION_BY_MODULE = {"zmq": "pyzmq"}
+_DISTRIBUTION_BY_NEEDED_MODULE = {
+    "cloudpickle": "cloudpickle",
+    "msgpack": "msgpack",
+    "msgspec": "msgspec",
+    "psutil": "psutil",
+    "zmq": "pyzmq",
+}
+"""What a process needs to make and answer calls."""
 _UV_OPTIONS_WITH_PATH = ("-p", "--python", "--project", "--directory")
 """The value of these options may end in "python", without being the program to run."""
 
@@ -74,13 +81,13 @@ def borrow_packages(description: str) -> None:
         sys.path.append(ROOT)
 
 
-def check_modules(names: Iterable[str]) -> None:
-    """Raise `ModuleNotFoundError`, and say what to add, if this Python lacks any of `names`."""
-    unimported = [name for name in names if name not in sys.modules]
+def check_needed_modules() -> None:
+    """Raise `ModuleNotFoundError`, and say what to add, if this Python cannot make calls."""
+    unimported = [name for name in _DISTRIBUTION_BY_NEEDED_MODULE if name not in sys.modules]
     missing = [name for name in unimported if importlib.util.find_spec(name) is None]
     if not missing:
         return
-    distributions = [_DISTRIBUTION_BY_MODULE.get(name, name) for name in missing]
+    distributions = [_DISTRIBUTION_BY_NEEDED_MODULE[name] for name in missing]
     raise ModuleNotFoundError(
         f"No module named {missing[0]!r} in {sys.executable}, which can borrow packages only from "
         f"a job that also runs on Python {OWN_VERSION}. Add them with `pip install "

@@ -20,9 +20,6 @@ FOLDER = os.path.join(_PACKAGE_FOLDER, "as_ray", "import-path")
 COMMAND_FOLDER = os.path.join(_PACKAGE_FOLDER, "as_ray", "bin")
 """The folder that holds the command `ray` and nothing else."""
 
-NEEDED_MODULES = ("cloudpickle", "msgpack", "msgspec", "psutil", "zmq")
-"""What the Python of a Ray program needs, beside this package."""
-
 JOB_VARIABLE = "RUNTIME_PROVIDES_RAY"
 """The variable that marks the workers which get our `ray` from their job, and their children."""
 

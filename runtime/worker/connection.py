@@ -28,7 +28,6 @@ if TYPE_CHECKING:
 _CLOSE_TIMEOUT_S = 3.0
 _MAX_JOIN_DELAY_S = 5.0
 """How long after its node's start a script joins, even if it has not defined all its functions."""
-_MODULES_OF_NODE = ("msgpack", "msgspec", "zmq")
 
 
 class JobConnection:
@@ -47,7 +46,7 @@ class JobConnection:
     def start_in_background(self) -> NodeThread:
         """Start the node's thread unless it runs, and return it without waiting for the node."""
         if self._node_thread is None:
-            pythons.check_modules(_MODULES_OF_NODE)
+            pythons.check_needed_modules()
             from runtime.worker.node import Node
             from runtime.worker.node_thread import NodeThread
 

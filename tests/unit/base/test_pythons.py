@@ -33,9 +33,12 @@ def test_only_the_same_version_borrows_and_its_own_packages_come_first(monkeypat
     assert sys.path == ["/own", "/job/site-packages", pythons.ROOT]
 
 
-def test_all_missing_packages_are_named_with_the_way_to_add_them():
-    with pytest.raises(ModuleNotFoundError, match="`uv run --with no_such,nor_such`"):
-        pythons.check_modules(["json", "no_such", "nor_such"])
+def test_all_missing_packages_are_named_with_the_way_to_add_them(monkeypatch):
+    monkeypatch.setattr(sys, "path", [])
+    for name in ("psutil", "zmq"):
+        monkeypatch.delitem(sys.modules, name, raising=False)
+    with pytest.raises(ModuleNotFoundError, match=r"`uv run --with \S*psutil,pyzmq`"):
+        pythons.check_needed_modules()
 
 
 def test_the_error_that_stops_real_ray_shows_the_whole_advice():

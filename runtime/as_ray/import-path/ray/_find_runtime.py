@@ -20,4 +20,4 @@ finally:
     del sys.path[0]
 
 pythons.borrow_packages(os.environ.get(ray_path.PACKAGES_VARIABLE, ""))
-pythons.check_modules(ray_path.NEEDED_MODULES)
+pythons.check_needed_modules()

@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from runtime.base.pythons import split_command
 from runtime.config import Config
 from runtime.errors import ConfigError
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
@@ -257,8 +258,13 @@ def build_dial_settings(
     else:
         for role in load_job_file(options, facts).roles.values():
             paths += _list_required_paths(role.entry, options.workdir or role.workdir)
-            if role.python and not options.python:
+            if role.python and not options.python and not _is_command(role.python):
                 pythons.append(role.python)
+
+    # A command such as `uv run` starts only the workers, in their own directory and environment.
+    agent_python = facts.python
+    if options.python and not _is_command(options.python):
+        agent_python = options.python
 
     # These become a part of ssh's command line, which other users can read.
     read_at_start = {
@@ -271,7 +277,7 @@ def build_dial_settings(
     heartbeat_timeout_s = config.coordinator.heartbeat_timeout_ms / 1000
     alive_interval_s = max(1, math.ceil(heartbeat_timeout_s / DialSettings.alive_count))
     return DialSettings(
-        python=options.python or facts.python,
+        python=agent_python,
         workdir=facts.cwd,
         pythons=tuple(pythons),
         paths=tuple(dict.fromkeys(paths)),
@@ -284,6 +290,12 @@ def build_dial_settings(
         timeout_s=options.connect_timeout,
         alive_interval_s=alive_interval_s,
     )
+
+
+def _is_command(python: str) -> bool:
+    """Tell a command from a path, which may have spaces and exist only on the other hosts."""
+    program, *arguments = split_command(python)
+    return bool(arguments) and (os.sep not in program or os.path.isfile(program))
 
 
 def _list_required_paths(entry: Entry, workdir: str | None) -> list[str]:

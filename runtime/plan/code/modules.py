@@ -15,16 +15,20 @@ from typing import Any
 
 import cloudpickle
 
+from runtime.base import pythons
 from runtime.plan.entries import find_module_files
 
 PYTHON_LIBRARY_FOLDERS = (
     os.path.dirname(os.__file__),
     *site.getsitepackages(),
     site.getusersitepackages(),
+    *pythons.borrowed_folders,
 )
 """Where the standard library and the installed packages are."""
 
 _LIBRARY_PREFIXES = tuple(os.path.join(folder, "") for folder in PYTHON_LIBRARY_FOLDERS)
+
+_OWN_PREFIX = os.path.join(pythons.ROOT, "runtime", "")
 
 _INITIAL_SYS_PATH = frozenset(map(os.path.abspath, sys.path))
 """`sys.path` before this process has started any worker. Every worker gets at least these."""
@@ -123,6 +127,8 @@ def _is_off_the_import_path(module: ModuleType) -> bool:
     if name == "__main__" or not has_run_python_code or is_installed(module):
         return False
     file: str | None = vars(module).get("__file__")
+    if file is not None and file.startswith(_OWN_PREFIX):
+        return False  # Every worker has this package, even if its path leads to another or none.
     files_on_path = find_module_files(name, sys.path)
     if len(files_on_path) > name.count("."):
         # The path may lead to another file of the same name.

@@ -17,6 +17,7 @@ An actor is a temporary role of one worker, and an `ObjectRef` wraps a future. B
     tasks                 remote_function, task_functions, task_scheduler, cpu_budget,
                           task_workers, task_runner
     hosts and bundles     hosts, placement_groups
-    helpers of Ray        shared_queue, actor_pool, introspection, metrics
+    helpers of Ray        shared_queue, actor_pool, introspection, metrics, and
+                          `integrations/ray_collective.py`, which needs another feature
     errors                exceptions, failures, refusals, command
 """

@@ -184,6 +184,8 @@ def _connect(current: session.RaySession, handle: ActorHandle[Any]) -> RoleActor
         raw=True,
         blocks=False,
         keeps_order=outline.keeps_order,
+        runs_in_turn=outline.keeps_order,
+        fails_program_at_exit=False,  # `ray.shutdown` kills the actor, whatever it still runs.
         retry=retries,
         idempotent=retries > 0,
     )

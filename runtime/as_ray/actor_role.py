@@ -205,7 +205,8 @@ def _build_role(
         variables.pop(MASK_VARIABLE, None)
     if not settings.has_thread_count:
         # Otherwise each of many actors would start a thread for each core.
-        variables.setdefault("OMP_NUM_THREADS", str(max(1, int(needs.get("cpu", 0)))))
+        cpus = options.get("num_cpus", needs.get(CPU, 0))  # The role of a task may hold none.
+        variables.setdefault("OMP_NUM_THREADS", str(max(1, int(cpus))))
 
     max_restarts = options.get("max_restarts", 0)
     restart = Restart("never", 0)

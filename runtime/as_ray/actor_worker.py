@@ -139,7 +139,8 @@ class ActorWorker:
         mailbox = self._session.endpoint.mailbox
         if mailbox.count_pending():
             queued_calls = get_current_call().limit or ()
-            if len(queued_calls) < _BURST_CALLS:
+            # A crash costs the oldest unanswered call a retry, and that must be the one that ran.
+            if len(queued_calls) < _BURST_CALLS or self._setup.max_task_retries > 0:
                 futures.run(asyncio.sleep(0), mailbox.loop)
         return handler(*args, **kwargs)
 

@@ -9,7 +9,19 @@ from typing import Any
 
 from runtime.as_ray import exceptions
 from runtime.base.program import PACKAGE_FOLDER
-from runtime.errors import Closed, MisuseError, PeerLostError, RemoteError, ValueLostError
+from runtime.errors import (
+    Closed,
+    MisuseError,
+    PeerLostError,
+    RemoteError,
+    ValueLostError,
+    WireError,
+)
+from runtime.wire import codec
+from runtime.wire.value_format import USER_CODE_ERRORS
+from runtime.wire.values import encode_as_pickle
+
+_Pickled = tuple[bytes, list[bytes]]
 
 _CANCELLED_TYPE_NAMES = (
     "concurrent.futures._base.CancelledError",
@@ -21,20 +33,61 @@ _CANCELLED_TYPE_NAMES = (
 class UserCodeFailure(Exception):
     """Wraps an error of the user's code, in the process of an actor or a task.
 
-    The runtime sends each attribute of an error by itself, and leaves out those that cannot be
-    rebuilt. So the user's error travels twice: pickled, and in parts that need no constructor.
+    An error may fail to be pickled or rebuilt. So it travels twice: whole, and in parts that need
+    no constructor. Both stay pickled at the caller, so that each read gets an error of its own.
     """
 
-    def __init__(self, function_name: str, error: BaseException) -> None:
+    def __init__(
+        self, function_name: str, error: BaseException, task: tuple[str, int] | None = None
+    ) -> None:
         super().__init__(f"{function_name}() raised {_summarize(error)}")
         self.function_name = function_name
+        self.task = task
+        """If a task has raised it, the name of its worker and its number."""
         self.traceback_text = format_traceback(function_name, error)
         if isinstance(error, exceptions.RayTaskError):  # It comes from a nested call.
             error = error.cause
-        self.original = error
         self.original_class = type(error)
-        self.original_args = error.args
-        self.original_attributes = vars(error)
+        self.pickled_original = _pickle(error)
+        self.pickled_args = _pickle(error.args)
+        self.pickled_attributes = _pickle(vars(error))
+
+    def get_original_class(self) -> type[BaseException]:
+        """Return the class of the user's error, or `RayError` if that has not arrived."""
+        kind: type[BaseException] = vars(self).get("original_class", exceptions.RayError)
+        return kind
+
+    def restore_original(self) -> BaseException:
+        """Return a new copy of the user's error, from what has arrived of it."""
+        original = _unpickle(self.pickled_original, None)
+        if isinstance(original, BaseException):
+            return original
+        if "original_class" not in vars(self):
+            return exceptions.RayError(self.traceback_text)
+        args = _unpickle(self.pickled_args, ())
+        rebuilt: BaseException = exceptions.create_without_constructor(self.original_class, args)
+        vars(rebuilt).update(_unpickle(self.pickled_attributes, {}))
+        return rebuilt
+
+
+def _pickle(value: object) -> _Pickled | None:
+    """Return a pickle of `value`, or None if it has none."""
+    try:
+        body, buffers = encode_as_pickle(value)
+    except USER_CODE_ERRORS:
+        return None
+    return body, [bytes(buffer) for buffer in buffers]
+
+
+def _unpickle(pickled: _Pickled | None, default: Any) -> Any:
+    """Return a new copy of a pickled value, or `default` if it cannot be rebuilt here."""
+    if pickled is None:
+        return default
+    body, buffers = pickled
+    try:
+        return codec.decode(body, [bytearray(buffer) for buffer in buffers])
+    except WireError:
+        return default
 
 
 def format_traceback(function_name: str, error: BaseException) -> str:
@@ -65,11 +118,11 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
     users mean that there is no cluster.
     """
     if isinstance(error, UserCodeFailure):
-        cause = _restore_original(vars(error))
+        cause = error.restore_original()
         task_error = exceptions.RayTaskError(error.function_name, error.traceback_text, cause)
         return task_error.as_instanceof_cause()
     if isinstance(error, exceptions.RayError):
-        return copy.copy(error)
+        return copy.deepcopy(error)
     if isinstance(error, ValueLostError):
         lost = exceptions.OwnerDiedError(reference_id, error.owner)
         lost.add_note(error.reason)
@@ -77,7 +130,7 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
     if isinstance(error, PeerLostError):
         return exceptions.ActorDiedError(_describe_death(error))
     if isinstance(error, RemoteError) and error.type_name in _CANCELLED_TYPE_NAMES:
-        return exceptions.TaskCancelledError()
+        return make_cancellation_error()
     if isinstance(error, MisuseError):  # A result cannot be pickled, for example.
         return exceptions.RayTaskError("", str(error), TypeError(str(error))).as_instanceof_cause()
     if isinstance(error, Closed):
@@ -92,14 +145,7 @@ def _describe_death(error: PeerLostError) -> str:
     return f"the actor {error.role} has died{place}: {error.cause}"
 
 
-def _restore_original(arrived: dict[str, Any]) -> BaseException:
-    """Return the user's error from those attributes of a `UserCodeFailure` that have arrived."""
-    original: BaseException | None = arrived.get("original")
-    if isinstance(original, BaseException):
-        return original
-    if "original_class" not in arrived:
-        return exceptions.RayError(arrived["traceback_text"])
-    args = arrived.get("original_args", ())
-    rebuilt: BaseException = exceptions.create_without_constructor(arrived["original_class"], args)
-    vars(rebuilt).update(arrived.get("original_attributes", {}))
-    return rebuilt
+def make_cancellation_error() -> exceptions.RayError:
+    """Return a `TaskCancelledError` that is a `RayTaskError`, as Ray's is once a call has begun."""
+    cause = exceptions.TaskCancelledError()
+    return exceptions.RayTaskError("", str(cause), cause).as_instanceof_cause()

@@ -12,7 +12,7 @@ from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 from runtime.as_ray import failures
-from runtime.as_ray.exceptions import RaySystemError, TaskCancelledError
+from runtime.as_ray.exceptions import RaySystemError
 from runtime.base.threads import ElasticThreadPool
 from runtime.calls import sharing
 from runtime.calls.future import Future
@@ -103,7 +103,7 @@ class ObjectRef(Waitable, Generic[T]):
     def _read(self) -> T:
         """Return a private copy of the value, or raise the error. The future must be done."""
         if self._future.cancelled():
-            raise TaskCancelledError
+            raise failures.make_cancellation_error()
         error = self._future.exception()
         if error is not None:
             raise failures.translate(error, self.hex())

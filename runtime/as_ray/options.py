@@ -23,7 +23,7 @@ _ADVICE_BY_OPTION = {
     "object_store_memory": "leave it out, since there is no object store",
     "accelerator_type": "choose the host with a NodeAffinitySchedulingStrategy",
     "label_selector": "choose the host with a NodeAffinitySchedulingStrategy",
-    "retry_exceptions": "catch the error and call again; only a dead process causes a retry",
+    "retry_exceptions": "catch the error and call again, or use a task, which has this option",
     "tensor_transport": "leave it out, or send the tensors with torch.distributed",
     "enable_tensor_transport": "leave it out, or send the tensors with torch.distributed",
 }
@@ -83,6 +83,16 @@ def _check_num_returns(name: str, value: Any) -> None:
         _check_whole_number_from(0)(name, value)
 
 
+def _check_retry_exceptions(name: str, value: Any) -> None:
+    if isinstance(value, bool):
+        return
+    if not isinstance(value, list | tuple):
+        raise TypeError(f"{name} must be True, False or a list of classes, not {value!r:.60}")
+    for kind in value:
+        if not (isinstance(kind, type) and issubclass(kind, Exception)):
+            raise ValueError(f"{name} has {kind!r:.60}: allowed are subclasses of Exception")
+
+
 def _check_runtime_env(name: str, value: Any) -> None:
     # What it cannot have is refused only at `.remote()`, since a class may never be started.
     runtime_env.check_types(value)
@@ -114,6 +124,8 @@ ACTOR_OPTIONS: dict[str, OptionCheck] = {
 }
 TASK_OPTIONS: dict[str, OptionCheck] = {
     **_COMMON_OPTIONS,
+    "max_calls": _check_whole_number_from(0),
+    "retry_exceptions": _check_retry_exceptions,
     "num_returns": _check_num_returns,
     "max_retries": _check_whole_number_from(-1),
 }

@@ -23,10 +23,11 @@ from runtime.as_ray.task_scheduler import SubmittedTask, get_scheduler
 from runtime.calls import sharing, submit
 from runtime.calls.outgoing import CallOptions
 from runtime.calls.references.arguments import list_direct_futures
+from runtime.control.membership.records import ACCELERATOR
 from runtime.errors import MisuseError
 
 _DEFAULT_MAX_RETRIES = 3
-_CALL_OPTIONS = CallOptions(raw=True, blocks=False)
+_CALL_OPTIONS = CallOptions(raw=True, blocks=False, fails_program_at_exit=False)
 
 _task_numbers = itertools.count(1)
 
@@ -74,6 +75,8 @@ class RemoteFunction:
             call = self._prepare_call("run", [header, *args], kwargs)
 
         max_retries = options.get("max_retries", _DEFAULT_MAX_RETRIES)
+        # Only the end of its process surely frees the memory of a GPU.
+        default_max_calls = 1 if ACCELERATOR in place.needs else 0
         task = SubmittedTask(
             number=header.number,
             function=function,
@@ -83,6 +86,8 @@ class RemoteFunction:
             place=place,
             runtime_env=runtime_env.to_dict(),
             retries_left=math.inf if max_retries == -1 else max_retries,
+            retried_errors=_read_retried_errors(options.get("retry_exceptions", False)),
+            max_calls=options.get("max_calls", default_max_calls),
         )
         references = results.hand_out()
         get_scheduler().submit(task)
@@ -90,6 +95,10 @@ class RemoteFunction:
 
     def options(self, **given: Any) -> RemoteFunction:
         """Return the same function, with these options in place of the decorator's."""
+        if "max_calls" in given:
+            raise ValueError(
+                "Setting 'max_calls' is not supported in '.options()': give it to @ray.remote"
+            )
         options = override_options(self._default_options, given, TASK_OPTIONS, "a task")
         variant = copy.copy(self)  # Both use one copy of the function.
         variant._default_options = _copy_options(options)
@@ -118,6 +127,13 @@ class RemoteFunction:
             return submit.prepare_call(endpoint, (), method, args, kwargs, _CALL_OPTIONS)
         except MisuseError as error:
             raise TypeError(f"{self._function_name}(): {error}") from error
+
+
+def _read_retried_errors(option: bool | Sequence[type[Exception]]) -> tuple[type[Exception], ...]:
+    """Return the classes that a checked `retry_exceptions` stands for."""
+    if isinstance(option, bool):
+        return (Exception,) if option else ()
+    return tuple(option)
 
 
 def _copy_options(options: Mapping[str, Any]) -> dict[str, Any]:

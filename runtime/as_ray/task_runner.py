@@ -18,6 +18,7 @@ from runtime.as_ray.task_functions import fetch_function
 from runtime.base import waits
 from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop
+from runtime.calls.directory import get_actor_name
 from runtime.calls.method import is_internal
 from runtime.calls.references.ledger import Reference
 from runtime.calls.stream_producer import NEXT_ITEMS_METHOD
@@ -50,6 +51,7 @@ class TaskRunner:
     def __init__(self) -> None:
         self._session = session.ensure_started()
         self._session.runs_tasks = True
+        self._name = get_actor_name(self._session.endpoint.peer)
         self._running_number: int | None = None
         self._cancelled_number: int | None = None
         signal.signal(_INTERRUPT_SIGNAL, self._raise_if_cancelled)
@@ -101,7 +103,7 @@ class TaskRunner:
         except SystemExit:
             raise
         except BaseException as error:  # noqa: BLE001 - whatever a task raises is for its caller
-            raise UserCodeFailure(task.name, error) from None
+            raise UserCodeFailure(task.name, error, (self._name, task.number)) from None
 
     def _interrupt(self, number: int) -> None:
         """Raise `KeyboardInterrupt` in a task, now or as soon as it begins."""
@@ -115,10 +117,7 @@ class TaskRunner:
             raise KeyboardInterrupt
 
     def _is_blocked(self) -> bool:
-        """Return whether the task waits, as in `ray.get`, for anything but its own tasks."""
-        scheduler = self._session.task_scheduler
-        if scheduler is not None and scheduler.has_unfinished_tasks():
-            return False  # Those use the CPUs in its place.
+        """Return whether the task waits, as in `ray.get`, and so does not use its CPUs."""
         return any(wait.thread == _get_main_thread_id() for wait in waits.list_open_waits())
 
 

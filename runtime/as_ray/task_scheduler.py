@@ -1,8 +1,8 @@
 """Take each task of this process from its call to its results.
 
 A task waits for its arguments, then for CPUs and a worker, and runs there. If the worker dies, the
-task is repeated. Each process schedules its own tasks on workers of its own, so a task that waits
-for further tasks cannot keep those from running.
+task is repeated. Each process schedules its own tasks on workers of its own, and may always run
+one. So a task that waits for further tasks cannot keep those from running.
 """
 
 from __future__ import annotations
@@ -18,22 +18,28 @@ from typing import Any
 from runtime.as_ray import attempts, cancellation, session
 from runtime.as_ray.cpu_budget import CpuBudget, CpuClaim
 from runtime.as_ray.exceptions import WorkerCrashedError
+from runtime.as_ray.failures import UserCodeFailure
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.results import CallResults
 from runtime.as_ray.task_functions import StoredFunction
 from runtime.as_ray.task_runner import INTERRUPT_METHOD, IS_BLOCKED_METHOD
-from runtime.as_ray.task_workers import TaskWorker, TaskWorkerPool, needs_own_worker
+from runtime.as_ray.task_workers import (
+    TaskWorker,
+    TaskWorkerPool,
+    holds_cpus_in_role,
+    needs_more_than_cpus,
+)
 from runtime.base.wait_records import OpenWait
 from runtime.calls import peer_loop
 from runtime.calls.future import Future
 from runtime.calls.submit import PreparedCall
 from runtime.control.membership.records import CPU
 from runtime.control.membership.reservation_messages import ListHosts
-from runtime.control.public import ask_sync
+from runtime.control.public import ask_sync, get_client
 from runtime.errors import Closed, RuntimeFault
 
 _BLOCKED_CHECK_INTERVAL_S = 0.25
-"""While tasks wait for CPUs, those that run are asked so often whether they use theirs."""
+"""A task that runs is asked so often whether it uses its CPUs, for which any caller may wait."""
 
 _creation_lock = threading.Lock()
 
@@ -50,6 +56,10 @@ class SubmittedTask:
     place: RolePlace
     runtime_env: Mapping[str, Any]
     retries_left: float
+    retried_errors: tuple[type[Exception], ...]
+    """The errors of the function that cause a retry, as the death of its worker does."""
+    max_calls: int
+    """A worker ends when it has run the function so often. 0 means no limit."""
     worker: TaskWorker | None = None
     """The worker in which it runs at the moment."""
 
@@ -67,7 +77,8 @@ class TaskScheduler:
         self._endpoint = current.endpoint
         living_hosts = [host for host in ask_sync(ListHosts()) if host.is_up]
         self._cpus_by_host = {host.name: host.total.get(CPU, 0.0) for host in living_hosts}
-        self._budgets: dict[Hashable, CpuBudget] = {}
+        self._client = get_client()
+        self._budgets: dict[str, CpuBudget] = {}
         self._pools: dict[Hashable, TaskWorkerPool] = {}
         self._keeps_idle_workers = True
         self._runs: dict[SubmittedTask, asyncio.Task[None]] = {}
@@ -87,7 +98,7 @@ class TaskScheduler:
     def count_busy_cpus(self) -> float:
         """Return the CPUs of the running tasks that the master does not count. Any thread may."""
         running = [task for task in list(self._runs) if task.worker is not None]
-        places = [task.place for task in running if not needs_own_worker(task.place)]
+        places = [task.place for task in running if not holds_cpus_in_role(task.place)]
         return sum(place.needs.get(CPU, 0.0) for place in places)
 
     def stop_keeping_idle_workers(self) -> None:
@@ -168,14 +179,18 @@ class TaskScheduler:
                 answer.cancel()  # This does something only at a shutdown.
 
             error = answer.exception()
-            if not attempts.is_lost_process(error):
+            is_worker_dead = attempts.is_lost_process(error)
+            if not is_worker_dead:
+                worker.count_call(task.function.reference, task.max_calls)
                 pool.give_back(worker)
-                attempts.copy_answer(answer, task.results)
-            elif task.retries_left > 0:
+
+            if task.retries_left > 0 and (is_worker_dead or _is_retried(error, task, worker)):
                 task.retries_left -= 1
-            else:
+            elif is_worker_dead:
                 text = f"the worker of {task.results.name}() has died, and no retry is left"
                 task.results.fail(WorkerCrashedError(f"{text}: {error}"))
+            else:
+                attempts.copy_answer(answer, task.results)
 
     async def _acquire(
         self, task: SubmittedTask, pool: TaskWorkerPool, budget: CpuBudget, held: ExitStack
@@ -187,26 +202,32 @@ class TaskScheduler:
             claim = budget.claim(task.place.needs.get(CPU, 0.0))
             held.callback(budget.release, claim)
             await claim.granted
+            task.note_waiting_for("a worker")
             return claim
 
-        if not needs_own_worker(task.place):
-            claim = await claim_cpus()
-            return await _take_living_worker(task, pool), claim
+        if needs_more_than_cpus(task.place):
+            # Its devices may stay taken for long, and it must not hold CPUs meanwhile.
+            task.note_waiting_for("resources")
+            async with pool.admission:
+                worker = await _take_living_worker(task, pool)
+                try:
+                    return worker, await claim_cpus()
+                except asyncio.CancelledError:
+                    pool.give_back(worker)
+                    raise
 
-        # Its devices may stay taken for long, and it must not hold CPUs meanwhile.
-        task.note_waiting_for("resources")
-        async with pool.admission:
-            worker = await pool.take()
-            try:
-                return worker, await claim_cpus()
-            except asyncio.CancelledError:
-                pool.give_back(worker)
-                raise
+        # Callers often begin together. If the quickest took all CPUs before it had any worker, the
+        # first task of each other one would come on top of those.
+        task.note_waiting_for("a worker")
+        async with pool.first_start:
+            if not pool.has_started_worker:
+                claim = await claim_cpus()
+                return await _take_living_worker(task, pool), claim
+        claim = await claim_cpus()
+        return await _take_living_worker(task, pool), claim
 
     def _find_pool(self, task: SubmittedTask) -> TaskWorkerPool:
         place = task.place
-        if not needs_own_worker(place):
-            place = place._replace(needs={})  # An idle worker holds no CPUs.
         variables = frozenset(task.runtime_env.get("env_vars", {}).items())
         python = task.runtime_env.get("py_executable")
         needs = frozenset(place.needs.items())
@@ -221,8 +242,9 @@ class TaskScheduler:
     def _find_budget(self, place: RolePlace) -> CpuBudget:
         """Return the budget of a bundle, of a group, of a host, or else of the whole job."""
         host = None if place.soft_host else place.host
-        key = (place.group, place.bundle, host)
-        if key not in self._budgets:
+        group = None if place.group is None else place.group.id.key
+        name = f"@ray-cpus/{group}/{place.bundle}/{host}"
+        if name not in self._budgets:
             if place.group is not None:
                 cpus = [bundle.get("CPU", 0.0) for bundle in place.group.bundle_specs]
                 total = sum(cpus) if place.bundle is None else cpus[place.bundle]
@@ -230,13 +252,12 @@ class TaskScheduler:
                 total = self._cpus_by_host.get(host, 0.0)
             else:
                 total = sum(self._cpus_by_host.values())
-            self._budgets[key] = CpuBudget(total)
-        return self._budgets[key]
+            self._budgets[name] = CpuBudget(name, total, self._client.ask, self._endpoint)
+        return self._budgets[name]
 
 
 async def _take_living_worker(task: SubmittedTask, pool: TaskWorkerPool) -> TaskWorker:
     """Take a worker. For a task's last attempt, make sure that it has not died while idle."""
-    task.note_waiting_for("a worker")
     while True:
         worker = await pool.take()
         try:
@@ -257,13 +278,23 @@ async def _wait_for_answer(
     ended = attempts.watch(answer)
     while not ended.done():
         await asyncio.wait([ended], timeout=_BLOCKED_CHECK_INTERVAL_S)
-        if not ended.done() and claim.cpus and budget.has_waiting_claims:
+        if not ended.done() and claim.cpus:
             is_blocked = worker.call(IS_BLOCKED_METHOD)
             await asyncio.wait(
                 [ended, attempts.watch(is_blocked)], return_when=asyncio.FIRST_COMPLETED
             )
             if is_blocked.done() and is_blocked.exception() is None:
-                budget.set_counted(claim, not is_blocked.result())
+                budget.set_lent(claim, is_blocked.result())
+
+
+def _is_retried(error: BaseException | None, task: SubmittedTask, worker: TaskWorker) -> bool:
+    """Return whether the task's own function has raised one of its `retried_errors`."""
+    if not isinstance(error, UserCodeFailure):
+        return False
+    # The failure of an argument comes back, too, and would do so each time.
+    if error.task != (worker.name, task.number):
+        return False
+    return issubclass(error.get_original_class(), task.retried_errors)
 
 
 def _kill_worker(task: SubmittedTask) -> None:

@@ -6,7 +6,8 @@ Except for `start_worker`, all of this runs on the peer loop.
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import time
+from collections import Counter, deque
 from collections.abc import Mapping
 from typing import Any
 
@@ -26,11 +27,16 @@ from runtime.as_ray.signatures import READY_METHOD
 from runtime.as_ray.task_runner import RETIRE_METHOD, TaskRunner
 from runtime.base.threads import run_on_thread
 from runtime.calls.future import Future
+from runtime.calls.references.ledger import Reference
 from runtime.control.membership.records import CPU
 
 _MAX_STARTING_WORKERS = 4
 """A pool starts only so many workers at once, since a busy one may be free again sooner."""
 _IDLE_TIMEOUT_S = 30.0
+_RESOURCES_IDLE_TIMEOUT_S = 0.25
+"""A worker that holds more than CPUs waits only so long for a task, since others may need that."""
+_RESOURCES_TURN_S = 30.0
+"""After this time such a worker takes no further task, so that whoever waits gets a turn."""
 
 
 class TaskWorker:
@@ -42,6 +48,16 @@ class TaskWorker:
         self.name = handle._ray_info.name
         self.is_killed = False
         """True once its kill has been asked for, although it may answer for a moment longer."""
+        self.is_used_up = False
+        """True once it has run a function as often as `max_calls` allows."""
+        self.started_at = 0.0
+        self._call_counts: Counter[Reference] = Counter()
+
+    def count_call(self, function: Reference, max_calls: int) -> None:
+        """Note that the worker has run a function, which may have a limit of calls."""
+        if max_calls:
+            self._call_counts[function] += 1
+            self.is_used_up = self._call_counts[function] >= max_calls
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """Call a method of the worker's `TaskRunner`."""
@@ -71,28 +87,40 @@ def start_worker(current: RaySession, options: Mapping[str, Any], place: RolePla
     return TaskWorker(current, handle)
 
 
-def needs_own_worker(place: RolePlace) -> bool:
-    """Return whether a task holds more than CPUs. Its worker then frees that by ending."""
-    return place.group is not None or bool(place.needs.keys() - {CPU})
+def needs_more_than_cpus(place: RolePlace) -> bool:
+    """Return whether a task needs GPUs or named resources. Its worker holds them while it lives."""
+    return bool(place.needs.keys() - {CPU})
+
+
+def holds_cpus_in_role(place: RolePlace) -> bool:
+    """Return whether the role of a task's worker holds its CPUs, too.
+
+    In a group, they decide which bundle the worker gets. Elsewhere an idle worker holds none.
+    """
+    return place.group is not None or needs_more_than_cpus(place)
 
 
 class TaskWorkerPool:
-    """The workers for tasks that have the same environment and the same place."""
+    """The workers for tasks that have the same environment, needs and place."""
 
     def __init__(
         self, current: RaySession, runtime_env: Mapping[str, Any], place: RolePlace
     ) -> None:
         self._session = current
         self._endpoint = current.endpoint
-        self._options = {"runtime_env": runtime_env}
-        self._place = place
-        self._keeps_idle_workers = not needs_own_worker(place)
+        self._options = {"runtime_env": runtime_env, "num_cpus": place.needs.get(CPU, 0.0)}
+        self._place = place if holds_cpus_in_role(place) else place._replace(needs={})
+        self._holds_resources = needs_more_than_cpus(place)
+        self._keeps_idle_workers = True
         self._idle_workers: dict[TaskWorker, asyncio.TimerHandle] = {}
         """Each idle worker with the timer that retires it. The last one was used last."""
         self._waiters: deque[asyncio.Future[TaskWorker]] = deque()
         self._starts: set[asyncio.Task[None]] = set()
         self.admission = asyncio.Semaphore(_MAX_STARTING_WORKERS)
-        """Bounds the tasks that have asked for a worker of their own, and do not run yet."""
+        """Bounds the tasks that have asked for a worker with resources, and do not run yet."""
+        self.first_start = asyncio.Lock()
+        """Lets one task at a time ask for CPUs, until the pool `has_started_worker`."""
+        self.has_started_worker = False
 
     async def take(self) -> TaskWorker:
         """Return an idle worker, or else the first one that starts or becomes idle."""
@@ -116,8 +144,9 @@ class TaskWorkerPool:
         """Take back a worker that has ended its task."""
         if worker.is_killed:
             return
-        if needs_own_worker(self._place):
-            worker.retire()  # Only the end of its process surely frees the memory of a GPU.
+        age_s = time.monotonic() - worker.started_at
+        if worker.is_used_up or (self._holds_resources and age_s > _RESOURCES_TURN_S):
+            worker.retire()
         else:
             self._offer(worker)
 
@@ -141,8 +170,9 @@ class TaskWorkerPool:
         if waiter is not None:
             waiter.set_result(worker)
         elif self._keeps_idle_workers:
+            timeout_s = _RESOURCES_IDLE_TIMEOUT_S if self._holds_resources else _IDLE_TIMEOUT_S
             loop = asyncio.get_running_loop()
-            self._idle_workers[worker] = loop.call_later(_IDLE_TIMEOUT_S, self._retire_idle, worker)
+            self._idle_workers[worker] = loop.call_later(timeout_s, self._retire_idle, worker)
         else:
             worker.retire()
 
@@ -180,6 +210,8 @@ class TaskWorkerPool:
         except Exception as error:  # noqa: BLE001 - the task that waits fails with it
             failure = error
         if failure is None:
+            self.has_started_worker = True
+            worker.started_at = time.monotonic()
             self._offer(worker)
             return
         waiter = self._pop_waiter()

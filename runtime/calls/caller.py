@@ -500,8 +500,13 @@ class Caller:
         """
         retried = []
         failed = []
+        busy_routes = set()
         for call in calls:
+            was_queued = call.options.runs_in_turn and call.route in busy_routes
+            busy_routes.add(call.route)
             if cause is not None and _may_retry(call):
+                if not was_queued:
+                    call.retries_left -= 1
                 self._prepare_retry(call)
                 retried.append(call)
             else:
@@ -521,11 +526,10 @@ class Caller:
             self._fail_call(call, _build_peer_lost_error(call, peer, cause, reason))
 
     def _prepare_retry(self, call: OutgoingCall) -> None:
-        """Reset `call` to be sent again under a new id, and use up one of its retries."""
+        """Reset `call` to be sent again under a new id."""
         del self._calls[call.id]
         call.id = next(self._call_ids)
         call.link = None
-        call.retries_left -= 1
         self._calls[call.id] = call
 
     # -- queries, which any thread may make -----------------------------------------------------

@@ -47,6 +47,10 @@ class CallOptions(NamedTuple):
     """False if the calling thread never waits for the send window. The call waits on its route."""
     keeps_order: bool = True
     """False if later calls may pass this one while it waits for futures among its arguments."""
+    runs_in_turn: bool = False
+    """True if the callee runs one call at a time. Its death then costs only the oldest a retry."""
+    fails_program_at_exit: bool = True
+    """False if the program has still succeeded when the call fails after its last line."""
 
     def shorten_timeout(self, elapsed_s: float) -> CallOptions:
         """Return the options for a further try, when `elapsed_s` of the timeout have passed."""

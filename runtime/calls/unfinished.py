@@ -95,6 +95,8 @@ def _fail_program_on_error(call: OutgoingCall, expected_cause: str) -> None:
     callback = call.callback
     if callback is None or call.options.kind == messages.CAST:
         return
+    if not call.options.fails_program_at_exit:
+        return
 
     def note_error(call: OutgoingCall, value: object, error: Exception | None) -> object:
         is_cut_off = isinstance(error, PeerLostError) and error.cause == expected_cause

@@ -1,11 +1,14 @@
-"""Grant each named lock to one caller at a time, in the order in which they asked."""
+"""Grant each named lock to one caller at a time, in the order in which they asked.
+
+A caller may also ask for a share of a lock. Several then hold it, as long as their shares fit.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any
 
-from runtime.base.messages import AnswerT, decode, encode
+from runtime.base.messages import AnswerT, Payload, decode, encode
 from runtime.base.wait_records import OpenWait
 from runtime.calls.directory import get_actor_name
 from runtime.control.state_machine import (
@@ -16,6 +19,9 @@ from runtime.control.state_machine import (
     StateMachine,
     WaitReason,
 )
+
+_MAX_TAKEN_SHARE = 1.0 + 1e-9
+"""Shares that make up a whole lock may have a sum just above 1."""
 
 
 class _LockRequest(ControlRequest[AnswerT]):
@@ -36,18 +42,30 @@ class AcquireLock(_LockRequest[int], tag="acquire"):
         return OpenWait("lock", f"lock {self.name!r}", on)
 
 
+class AcquireShare(_LockRequest[int], tag="acquire share"):
+    """Waits for a share of a lock, between 0 and 1. A small share may pass a larger one."""
+
+    share: float
+    is_forced: bool = False
+    """If true, the share is granted at once, even if it does not fit."""
+
+
 class ReleaseLock(_LockRequest[None], tag="release"):
     """Ends a claim, whether it holds the lock or still waits. An unknown claim is ignored."""
 
 
-LockRequest = AcquireLock | ReleaseLock
+LockRequest = AcquireLock | AcquireShare | ReleaseLock
 
 
-class _LockClaim(NamedTuple):
+class _LockClaim(Payload):
     """One caller that holds a lock or waits for it."""
 
     call: CallId
     token: str
+    share: float = 1.0
+    is_exclusive: bool = True
+    """False for an `AcquireShare`, whose caller may well hold other shares of the lock."""
+    is_granted: bool = False
 
 
 class Locks(StateMachine):
@@ -57,15 +75,21 @@ class Locks(StateMachine):
 
     def __init__(self) -> None:
         self._claims_by_lock: dict[str, list[_LockClaim]] = {}
-        """The claims on each lock, in order. The first one holds it."""
+        """The claims on each lock, in order."""
         self._grant_count = 0
 
     def handle(self, request: LockRequest, call: CallId, now: float) -> list[Effect]:
         """Acquire or release a lock."""
-        if isinstance(request, AcquireLock):
+        if not isinstance(request, ReleaseLock):
             claims = self._claims_by_lock.setdefault(request.name, [])
-            claims.append(_LockClaim(call, request.claim))
-            return self._grant_lock(call) if len(claims) == 1 else []
+            claim = _LockClaim(call, request.claim)
+            claims.append(claim)
+            if isinstance(request, AcquireShare):
+                claim.share = request.share
+                claim.is_exclusive = False
+                if request.is_forced:
+                    return [self._grant_claim(claim)]
+            return self._grant_what_fits(claims)
 
         def is_released(claim: _LockClaim) -> bool:
             return claim.call.client == call.client and claim.token == request.claim
@@ -84,7 +108,7 @@ class Locks(StateMachine):
         """Name the holder of the lock that a caller waits for."""
         for name, claims in self._claims_by_lock.items():
             for claim in claims:
-                if claim.call == call:
+                if claim.call == call and claim.is_exclusive:
                     holder = get_actor_name(claims[0].call.client)
                     awaited = AcquireLock(name, claim.token).describe_wait(on=(holder,))
                     return WaitReason(f"lock {name!r} is held by {holder}", awaited)
@@ -106,16 +130,26 @@ class Locks(StateMachine):
         return effects
 
     def _remove_claims(self, name: str, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
-        """Remove the matching claims on a lock. If one held it, grant it to the next."""
+        """Remove the matching claims on a lock, and grant what they held to the next."""
         claims = self._claims_by_lock.pop(name, [])
         remaining = [claim for claim in claims if not matches(claim)]
         if not remaining:
             return []
         self._claims_by_lock[name] = remaining
-        if remaining[0] == claims[0]:
+        if len(remaining) == len(claims):
             return []
-        return self._grant_lock(remaining[0].call)
+        return self._grant_what_fits(remaining)
 
-    def _grant_lock(self, call: CallId) -> list[Effect]:
+    def _grant_what_fits(self, claims: list[_LockClaim]) -> list[Effect]:
+        effects: list[Effect] = []
+        taken_share = sum(claim.share for claim in claims if claim.is_granted)
+        for claim in claims:
+            if not claim.is_granted and taken_share + claim.share <= _MAX_TAKEN_SHARE:
+                taken_share += claim.share
+                effects.append(self._grant_claim(claim))
+        return effects
+
+    def _grant_claim(self, claim: _LockClaim) -> Effect:
+        claim.is_granted = True
         self._grant_count += 1
-        return [Reply(call, self._grant_count)]
+        return Reply(claim.call, self._grant_count)

@@ -1,8 +1,9 @@
 """Connect other libraries to the runtime. Each module imports its library, and only that one.
 
-    transformers.py  A callback for the `Trainer` of transformers, and for TRL's trainers.
-    lightning.py     A callback and a `CheckpointIO` for Lightning.
-    vllm/            A plug-in through which vLLM's workers receive the trainer's weights.
+    transformers.py    A callback for the `Trainer` of transformers, and for TRL's trainers.
+    lightning.py       A callback and a `CheckpointIO` for Lightning.
+    vllm/              A plug-in through which vLLM's workers receive the trainer's weights.
+    ray_collective.py  `ray.util.collective` of our `ray`, on `TensorGroup`.
 
 These serve the first two:
 
@@ -13,5 +14,5 @@ These serve the first two:
     trainer_weights.py        Loads the weights that Trainer leaves out of its own checkpoints.
     training.py               Tells the job of steps, phases and checkpoints.
 
-Nothing else in the runtime imports this package, so none of these libraries is a dependency.
+Only our `ray` imports from this package, so none of these libraries is a dependency.
 """

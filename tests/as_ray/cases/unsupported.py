@@ -91,14 +91,14 @@ def test_other_parts_of_tasks_and_placement_groups_are_refused():
     task = ray.remote(lambda: 1)
     attempts = [
         task.bind,
-        lambda: task.options(retry_exceptions=True),
+        lambda: Idle.options(retry_exceptions=True),
         lambda: task.options(num_returns="dynamic"),
         lambda: task.options(runtime_env={"pip": ["emoji"]}).remote(),
         lambda: task.options(scheduling_strategy="RANDOM").remote(),
         lambda: ray.cancel(Idle.options(num_gpus=99).remote().rest.remote(), force=True),
         lambda: ray.util.placement_group([{"CPU": 1, "memory": 2**30}]),
         lambda: ray.util.placement_group([{"CPU": 1}], bundle_label_selector=[{"zone": "a"}]),
-        lambda: ray.util.collective.init_collective_group(2, 0),
+        lambda: ray.util.collective.allreduce(None),
     ]
     for attempt in attempts:
         with pytest.raises(ValueError, match=REFUSAL):

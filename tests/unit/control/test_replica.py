@@ -326,7 +326,7 @@ MUTANTS = {
         "self._claims_by_lock",
         "{n: c[:1] for n, c in self._claims_by_lock.items()}",
     ),
-    "a lock is given to all": (Locks.handle, "== 1", ">= 1"),
+    "a lock is given to all": (Locks._grant_what_fits, "<= _MAX_TAKEN_SHARE", "> 0"),
     "voters are not replaced": (Leader._choose_voters, "if voter not in unhealthy", "if voter"),
 }
 

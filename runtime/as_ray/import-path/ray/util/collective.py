@@ -1,7 +1,21 @@
-"""Refuse Ray's collective operations. Frameworks import this module whether or not they use it."""
+"""Name the collective operations that frameworks use to send weights, and refuse the others."""
 
 from runtime.as_ray import refusals
+from runtime.integrations.ray_collective import (
+    barrier,
+    broadcast,
+    destroy_collective_group,
+    init_collective_group,
+    is_group_initialized,
+)
 
+__all__ = [
+    "barrier",
+    "broadcast",
+    "destroy_collective_group",
+    "init_collective_group",
+    "is_group_initialized",
+]
 __getattr__ = refusals.make_missing_attribute_hook(__name__)
 
 
@@ -11,14 +25,9 @@ def _refuse(name):
 
 allgather = _refuse("allgather")
 allreduce = _refuse("allreduce")
-barrier = _refuse("barrier")
-broadcast = _refuse("broadcast")
 create_collective_group = _refuse("create_collective_group")
-destroy_collective_group = _refuse("destroy_collective_group")
 get_collective_group_size = _refuse("get_collective_group_size")
 get_rank = _refuse("get_rank")
-init_collective_group = _refuse("init_collective_group")
-is_group_initialized = _refuse("is_group_initialized")
 recv = _refuse("recv")
 reduce = _refuse("reduce")
 reducescatter = _refuse("reducescatter")

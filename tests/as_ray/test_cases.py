@@ -1,8 +1,8 @@
 """Run the files of `cases/`, which test the rules that Ray's programs rely on.
 
 They import `ray`, so each runs in a pytest of its own, with a home that shows no other job. The
-files `unsupported.py`, `beyond_ray.py` and `own_ranks.py` are about our `ray` alone. The others
-hold for Ray, too.
+files `unsupported.py`, `beyond_ray.py`, `collectives.py` and `own_ranks.py` are about our `ray`
+alone. The others hold for Ray, too.
 """
 
 from collections.abc import Callable

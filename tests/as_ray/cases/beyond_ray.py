@@ -126,6 +126,19 @@ def test_a_crash_does_not_take_the_answers_of_the_calls_before_it():
     assert ray.get(earlier) == [1, 2, 3]
 
 
+def test_the_calls_behind_one_that_crashes_the_actor_keep_their_retries(gate):
+    go = gate("go")
+    actor = Fragile.options(max_restarts=2, max_task_retries=1).remote()
+    actor.stay.remote(go)
+    earlier = [actor.add.remote() for _ in range(3)]
+    crashing = actor.__ray_call__.remote(lambda _: os._exit(1))
+    later = [actor.add.remote() for _ in range(20)]
+    go.open()
+    with pytest.raises(ActorDiedError):
+        ray.get(crashing)
+    assert ray.get(earlier + later) == [1, 2, 3, *range(1, 21)]
+
+
 def test_an_idle_worker_of_tasks_ends_but_not_while_it_owns_a_value(monkeypatch):
     monkeypatch.setattr(task_workers, "_IDLE_TIMEOUT_S", 0.0)
     pid = ray.get(ray.remote(lambda: os.getpid()).remote())

@@ -101,6 +101,29 @@ def test_a_script_without_main_guard_keeps_its_exit_code_and_leaves_no_actor(tmp
     wait_for_exit(int(pid))
 
 
+def test_a_task_has_a_thread_for_each_cpu_and_an_open_call_fails_no_program(tmp_path):
+    done = run_program(
+        tmp_path,
+        """
+        import asyncio, os, ray
+
+        @ray.remote
+        class Collector:
+            async def run(self):
+                await asyncio.Event().wait()
+
+        os.environ.pop("OMP_NUM_THREADS", None)
+        ray.init(num_cpus=3, include_dashboard=False)
+        collector = Collector.remote()
+        collector.run.remote()
+        count_threads = ray.remote(lambda: os.environ["OMP_NUM_THREADS"])
+        counts = ray.get([count_threads.options(num_cpus=n).remote() for n in (3, 0.5)])
+        assert counts == ["3", "1"], counts
+        """,
+    )
+    assert done.returncode == 0, done.stderr
+
+
 def test_another_program_joins_by_address_and_its_shutdown_ends_nothing(tmp_path):
     context = start(namespace="shared")
     address = ray.get_runtime_context().gcs_address

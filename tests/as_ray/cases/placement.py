@@ -191,6 +191,23 @@ def test_a_task_holds_its_devices_and_resources_until_it_has_ended(gate):
     assert list(map(len, ray.get([first, second]))) == [1, 1]
 
 
+def test_tasks_with_a_named_resource_share_a_worker_that_gives_it_back():
+    where = ray.remote(resources={"licence": 1})(lambda: os.getpid())
+    assert len(set(ray.get([where.remote() for _ in range(6)]))) < 6
+    wait_until(lambda: free("licence") == 1, "the licence is free")
+
+
+def test_tasks_without_gpus_share_the_workers_of_a_bundle_until_it_is_removed():
+    group = placement_group([{"CPU": 1}])
+    where = ray.remote(scheduling_strategy=inside(group, 0))(lambda: os.getpid())
+    (pid,) = set(ray.get([where.remote() for _ in range(5)]))
+    assert ray.get(where.remote()) == pid
+    ray.util.remove_placement_group(group)
+    wait_for_exit(pid)
+    with pytest.raises(ray.exceptions.RayError):
+        ray.get(where.remote())
+
+
 def test_what_a_task_in_a_bundle_has_made_outlives_it(own):
     group = own(placement_group([BUNDLE], name="one"))
     assert ray.util.get_placement_group("one") == group

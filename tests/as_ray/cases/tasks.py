@@ -104,8 +104,9 @@ def test_cancel_interrupts_a_running_task_and_leaves_a_finished_one(gate):
     ref = run_until.remote(inside, gate("never"))
     inside.wait()
     ray.cancel(ref)
-    with pytest.raises(TaskCancelledError):
+    with pytest.raises(TaskCancelledError) as caught:
         ray.get(ref)
+    assert isinstance(caught.value, RayTaskError)
     finished = run_until.remote(inside, inside)
     ray.wait([finished])
     ray.cancel(finished)
@@ -233,3 +234,39 @@ def test_a_function_is_copied_at_its_first_call():
 def test_none_removes_an_option_of_the_decorator():
     pair = ray.remote(num_returns=2)(lambda: (1, 2))
     assert ray.get(pair.options(num_returns=None).remote()) == (1, 2)
+
+
+def test_the_children_of_a_task_use_its_cpus_side_by_side(gate):
+    inside = [gate("a"), gate("b")]
+
+    @ray.remote(num_cpus=2)
+    def start_both():
+        return ray.get([stay.remote(*inside), stay.remote(*reversed(inside))])
+
+    assert len(set(ray.get(start_both.remote()))) == 2
+
+
+def test_a_worker_ends_after_max_calls():
+    where = ray.remote(max_calls=2, runtime_env={"env_vars": {"OWN": "1"}})(lambda: os.getpid())
+    first, second, third = (ray.get(where.remote()) for _ in range(3))
+    assert first == second != third
+    wait_for_exit(first)
+    with pytest.raises(ValueError, match="max_calls"):
+        where.options(max_calls=1)
+
+
+def test_retry_exceptions_repeats_a_task_for_the_errors_that_it_names(tmp_path):
+    @ray.remote(max_retries=2)
+    def fail(path, failures):
+        if (count := count_attempt(path)) <= failures:
+            raise KeyError(count)
+        return count
+
+    assert ray.get(fail.options(retry_exceptions=True).remote(tmp_path / "any", 2)) == 3
+    for option, attempts in [([LookupError], 3), ([OSError], 1)]:
+        failed = fail.options(retry_exceptions=option).remote(tmp_path / str(attempts), 9)
+        with pytest.raises(KeyError) as caught:
+            ray.get(failed)
+        assert caught.value.cause.args == (attempts,)
+    with pytest.raises(KeyError):  # The error of an argument would come for ever.
+        ray.get(describe.options(retry_exceptions=True, max_retries=-1).remote(failed))

@@ -4,6 +4,7 @@ import pytest
 import ray
 import torch
 from holders import describe, make_values
+from ray.util import collective
 
 GPU = "cuda:1"
 
@@ -15,6 +16,30 @@ class Mirror:
 
     async def read(self, references):
         return await references[0]
+
+
+class ForeignArray:
+    """Offers its memory on a GPU by DLPack alone, as an array of CuPy does."""
+
+    def __init__(self, tensor):
+        self.__dlpack__ = tensor.__dlpack__
+        self.__dlpack_device__ = tensor.__dlpack_device__
+
+
+def broadcast_bucket(_, rank):
+    collective.init_collective_group(2, rank, "nccl", "weights")
+    collective.barrier("weights")
+    bucket = torch.full([4], rank + 1, dtype=torch.uint8, device=f"cuda:{rank}")
+    part = ForeignArray(bucket[:3]) if rank == 0 else bucket[:3]
+    collective.broadcast(part, src_rank=0, group_name="weights")
+    collective.destroy_collective_group("weights")
+    return bucket.tolist()
+
+
+def check_broadcast(source):
+    members = [source, Mirror.remote()]
+    calls = [each.__ray_call__.remote(broadcast_bucket, rank) for rank, each in enumerate(members)]
+    assert ray.get(calls) == [[1, 1, 1, 1], [1, 1, 1, 2]]
 
 
 def check_all_holders(mirror):
@@ -47,4 +72,5 @@ ray.init()
 mirror_with_all_gpus = Mirror.remote()
 check_all_holders(mirror_with_all_gpus)
 check_leaf_and_its_view(mirror_with_all_gpus)
+check_broadcast(mirror_with_all_gpus)
 check_receiver_without_that_gpu()

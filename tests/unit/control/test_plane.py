@@ -204,7 +204,7 @@ def test_unknown_machines_and_operations_are_named() -> None:
     (failed,) = _ask(plane, _A, 1, "queue", {"op": "x"})
     assert "no state machine 'queue'; there are barrier, broadcasts" in str(failed)
     (failed,) = _ask(plane, _A, 2, "locks", {"op": "dance"})
-    assert "locks has no operation 'dance'; it has acquire, release" in str(failed)
+    assert "locks has no operation 'dance'; it has acquire, acquire share, release" in str(failed)
 
 
 def test_log_time_never_goes_back() -> None:

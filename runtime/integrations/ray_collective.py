@@ -181,6 +181,6 @@ def _view_as_tensor(array: Any) -> torch.Tensor:
     if type(array).__module__ == "numpy":
         return torch.from_numpy(array)  # Unlike DLPack, this refuses negative strides.
     if hasattr(array, "__dlpack__"):
-        return torch.from_dlpack(array)
+        return torch.utils.dlpack.from_dlpack(array)
     kind = type(array).__name__
     raise RuntimeError(f"a collective group moves arrays of torch, CuPy or NumPy, not a {kind}")

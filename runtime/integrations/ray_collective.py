@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 _BACKENDS = ("nccl", "gloo", "torch_gloo")
 
 
-class _Member(NamedTuple):
+class _CollectiveMember(NamedTuple):
     """What a member tells the others."""
 
     role: str
@@ -42,12 +42,12 @@ class _Member(NamedTuple):
 class _CollectiveGroup:
     """This actor's part in one group."""
 
-    def __init__(self, name: str, rank: int, me: _Member) -> None:
+    def __init__(self, name: str, rank: int, me: _CollectiveMember) -> None:
         self._name = name
         self._rank = rank
         self._me = me
         self._meeting_lock = threading.Lock()
-        self._members: list[_Member] = []
+        self._members: list[_CollectiveMember] = []
         self._tensor_group: TensorGroup | None = None
 
     def broadcast(self, tensor: torch.Tensor, src_rank: int) -> None:
@@ -77,12 +77,12 @@ class _CollectiveGroup:
                 self._tensor_group = TensorGroup(f"{self._name}.{self._members[0].token}", roles)
             return self._tensor_group
 
-    def _meet_members(self) -> list[_Member]:
+    def _meet_members(self) -> list[_CollectiveMember]:
         """Wait for all members, and return them by rank."""
         prefix = f"@ray-collective/{self._name}"
         if self._rank != 0:
             kv.put(f"{prefix}/rank {self._rank}", self._me)
-            members: list[_Member] = _take_value(f"{prefix}/members for {self._me.token}")
+            members: list[_CollectiveMember] = _take_value(f"{prefix}/members for {self._me.token}")
             return members
 
         others = [_take_value(f"{prefix}/rank {rank}") for rank in range(1, self._me.world_size)]
@@ -132,7 +132,7 @@ def init_collective_group(
     if rank not in range(world_size):
         raise ValueError(f"rank={rank!r} does not fit world_size={world_size!r}")
 
-    me = _Member(role, int(world_size), os.urandom(8).hex())
+    me = _CollectiveMember(role, int(world_size), os.urandom(8).hex())
     group = _CollectiveGroup(group_name, int(rank), me)
     if _groups.setdefault(group_name, group) is not group:
         raise RuntimeError(f"the collective group {group_name!r} is initialized already")

@@ -18,6 +18,11 @@ class Mirror:
         return await references[0]
 
 
+@ray.remote
+class Receiver:
+    """Starts quickly, since it needs none of the libraries of `holders`."""
+
+
 class ForeignArray:
     """Offers its memory on a GPU by DLPack alone, as an array of CuPy does."""
 
@@ -37,7 +42,7 @@ def broadcast_bucket(_, rank):
 
 
 def check_broadcast(source):
-    members = [source, Mirror.remote()]
+    members = [source, Receiver.remote()]
     calls = [each.__ray_call__.remote(broadcast_bucket, rank) for rank, each in enumerate(members)]
     assert ray.get(calls) == [[1, 1, 1, 1], [1, 1, 1, 2]]
 

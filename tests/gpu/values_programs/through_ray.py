@@ -27,8 +27,14 @@ class ForeignArray:
     """Offers its memory on a GPU by DLPack alone, as an array of CuPy does."""
 
     def __init__(self, tensor):
-        self.__dlpack__ = tensor.__dlpack__
-        self.__dlpack_device__ = tensor.__dlpack_device__
+        self._tensor = tensor
+
+    def __dlpack__(self, **options):
+        return torch.to_dlpack(self._tensor)
+
+    def __dlpack_device__(self):
+        # For a GPU, torch would pass on its stream's handle, and the stand-in's streams have none.
+        return torch.empty(0).__dlpack_device__()
 
 
 def broadcast_bucket(_, rank):

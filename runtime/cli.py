@@ -79,6 +79,7 @@ def _build_parser() -> argparse.ArgumentParser:
     _add_ckpt_command(subparsers)
     _add_coordinator_command(subparsers)
     _add_ray_path_command(subparsers)
+    _add_torchrun_path_command(subparsers)
     return parser
 
 
@@ -218,6 +219,17 @@ def _add_ray_path_command(subparsers: _Subparsers) -> None:
 
 def _print_ray_path(arguments: argparse.Namespace) -> int:
     sys.stdout.write(f"{ray_path.FOLDER}\n")
+    return 0
+
+
+def _add_torchrun_path_command(subparsers: _Subparsers) -> None:
+    summary = "print the folder of our `torchrun`, for PATH"
+    _add_command(subparsers, "torchrun-path", _print_torchrun_path, summary)
+
+
+def _print_torchrun_path(arguments: argparse.Namespace) -> int:
+    package_folder = os.path.dirname(os.path.abspath(__file__))
+    sys.stdout.write(f"{package_folder}/launcher/torchrun-path\n")
     return 0
 
 

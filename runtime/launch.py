@@ -126,6 +126,10 @@ def _launch(
         return 0
     if options.as_ray:
         options = _announce_and_add_ray_job(options)
+    if options.uses_accelerate:
+        from runtime.launcher.accelerate_config import add_accelerate_settings
+
+        options = add_accelerate_settings(options)
     facts = gather_facts(options)
     # Creating the launcher checks the settings file, which a dry run must do, too.
     launcher = Launcher(

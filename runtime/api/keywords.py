@@ -16,6 +16,10 @@ from runtime.launcher.options import PER_ROLE_FLAGS, LaunchOptions, parse_option
 _OPTIONS_WITHOUT_KEYWORD = (
     "help",
     "as_ray",
+    "as_torchrun",
+    "accelerate_config",
+    "expects_local_rank",
+    "run_path",
     "dashboard",
     "dry_run",
     "json",

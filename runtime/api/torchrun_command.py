@@ -9,6 +9,7 @@ import shlex
 from dataclasses import fields
 
 from runtime.errors import ConfigError
+from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
 from runtime.launcher.options import LaunchOptions, parse_options
 
 logger = logging.getLogger(__name__)
@@ -25,6 +26,8 @@ _SHELL_SYNTAX_PATTERN = r"[|&;<>`]|\$[\w{(]+"
 _JOB_OPTION_PREFIXES = (
     "entry",
     "env",
+    "expects_local_rank",
+    "ignored_flags",
     "init_process_group",
     "job_id",
     "master_",
@@ -42,6 +45,7 @@ _JOB_OPTION_PREFIXES = (
     "standalone",
     "start_method",
     "total",
+    "virtual_local_rank",
     "workdir",
 )
 """A `JobSpec` either keeps the options whose names begin like this, or does not need them."""
@@ -58,6 +62,10 @@ def parse_launch_command(command: str) -> tuple[dict[str, str], LaunchOptions]:
     options = parse_options(_strip_launcher_words(words, command), {})
     if options.entry is None:
         raise ConfigError(f"{command!r} names no program")
+    if options.uses_accelerate:
+        raise ConfigError("accelerate's config and options are read only by `peer-runtime launch`")
+    for name in options.ignored_flags:
+        logger.warning("by_run_cmd: %s has no effect: %s", name, REASON_BY_IGNORED_FLAG[name])
     _warn_of_launch_only_options(options)
     return env, options
 

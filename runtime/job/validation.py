@@ -68,11 +68,15 @@ def raise_problems(problems: list[str], source: str = "") -> None:
         raise ConfigError("\n".join(prefix + problem for problem in problems))
 
 
+def is_role_name(text: str) -> bool:
+    looks_like_an_actor = re.search(r"-\d+$", text)
+    return bool(_ROLE_NAME_PATTERN.fullmatch(text)) and not looks_like_an_actor
+
+
 def find_role_problems(role: RoleSpec) -> list[str]:
     """List the mistakes of one role, apart from those that involve other roles."""
     problems = []
-    looks_like_an_actor = re.search(r"-\d+$", role.name)
-    if looks_like_an_actor or not _ROLE_NAME_PATTERN.fullmatch(role.name):
+    if not is_role_name(role.name):
         problems.append(
             f"role {role.name!r}: a role's name is letters, digits, '_', '.' and '-', begins with "
             "a letter, has at most 64 characters, and does not end in -<number> (instances do)"

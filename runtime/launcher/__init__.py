@@ -4,7 +4,9 @@ Begin with `run.py`, whose `Launcher` goes through the steps of a launch. Then r
 which talks to the agents while the job runs.
 
     the command line         flags, flag_values, options, envfile, overrides
-    from options to a plan   facts, host_selection, prepare; accelerate_config only warns
+    from options to a plan   facts, host_selection, prepare
+    other launchers' lines   foreign_flags, foreign_warnings; accelerate_config, accelerate_probe;
+                             torchrun-path/ holds our command `torchrun`
     reaching the hosts       dial, link, ssh, slurm; sync copies files first; submit runs sbatch
     starting the agents      addresses, assigning
     while the job runs       session, agent_state; terminal, cause_first and console show it

@@ -1,71 +1,180 @@
-"""Warn that accelerate's default config file has no effect under this launcher.
+"""Turn accelerate's config file and options into the sizes and the variables of a launch.
 
-Only `accelerate launch` reads that file. A user who writes our launcher in its place would train
-with plain DDP or in float32, and nothing would say so.
+accelerate itself computes them, in a child process (`accelerate_probe.py`). The variables become
+part of the job, so they reach every host and every restarted worker.
 """
 
 from __future__ import annotations
 
+import json
 import logging
 import os
-import re
-from collections.abc import Mapping
+import pickle
+import subprocess
+import sys
+from dataclasses import dataclass, replace
 
-from runtime.job import JobSpec
+from runtime.errors import ConfigError
+from runtime.job import JobSpec, Restart, RoleSpec
+from runtime.launcher import slurm
+from runtime.launcher.host_selection import has_named_hosts
+from runtime.launcher.options import LaunchOptions
+from runtime.launcher.prepare import derive_job_name
+from runtime.plan.devices import MASK_VARIABLE
 
 log = logging.getLogger(__name__)
 
-_VARIABLE_BY_SETTING = {
-    ("distributed_type", "FSDP"): "ACCELERATE_USE_FSDP",
-    ("distributed_type", "DEEPSPEED"): "ACCELERATE_USE_DEEPSPEED",
-    ("distributed_type", "MEGATRON_LM"): "ACCELERATE_USE_MEGATRON_LM",
-    ("mixed_precision", "fp16"): "ACCELERATE_MIXED_PRECISION",
-    ("mixed_precision", "bf16"): "ACCELERATE_MIXED_PRECISION",
-    ("mixed_precision", "fp8"): "ACCELERATE_MIXED_PRECISION",
-}
-"""The settings that change a training, and the variable by which `accelerate launch` sets each."""
-
-_SETTING_PATTERN = re.compile(r"""^(?: *")?(\w+)"?: *["']?(\w+)""", re.MULTILINE)
-"""Matches a key and its value in what accelerate writes to the file, which is YAML or JSON."""
+_PROBE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "accelerate_probe.py")
+_MASTER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 
 
-def warn_of_unread_config(job: JobSpec, launcher_env: Mapping[str, str]) -> None:
-    """Warn of the file's settings for which the job sets no variable."""
-    # `accelerate launch` starts the ranks of a script or a module, and nothing else.
-    roles = [
-        role
-        for role in job.roles.values()
-        if role.kind == "elastic" and role.entry.form in ("script", "module")
-    ]
-    if not roles:
-        return
-    path = _locate_default_config(launcher_env)
+@dataclass(frozen=True)
+class AccelerateLaunch:
+    """What `accelerate launch` would start. Most fields have the names of its options."""
+
+    env: dict[str, str]
+    is_distributed: bool
+    """If not, accelerate starts one plain process, whatever `num_processes` says."""
+    num_processes: int
+    num_machines: int
+    machine_rank: int
+    main_process_ip: str | None
+    main_process_port: int
+    """This is 0 if any port will do."""
+    gpu_ids: str | None
+    hostfile: str | None = None
+    include: str | None = None
+    exclude: str | None = None
+
+
+def add_accelerate_settings(options: LaunchOptions) -> LaunchOptions:
+    """Return `options` with what their config file and their options of accelerate mean.
+
+    Raise `ConfigError` for what accelerate refuses.
+    """
+    return apply_accelerate_launch(options, _ask_accelerate(options))
+
+
+def list_accelerate_arguments(options: LaunchOptions) -> list[str]:
+    """Return the arguments for accelerate's parser."""
+    arguments = list(options.accelerate_args)
+    if options.accelerate_config:
+        arguments.append(f"--config_file={options.accelerate_config}")
+    if _has_own_count(options):
+        # accelerate insists on a number if the config has none, and refuses 1 with --multi_gpu.
+        count = options.total or options.nproc_per_node
+        arguments.append(f"--num_processes={max(count, 2) if isinstance(count, int) else 2}")
+    return arguments
+
+
+def _ask_accelerate(options: LaunchOptions) -> AccelerateLaunch:
+    python = options.python or sys.executable
     try:
-        with open(path, errors="replace") as file:
-            text = file.read()
-    except OSError:
-        return
+        # Without -P, the modules beside the script would hide those of the same names.
+        probe = subprocess.run(
+            [python, "-P", _PROBE, *list_accelerate_arguments(options)],
+            env={**os.environ, **options.env},
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+        )
+    except OSError as error:
+        raise ConfigError(
+            f"cannot run {python} here to read accelerate's settings: {error.strerror}"
+        ) from None
 
-    # The launcher's own variables do not count, since those of accelerate reach no other host.
-    given_variables = set(job.global_env)
-    for role in roles:
-        given_variables.update(role.env)
-    for key, value in _SETTING_PATTERN.findall(text):
-        variable = _VARIABLE_BY_SETTING.get((key, value))
-        if variable is not None and variable not in given_variables:
-            log.warning(
-                '"%s: %s" in %s has no effect, since only `accelerate launch` reads that file. '
-                "Give the setting in the script, or with -x %s=...; any value of that variable "
-                "ends this warning. See docs/transformers.md",
-                key,
-                value,
-                path,
-                variable,
-            )
+    # Libraries print to both streams while they are imported, so only the last line counts.
+    if probe.returncode:
+        _, _, complaint = probe.stderr.strip().rpartition("\n")
+        if "No module named 'accelerate'" in complaint:
+            complaint = f"it is not installed for {python}; install it, or give --python"
+        raise ConfigError(f"accelerate: {complaint or f'exit code {probe.returncode}'}")
+    answer = probe.stdout.splitlines()[-1]
+    return AccelerateLaunch(**json.loads(answer))
 
 
-def _locate_default_config(env: Mapping[str, str]) -> str:
-    """Return where `accelerate config` writes its file."""
-    cache = env.get("XDG_CACHE_HOME", "~/.cache")
-    hugging_face_home = env.get("HF_HOME", os.path.join(cache, "huggingface"))
-    return os.path.join(os.path.expanduser(hugging_face_home), "accelerate", "default_config.yaml")
+def apply_accelerate_launch(options: LaunchOptions, launch: AccelerateLaunch) -> LaunchOptions:
+    """Fill in what our own flags have left open. Raise `ConfigError`."""
+    # Where the ranks meet is decided by the options below, and not by a default of accelerate.
+    env = {name: value for name, value in launch.env.items() if name not in _MASTER_VARIABLES}
+    options = replace(options, accelerate_env=env)
+    if launch.gpu_ids:
+        # accelerate goes by this host's kind of device, and a login node has none.
+        options = replace(options, env={MASK_VARIABLE: launch.gpu_ids, **options.env})
+    if not launch.is_distributed and not _has_own_count(options):
+        return _add_plain_process(options, launch)
+
+    if launch.hostfile and not has_named_hosts(options):
+        options = replace(options, hostfile=launch.hostfile)
+    if (launch.include or launch.exclude) and not (options.include or options.exclude):
+        options = replace(options, include=launch.include, exclude=launch.exclude)
+    if options.master_port is None and launch.main_process_port:
+        options = replace(options, master_port=launch.main_process_port)
+
+    if launch.num_machines > 1:
+        options = _add_machines(options, launch)
+    if _has_own_count(options) or launch.include or launch.exclude:
+        return options  # With a filter, DeepSpeed uses all slots that pass it.
+    if options.nnodes is None and has_named_hosts(options):
+        return replace(options, total=launch.num_processes)
+
+    nnodes = options.nnodes or (1, 1)
+    machine_count = launch.num_machines if launch.num_machines > 1 else nnodes[1]
+    if launch.num_processes < machine_count:
+        raise ConfigError(
+            f"accelerate's num_processes is {launch.num_processes}, for {machine_count} machines: "
+            "it counts the workers of all hosts; give --num_processes or --nproc-per-node"
+        )
+    return replace(options, nnodes=nnodes, nproc_per_node=launch.num_processes // machine_count)
+
+
+def _has_own_count(options: LaunchOptions) -> bool:
+    return options.total is not None or options.nproc_per_node is not None
+
+
+def _add_machines(options: LaunchOptions, launch: AccelerateLaunch) -> LaunchOptions:
+    """Return `options` with the number of machines, and with where they meet."""
+    nnodes = options.nnodes or (launch.num_machines, launch.num_machines)
+    if options.standalone and nnodes[0] > 1:
+        raise ConfigError(f"--standalone: is one host, but num_machines says {nnodes[0]}")
+    if launch.machine_rank >= launch.num_machines:
+        raise ConfigError(
+            f"accelerate's machine_rank is {launch.machine_rank}: "
+            f"must be less than num_machines ({launch.num_machines})"
+        )
+
+    master_addr = options.master_addr or launch.main_process_ip
+    node_rank = options.node_rank
+    # Every config has a rank of 0, also one for a single command that starts all hosts.
+    if node_rank is None and (master_addr or launch.machine_rank):
+        node_rank = launch.machine_rank
+    return replace(options, nnodes=nnodes, master_addr=master_addr, node_rank=node_rank)
+
+
+def _add_plain_process(options: LaunchOptions, launch: AccelerateLaunch) -> LaunchOptions:
+    """Return `options` with a job of one process that has no RANK, as accelerate would start it.
+
+    With that variable, libraries would set up a process group and use only one GPU.
+    """
+    finding = "accelerate starts one process with these settings"
+    remedy = "for several, give --multi_gpu or a distributed config, or write -n N"
+    _, most_nodes = options.nnodes or (1, 1)
+    has_several_machines = launch.num_machines > 1 or most_nodes > 1
+    if has_several_machines or has_named_hosts(options) or options.launcher == slurm.NAME:
+        raise ConfigError(f"{finding}, on this machine; {remedy}")
+    if launch.num_processes > 1:
+        log.warning("runtime: %s, and so does this launcher; %s", finding, remedy)
+
+    assert options.entry is not None  # `parse_options` refuses a launch without one.
+    role = RoleSpec(
+        options.role,
+        "simple",
+        options.entry,
+        restart=Restart("one", options.max_restarts),
+        init_process_group=options.init_process_group,
+        rank_variables=False,
+    )
+    job = JobSpec(derive_job_name(role), {role.name: role}, config=pickle.dumps({}), node_num=1)
+    # Planning takes its roles from `job` only if a job file is named, too.
+    return replace(options, job=job, job_file="accelerate's config")

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from runtime.agent.messages import AnyEvent, ConnectCommand, ListenCommand, ProbedEvent
 from runtime.errors import WireError
 from runtime.launcher.link import AgentLink, HostsFailed
+from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.hosts import HostFailure
 from runtime.processes.channel import FrameKind
 
@@ -126,6 +127,23 @@ async def _find_candidates(link: AgentLink, iface: Sequence[str]) -> tuple[Candi
     assert link.hello is not None
     preferred = await resolve_name(link.host.addr or link.host.name, _RESOLVE_TIMEOUT_S)
     return list_candidates(link.hello.addresses, preferred, iface)
+
+
+async def resolve_own_names(iface: Sequence[str]) -> tuple[str, ...]:
+    """Return `iface` with addresses in place of this host's names, which --local-addr may give."""
+    interfaces = list_interfaces()
+    own_addresses = {address for _, address in interfaces}
+    choices = []
+    for choice in iface:
+        is_known = "/" in choice or any(choice in interface for interface in interfaces)
+        addresses = [] if is_known else await resolve_name(choice, _RESOLVE_TIMEOUT_S)
+        if not addresses or choice in addresses:
+            choices.append(choice)
+        elif own_addresses.intersection(addresses):
+            choices += sorted(own_addresses.intersection(addresses))
+        elif not all(ip_address(address).is_loopback for address in addresses):
+            choices.append(choice)  # This is another host's name, which is refused later.
+    return tuple(choices)
 
 
 async def resolve_name(name: str, timeout_s: float) -> list[str]:

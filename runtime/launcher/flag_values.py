@@ -7,6 +7,8 @@ message that says what is allowed.
 from __future__ import annotations
 
 import os
+import re
+import zlib
 from collections.abc import Callable
 
 from runtime.base import checks
@@ -59,13 +61,13 @@ def parse_path(text: str) -> str:
 
 
 def parse_job_id(text: str) -> str:
-    """Accept a job id that is safe as the name of a folder."""
-    has_safe_characters = text.isascii() and all(c.isalnum() or c in "._-" for c in text)
-    if not has_safe_characters or len(text) > _MAX_JOB_ID_LENGTH:
-        raise ValueError(f"must be at most {_MAX_JOB_ID_LENGTH} letters, digits, '.', '_' and '-'")
-    if not text or text.startswith("."):
-        raise ValueError("must not be empty or begin with a dot: it names a folder")
-    return text
+    """Return a job id that is safe as the name of a folder. torchrun takes any text as an id."""
+    job_id = re.sub(r"^\.|[^A-Za-z0-9._-]", "_", parse_text(text))
+    if job_id == text and len(text) <= _MAX_JOB_ID_LENGTH:
+        return text
+    # Each node must come to the same id, and different texts to different ids.
+    suffix = f"-{zlib.crc32(text.encode(errors='replace')):08x}"
+    return job_id[: _MAX_JOB_ID_LENGTH - len(suffix)] + suffix
 
 
 def parse_nnodes(text: str) -> tuple[int, int]:
@@ -102,14 +104,28 @@ def parse_local_ranks(text: str) -> frozenset[int]:
     return frozenset(map(int, ranks))
 
 
-def parse_key_values(text: str) -> dict[str, str]:
-    """Parse `KEY=VALUE` pairs that are separated by commas."""
+def parse_start_method(text: str) -> str:
+    """Parse how workers start. Forked workers always come from a fork server."""
+    if text == "forkserver":
+        return "fork"
+    return checks.parse_choice(text, ("fork", "spawn"))
+
+
+def parse_rdzv_conf(text: str) -> dict[str, str]:
+    """Parse `KEY=VALUE` pairs that are separated by commas. `is_host` becomes "1" or "0"."""
     values = {}
     for pair in filter(None, _split_at_commas(text)):
         key, equals, value = pair.partition("=")
         if not key or not equals:
             raise ValueError("must be KEY=VALUE,KEY=VALUE")
         values[key.strip()] = value.strip()
+
+    if "is_host" in values:
+        bool_by_word = BOOL_BY_WORD | {"t": True, "y": True, "f": False, "n": False}
+        is_host = bool_by_word.get(values["is_host"].lower())
+        if is_host is None:
+            raise ValueError("is_host must be 1 or 0")
+        values["is_host"] = "1" if is_host else "0"
     return values
 
 
@@ -190,6 +206,17 @@ def parse_log_prefix(text: str) -> str:
     if not template.is_valid() or not known_fields.issuperset(template.get_identifiers()):
         raise ValueError(f"may name only {PREFIX_FIELDS} ($$ is a dollar sign)")
     return text
+
+
+def parse_torchrun_log_prefix(text: str) -> str:
+    """Translate torchrun's template into ours. As there, unknown placeholders stay as they are."""
+    from string import Template
+
+    # No argument can hold a NUL, so that marks the dollar signs that are to stay placeholders.
+    marked = Template(parse_text(text)).safe_substitute(
+        role_name="\0{role}", hostname="\0{host}", rank="\0{rank}", local_rank="\0{local_rank}"
+    )
+    return marked.replace("$", "$$").replace("\0", "$")
 
 
 def _split_at_commas(text: str) -> tuple[str, ...]:

@@ -21,7 +21,6 @@ from runtime.launcher.flag_values import (
     parse_env_assignment,
     parse_interfaces,
     parse_job_id,
-    parse_key_values,
     parse_local_ranks,
     parse_log_prefix,
     parse_module_names,
@@ -30,8 +29,11 @@ from runtime.launcher.flag_values import (
     parse_path,
     parse_port_range,
     parse_positive_int,
+    parse_rdzv_conf,
     parse_shell_words,
+    parse_start_method,
     parse_text,
+    parse_torchrun_log_prefix,
 )
 from runtime.launcher.overrides import Override
 from runtime.plan.hang_policy import HANG_ACTIONS
@@ -57,7 +59,7 @@ class StreamSelection(NamedTuple):
         by_local_rank: dict[int, int] = {}
         for pair in text.split(","):
             rank, _, mask = pair.partition(":")
-            if not rank.isdecimal() or mask not in masks or int(rank) in by_local_rank:
+            if not rank.isdecimal() or mask not in masks:
                 raise ValueError(
                     "must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or LOCAL_RANK:STREAMS,…"
                 )
@@ -136,6 +138,8 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             many=True,
         ),
         Flag("--no-python", "the program is an executable, not a Python script"),
+        Flag("--run-path", "as torchrun's: the program is a script, despite -m or --no-python"),
+        Flag("--as-torchrun", "read the line as torchrun does, and start only this node"),
         Flag("--as-ray", "the program is written for Ray: run it once, with our `ray`"),
         Flag("--python", "the interpreter of the workers (this one)", "PATH", parse_path),
         Flag("--workdir", "the directory that workers start in (this one)", "DIR", parse_path),
@@ -234,7 +238,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             "--rdzv-conf",
             "as torchrun's: join_timeout, last_call_timeout, is_host",
             "K=V,…",
-            parse_key_values,
+            parse_rdzv_conf,
         ),
     ),
     "Environment of the workers": (
@@ -253,6 +257,20 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             dest="env_files",
             many=True,
         ),
+        Flag(
+            "--config-file",
+            "accelerate's config, with its sizes; accelerate's options may stand beside it",
+            "FILE",
+            parse_path,
+            dest="accelerate_config",
+        ),
+        Flag("--virtual-local-rank", "each worker sees only its own GPU, and has LOCAL_RANK=0"),
+        Flag(
+            "--no-local-rank --use-env",
+            "do not warn that a script for DeepSpeed gets no --local_rank",
+            dest="expects_local_rank",
+            switch_value=False,
+        ),
         Flag("--init-process-group", "set up torch.distributed before a script runs"),
         Flag(
             "--preload",
@@ -265,7 +283,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
             "--start-method",
             "how workers start (fork)",
             "fork|spawn",
-            make_choice_parser("fork", "spawn"),
+            parse_start_method,
         ),
         Flag(
             "--memory-limit",
@@ -309,6 +327,13 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--no-tag-output", "lines as they come", dest="tag_output", switch_value=False),
         Flag("--timestamp --timestamp-output", "the time in the prefix", dest="timestamp"),
         Flag("--log-prefix", f"another prefix, of {PREFIX_FIELDS}", "TEMPLATE", parse_log_prefix),
+        Flag(
+            "--log-line-prefix-template",
+            "the same, with torchrun's ${role_name} and ${hostname}",
+            "TEMPLATE",
+            parse_torchrun_log_prefix,
+            dest="log_prefix",
+        ),
         Flag(
             "-v --verbose",
             "say more of what the launcher does",
@@ -385,29 +410,13 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
 FLAGS = tuple(itertools.chain.from_iterable(FLAGS_BY_SECTION.values()))
 
 _OTHER_LAUNCHERS_FLAGS = {
-    "--num-processes --nprocs --ntasks": "write -n N, the workers of all hosts",
-    "--num-machines -N": "write --nnodes N",
-    "--machine-rank": "write --node-rank",
-    "--main-process-ip": "write --master-addr",
-    "--main-process-port": "write --master-port",
-    "--gpu-ids": "write --include localhost:0,1",
-    "--multi-gpu": "write --nproc-per-node gpu",
+    "--nprocs --ntasks": "write -n N, the workers of all hosts",
+    "-N": "write --nnodes N",
     "--npernode -npernode --map-by": "write --nproc-per-node N",
-    "--machinefile -machinefile -hostfile": "write --hostfile",
-    "--mixed-precision": "write -x ACCELERATE_MIXED_PRECISION=bf16",
-    "--config-file --use-deepspeed --use-fsdp": (
-        "give accelerate's settings to Accelerator(...) in the script"
-    ),
-    "--use-env --no-local-rank": (
-        "leave it out: workers get the variable LOCAL_RANK, never --local-rank"
-    ),
-    "--virtual-local-rank": (
-        "leave it out; workers of a simple role with resource.accelerator see only their own GPUs"
-    ),
-    "--run-path --signals-to-handle --allow-run-as-root --oversubscribe --same-network": (
-        "leave it out: it is not needed"
-    ),
-    "--numa-binding --bind-to": "leave it out: workers are not bound to cores",
+    "--machinefile -machinefile -hostfile --mpirun-hostfile": "write --hostfile",
+    "--allow-run-as-root --oversubscribe": "leave it out: it is not needed",
+    "--bind-to": "leave it out: workers are not bound to cores",
+    "--print-completion": "it starts no job, so give it to torch's own torchrun",
 }
 
 

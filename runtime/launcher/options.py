@@ -2,7 +2,8 @@
 
 `flags.py` declares the flags. Each one is looked for on the command line, then in `RUNTIME_<FLAG>`,
 then in `PET_<FLAG>`, and `-` and `_` are alike. The words after the script, or after a lone `--`,
-belong to the user's program.
+belong to the user's program. The options of `accelerate launch` are only collected here, for
+`accelerate_config.py`.
 
 All mistakes are reported together in one `ConfigError`. Nothing here reads a file or prints.
 """
@@ -17,7 +18,7 @@ from typing import Any, Literal, NamedTuple
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import Entry, JobSpec
 from runtime.job.entry_text import parse_entry
-from runtime.job.validation import raise_problems
+from runtime.job.validation import is_role_name, raise_problems
 from runtime.launcher.flag_values import BOOL_BY_WORD, is_module_name, parse_module_names
 from runtime.launcher.flags import (
     ADVICE_BY_FOREIGN_FLAG,
@@ -26,6 +27,12 @@ from runtime.launcher.flags import (
     FLAGS_BY_SECTION,
     Flag,
     StreamSelection,
+)
+from runtime.launcher.foreign_flags import (
+    ACCELERATE_SWITCHES,
+    REASON_BY_IGNORED_FLAG,
+    complete_torchrun_name,
+    is_accelerate_option,
 )
 from runtime.launcher.overrides import Override
 from runtime.plan.hang_policy import HangAction, HangPolicy
@@ -46,6 +53,7 @@ class LaunchOptions:
     job_file: str | None = None
     overrides: tuple[Override, ...] = ()
     as_ray: bool = False
+    as_torchrun: bool = False
     nnodes: tuple[int, int] | None = None
     nproc_per_node: int | Literal["gpu", "cpu", "auto"] | None = None
     total: int | None = None
@@ -79,6 +87,14 @@ class LaunchOptions:
     slurm_args: tuple[str, ...] = ()
     env: Mapping[str, str] = field(default_factory=dict)
     env_files: tuple[str, ...] = ()
+    accelerate_config: str | None = None
+    accelerate_args: tuple[str, ...] = ()
+    """The options of `accelerate launch` on the command line, each as one word."""
+    virtual_local_rank: bool = False
+    expects_local_rank: bool | None = None
+    """The program expects `--local_rank`, to judge by the command line."""
+    ignored_flags: tuple[str, ...] = ()
+    """The options of torchrun on the command line that have no effect."""
     log_dir: str | None = None
     redirects: StreamSelection | None = None
     tee: StreamSelection | None = None
@@ -110,6 +126,8 @@ class LaunchOptions:
     verbosity: int = 0
 
     # The fields below have no flag. The code that creates the `Launcher` sets them.
+    accelerate_env: Mapping[str, str] = field(default_factory=dict)
+    """The variables that accelerate has computed from its config and its options."""
     colour: bool = False
     terminal_streams: frozenset[str] = frozenset()
     """Those of "stdout" and "stderr" that are shown on a terminal."""
@@ -134,6 +152,10 @@ class LaunchOptions:
     traceless: bool = False
     """The job leaves no record for `status` and `list`, and no logs unless `log_dir` is given."""
 
+    @property
+    def uses_accelerate(self) -> bool:
+        return bool(self.accelerate_config or self.accelerate_args)
+
 
 PER_ROLE_FLAGS = {
     "nproc_per_node": "--nproc-per-node",
@@ -141,6 +163,7 @@ PER_ROLE_FLAGS = {
     "role": "--role",
     "max_restarts": "--max-restarts",
     "init_process_group": "--init-process-group",
+    "virtual_local_rank": "--virtual-local-rank",
 }
 """The flags that `--job` excludes, because a job file sets them for each role. Keys are fields."""
 
@@ -159,6 +182,22 @@ _MUTUALLY_EXCLUSIVE_FIELDS = (
     set(_ENTRY_FLAGS),
 )
 """If the command line sets one field of a group, the environment sets none of that group."""
+
+_FIELDS_THAT_MAY_BE_EMPTY = frozenset(
+    {
+        "iface",
+        "job_id",
+        "local_ranks_filter",
+        "log_dir",
+        "log_prefix",
+        "master_addr",
+        "rdzv_endpoint",
+        "role",
+    }
+)
+"""As in torchrun, an empty value counts as none for these. Scripts pass unset variables to them."""
+
+_DEEPSPEED_SPELLINGS = ("--num-gpus", "--num-nodes")
 
 _ADVICE_BY_MISTAKEN_SCRIPT = {
     r".*\.toml": "a job file goes after --job",
@@ -194,16 +233,22 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
 
     values = _parse_flag_values(uses, problems)
     values |= _read_flags_from_environment(values, program, env, problems)
+    if any(use.spelling in _DEEPSPEED_SPELLINGS for use in uses):
+        values.setdefault("expects_local_rank", True)
+    _apply_rules_of_torchrun(values)
+    if values.get("as_torchrun"):
+        _imitate_torchrun(values, program, env)
     entry = _choose_entry(values, program, problems)
     problems += _find_conflicting_flags(values)
+    problems += _find_conflicts_with_accelerate(values)
     if "env" in values:
         values["env"] = _resolve_env_assignments(values["env"], env, problems)
     if values.get("preload") == ("none",):
         values["preload"] = ()
     raise_problems(problems)
 
-    # These three have become part of `entry`.
-    for name in ("module", "no_python", "entry_text"):
+    # These have become part of `entry`.
+    for name in ("module", "no_python", "run_path", "entry_text"):
         values.pop(name, None)
     notice = values.get("drain_timeout", values.get("shutdown_timeout", LaunchOptions.notice))
     return LaunchOptions(entry=entry, notice=notice, **values)
@@ -225,8 +270,13 @@ def _scan_command_line(
             break
         word = words.pop(0)
         name, attached_value = _split_flag(word)
-        flag = FLAGS_BY_NAME.get(name)
-        if name in ADVICE_BY_FOREIGN_FLAG:
+        completions = _complete_name(name)
+        if len(completions) == 1:
+            (name,) = completions
+        flag = FLAGS_BY_NAME.get(name) or _make_foreign_flag(name)
+        if len(completions) > 1:
+            problems.append(f"{word}: could be {' or '.join(completions)}")
+        elif name in ADVICE_BY_FOREIGN_FLAG:
             problems.append(f"{word}: another launcher's option; {ADVICE_BY_FOREIGN_FLAG[name]}")
             # Skip what looks like its value, so that it is not taken for the script.
             if words and re.fullmatch(r"[\w,:]+", words[0]):
@@ -259,6 +309,27 @@ def _split_flag(word: str) -> tuple[str, str | None]:
     return word[:2], word[2:].removeprefix("=")
 
 
+def _complete_name(name: str) -> list[str]:
+    """Return the options of torchrun that `name` may abbreviate, unless it is a whole name."""
+    if name in FLAGS_BY_NAME or not name.startswith("--"):
+        return []
+    return complete_torchrun_name(name)
+
+
+def _make_foreign_flag(name: str) -> Flag | None:
+    """Return a flag that collects an option of accelerate, or an ignored one of torchrun."""
+    if name in REASON_BY_IGNORED_FLAG:
+        return Flag(name, "", "VALUE", lambda _: name, dest="ignored_flags", many=True)
+    if not is_accelerate_option(name):
+        return None
+    spelling = "--" + name.removeprefix("--").replace("-", "_")
+    if name in ACCELERATE_SWITCHES:
+        return Flag(name, "", dest="accelerate_args", switch_value=spelling, many=True)
+    return Flag(
+        name, "", "VALUE", lambda text: f"{spelling}={text}", dest="accelerate_args", many=True
+    )
+
+
 def _can_be_flag_value(word: str) -> bool:
     name, _ = _split_flag(word)
     return word != "--" and name not in FLAGS_BY_NAME
@@ -288,6 +359,9 @@ def _parse_flag_values(uses: Sequence[_FlagUse], problems: list[str]) -> dict[st
     """Parse the value of each use, and return the values by field."""
     values: dict[str, Any] = {}
     for flag, spelling, text in uses:
+        if text == "" and flag.field in _FIELDS_THAT_MAY_BE_EMPTY:
+            values.pop(flag.field, None)
+            continue
         value = flag.switch_value
         if flag.convert is not None and text is not None:
             try:
@@ -334,7 +408,10 @@ def _read_flags_from_environment(
     values: Mapping[str, Any], program: Sequence[str], env: Mapping[str, str], problems: list[str]
 ) -> dict[str, Any]:
     """Return the values that the environment gives to fields which the command line left open."""
-    settled_fields = {"help", *values}
+    # RUNTIME_CONFIG_FILE would be meant for another program.
+    settled_fields = {"help", "accelerate_config", *values}
+    if _names_num_processes(values):
+        settled_fields.add("total")
     for alternatives in _MUTUALLY_EXCLUSIVE_FIELDS:
         if settled_fields & alternatives:
             settled_fields |= alternatives
@@ -399,6 +476,59 @@ def _split_shell_words(text: str) -> list[str]:
         return shlex.split(text)
     except ValueError:
         return text.split()
+
+
+# Lines that were written for other launchers
+
+
+def _apply_rules_of_torchrun(values: dict[str, Any]) -> None:
+    """Settle the combinations of values that torchrun accepts, and that our checks would refuse."""
+    if values.get("run_path"):
+        values.pop("module", None)
+        values.pop("no_python", None)
+
+    fewest_nodes, most_nodes = values.get("nnodes", (1, 1))
+    if values.get("standalone") and fewest_nodes == 1 and most_nodes > 1:
+        most_nodes = 1  # No other node could find this one.
+        values["nnodes"] = (1, 1)
+    is_static = values.get("rdzv_backend", "static") == "static" and not values.get("standalone")
+    if not is_static and values.get("node_rank", 0) >= most_nodes:
+        del values["node_rank"]
+
+    # Scripts label each node's output by `--role $(hostname -s):`. The nodes still share one role.
+    if "role" in values and not is_role_name(values["role"]) and "job_file" not in values:
+        label = values.pop("role").replace("$", "$$")
+        if values.get("tag_output", True):
+            template = values.get("log_prefix", "[${role}${local_rank}]:")
+            values["log_prefix"] = template.replace("${role}", label)
+
+
+def _imitate_torchrun(values: dict[str, Any], program: list[str], env: Mapping[str, str]) -> None:
+    """Give a line torchrun's meaning where it has another one for this launcher."""
+    # torchrun starts no other node, not even in a Slurm allocation.
+    if "hosts" not in values and "hostfile" not in values:
+        values.setdefault("launcher", "local")
+    if program[1:2] == ["--"]:
+        del program[1]
+    if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
+        values.setdefault("python", env["PYTHON_EXEC"])
+
+
+def _names_num_processes(values: Mapping[str, Any]) -> bool:
+    return any(word.startswith("--num_processes=") for word in values.get("accelerate_args", ()))
+
+
+def _find_conflicts_with_accelerate(values: Mapping[str, Any]) -> list[str]:
+    problems = []
+    uses_accelerate = "accelerate_config" in values or "accelerate_args" in values
+    if uses_accelerate and ("job_file" in values or values.get("as_ray")):
+        problems.append(
+            "accelerate's config and options describe the ranks of one program, and do not go with "
+            "--job or --as-ray; give its settings to Accelerator(...) or TrainingArguments(...)"
+        )
+    if _names_num_processes(values) and ("total" in values or "nproc_per_node" in values):
+        problems.append("--num_processes, and -n or --nproc-per-node: one of them, not both")
+    return problems
 
 
 # Checks across flags

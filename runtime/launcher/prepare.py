@@ -31,6 +31,7 @@ from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, make_
 from runtime.plan.placement import HostCapacity
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.plan.planning import compute_capacities, make_plan
+from runtime.plan.worker_env import VIRTUAL_LOCAL_RANK_VARIABLE
 from runtime.processes.tunables import READ_AT_START
 
 if TYPE_CHECKING:
@@ -167,7 +168,7 @@ def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> 
     else:
         assert options.entry is not None  # `parse_options` refuses a launch without one.
         role = _build_single_role(options, options.entry, hosts, facts)
-        job = JobSpec(_derive_job_name(role), {role.name: role})
+        job = JobSpec(derive_job_name(role), {role.name: role})
 
     if per_node.is_selected(options, facts.env):
         # In a per-node launch these two name the rendezvous, not the address of rank 0.
@@ -179,7 +180,7 @@ def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> 
             f"{', '.join(elastic_roles)}; leave it out, and each gets a free one"
         )
 
-    env = dict(job.global_env)
+    env = {**job.global_env, **options.accelerate_env}
     for path in options.env_files:
         env |= parse_env_file(facts.files[path], path, {**facts.env, **env})
     env |= options.env
@@ -196,11 +197,13 @@ def _build_single_role(
     fewest_nodes = len(hosts)
     if options.nnodes:
         fewest_nodes = min(options.nnodes[0], len(hosts))
+    env = {VIRTUAL_LOCAL_RANK_VARIABLE: "1"} if options.virtual_local_rank else {}
     return RoleSpec(
         name=options.role,
         kind="elastic",
         entry=entry,
         total=sum(counts),
+        env=env,
         restart=Restart("gang", options.max_restarts),
         nnodes=(fewest_nodes, len(hosts)),
         nproc_per_node=counts[0] if is_uniform else None,
@@ -208,7 +211,7 @@ def _build_single_role(
     )
 
 
-def _derive_job_name(role: RoleSpec) -> str:
+def derive_job_name(role: RoleSpec) -> str:
     """Name a job after its single role if the user named that, or else after its program."""
     if role.name != "default":
         return role.name

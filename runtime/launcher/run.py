@@ -19,7 +19,7 @@ from runtime.agent.messages import ResizeCommand, ResumedCommand, SuspendedComma
 from runtime.config import read_config
 from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import accelerate_config, per_node
+from runtime.launcher import foreign_warnings, per_node
 from runtime.launcher.assigning import build_assignments, build_record, is_open
 from runtime.launcher.dial import StartAgent, dial_all
 from runtime.launcher.host_selection import choose_hosts
@@ -48,7 +48,7 @@ def plan_launch(options: LaunchOptions, facts: Facts) -> Plan:
     """Plan a launch, and check that its scripts and modules exist. Raise `ConfigError`."""
     plan = prepare_plan(options, facts)
     unused.warn_of_resources(plan.job)
-    accelerate_config.warn_of_unread_config(plan.job, facts.env)
+    foreign_warnings.warn_of_differences(options, facts)
     return check_plan(plan, facts.cwd)
 
 
@@ -153,6 +153,10 @@ class Launcher:
     async def _set_up_session(self, listener: EventListener) -> LaunchSession:
         """Join an existing job or prepare a new one, up to the point where agents get the job."""
         is_per_node = per_node.is_selected(self.options, self._facts.env)
+        if is_per_node and self.options.iface:
+            from runtime.launcher.addresses import resolve_own_names
+
+            self.options = replace(self.options, iface=await resolve_own_names(self.options.iface))
         if is_per_node or self.options.join is not None:
             session = await self._join_job(listener, is_per_node)
             if session is not None:

@@ -14,7 +14,7 @@ from runtime.base import ray_path, start_variables
 from runtime.job import ActorInfo, JobSpec, RoleSpec
 from runtime.job.servers import IP_VARIABLE, PORT_VARIABLE, make_url_env
 from runtime.job.validation import IDENTITY_ENV
-from runtime.plan.devices import MASK_VARIABLE
+from runtime.plan.devices import MASK_VARIABLE, parse_mask
 from runtime.plan.plan import Facts
 from runtime.processes.tunables import make_tunables
 
@@ -44,6 +44,9 @@ UNINHERITED_VARIABLES = (
     | {"MASTER_ADDR", "MASTER_PORT", "RUNTIME_JOB_KEY", "RUNTIME_DASHBOARD_TOKEN"}
 )
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
+
+VIRTUAL_LOCAL_RANK_VARIABLE = "RUNTIME_VIRTUAL_LOCAL_RANK"
+"""The variable by which a plan asks for `--virtual-local-rank`. The worker does not get it."""
 
 
 class WorkerStart(NamedTuple):
@@ -154,6 +157,11 @@ def make_worker_env(
 
     env.update(make_server_env(start))
 
+    # Only the worker's own host knows which GPUs are visible there.
+    if VIRTUAL_LOCAL_RANK_VARIABLE in planned and start.rank_variables:
+        del env[VIRTUAL_LOCAL_RANK_VARIABLE]
+        _make_local_rank_virtual(env)
+
     # A master address or port in the plan is the user's choice, so it stays.
     if start.master_addr is not None:
         env.setdefault("MASTER_ADDR", str(start.master_addr))
@@ -166,6 +174,17 @@ def make_worker_env(
     if ray_path.JOB_VARIABLE in env and env.get("RUNTIME_ROLE") == ray_path.DRIVER_ROLE:
         env[start_variables.CHECKSUMS_VARIABLE] = start_variables.make_checksums(env)
     return env
+
+
+def _make_local_rank_virtual(env: dict[str, str]) -> None:
+    """Leave a worker only the GPU of its local rank, as device 0."""
+    local_rank = int(env["LOCAL_RANK"])
+    env["LOCAL_RANK"] = "0"
+    if MASK_VARIABLE not in env:
+        env[MASK_VARIABLE] = str(local_rank)
+        return
+    devices = parse_mask(env[MASK_VARIABLE])
+    env[MASK_VARIABLE] = devices[local_rank] if local_rank < len(devices) else ""
 
 
 def make_server_env(start: WorkerStart) -> dict[str, str]:

@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 
 from tests.support.processes import is_alive
 from tests.support.programs import simple_role
@@ -170,3 +171,12 @@ def test_the_check_of_this_machine_passes(shell):
     table = shell("peer-runtime check")
     assert re.search(r"^call +ok ", table, re.MULTILINE), table
     assert re.search(r"^checkpoint +ok ", table, re.MULTILINE), table
+
+
+def test_a_trainer_that_calls_torchrun_gets_ours(write, shell):
+    write("train.py", "import os, sys\nprint(os.environ['RUNTIME_ACTOR'], sys.prefix)")
+    output = shell("""
+        export PATH=$(peer-runtime torchrun-path):$PATH
+        torchrun --nnode=1 --nproc_per_node 2 --role gpu-17: train.py
+    """)
+    assert f"[gpu-17:1]:default-1 {sys.prefix}" in output

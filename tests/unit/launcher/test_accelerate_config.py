@@ -1,51 +1,98 @@
-"""The warning that accelerate's default config file is not read."""
+"""How accelerate's answer and our own flags make a launch. tests/libraries asks accelerate."""
 
-import json
+from dataclasses import replace
 
 import pytest
 
-from runtime.job_toml import parse_job_table
-from runtime.launcher.accelerate_config import warn_of_unread_config
+from runtime.errors import ConfigError
+from runtime.launcher import per_node
+from runtime.launcher.accelerate_config import AccelerateLaunch, apply_accelerate_launch
+from runtime.launcher.options import parse_options
+from runtime.launcher.prepare import prepare_plan
+from runtime.plan.plan import Facts
 
-FSDP_CONFIG = "distributed_type: FSDP\nfsdp_config:\n  fsdp_version: 2\nmixed_precision: 'no'\n"
-
-
-@pytest.fixture
-def collect_warnings(tmp_path, caplog):
-    def collect(config, **role):
-        if config is not None:
-            path = tmp_path / "accelerate" / "default_config.yaml"
-            path.parent.mkdir()
-            path.write_text(config)
-        trainer = {"entry": "train.py", "kind": "elastic"} | role
-        job = parse_job_table({"roles": {"trainer": trainer}}, [], "job.toml")
-        warn_of_unread_config(job, {"HF_HOME": str(tmp_path)})
-        return caplog.messages
-
-    return collect
-
-
-def test_a_setting_that_would_be_lost_is_named_with_its_variable(collect_warnings):
-    [message] = collect_warnings(FSDP_CONFIG)
-    assert message.startswith('"distributed_type: FSDP" in ')
-    assert "-x ACCELERATE_USE_FSDP=" in message
+ANSWER = AccelerateLaunch(
+    env={"FSDP_VERSION": "2", "MASTER_ADDR": "127.0.0.1"},
+    is_distributed=True,
+    num_processes=4,
+    num_machines=1,
+    machine_rank=0,
+    main_process_ip=None,
+    main_process_port=0,
+    gpu_ids=None,
+)
+FILES = {"hostfile": "a slots=4\nb slots=4\n", "env": "FSDP_VERSION=1\n"}
 
 
-def test_the_file_may_hold_json(collect_warnings):
-    config = json.dumps({"distributed_type": "DEEPSPEED", "mixed_precision": "bf16"}, indent=2)
-    sharding, precision = collect_warnings(config)
-    assert "ACCELERATE_USE_DEEPSPEED" in sharding
-    assert "ACCELERATE_MIXED_PRECISION" in precision
+def apply(line, **answer):
+    options = parse_options(["--config_file=c.yaml", *line.split(), "t.py"], {})
+    return apply_accelerate_launch(options, replace(ANSWER, **answer))
+
+
+def plan_workers(line, env=None, **answer):
+    return prepare_plan(apply(line, **answer), Facts("job", files=FILES, env=env or {})).launches
 
 
 @pytest.mark.parametrize(
-    ("config", "role"),
+    ("line", "answer", "hosts"),
     [
-        (None, {}),
-        ("distributed_type: MULTI_GPU\n# mixed_precision: bf16\n", {}),
-        (FSDP_CONFIG, {"env": {"ACCELERATE_USE_FSDP": "false"}}),
-        (FSDP_CONFIG, {"entry": "train:main"}),
+        ("", {}, "localhost " * 4),
+        ("-n 2", {}, "localhost " * 2),
+        ("--hosts a,b", {}, "a a b b"),
+        ("--hosts a,b --nnodes 2", {}, "a a b b"),
+        ("--hosts a,b --nproc-per-node 1", {}, "a b"),
+        ("--hosts a,b,c", {"num_machines": 2, "num_processes": 5}, "a a b b"),
+        ("", {"num_machines": 2, "hostfile": "hostfile"}, "a a b b"),
+        ("", {"num_machines": 2, "hostfile": "hostfile", "include": "a:0@b:1"}, "a b"),
+        ("--hosts a,b -n 2", {"is_distributed": False}, "a b"),
     ],
 )
-def test_nothing_is_said_if_nothing_is_lost(collect_warnings, config, role):
-    assert collect_warnings(config, **role) == []
+def test_the_workers_of_all_hosts_get_the_variables(line, answer, hosts):
+    workers = plan_workers(line, **answer)
+    assert [worker.info.host for worker in workers] == hosts.split()
+    assert {worker.env["FSDP_VERSION"] for worker in workers} == {"2"}
+    assert not any("MASTER_ADDR" in worker.env for worker in workers)
+
+
+@pytest.mark.parametrize(("machines", "hosts"), [(1, "a a a a"), (2, "a a b b")])
+def test_an_allocation_gives_as_many_nodes_as_the_config_has_machines(machines, hosts):
+    workers = plan_workers("", {"SLURM_JOB_NODELIST": "a,b"}, num_machines=machines)
+    assert [worker.info.host for worker in workers] == hosts.split()
+
+
+def test_machines_meet_at_the_main_process():
+    options = apply("", num_machines=2, machine_rank=1, main_process_ip="a", main_process_port=1234)
+    assert per_node.is_selected(options, {})
+    assert per_node.get_endpoint(options) == ("a", 1234)
+    assert (per_node.get_node_rank(options), options.nproc_per_node) == (1, 2)
+
+
+def test_one_machine_takes_the_port_and_the_gpus():
+    worker, _ = plan_workers("", num_processes=2, main_process_port=1234, gpu_ids="2,3")
+    assert (worker.env["MASTER_PORT"], worker.env["CUDA_VISIBLE_DEVICES"]) == ("1234", "2,3")
+
+
+@pytest.mark.parametrize("line", ["-x FSDP_VERSION=1", "--env-file env"])
+def test_a_variable_of_the_command_line_wins(line):
+    assert plan_workers(line)[0].env["FSDP_VERSION"] == "1"
+
+
+def test_a_config_that_is_not_distributed_gives_one_plain_process(caplog):
+    (worker,) = plan_workers("", is_distributed=False)
+    assert "RANK" not in worker.env
+    assert "accelerate starts one process" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("line", "answer", "remedy"),
+    [
+        ("", {"num_machines": 2}, "name them with --hosts"),
+        ("", {"num_machines": 8}, "give --num_processes"),
+        ("", {"num_machines": 2, "machine_rank": 2}, "must be less than num_machines"),
+        ("--standalone", {"num_machines": 2}, "is one host"),
+        ("--hosts a,b", {"is_distributed": False}, "write -n N"),
+    ],
+)
+def test_sizes_that_cannot_be_kept_are_refused(line, answer, remedy):
+    with pytest.raises(ConfigError, match=remedy):
+        plan_workers(line, **answer)

@@ -171,13 +171,10 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
     [
         ("", "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"),
         ("-m", "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"),
+        ("--master=a t.py", "--master=a: could be --master-addr or --master-port"),
         (
-            "--nproc 2 t.py",
-            "--nproc: unknown option (did you mean --nproc-per-node?); --help lists all",
-        ),
-        (
-            "--max-restart=2 t.py",
-            "--max-restart=2: unknown option (did you mean --max-restarts?); --help lists all",
+            "--max-retsarts=2 t.py",
+            "--max-retsarts=2: unknown option (did you mean --max-restarts?); --help lists all",
         ),
         ("-z t.py", "-z: unknown option; --help lists all"),
         (
@@ -213,7 +210,7 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ("--timeout nan t.py", "--timeout nan: must be a number of seconds, 0 or more"),
         ("--hosts= t.py", "--hosts: must not be empty"),
         ("t.py", None),
-        ("--start-method forkserver t.py", "--start-method forkserver: must be one of fork, spawn"),
+        ("--start-method thread t.py", "--start-method thread: must be one of fork, spawn"),
         ("--launcher pdsh t.py", "--launcher pdsh: must be one of local, ssh, slurm"),
         (
             "--ssh-port 0 t.py",
@@ -227,11 +224,6 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         (
             "-r 4 t.py",
             "-r 4: must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or LOCAL_RANK:STREAMS,…",
-        ),
-        (
-            "-t 0:1,0:2 t.py",
-            "-t 0:1,0:2: must be 0 (none), 1 (stdout), 2 (stderr) or 3 (both), or "
-            "LOCAL_RANK:STREAMS,…",
         ),
         (
             "--local-ranks-filter a t.py",
@@ -258,14 +250,7 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
             "--log-prefix ${rnk}: may name only ${role} ${rank} ${local_rank} ${host} ${pid} "
             "${time} ($$ is a dollar sign)",
         ),
-        (
-            "--rdzv-id a/b t.py",
-            "--rdzv-id a/b: must be at most 64 letters, digits, '.', '_' and '-'",
-        ),
-        (
-            "--rdzv-id .. t.py",
-            "--rdzv-id ..: must not be empty or begin with a dot: it names a folder",
-        ),
+        ("--rdzv-conf is_host=maybe t.py", "--rdzv-conf is_host=maybe: is_host must be 1 or 0"),
         ("--dry-run=1 t.py", "--dry-run: takes no value (found '1')"),
         ("-vn t.py", "-v: takes no value (found 'n')"),
         ("--hosts", "--hosts: needs a value, H1:8,H2:8"),
@@ -342,6 +327,7 @@ def test_no_spelling_is_used_twice_and_every_field_exists() -> None:
     spellings = [name for flag in FLAGS for name in flag.spellings]
     assert len(spellings) == len(set(spellings))
     fields = set(LaunchOptions.__dataclass_fields__) | {"entry_text", "module", "no_python"}
+    fields.add("run_path")
     assert {flag.field for flag in FLAGS} <= fields
 
 
@@ -408,8 +394,9 @@ def test_a_home_is_found_where_the_shell_leaves_it(monkeypatch: pytest.MonkeyPat
         ("run.sh", "--no-python"),
         ("job.toml", "--job"),
         ("pkg.mod:run", "--entry"),
-        ("--use_env t.py", "LOCAL_RANK"),
-        ("--num_processes 2 --num_machines 2 t.py", "(?s)-n N.*--nnodes N"),
+        ("--ntasks 2 -N 2 t.py", "(?s)-n N.*--nnodes N"),
+        ("--num_processes 2 -n 2 t.py", "one of them, not both"),
+        ("--config_file a.yaml --job job.toml", "give its settings to Accelerator"),
     ],
 )
 def test_habits_of_other_launchers_get_advice(words, advice):

@@ -1,0 +1,69 @@
+"""Warn of what a line that was written for another launcher expects, and does not get here."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import sys
+from contextlib import suppress
+
+from runtime.base.logs import warn_once
+from runtime.base.textfile import read_text
+from runtime.errors import ConfigError
+from runtime.job import Entry
+from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
+from runtime.launcher.options import LaunchOptions
+from runtime.plan.entries import find_module_files
+from runtime.plan.plan import Facts
+
+log = logging.getLogger(__name__)
+
+
+def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
+    for name in options.ignored_flags:
+        warn_once(log, f"{name} has no effect here: {REASON_BY_IGNORED_FLAG[name]}")
+    if options.entry is None or options.job_file is not None:
+        return
+    if options.as_torchrun or options.uses_accelerate:
+        return  # Neither passes --local_rank, and accelerate has read its config.
+
+    expects_local_rank = options.expects_local_rank
+    if expects_local_rank is None:
+        folder = os.path.join(facts.cwd, options.workdir or "")
+        expects_local_rank = _looks_written_for_deepspeed(options.entry, folder)
+    if expects_local_rank:
+        warn_once(
+            log,
+            "unlike `deepspeed`, this launcher does not pass --local_rank. If the script relies on "
+            'it, give that argument default=int(os.environ["LOCAL_RANK"]), or each rank may train '
+            "on all of the data. --no-local-rank ends this warning",
+        )
+
+    # A line without any size may be `accelerate launch train.py` with its first words changed.
+    sizes = (options.total, options.nproc_per_node, options.nnodes, options.hosts, options.hostfile)
+    cache = facts.env.get("XDG_CACHE_HOME", "~/.cache")
+    hugging_face_home = os.path.expanduser(facts.env.get("HF_HOME", f"{cache}/huggingface"))
+    default_config = f"{hugging_face_home}/accelerate/default_config.yaml"
+    if not any(sizes) and os.path.exists(default_config):
+        warn_once(
+            log,
+            f"accelerate's default config is not read; give --config_file {default_config} "
+            "for it, or -n 1 for one worker without it",
+        )
+
+
+def _looks_written_for_deepspeed(entry: Entry, folder: str) -> bool:
+    """Guess from its source whether a program has its local rank only from --local_rank."""
+    if entry.form == "script":
+        paths = [os.path.join(folder, entry.target)]
+    elif entry.form == "module":
+        paths = find_module_files(f"{entry.target}.__main__", [folder, *sys.path])[-1:]
+    else:
+        return False
+    source = ""
+    for path in paths:
+        with suppress(OSError, ConfigError):
+            source = read_text(path)
+    uses_argument = re.search(r"--local_rank|args\.local_rank", source) is not None
+    return uses_argument and "deepspeed" in source and "LOCAL_RANK" not in source

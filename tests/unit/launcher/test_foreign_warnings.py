@@ -1,0 +1,51 @@
+"""The warnings for lines that were written for another launcher."""
+
+import pytest
+
+from runtime.base.logs import warn_once
+from runtime.launcher.foreign_warnings import warn_of_differences
+from runtime.launcher.options import parse_options
+from runtime.plan.plan import Facts
+
+FOR_DEEPSPEED = "import deepspeed\nparser.add_argument('--local_rank', default=-1)\n"
+
+
+@pytest.fixture
+def collect_warnings(tmp_path, caplog):
+    def collect(line, source=""):
+        warn_once.cache_clear()
+        (tmp_path / "train.py").write_text(source)
+        facts = Facts("job", cwd=str(tmp_path), env={"HF_HOME": str(tmp_path)})
+        warn_of_differences(parse_options(line.split(), {}), facts)
+        return "\n".join(caplog.messages)
+
+    return collect
+
+
+@pytest.mark.parametrize(
+    ("line", "source", "is_warned"),
+    [
+        ("--num_gpus 2 train.py", "", True),
+        ("--include localhost:0,1 train.py", FOR_DEEPSPEED, True),
+        ("--module train", FOR_DEEPSPEED, True),
+        ("--num_gpus 2 --no_local_rank train.py", FOR_DEEPSPEED, False),
+        ("-n 2 train.py", FOR_DEEPSPEED + "os.environ['LOCAL_RANK']", False),
+        ("-n 2 train.py", "", False),
+    ],
+)
+def test_a_script_for_deepspeed_is_told_of_local_rank(collect_warnings, line, source, is_warned):
+    assert ("--local_rank" in collect_warnings(line, source)) == is_warned
+
+
+def test_an_option_without_effect_is_named(collect_warnings):
+    assert "--numa-binding has no effect" in collect_warnings("--numa_binding node train.py")
+
+
+@pytest.mark.parametrize(("line", "is_warned"), [("train.py", True), ("-n 1 train.py", False)])
+def test_a_line_without_sizes_is_told_of_the_default_config(
+    collect_warnings, tmp_path, line, is_warned
+):
+    config = tmp_path / "accelerate" / "default_config.yaml"
+    config.parent.mkdir()
+    config.touch()
+    assert (f"--config_file {config}" in collect_warnings(line)) == is_warned

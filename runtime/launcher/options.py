@@ -505,9 +505,14 @@ def _apply_rules_of_torchrun(values: dict[str, Any]) -> None:
 
 def _imitate_torchrun(values: dict[str, Any], program: list[str], env: Mapping[str, str]) -> None:
     """Give a line torchrun's meaning where it has another one for this launcher."""
-    # torchrun starts no other node, not even in a Slurm allocation.
-    if "hosts" not in values and "hostfile" not in values:
+    # torchrun starts no other node, not even in a Slurm allocation. Under srun each node has its
+    # launcher anyway, and Slurm's variables tell them how to meet.
+    _, most_nodes = values.get("nnodes", (1, 1))
+    meets_in_slurm_step = most_nodes > 1 and "SLURM_STEP_NODELIST" in env
+    if not (meets_in_slurm_step or "hosts" in values or "hostfile" in values):
         values.setdefault("launcher", "local")
+    if meets_in_slurm_step and "total" not in values:
+        values.setdefault("nproc_per_node", 1)
     if program[1:2] == ["--"]:
         del program[1]
     if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):

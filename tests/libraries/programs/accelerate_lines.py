@@ -41,7 +41,8 @@ def select(env):
 
 def run_accelerate(line):
     """Return the variables of each rank that accelerate starts."""
-    argv = [*line.split(), "--main_process_port=0", "--no_python", "sh", "-c", "env -0 > $$.env"]
+    program = ["sh", "-c", "env -0 > rank$RANK.env"]
+    argv = [*line.split(), "--main_process_port=0", "--no_python", *program]
     launch.launch_command(launch.launch_command_parser().parse_args(argv))
     envs = []
     for path in list(Path().glob("*.env")):

@@ -13,6 +13,10 @@ import torch.distributed as dist
 from datasets import Dataset
 from torch.distributed.fsdp import FSDPModule
 from trl import SFTConfig, SFTTrainer
+from trl.kernels import chunked_logprob
+
+# The stand-in GPU lacks the form of `addmm` that TRL prefers for bf16.
+chunked_logprob._MM_OUT_DTYPE = False
 
 model = tiny.make_model(dropout=0)
 settings = SFTConfig(

@@ -100,6 +100,9 @@ def test_our_torchrun_starts_only_its_own_node_and_reads_the_line_as_torchs_does
     plan = prepare_plan(options, Facts("job", env=allocation))
     assert [launch.info.host for launch in plan.launches] == ["localhost"]
 
+    under_srun = parse("--as-torchrun --nnodes 2 t.py", SLURM_STEP_NODELIST="a,b")
+    assert (under_srun.launcher, under_srun.nproc_per_node) == (None, 1)
+
 
 @pytest.mark.parametrize(("mask", "expected"), [(None, ["0", "1"]), ("3,5", ["3", "5"])])
 def test_with_virtual_local_ranks_each_worker_has_its_gpu_as_device_0(mask, expected):

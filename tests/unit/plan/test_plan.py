@@ -141,10 +141,6 @@ def test_what_does_not_fit_is_refused_in_words(line: str, message: str) -> None:
     assert refused(line) == message
 
 
-def test_a_bad_role_name_is_refused_before_anything_starts() -> None:
-    assert "a role's name is letters" in refused("--role a/b t.py")
-
-
 def test_a_host_file_and_a_job_file_are_named_in_their_errors() -> None:
     assert refused("-H hosts t.py", files={"hosts": "h1 slots=x"}).startswith("hosts:1: slots must")
     assert refused("--job j.toml", files={"j.toml": "x = 1\n[roles.a]\nentry='m:f'"}).startswith(

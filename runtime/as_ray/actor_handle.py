@@ -125,11 +125,13 @@ class ActorMethod:
     """One method of one actor."""
 
     def __init__(
-        self, handle: ActorHandle[Any], name: str, num_returns: int | str | None = None
+        self, handle: ActorHandle[Any], name: str, given: Mapping[str, Any] | None = None
     ) -> None:
+        """Create a method, with the `given` options in place of those of `@ray.method`."""
         self._handle = handle
         self._method_name = name
-        self._num_returns = num_returns
+        defaults = handle._ray_outline.methods[name].options
+        self._options = {**defaults, **(given or {})}
 
     def remote(self, /, *args: Any, **kwargs: Any) -> Any:
         """Call the method without waiting, and return a reference to its result.
@@ -139,27 +141,29 @@ class ActorMethod:
         name = self._method_name
         outline = self._handle._ray_outline.methods[name]
         outline.signature.check(name, args, kwargs)
+        checked = options.check_options(self._options, options.METHOD_OPTIONS, "a method")
+        num_returns = checked.get("num_returns")
         args, kwargs = separate_arguments(name, args, kwargs)
         current = session.ensure_started()
-        if not outline.is_generator and self._num_returns in (None, 1):
+        if not outline.is_generator and num_returns in (None, 1):
             reference = call_method(current, self._handle, name, args, kwargs)
             cancellation.note_child(reference._future)
             return reference
 
-        results = create_results(name, self._num_returns, is_generator=outline.is_generator)
+        results = create_results(name, num_returns, is_generator=outline.is_generator)
         references = results.hand_out()
         if outline.is_generator:
             _start_stream(current, self._handle, name, args, kwargs, results)
         else:
-            split_args = (name, self._num_returns, *args)
+            split_args = (name, num_returns, *args)
             _start_stream(current, self._handle, SPLIT_METHOD, split_args, kwargs, results)
         cancellation.note_child(results.completion)
         return references
 
     def options(self, **given: Any) -> ActorMethod:
-        """Return this method with the option `num_returns`."""
-        checked = options.check_options(given, options.METHOD_OPTIONS, "a method")
-        return ActorMethod(self._handle, self._method_name, checked.get("num_returns"))
+        """Return this method, with these options in place of the decorator's."""
+        options.check_options(given, options.METHOD_OPTIONS, "a method")
+        return ActorMethod(self._handle, self._method_name, given)
 
     def bind(self, /, *args: Any, **kwargs: Any) -> NoReturn:
         """Refuse to build a graph of calls."""

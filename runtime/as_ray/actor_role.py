@@ -48,6 +48,7 @@ class ActorSetup(NamedTuple):
     constructor_call: creation.StoredConstructorCall
     max_concurrency: int | None
     max_task_retries: int
+    needs: Mapping[str, float]
     late_variables: Mapping[str, str]
     """The variables that a shell cannot name. A role does not take them, so the actor sets them."""
 
@@ -70,6 +71,7 @@ def start_actor(
         constructor_call=stored_call,
         max_concurrency=options.get("max_concurrency"),
         max_task_retries=outline.max_task_retries,
+        needs=place.needs,
         late_variables={
             name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)
         },

@@ -14,6 +14,7 @@ import atexit
 import inspect
 import os
 import sys
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -55,6 +56,7 @@ class ActorWorker:
         self._info = worker.actor_info
         self._setup: ActorSetup = worker.job_info.user_config
         self._session = session.begin_in_actor(self._setup.settings, self._info.role)
+        self._session.own_needs = self._setup.needs
         self._class_name = self._info.role
         self._hosted_object: HostedObject | None = None
         self._shutdown_hook: Callable[[], object] | None = None
@@ -160,6 +162,12 @@ class ActorWorker:
             while endpoint.statistics().unsent_bytes:  # noqa: ASYNC110 - no event tells this
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
+        if is_final and self._shutdown_hook is not None:
+            try:
+                self._shutdown_hook()
+            except Exception:  # noqa: BLE001 - the actor ends all the same
+                traceback.print_exc()
+
         with finalization.exit_after_timeout("sys.exit()", _EXIT_TIMEOUT_S, exit_code):
             with suppress(RuntimeError):  # The peer loop has been closed.
                 futures.run(wait_until_sent(), endpoint.mailbox.loop)
@@ -168,8 +176,9 @@ class ActorWorker:
             if is_final:
                 sys.stdout.flush()
                 sys.stderr.flush()
+                cause = "it has called sys.exit(0), exit_actor() or __ray_terminate__()"
                 with suppress(RuntimeFault):  # The job is ending.
-                    remove_role(self._info.role, kill=True, cause="it has called sys.exit(0)")
+                    remove_role(self._info.role, kill=True, cause=cause)
             finalization.exit_now(exit_code)
 
 

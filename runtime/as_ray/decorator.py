@@ -1,4 +1,4 @@
-"""Provide `@ray.remote`."""
+"""Provide `@ray.remote` and `@ray.method`."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Any
 from runtime.as_ray.actor_class import make_actor_class
 from runtime.as_ray.options import ACTOR_OPTIONS, TASK_OPTIONS, check_options
 from runtime.as_ray.remote_function import RemoteFunction
+from runtime.as_ray.signatures import OPTIONS_ATTRIBUTE
 
 
 def remote(function_or_class: Any = None, /, **options: Any) -> Any:
@@ -24,3 +25,14 @@ def remote(function_or_class: Any = None, /, **options: Any) -> Any:
     if callable(function_or_class):
         return RemoteFunction(function_or_class, check_options(options, TASK_OPTIONS, "a task"))
     raise TypeError(f"@ray.remote takes a function or a class, not {function_or_class!r:.60}")
+
+
+def method(function: Any = None, /, **options: Any) -> Any:
+    """Give a method of an actor the options for all its calls: `@ray.method(num_returns=2)`.
+
+    They are checked at each call, since a program may never call a method whose options we refuse.
+    """
+    if function is None:
+        return partial(method, **options)
+    setattr(function, OPTIONS_ATTRIBUTE, options)
+    return function

@@ -11,10 +11,10 @@ from typing import Any
 
 from runtime.api.reservations import list_hosts, offer_amounts
 from runtime.as_ray import session
-from runtime.as_ray.refusals import refuse
 from runtime.calls import context
 from runtime.control.membership.records import ACCELERATOR, CPU
 from runtime.control.membership.reservation_messages import HostSummary
+from runtime.plan.hostinfo import list_interfaces
 
 _AMOUNT_BY_RESOURCE = {"CPU": CPU, "GPU": ACCELERATOR}
 _RESOURCE_BY_AMOUNT = {amount: resource for resource, amount in _AMOUNT_BY_RESOURCE.items()}
@@ -27,15 +27,15 @@ NODE_ID_BYTES = 28
 
 
 def convert_to_amounts(resources: Mapping[str, float]) -> dict[str, float]:
-    """Return Ray's resources by the runtime's names, without those that are 0."""
-    amounts = {}
-    for name, amount in resources.items():
-        if not amount:
-            continue
-        if name in _MEMORY_RESOURCES:
-            refuse(f"the resource {name!r}", "leave it out, since memory is not reserved")
-        amounts[_AMOUNT_BY_RESOURCE.get(name, name)] = float(amount)
-    return amounts
+    """Return Ray's resources by the runtime's names.
+
+    Those that are 0 are left out, and so is memory, which is not reserved.
+    """
+    return {
+        _AMOUNT_BY_RESOURCE.get(name, name): float(amount)
+        for name, amount in resources.items()
+        if amount and name not in _MEMORY_RESOURCES
+    }
 
 
 def convert_to_resources(amounts: Mapping[str, float]) -> dict[str, float]:
@@ -58,7 +58,12 @@ def offer_node_resources(needs: Mapping[str, float]) -> None:
 
 def _list_unoffered_resources(host: HostSummary) -> list[str]:
     """Return the node resources of `host` that the master has not been told of yet."""
-    names = [_NODE_PREFIX + _get_address(host)]
+    addresses = [_get_address(host)]
+    if not host.ip:
+        # A job on one host uses the loopback address, but some programs find another by themselves.
+        # None takes a link-local one, which has a scope.
+        addresses += [address for _, address in list_interfaces() if "%" not in address]
+    names = [_NODE_PREFIX + address for address in addresses]
     if host.node == 0:
         names.append(_HEAD_RESOURCE)
     return [name for name in names if name not in host.total]

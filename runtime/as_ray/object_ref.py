@@ -6,6 +6,7 @@ those of `ray.exceptions`.
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 from abc import ABC, abstractmethod
 from collections.abc import Generator, Mapping, Sequence
@@ -69,6 +70,10 @@ class ObjectRef(Waitable, Generic[T]):
         # Decoding and the user's callbacks may block, which the peer loop must not.
         self._future.add_done_callback(lambda _: _decoding_threads.submit(settle))
         return standard_future
+
+    def as_future(self) -> asyncio.Future[T]:
+        """Return what `future` does, as a future of the current event loop."""
+        return asyncio.wrap_future(self.future())
 
     def __await__(self) -> Generator[Any, None, T]:
         if not self._future.done():

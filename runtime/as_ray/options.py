@@ -19,7 +19,6 @@ OptionCheck = Callable[[str, Any], None]
 _ADVICE_BY_OPTION = {
     "concurrency_groups": "bound all methods with max_concurrency, or use a semaphore in some",
     "concurrency_group": "bound all methods with max_concurrency, or use a semaphore in some",
-    "memory": "leave it out, since memory is not reserved",
     "object_store_memory": "leave it out, since there is no object store",
     "accelerator_type": "choose the host with a NodeAffinitySchedulingStrategy",
     "label_selector": "choose the host with a NodeAffinitySchedulingStrategy",
@@ -96,6 +95,8 @@ _COMMON_OPTIONS: dict[str, OptionCheck] = {
     "num_cpus": check_amount,
     "num_gpus": _check_gpus,
     "resources": check_resources,
+    "memory": check_amount,  # It has no effect, since memory is not reserved.
+    "enable_task_events": _accept_any,  # It has no effect, since calls are not recorded.
     "runtime_env": _check_runtime_env,
     "name": check_text,
     "scheduling_strategy": _accept_any,
@@ -117,7 +118,11 @@ TASK_OPTIONS: dict[str, OptionCheck] = {
     "num_returns": _check_num_returns,
     "max_retries": _check_whole_number_from(-1),
 }
-METHOD_OPTIONS: dict[str, OptionCheck] = {"num_returns": _check_num_returns}
+METHOD_OPTIONS: dict[str, OptionCheck] = {
+    "num_returns": _check_num_returns,
+    "name": check_text,  # Like the next, it only concerns Ray's record of calls.
+    "enable_task_events": _accept_any,
+}
 
 
 def check_options(

@@ -149,7 +149,7 @@ def _check_bundles(bundles: object) -> None:
         has_amounts_by_name = isinstance(bundle, Mapping) and all(
             isinstance(name, str) and isinstance(amount, Real) for name, amount in bundle.items()
         )
-        if not has_amounts_by_name or not any(bundle.values()):
+        if not has_amounts_by_name or not hosts.convert_to_amounts(bundle):
             raise ValueError(f"bundle {index} is {bundle!r:.60}, and reserves nothing: {example}")
 
 

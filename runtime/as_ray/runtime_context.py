@@ -1,16 +1,18 @@
-"""Tell code which job, host and actor it runs in, and which GPUs it has."""
+"""Tell code which job, host and actor it runs in and what it holds, and let an actor end itself."""
 
 from __future__ import annotations
 
 import functools
-from typing import Any
+from typing import Any, NoReturn
 
 from runtime.api.temporary_roles import TemporaryRole, describe_role
 from runtime.as_ray import hosts, session
 from runtime.as_ray.actor_handle import ActorHandle, ActorId
 from runtime.as_ray.placement_groups import get_current_placement_group
+from runtime.as_ray.refusals import refuse
 from runtime.as_ray.runtime_env import RuntimeEnvDict
 from runtime.as_ray.session import RaySession
+from runtime.calls.handler_context import current_handler
 from runtime.worker.identity import current_worker
 
 
@@ -48,6 +50,10 @@ class RuntimeContext:
         """Return the GPUs of this actor or task under the key "GPU", as texts."""
         role = self._session.own_role
         return {"GPU": [] if role is None else list(_describe_own_role(role).devices[0])}
+
+    def get_assigned_resources(self) -> dict[str, float]:
+        """Return the resources that this actor or task has asked for, apart from memory."""
+        return hosts.convert_to_resources(self._session.own_needs)
 
     @property
     def namespace(self) -> str:
@@ -93,6 +99,18 @@ def get_gpu_ids() -> list[int] | list[str]:
     if has_device_mask or not all(map(str.isdecimal, devices)):
         return devices
     return list(map(int, devices))
+
+
+def exit_actor() -> NoReturn:
+    """End this actor for good, from one of its methods. Raise `TypeError` outside of an actor."""
+    if not session.is_initialized() or get_runtime_context().get_actor_id() is None:
+        raise TypeError("exit_actor() was called outside of an actor")
+    if current_handler.get() is None:  # `SystemExit` would end only this thread.
+        refuse(
+            "exit_actor() outside of a method",
+            "write ray.kill(ray.get_runtime_context().current_actor)",
+        )
+    raise SystemExit(0)
 
 
 @functools.cache

@@ -78,6 +78,8 @@ class RaySession:
         """True in a worker for tasks, which the user's code must not take for an actor."""
         self.own_handle: Any = None
         """In an actor, its `ActorHandle`, once its class is known."""
+        self.own_needs: Mapping[str, float] = {}
+        """The amounts that this actor, or the task that runs here, has asked for."""
         self._pid = os.getpid()
         cancellation.serve_requests(self.endpoint)
 
@@ -99,6 +101,9 @@ class RaySession:
     def address_info(self) -> dict[str, str]:
         """Return the address by which another program joins the job."""
         return {"address": self.job_id, "gcs_address": self.job_id}
+
+    def __getitem__(self, key: str) -> str:
+        return self.address_info[key]
 
     def __enter__(self) -> Self:
         return self

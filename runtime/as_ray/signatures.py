@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NoReturn
 
 from runtime.base.annotations import read_signature
 from runtime.calls.method import find_generator_function
 
 READY_METHOD = "__ray_ready__"
 CALL_METHOD = "__ray_call__"
+TERMINATE_METHOD = "__ray_terminate__"
+OPTIONS_ATTRIBUTE = "__ray_method_options__"
+"""The attribute of a function in which `@ray.method` leaves its options."""
 
 _METHODS_NEVER_CALLED_REMOTELY = ("__init__", "__new__", "__del__", "__init_subclass__")
 _ANNOTATION_ATTRIBUTES = ("__annotations__", "__annotate_func__")
@@ -79,6 +82,8 @@ class MethodOutline(NamedTuple):
 
     signature: CallSignature
     is_generator: bool = False
+    options: Mapping[str, Any] = {}
+    """The options of `@ray.method`, which have not been checked."""
 
 
 def list_method_names(cls: type) -> list[str]:
@@ -117,7 +122,7 @@ def outline_constructor(cls: Any) -> CallSignature:
 
 
 def outline_methods(cls: type) -> dict[str, MethodOutline]:
-    """Describe the methods of an actor of `cls`, with the two that every actor has."""
+    """Describe the methods of an actor of `cls`, with those that every actor has."""
     outlines = {}
     for name in list_method_names(cls):
         method = getattr(cls, name)
@@ -126,7 +131,8 @@ def outline_methods(cls: type) -> dict[str, MethodOutline]:
         takes_self = not is_static and not inspect.ismethod(method)
         signature = CallSignature.from_function(method, skips_first=takes_self)
         is_generator = find_generator_function(method) is not None
-        outlines[name] = MethodOutline(signature, is_generator)
+        options = getattr(method, OPTIONS_ATTRIBUTE, {})
+        outlines[name] = MethodOutline(signature, is_generator, options)
     for name, function in BUILTIN_METHODS.items():
         outlines[name] = MethodOutline(CallSignature.from_function(function, skips_first=True))
     return outlines
@@ -147,8 +153,14 @@ def _call_with_instance(instance: object, fn: Callable[..., Any], *args: Any, **
     return fn(instance, *args, **kwargs)
 
 
+def _terminate(instance: object) -> NoReturn:
+    """End the actor for good, as `exit_actor` does."""
+    raise SystemExit(0)
+
+
 BUILTIN_METHODS: dict[str, Callable[..., Any]] = {
     READY_METHOD: _answer_ready,
     CALL_METHOD: _call_with_instance,
+    TERMINATE_METHOD: _terminate,
 }
 """The methods that every actor has, as functions that take its object."""

@@ -1,4 +1,4 @@
-"""Provide `ray.put`, `ray.get`, `ray.wait` and `ray.cancel`."""
+"""Provide `ray.put`, `ray.get`, `ray.wait`, `ray.cancel` and `ray.internal.free`."""
 
 from __future__ import annotations
 
@@ -146,3 +146,7 @@ def cancel(ray_waitable: Waitable, *, force: bool = False, recursive: bool = Tru
     if not isinstance(ray_waitable, Waitable):
         raise TypeError(f"ray.cancel() takes an ObjectRef, not {ray_waitable!r:.80}")
     cancellation.cancel(ray_waitable._get_completion(), force=force, recursive=recursive)
+
+
+def free(object_refs: ObjectRef[Any] | list[ObjectRef[Any]], local_only: bool = False) -> None:
+    """Do nothing. A value is freed when its last reference is gone, and not before."""

@@ -19,6 +19,7 @@ from runtime.as_ray import task_workers
 from runtime.as_ray.actor_handle import call_method
 from runtime.as_ray.session import ensure_started
 from runtime.calls.locator import PING
+from runtime.plan.hostinfo import list_interfaces
 
 
 def test_a_restart_after_a_kill_still_has_the_references_among_its_arguments():
@@ -184,3 +185,17 @@ def test_the_summary_of_the_memory_counts_a_value_that_was_put():
     summary = memory_summary(stats_only=True)
     held_mib = re.match(r"This process holds ([\d.]+) MiB", summary)[1]
     assert float(held_mib) >= 3
+
+
+def test_a_value_that_was_freed_stays_while_it_has_references():
+    reference = ray.put("kept")
+    ray.internal.free([reference])
+    assert ray.get(reference) == "kept"
+
+
+def test_a_single_host_is_also_known_by_the_addresses_of_its_interfaces(own):
+    addresses = [address for _, address in list_interfaces() if "%" not in address]
+    bundle = {f"node:{address}": 0.001 for address in ["127.0.0.1", *addresses]}
+    [free] = ray._private.state.available_resources_per_node().values()
+    assert free.keys() >= bundle.keys()
+    assert own(ray.util.placement_group([bundle])).wait()

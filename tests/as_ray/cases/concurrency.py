@@ -135,7 +135,7 @@ def test_the_driver_awaits_gathers_and_makes_futures(plain):
     async def main():
         ref = plain.echo.remote(1)
         both = await asyncio.gather(ref, ray.put(2))
-        return both, await ref, await asyncio.wrap_future(plain.echo.remote(3).future())
+        return both, await ref, await plain.echo.remote(3).as_future()
 
     assert asyncio.run(main()) == ([1, 2], 1, 3)
     future = plain.echo.remote(4).future()

@@ -104,7 +104,7 @@ def test_a_script_without_main_guard_keeps_its_exit_code_and_leaves_no_actor(tmp
 def test_another_program_joins_by_address_and_its_shutdown_ends_nothing(tmp_path):
     context = start(namespace="shared")
     address = ray.get_runtime_context().gcs_address
-    assert context.address_info["address"] == address
+    assert context.address_info["address"] == context["address"] == address
     assert ray._private.worker.global_worker.gcs_client.address == address
 
     @ray.remote

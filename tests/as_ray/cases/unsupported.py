@@ -4,6 +4,7 @@ import importlib.util
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import ray
@@ -16,12 +17,19 @@ class Idle:
     def rest(self):
         return "rested"
 
+    @ray.method(tensor_transport="nixl")
+    def send(self):
+        """Be refused when it is called, and not where it is defined."""
+
+    def exit_on_a_thread(self):
+        with ThreadPoolExecutor() as pool:
+            pool.submit(ray.actor.exit_actor).result()
+
 
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
         ({"concurrency_groups": {"io": 2}}, "max_concurrency"),
-        ({"memory": 2**30}, "leave it out"),
         ({"num_gpu": 1}, "did you mean num_gpus"),
         ({"runtime_env": {"pip": ["emoji"]}}, "install the packages"),
         ({"runtime_env": {"working_dir": "."}}, "--sync"),
@@ -46,6 +54,8 @@ def test_other_functions_are_refused():
         ray.timeline,
         Idle.bind,
         actor.rest.bind,
+        actor.send.remote,
+        lambda: ray.get(actor.exit_on_a_thread.remote()),
         lambda: actor.rest.options(concurrency_group="io"),
         lambda: ray.put(1, _tensor_transport="nixl"),
         lambda: ray.init(ignore_reinit_error=True, labels={"a": "b"}),
@@ -59,7 +69,7 @@ def test_the_libraries_of_ray_do_not_exist():
     for name in ("data", "serve", "train", "tune", "dag", "air"):
         assert importlib.util.find_spec(f"ray.{name}") is None
         with pytest.raises(AttributeError, match="peer-runtime's `ray`"):
-            getattr(ray, name)
+            getattr(ray, name).run  # noqa: B018 - `ray.serve` exists, for one question
 
 
 @pytest.mark.parametrize(
@@ -96,7 +106,6 @@ def test_other_parts_of_tasks_and_placement_groups_are_refused():
         lambda: task.options(runtime_env={"pip": ["emoji"]}).remote(),
         lambda: task.options(scheduling_strategy="RANDOM").remote(),
         lambda: ray.cancel(Idle.options(num_gpus=99).remote().rest.remote(), force=True),
-        lambda: ray.util.placement_group([{"CPU": 1, "memory": 2**30}]),
         lambda: ray.util.placement_group([{"CPU": 1}], bundle_label_selector=[{"zone": "a"}]),
         lambda: ray.util.collective.init_collective_group(2, 0),
     ]

@@ -8,7 +8,7 @@ from runtime.as_ray.options import ACTOR_OPTIONS, check_options
 
 
 def test_none_means_not_given_even_for_an_option_that_is_not_supported() -> None:
-    given = {"num_gpus": 0.5, "name": None, "memory": None}
+    given = {"num_gpus": 0.5, "name": None, "label_selector": None}
     assert check_options(given, ACTOR_OPTIONS, "an actor") == {"num_gpus": 0.5}
 
 

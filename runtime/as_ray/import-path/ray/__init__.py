@@ -3,11 +3,22 @@
 The modules of this package only name what `runtime.as_ray` defines.
 """
 
-from ray import _private, actor, cloudpickle, exceptions, remote_function, runtime_env, types, util
+from ray import (
+    _private,
+    actor,
+    cloudpickle,
+    exceptions,
+    internal,
+    remote_function,
+    runtime_env,
+    types,
+    util,
+)
 from runtime.as_ray import refusals
 from runtime.as_ray.actor_handle import get_actor, kill
-from runtime.as_ray.decorator import remote
+from runtime.as_ray.decorator import method, remote
 from runtime.as_ray.hosts import available_resources, cluster_resources, nodes
+from runtime.as_ray.metrics import ServeProbe
 from runtime.as_ray.object_ref import ObjectRef
 from runtime.as_ray.results import ObjectRefGenerator
 from runtime.as_ray.runtime_context import get_gpu_ids, get_runtime_context
@@ -33,13 +44,16 @@ __all__ = [
     "get_gpu_ids",
     "get_runtime_context",
     "init",
+    "internal",
     "is_initialized",
     "kill",
+    "method",
     "nodes",
     "put",
     "remote",
     "remote_function",
     "runtime_env",
+    "serve",
     "shutdown",
     "timeline",
     "types",
@@ -47,6 +61,7 @@ __all__ = [
     "wait",
 ]
 
+serve = ServeProbe()
 timeline = refusals.make_refusing_function(
     "ray.timeline()", "see what the job does with `peer-runtime dashboard`, `why` and `stack`"
 )

@@ -1,6 +1,6 @@
 """Name the helpers of Ray core."""
 
-from ray.util import actor_pool, scheduling_strategies
+from ray.util import actor_pool, metrics, scheduling_strategies
 
 # As in Ray, the function `placement_group` hides the module of that name.
 from ray.util.placement_group import (
@@ -22,6 +22,7 @@ __all__ = [
     "get_node_ip_address",
     "get_placement_group",
     "list_named_actors",
+    "metrics",
     "placement_group",
     "placement_group_table",
     "remove_placement_group",

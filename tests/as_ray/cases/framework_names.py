@@ -1,0 +1,85 @@
+"""Options and names that frameworks use, and that their users cannot edit."""
+
+import os
+
+import pytest
+import ray
+from kit import MIB, count_attempt, wait_for_exit
+from ray.exceptions import ActorDiedError
+from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
+
+
+@ray.remote(max_restarts=-1, max_task_retries=-1)
+class Server:
+    def __init__(self, path=None):
+        self.path = path
+
+    def run(self, function):
+        return function()
+
+    @ray.method(num_returns=2)
+    def split(self):
+        return "left", "right"
+
+    def __ray_shutdown__(self):
+        if self.path is not None:
+            count_attempt(self.path)
+
+
+def get_assigned_resources():
+    return ray.get_runtime_context().get_assigned_resources()
+
+
+def test_memory_is_accepted_in_a_bundle_and_as_an_option(own):
+    bundle = {"CPU": 1, "memory": 10 * MIB}
+    group = own(ray.util.placement_group([bundle]))
+    assert group.bundle_specs == [bundle]
+    strategy = PlacementGroupSchedulingStrategy(group)
+    server = own(Server.options(num_cpus=0.5, memory=MIB, scheduling_strategy=strategy).remote())
+    assert ray.get(server.run.remote(get_assigned_resources))["CPU"] == 0.5
+
+
+@pytest.mark.parametrize("way", ["exit_actor", "__ray_terminate__"])
+def test_an_actor_ends_itself_for_good_after_its_shutdown_hook(way, tmp_path):
+    server = Server.remote(tmp_path / "shutdowns")
+    pid = server.run.remote(os.getpid)
+    if way == "exit_actor":
+        last = server.run.remote(ray.actor.exit_actor)
+    else:
+        last = server.__ray_terminate__.remote()
+    later = server.run.remote(int)
+    for lost in (last, later):
+        with pytest.raises(ActorDiedError):
+            ray.get(lost)
+    wait_for_exit(ray.get(pid))
+    assert (tmp_path / "shutdowns").stat().st_size == 1
+
+
+def test_only_an_actor_can_call_exit_actor():
+    with pytest.raises(TypeError):
+        ray.actor.exit_actor()
+    with pytest.raises(TypeError):
+        ray.get(ray.remote(ray.actor.exit_actor).remote())
+
+
+def test_the_options_of_a_method_hold_for_each_handle_until_a_call_gives_others():
+    server = Server.options(name="splitter").remote()
+    for handle in (server, ray.get_actor("splitter")):
+        left, right = handle.split.options(name="a call").remote()
+        assert ray.get([left, right]) == ["left", "right"]
+    assert ray.get(server.split.options(num_returns=1).remote()) == ("left", "right")
+
+
+def test_metrics_are_recorded_outside_of_ray_serve_as_vllm_does():
+    from ray import serve
+    from ray.util.metrics import Counter, Histogram, Metric
+
+    with pytest.raises(serve.exceptions.RayServeException):
+        serve.get_replica_context()
+    counter = Counter(name="tokens", description="", tag_keys=("model",))
+    counter.inc(3, tags={"model": "small"})
+    histogram = Histogram(name="latency", tag_keys=("model",), boundaries=[0.1, 1])
+    histogram.observe(0.5, tags={"model": "small"})
+    for metric in (counter, histogram):
+        assert isinstance(metric, Metric)
+        assert metric._tag_keys == ("model",)

@@ -3,6 +3,9 @@
 The modules of this package only name what `runtime.as_ray` defines.
 """
 
+from ray import _find_runtime  # noqa: F401 - it must come first
+
+# isort: split
 from ray import (
     _private,
     actor,

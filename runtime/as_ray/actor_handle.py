@@ -277,6 +277,8 @@ def get_actor(name: str, namespace: str | None = None) -> ActorHandle[Any]:
 
     The handle does not keep the actor alive.
     """
+    if not name:
+        raise ValueError(f"ray.get_actor() takes a name, not {name!r}")
     options.check_text("name", name)
     current = session.ensure_started()
     if namespace is not None:

@@ -76,9 +76,7 @@ def _check_lifetime(name: str, value: Any) -> None:
 
 
 def _check_num_returns(name: str, value: Any) -> None:
-    if value == "dynamic":
-        refuse("num_returns='dynamic'", "write num_returns='streaming', and iterate over the call")
-    if value != "streaming":
+    if value not in ("streaming", "dynamic"):
         _check_whole_number_from(0)(name, value)
 
 

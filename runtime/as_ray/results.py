@@ -3,8 +3,9 @@
     1            `CallResults`      one reference
     0, 2, 3 ...  `CountedResults`   so many references, which are ready together at the call's end
     "streaming"  `StreamedResults`  an `ObjectRefGenerator`, with a reference for each item
+    "dynamic"    `DynamicResults`   one reference, whose value lists a reference for each item
 
-The last two travel as the items of a stream. The caller reads that at once, whether or not the
+The last three travel as the items of a stream. The caller reads that at once, whether or not the
 program does, and keeps each item encoded.
 """
 
@@ -17,6 +18,7 @@ from functools import partial
 from typing import Any, Generic, NamedTuple, NoReturn, Self, TypeVar
 
 from runtime.as_ray.exceptions import RayTaskError
+from runtime.as_ray.failures import UserCodeFailure
 from runtime.as_ray.object_ref import ObjectRef, Waitable
 from runtime.base.futures import SafeFuture
 from runtime.base.wait_records import OpenWait
@@ -30,6 +32,7 @@ from runtime.wire.codec import Encoded
 T = TypeVar("T")
 
 STREAMING = "streaming"
+DYNAMIC = "dynamic"
 
 
 class CallProgress:
@@ -88,8 +91,9 @@ class CountedResults(CallResults):
 
     travels_as_stream = True
 
-    def __init__(self, name: str, count: int) -> None:
+    def __init__(self, name: str, count: int, *, is_generator: bool) -> None:
         super().__init__(name)
+        self._is_generator = is_generator
         self._futures = [self._create_future() for _ in range(count)]
         self._items: list[Encoded] = []
         self.completion.add_done_callback(self._settle_futures)
@@ -123,16 +127,63 @@ class CountedResults(CallResults):
         self.fail(make_task_error(self.name, ValueError(text)))
 
     def _settle_futures(self, completion: Any) -> None:
-        if completion.cancelled() or completion.exception() is not None:
-            for future in self._futures:
-                future.copy_outcome(completion)
-            # One warning is enough if nobody asks for the error.
-            for future in self._futures[1:]:
-                if not future.cancelled():
-                    future.exception()
-        else:
-            for future, item in zip(self._futures, self._items, strict=False):
-                future.settle(item)
+        """Give each future its item, and the error to those that have none.
+
+        As in Ray, what a generator has yielded stays valid if it fails later.
+        """
+        valid_items = self._items
+        if completion.cancelled() or (not self._is_generator and _has_failed(completion)):
+            valid_items = []
+        for future, item in zip(self._futures, valid_items, strict=False):
+            future.settle(item)
+
+        failed_futures = self._futures[len(valid_items) :]
+        for future in failed_futures:
+            future.copy_outcome(completion)
+        # One warning is enough if nobody asks for the error.
+        for future in failed_futures[1:]:
+            if not future.cancelled():
+                future.exception()
+
+
+class DynamicObjectRefGenerator(list[ObjectRef[Any]]):
+    """The references to all items of a generator. If that has failed, the last has its error."""
+
+
+class DynamicResults(CallResults):
+    """The items of a generator, whose references are the result of the call."""
+
+    travels_as_stream = True
+
+    def __init__(self, name: str) -> None:
+        super().__init__(name)
+        self._references = DynamicObjectRefGenerator()
+
+    def add_item(self, item: Encoded) -> None:
+        """Keep a reference to an item until the call has ended."""
+        super().add_item(item)
+        future = self._create_future()
+        future.settle(item)
+        self._references.append(ObjectRef(future))
+
+    def succeed(self, answer: Encoded | None) -> None:
+        """End with the references."""
+        self.completion.copy_outcome(sharing.put(self._references))
+
+    def fail(self, error: BaseException) -> None:
+        """End with the references if the user's code has raised `error`, and else with that."""
+        if not isinstance(error, UserCodeFailure):
+            super().fail(error)
+            return
+        future = self._create_future()
+        future.settle(error=error)
+        self._references.append(ObjectRef(future))
+        self.succeed(None)
+
+
+def _has_failed(future: Future[Any]) -> bool:
+    # Unlike the future's own method, this does not count as reading the error.
+    return SafeFuture.exception(future) is not None
 
 
 def make_task_error(name: str, cause: Exception) -> RayTaskError:
@@ -184,13 +235,9 @@ class StreamedResults(CallResults):
             self._append(future)
 
     def _end_stream(self, completion: Future[Any]) -> None:
-        if completion.cancelled() or self._has_failed():
+        if completion.cancelled() or _has_failed(completion):
             self._append(completion)
         self._tail.settle(None)
-
-    def _has_failed(self) -> bool:
-        # Unlike the future's own method, this does not count as reading the error.
-        return SafeFuture.exception(self.completion) is not None
 
     def _append(self, item: Future[Any]) -> None:
         last = self._tail
@@ -275,8 +322,10 @@ def create_results(name: str, num_returns: int | str | None, *, is_generator: bo
     """Return the empty results of a call of `name`, for a checked `num_returns`."""
     if is_generator and num_returns in (None, STREAMING):
         return StreamedResults(name)
+    if is_generator and num_returns == DYNAMIC:
+        return DynamicResults(name)
     if isinstance(num_returns, str):
-        raise ValueError(f"{name}() has num_returns='streaming', but is no generator: use `yield`")
+        raise ValueError(f"{name}() has {num_returns=}, but is no generator: use `yield`")
     if num_returns is None or (num_returns == 1 and not is_generator):
         return CallResults(name)
-    return CountedResults(name, num_returns)
+    return CountedResults(name, num_returns, is_generator=is_generator)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 from typing import Any, NoReturn
 
 from runtime.api.temporary_roles import TemporaryRole, describe_role
@@ -26,6 +27,19 @@ class RuntimeContext:
     def get_job_id(self) -> str:
         """Return the id of the job, which the commands of `peer-runtime` take."""
         return self._session.job_id
+
+    def get_session_name(self) -> str:
+        """Return the id of the job, since a job is also what Ray calls a session."""
+        return self._session.job_id
+
+    def get_worker_id(self) -> str:
+        """Return an id of this process, which no other has."""
+        return _make_id(self._session.job_id, self._session.endpoint.peer)
+
+    def get_task_id(self) -> str | None:
+        """Return an id of the task or the call of a method that runs here, or None."""
+        call = current_handler.get()
+        return None if call is None else _make_id(self._session.job_id, call.peer, call.id)
 
     def get_node_id(self) -> str:
         """Return the id of this host, as `ray.nodes()` shows it."""
@@ -104,13 +118,17 @@ def get_gpu_ids() -> list[int] | list[str]:
 def exit_actor() -> NoReturn:
     """End this actor for good, from one of its methods. Raise `TypeError` outside of an actor."""
     if not session.is_initialized() or get_runtime_context().get_actor_id() is None:
-        raise TypeError("exit_actor() was called outside of an actor")
+        raise TypeError("exit_actor API is called on a non-actor worker: call it in an actor")
     if current_handler.get() is None:  # `SystemExit` would end only this thread.
         refuse(
             "exit_actor() outside of a method",
             "write ray.kill(ray.get_runtime_context().current_actor)",
         )
     raise SystemExit(0)
+
+
+def _make_id(*parts: object) -> str:
+    return hashlib.blake2b(repr(parts).encode(), digest_size=16).hexdigest()
 
 
 @functools.cache

@@ -32,7 +32,15 @@ logger = logging.getLogger(__name__)
 HOST_ADDRESS_VARIABLE = "RUNTIME_RAY_HOST_ADDRESS"
 """In a job on several hosts, this tells the child processes of a session their host's address."""
 
-_OPTIONS_WITHOUT_EFFECT = ("include_dashboard", "object_store_memory", "logging_level")
+_OPTIONS_WITHOUT_EFFECT = (
+    "include_dashboard",
+    "dashboard_host",
+    "dashboard_port",
+    "object_store_memory",
+    "configure_logging",
+    "logging_level",
+    "logging_format",
+)
 _ADDRESSES_OF_NO_JOB = (None, "", "local")
 
 
@@ -234,7 +242,7 @@ def read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
         elif name in ("num_cpus", "num_gpus"):
             options.check_amount(name, value)
             amounts["cpu" if name == "num_cpus" else "accelerator"] = value
-        else:
+        elif value is not False:  # Frameworks pass switches that are off, such as `local_mode`.
             refuse(f"ray.init({name}=...)", "leave it out")
     return amounts
 

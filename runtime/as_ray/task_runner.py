@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import signal
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from typing import Any, NamedTuple
@@ -43,6 +43,7 @@ class TaskHeader(NamedTuple):
     name: str
     function: Reference
     """The reference to the function's copy, for `fetch_function`."""
+    needs: Mapping[str, float]
 
 
 class TaskRunner:
@@ -74,6 +75,7 @@ class TaskRunner:
 
     def run(self, task: TaskHeader, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a task."""
+        self._session.own_needs = task.needs
         function = self._run_user_code(task, partial(fetch_function, task.function))
         return self._run_user_code(task, partial(function, *args, **kwargs))
 

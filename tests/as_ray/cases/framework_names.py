@@ -8,6 +8,8 @@ from kit import MIB, count_attempt, wait_for_exit
 from ray.exceptions import ActorDiedError
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
+INIT = {"local_mode": False, "configure_logging": True, "dashboard_port": 8265}
+
 
 @ray.remote(max_restarts=-1, max_task_retries=-1)
 class Server:
@@ -37,6 +39,18 @@ def test_memory_is_accepted_in_a_bundle_and_as_an_option(own):
     strategy = PlacementGroupSchedulingStrategy(group)
     server = own(Server.options(num_cpus=0.5, memory=MIB, scheduling_strategy=strategy).remote())
     assert ray.get(server.run.remote(get_assigned_resources))["CPU"] == 0.5
+
+
+def test_each_task_sees_its_own_resources_and_id():
+    def describe():
+        context = ray.get_runtime_context()
+        return context.get_assigned_resources(), context.get_task_id(), context.get_worker_id()
+
+    first, first_id, worker_id = ray.get(ray.remote(describe).remote())
+    second, second_id, _ = ray.get(ray.remote(describe).options(num_cpus=0.5).remote())
+    assert (first, second) == ({"CPU": 1}, {"CPU": 0.5})
+    assert len({first_id, second_id, ray.get_runtime_context().get_task_id()}) == 3
+    assert worker_id != ray.get_runtime_context().get_worker_id()
 
 
 @pytest.mark.parametrize("way", ["exit_actor", "__ray_terminate__"])

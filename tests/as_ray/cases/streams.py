@@ -172,6 +172,25 @@ def test_num_returns_splits_the_result_of_a_method(source, async_source):
         ray.get(second)
 
 
+def test_what_a_generator_with_num_returns_has_yielded_outlasts_its_failure(source):
+    good, *bad = source.count.options(num_returns=3).remote(1, fail=True)
+    assert ray.get(good) == 0
+    for ref in bad:
+        with pytest.raises(LookupError, match="ran dry"):
+            ray.get(ref)
+
+
+def test_dynamic_gives_the_references_of_all_items_as_one_value(source):
+    count = source.count.options(num_returns="dynamic")
+    assert isinstance(ray.get(count.remote(0)), ray.DynamicObjectRefGenerator)
+    passed_on = ray.get(source.echo.remote(count.remote(2)))
+    assert ray.get(list(passed_on)) == [0, 1]
+    good, bad = ray.get(count.remote(1, fail=True))
+    assert ray.get(good) == 0
+    with pytest.raises(LookupError, match="ran dry"):
+        ray.get(bad)
+
+
 def test_a_stream_goes_on_after_a_restart_and_fails_without_one(gate, tmp_path):
     go = gate("go")
     restarting = Source.options(max_restarts=1, max_task_retries=-1).remote()

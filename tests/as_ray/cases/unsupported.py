@@ -59,6 +59,7 @@ def test_other_functions_are_refused():
         lambda: actor.rest.options(concurrency_group="io"),
         lambda: ray.put(1, _tensor_transport="nixl"),
         lambda: ray.init(ignore_reinit_error=True, labels={"a": "b"}),
+        lambda: ray.init(ignore_reinit_error=True, local_mode=True),
     ]
     for attempt in attempts:
         with pytest.raises(ValueError, match=REFUSAL):
@@ -100,7 +101,6 @@ def test_other_parts_of_tasks_and_placement_groups_are_refused():
     attempts = [
         task.bind,
         lambda: Idle.options(retry_exceptions=True),
-        lambda: task.options(num_returns="dynamic"),
         lambda: task.options(runtime_env={"pip": ["emoji"]}).remote(),
         lambda: task.options(scheduling_strategy="RANDOM").remote(),
         lambda: ray.cancel(Idle.options(num_gpus=99).remote().rest.remote(), force=True),

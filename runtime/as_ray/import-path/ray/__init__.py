@@ -23,7 +23,7 @@ from runtime.as_ray.decorator import method, remote
 from runtime.as_ray.hosts import available_resources, cluster_resources, nodes
 from runtime.as_ray.metrics import ServeProbe
 from runtime.as_ray.object_ref import ObjectRef
-from runtime.as_ray.results import ObjectRefGenerator
+from runtime.as_ray.results import DynamicObjectRefGenerator, ObjectRefGenerator
 from runtime.as_ray.runtime_context import get_gpu_ids, get_runtime_context
 from runtime.as_ray.session import init, is_initialized, shutdown
 from runtime.as_ray.values import cancel, get, put, wait
@@ -33,6 +33,7 @@ __version__ = "2.60.0"
 """The version of Ray whose behaviour this package follows."""
 
 __all__ = [
+    "DynamicObjectRefGenerator",
     "ObjectRef",
     "ObjectRefGenerator",
     "_private",

@@ -41,7 +41,9 @@ class ActorClass(Generic[T]):
         place = placement.choose_actor_place(options)
         args, kwargs = separate_arguments(f"{user_class.__name__}.remote", args, kwargs)
         call = ConstructorCall(user_class, args, kwargs)
-        return start_actor(session.ensure_started(), call, outline, options, place)
+        current = session.ensure_started()
+        options = {"lifetime": current.settings.actor_lifetime, **options}
+        return start_actor(current, call, outline, options, place)
 
     def options(self, **given: Any) -> ActorClass[T]:
         """Return the same class, with these options in place of the decorator's."""

@@ -119,7 +119,7 @@ def start_actor(
         return make_handle_of_unschedulable_actor(outline, error.reason)
     except NameTakenError:
         raise ValueError(
-            f"the name {name!r} is already taken by another actor: find that with "
+            f"The name {name!r} is already taken by another actor: find that with "
             "ray.get_actor(), or give get_if_exists=True"
         ) from None
     if not role.is_new:

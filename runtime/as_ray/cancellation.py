@@ -74,7 +74,7 @@ def cancel(future: Future[Any], *, force: bool, recursive: bool) -> None:
         return
     if force and future not in killers and not future.done():
         refuse(
-            "ray.cancel(force=True) of an actor's call",
+            "cancelling an actor's call with force=True",
             "leave force out, or end the actor with ray.kill()",
         )
     _cancel_own(future, force, recursive)

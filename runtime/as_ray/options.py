@@ -1,4 +1,4 @@
-"""Check the options of actors and tasks, which come from `@ray.remote(...)` and `.options(...)`.
+"""Check the options that come from `@ray.remote(...)`, `.options(...)` and a `JobConfig`.
 
 Checked options stay a dict with Ray's names, in which a missing key means "not given".
 """
@@ -133,6 +133,21 @@ METHOD_OPTIONS: dict[str, OptionCheck] = {
     "name": check_text,  # Like the next, it only concerns Ray's record of calls.
     "enable_task_events": _accept_any,
 }
+JOB_OPTIONS: dict[str, OptionCheck] = {
+    "ray_namespace": check_text,
+    "runtime_env": _check_runtime_env,
+    "default_actor_lifetime": _check_lifetime,
+}
+
+
+class JobConfig:
+    """Options of `ray.init`, in the older form that it takes as `job_config`."""
+
+    def __init__(self, **given: Any) -> None:
+        checked = check_options(given, JOB_OPTIONS, "a JobConfig")
+        self.ray_namespace: str | None = checked.get("ray_namespace")
+        self.runtime_env: Mapping[str, Any] | None = checked.get("runtime_env")
+        self.default_actor_lifetime: str = checked.get("default_actor_lifetime", "non_detached")
 
 
 def check_options(

@@ -107,7 +107,9 @@ def _choose_bundle(
     index = strategy.placement_group_bundle_index
     if group is None:
         if index != _ANY_BUNDLE:
-            raise ValueError(f"placement_group_bundle_index={index!r} needs a placement group")
+            raise ValueError(
+                f"without a placement group the bundle index must be -1, not {index!r}"
+            )
         return RolePlace(needs)
     _check_fit(group, index, hosts.convert_to_resources(needs))
 
@@ -123,7 +125,7 @@ def _check_fit(group: object, index: int, resources: Mapping[str, float]) -> Non
         raise TypeError(f"placement_group must be a PlacementGroup, not {group!r:.60}")
     if index not in range(_ANY_BUNDLE, group.bundle_count):
         raise ValueError(
-            f"placement_group_bundle_index={index!r}: the group has the bundles 0 to "
+            f"the bundle index {index!r} is invalid: the group has the bundles 0 to "
             f"{group.bundle_count - 1}, and -1 means any of them"
         )
     bundles = group.bundle_specs if index == _ANY_BUNDLE else [group.bundle_specs[index]]

@@ -55,6 +55,8 @@ class ProgramSettings(NamedTuple):
     """True if the program had CUDA_VISIBLE_DEVICES at its `init`."""
     has_thread_count: bool
     """True if the program had OMP_NUM_THREADS at its `init`."""
+    actor_lifetime: str = "non_detached"
+    """The `lifetime` of the actors that name none."""
     capturing_group: Any = None
     """The `PlacementGroup` in which they run unless they say otherwise, if there is one."""
     hidden_variables: Mapping[str, str | None] = {}
@@ -158,6 +160,7 @@ def init(
     *,
     namespace: str | None = None,
     runtime_env: Mapping[str, Any] | None = None,
+    job_config: options.JobConfig | None = None,
     ignore_reinit_error: bool = False,
     log_to_driver: bool = True,
     **host_options: Any,
@@ -169,7 +172,12 @@ def init(
     """
     global _current
     amounts = read_amounts(host_options)
-    if namespace is not None:
+    job_config = job_config or options.JobConfig()
+    if runtime_env is None:
+        runtime_env = job_config.runtime_env
+    if namespace is None:
+        namespace = job_config.ray_namespace
+    else:
         options.check_text("namespace", namespace)
     with _lock:
         if _current is not None:
@@ -188,6 +196,7 @@ def init(
                 changed_variables=find_changed_variables(),
                 has_device_mask=MASK_VARIABLE in os.environ,
                 has_thread_count="OMP_NUM_THREADS" in os.environ,
+                actor_lifetime=job_config.default_actor_lifetime,
             )
             if settings.changed_variables.get(MASK_VARIABLE) is not None:
                 logger.warning(

@@ -151,3 +151,23 @@ def test_another_program_joins_by_address_and_its_shutdown_ends_nothing(tmp_path
     )
     assert done.returncode == 0, done.stderr
     assert ray.get(board.read.remote()) == "from outside"
+
+
+def test_a_job_config_gives_the_namespace_the_environment_and_the_lifetime_of_actors():
+    config = ray.job_config.JobConfig(
+        ray_namespace="configured",
+        runtime_env={"env_vars": {"COLOUR": "red"}},
+        default_actor_lifetime="detached",
+    )
+    start(job_config=config)
+    assert ray.get_runtime_context().namespace == "configured"
+
+    @ray.remote(max_calls=1)
+    def make_actor():
+        Process.options(name="outlasting").remote()
+        return os.getpid(), os.environ["COLOUR"]
+
+    maker_pid, colour = ray.get(make_actor.remote())
+    assert colour == "red"
+    wait_for_exit(maker_pid)
+    assert ray.get(ray.get_actor("outlasting").pid.remote())

@@ -18,12 +18,23 @@ class Mirror:
         return await references[0]
 
 
+@ray.remote
+class Receiver:
+    """Starts quickly, since it needs none of the libraries of `holders`."""
+
+
 class ForeignArray:
     """Offers its memory on a GPU by DLPack alone, as an array of CuPy does."""
 
     def __init__(self, tensor):
-        self.__dlpack__ = tensor.__dlpack__
-        self.__dlpack_device__ = tensor.__dlpack_device__
+        self._tensor = tensor
+
+    def __dlpack__(self, **options):
+        return torch.to_dlpack(self._tensor)
+
+    def __dlpack_device__(self):
+        # For a GPU, torch would pass on its stream's handle, and the stand-in's streams have none.
+        return torch.empty(0).__dlpack_device__()
 
 
 def broadcast_bucket(_, rank):
@@ -37,7 +48,7 @@ def broadcast_bucket(_, rank):
 
 
 def check_broadcast(source):
-    members = [source, Mirror.remote()]
+    members = [source, Receiver.remote()]
     calls = [each.__ray_call__.remote(broadcast_bucket, rank) for rank, each in enumerate(members)]
     assert ray.get(calls) == [[1, 1, 1, 1], [1, 1, 1, 2]]
 

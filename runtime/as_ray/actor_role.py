@@ -49,6 +49,7 @@ class ActorSetup(NamedTuple):
     constructor_call: creation.StoredConstructorCall
     max_concurrency: int | None
     max_task_retries: int
+    needs: Mapping[str, float]
     late_variables: Mapping[str, str]
     """The variables that a shell cannot name. A role does not take them, so the actor sets them."""
     maker_version: str
@@ -82,6 +83,7 @@ def start_actor(
         constructor_call=stored_call,
         max_concurrency=options.get("max_concurrency"),
         max_task_retries=outline.max_task_retries,
+        needs=place.needs,
         late_variables={
             name: value for name, value in variables.items() if not ENV_NAME.fullmatch(name)
         },
@@ -117,7 +119,7 @@ def start_actor(
         return make_handle_of_unschedulable_actor(outline, error.reason)
     except NameTakenError:
         raise ValueError(
-            f"the name {name!r} is already taken by another actor: find that with "
+            f"The name {name!r} is already taken by another actor: find that with "
             "ray.get_actor(), or give get_if_exists=True"
         ) from None
     if not role.is_new:

@@ -32,7 +32,15 @@ logger = logging.getLogger(__name__)
 HOST_ADDRESS_VARIABLE = "RUNTIME_RAY_HOST_ADDRESS"
 """In a job on several hosts, this tells the child processes of a session their host's address."""
 
-_OPTIONS_WITHOUT_EFFECT = ("include_dashboard", "object_store_memory", "logging_level")
+_OPTIONS_WITHOUT_EFFECT = (
+    "include_dashboard",
+    "dashboard_host",
+    "dashboard_port",
+    "object_store_memory",
+    "configure_logging",
+    "logging_level",
+    "logging_format",
+)
 _ADDRESSES_OF_NO_JOB = (None, "", "local")
 
 
@@ -47,6 +55,8 @@ class ProgramSettings(NamedTuple):
     """True if the program had CUDA_VISIBLE_DEVICES at its `init`."""
     has_thread_count: bool
     """True if the program had OMP_NUM_THREADS at its `init`."""
+    actor_lifetime: str = "non_detached"
+    """The `lifetime` of the actors that name none."""
     capturing_group: Any = None
     """The `PlacementGroup` in which they run unless they say otherwise, if there is one."""
     hidden_variables: Mapping[str, str | None] = {}
@@ -78,6 +88,8 @@ class RaySession:
         """True in a worker for tasks, which the user's code must not take for an actor."""
         self.own_handle: Any = None
         """In an actor, its `ActorHandle`, once its class is known."""
+        self.own_needs: Mapping[str, float] = {}
+        """The amounts that this actor, or the task that runs here, has asked for."""
         self._pid = os.getpid()
         cancellation.serve_requests(self.endpoint)
 
@@ -99,6 +111,9 @@ class RaySession:
     def address_info(self) -> dict[str, str]:
         """Return the address by which another program joins the job."""
         return {"address": self.job_id, "gcs_address": self.job_id}
+
+    def __getitem__(self, key: str) -> str:
+        return self.address_info[key]
 
     def __enter__(self) -> Self:
         return self
@@ -145,6 +160,7 @@ def init(
     *,
     namespace: str | None = None,
     runtime_env: Mapping[str, Any] | None = None,
+    job_config: options.JobConfig | None = None,
     ignore_reinit_error: bool = False,
     log_to_driver: bool = True,
     **host_options: Any,
@@ -156,7 +172,12 @@ def init(
     """
     global _current
     amounts = read_amounts(host_options)
-    if namespace is not None:
+    job_config = job_config or options.JobConfig()
+    if runtime_env is None:
+        runtime_env = job_config.runtime_env
+    if namespace is None:
+        namespace = job_config.ray_namespace
+    else:
         options.check_text("namespace", namespace)
     with _lock:
         if _current is not None:
@@ -175,6 +196,7 @@ def init(
                 changed_variables=find_changed_variables(),
                 has_device_mask=MASK_VARIABLE in os.environ,
                 has_thread_count="OMP_NUM_THREADS" in os.environ,
+                actor_lifetime=job_config.default_actor_lifetime,
             )
             if settings.changed_variables.get(MASK_VARIABLE) is not None:
                 logger.warning(
@@ -229,7 +251,7 @@ def read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
         elif name in ("num_cpus", "num_gpus"):
             options.check_amount(name, value)
             amounts["cpu" if name == "num_cpus" else "accelerator"] = value
-        else:
+        elif value is not False:  # Frameworks pass switches that are off, such as `local_mode`.
             refuse(f"ray.init({name}=...)", "leave it out")
     return amounts
 

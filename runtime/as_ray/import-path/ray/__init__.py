@@ -6,13 +6,26 @@ The modules of this package only name what `runtime.as_ray` defines.
 from ray import _find_runtime  # noqa: F401 - it must come first
 
 # isort: split
-from ray import _private, actor, cloudpickle, exceptions, remote_function, runtime_env, types, util
+from ray import (
+    _private,
+    actor,
+    cloudpickle,
+    exceptions,
+    internal,
+    job_config,
+    remote_function,
+    runtime_context,
+    runtime_env,
+    types,
+    util,
+)
 from runtime.as_ray import refusals
 from runtime.as_ray.actor_handle import get_actor, kill
-from runtime.as_ray.decorator import remote
+from runtime.as_ray.decorator import method, remote
 from runtime.as_ray.hosts import available_resources, cluster_resources, nodes
+from runtime.as_ray.metrics import ServeProbe
 from runtime.as_ray.object_ref import ObjectRef
-from runtime.as_ray.results import ObjectRefGenerator
+from runtime.as_ray.results import DynamicObjectRefGenerator, ObjectRefGenerator
 from runtime.as_ray.runtime_context import get_gpu_ids, get_runtime_context
 from runtime.as_ray.session import init, is_initialized, shutdown
 from runtime.as_ray.values import cancel, get, put, wait
@@ -22,6 +35,7 @@ __version__ = "2.60.0"
 """The version of Ray whose behaviour this package follows."""
 
 __all__ = [
+    "DynamicObjectRefGenerator",
     "ObjectRef",
     "ObjectRefGenerator",
     "_private",
@@ -36,13 +50,18 @@ __all__ = [
     "get_gpu_ids",
     "get_runtime_context",
     "init",
+    "internal",
     "is_initialized",
+    "job_config",
     "kill",
+    "method",
     "nodes",
     "put",
     "remote",
     "remote_function",
+    "runtime_context",
     "runtime_env",
+    "serve",
     "shutdown",
     "timeline",
     "types",
@@ -50,6 +69,7 @@ __all__ = [
     "wait",
 ]
 
+serve = ServeProbe()
 timeline = refusals.make_refusing_function(
     "ray.timeline()", "see what the job does with `peer-runtime dashboard`, `why` and `stack`"
 )

@@ -175,8 +175,8 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
         ("-m", "nothing to run: give a script.py, -m MODULE, --entry PKG.MOD:OBJ or --job FILE"),
         ("--master=a t.py", "--master=a: could be --master-addr or --master-port"),
         (
-            "--max-retsarts=2 t.py",
-            "--max-retsarts=2: unknown option (did you mean --max-restarts?); --help-all lists them",
+            "--max-retsarts t.py",
+            "--max-retsarts: unknown option (did you mean --max-restarts?); --help-all lists them",
         ),
         ("-z t.py", "-z: unknown option; --help-all lists them"),
         (

@@ -9,6 +9,7 @@ from __future__ import annotations
 import atexit
 import logging
 import os
+import sys
 import threading
 import uuid
 from collections.abc import Mapping
@@ -160,6 +161,9 @@ def init(
     `num_cpus`, `num_gpus` and `resources` say what this host offers.
     """
     global _current
+    if sys.is_finalizing():
+        # A `__del__` that ends its actors gets here, and would wait for a thread that never starts.
+        raise RuntimeError("`ray` cannot be used any more, since Python is exiting")
     amounts = read_amounts(host_options)
     if namespace is not None:
         options.check_text("namespace", namespace)

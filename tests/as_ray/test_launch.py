@@ -97,6 +97,30 @@ def test_a_shell_script_gets_our_ray_and_gives_its_variables_and_exit_code(
     job.assert_nothing_left()
 
 
+def test_a_destructor_that_uses_ray_at_exit_gets_an_error_and_does_not_hang(
+    launch: Callable[..., Job], write: Callable[[str, str], Path]
+) -> None:
+    write(
+        "scheduler.py",
+        """
+        import ray
+
+        class Scheduler:
+            def __init__(self):
+                self.group = ray.util.placement_group([{"CPU": 1}])
+                self.remove = ray.util.remove_placement_group
+
+            def __del__(self):
+                self.remove(self.group)
+        """,
+    )
+    write("program.py", "from scheduler import Scheduler; scheduler = Scheduler()")
+    write("run.sh", f"{sys.executable} program.py")
+    job = launch("--as-ray", "bash", "run.sh")
+    assert job.wait(120) == 0, job.describe()
+    assert "since Python is exiting" in job.out + job.err, job.describe()
+
+
 def test_only_the_path_gives_our_ray_and_several_workers_are_refused(
     shell: Callable[..., str],
 ) -> None:

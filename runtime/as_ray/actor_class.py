@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Mapping
-from types import SimpleNamespace
+from types import FunctionType, SimpleNamespace
 from typing import Any, Generic, NoReturn, TypeVar
 
 from runtime.as_ray import placement, session, signatures
@@ -66,6 +67,12 @@ class ActorClass(Generic[T]):
     def __getattr__(self, name: str) -> Any:
         if _is_special_name(name):
             raise AttributeError(name)
+        stored = inspect.getattr_static(self.__ray_actor_class__, name, None)
+        if type(stored) is FunctionType and not _is_generator_function(stored):
+            # Pickle looks for a method here, by its name. If it found the very one, the actor would
+            # import the module, and use the method and the globals of a second class. Static
+            # methods and generators do go by name, as in Ray.
+            return _copy_function(stored)
         return getattr(self.__ray_actor_class__, name)
 
     def __dir__(self) -> list[str]:
@@ -92,6 +99,23 @@ def outline_actor(cls: type, max_concurrency: int | None, max_task_retries: int)
     keeps_order = max_concurrency in (None, 1) and not signatures.has_async_methods(cls)
     methods = signatures.outline_methods(cls)
     return ActorOutline(cls.__name__, methods, keeps_order, max_task_retries)
+
+
+def _is_generator_function(function: FunctionType) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+
+
+def _copy_function(function: FunctionType) -> FunctionType:
+    """Return another object that behaves and looks like `function`."""
+    copied = FunctionType(
+        function.__code__,
+        function.__globals__,
+        argdefs=function.__defaults__,
+        closure=function.__closure__,
+    )
+    copied.__kwdefaults__ = function.__kwdefaults__
+    functools.update_wrapper(copied, function)
+    return copied
 
 
 def _is_special_name(name: str) -> bool:

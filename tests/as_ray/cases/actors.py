@@ -3,6 +3,7 @@
 import copy
 import os
 import signal
+import sys
 import threading
 
 import numpy as np
@@ -171,6 +172,31 @@ def test_an_actor_class_shows_the_users_class():
     plain = Diary.__ray_actor_class__
     assert plain.__name__ == "Diary"
     assert plain("here").read() == ["here"]
+
+
+RATE = 1
+MODEL = None
+
+
+@ray.remote
+class Learner(dict):
+    def __init__(self):
+        global MODEL
+        MODEL = "loaded"
+
+    def describe(self):
+        return super().__len__(), RATE, MODEL
+
+    def has_imported_its_module(self):
+        return __name__ in sys.modules
+
+
+def test_the_methods_of_a_decorated_class_travel_with_it_and_share_their_globals(monkeypatch):
+    monkeypatch.setitem(globals(), "RATE", 2)
+    learner = Learner.remote()
+    assert ray.get(learner.describe.remote()) == (0, 2, "loaded")
+    # A module may call its actor while it is imported. In that actor, this would never end.
+    assert not ray.get(learner.has_imported_its_module.remote())
 
 
 def test_an_actor_class_cannot_be_a_base_class():

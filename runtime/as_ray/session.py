@@ -33,7 +33,15 @@ logger = logging.getLogger(__name__)
 HOST_ADDRESS_VARIABLE = "RUNTIME_RAY_HOST_ADDRESS"
 """In a job on several hosts, this tells the child processes of a session their host's address."""
 
-_OPTIONS_WITHOUT_EFFECT = ("include_dashboard", "object_store_memory", "logging_level")
+_OPTIONS_WITHOUT_EFFECT = (
+    "include_dashboard",
+    "dashboard_host",
+    "dashboard_port",
+    "object_store_memory",
+    "configure_logging",
+    "logging_level",
+    "logging_format",
+)
 _ADDRESSES_OF_NO_JOB = (None, "", "local")
 
 
@@ -48,6 +56,8 @@ class ProgramSettings(NamedTuple):
     """True if the program had CUDA_VISIBLE_DEVICES at its `init`."""
     has_thread_count: bool
     """True if the program had OMP_NUM_THREADS at its `init`."""
+    actor_lifetime: str = "non_detached"
+    """The `lifetime` of the actors that name none."""
     capturing_group: Any = None
     """The `PlacementGroup` in which they run unless they say otherwise, if there is one."""
     hidden_variables: Mapping[str, str | None] = {}
@@ -151,6 +161,7 @@ def init(
     *,
     namespace: str | None = None,
     runtime_env: Mapping[str, Any] | None = None,
+    job_config: options.JobConfig | None = None,
     ignore_reinit_error: bool = False,
     log_to_driver: bool = True,
     **host_options: Any,
@@ -165,7 +176,12 @@ def init(
         # A `__del__` that ends its actors gets here, and would wait for a thread that never starts.
         raise RuntimeError("`ray` cannot be used any more, since Python is exiting")
     amounts = read_amounts(host_options)
-    if namespace is not None:
+    job_config = job_config or options.JobConfig()
+    if runtime_env is None:
+        runtime_env = job_config.runtime_env
+    if namespace is None:
+        namespace = job_config.ray_namespace
+    else:
         options.check_text("namespace", namespace)
     with _lock:
         if _current is not None:
@@ -184,6 +200,7 @@ def init(
                 changed_variables=find_changed_variables(),
                 has_device_mask=MASK_VARIABLE in os.environ,
                 has_thread_count="OMP_NUM_THREADS" in os.environ,
+                actor_lifetime=job_config.default_actor_lifetime,
             )
             if settings.changed_variables.get(MASK_VARIABLE) is not None:
                 logger.warning(
@@ -238,7 +255,7 @@ def read_amounts(host_options: Mapping[str, Any]) -> dict[str, float]:
         elif name in ("num_cpus", "num_gpus"):
             options.check_amount(name, value)
             amounts["cpu" if name == "num_cpus" else "accelerator"] = value
-        else:
+        elif value is not False:  # Frameworks pass switches that are off, such as `local_mode`.
             refuse(f"ray.init({name}=...)", "leave it out")
     return amounts
 

@@ -12,7 +12,9 @@ from ray import (
     cloudpickle,
     exceptions,
     internal,
+    job_config,
     remote_function,
+    runtime_context,
     runtime_env,
     types,
     util,
@@ -23,7 +25,7 @@ from runtime.as_ray.decorator import method, remote
 from runtime.as_ray.hosts import available_resources, cluster_resources, nodes
 from runtime.as_ray.metrics import ServeProbe
 from runtime.as_ray.object_ref import ObjectRef
-from runtime.as_ray.results import ObjectRefGenerator
+from runtime.as_ray.results import DynamicObjectRefGenerator, ObjectRefGenerator
 from runtime.as_ray.runtime_context import get_gpu_ids, get_runtime_context
 from runtime.as_ray.session import init, is_initialized, shutdown
 from runtime.as_ray.values import cancel, get, put, wait
@@ -33,6 +35,7 @@ __version__ = "2.60.0"
 """The version of Ray whose behaviour this package follows."""
 
 __all__ = [
+    "DynamicObjectRefGenerator",
     "ObjectRef",
     "ObjectRefGenerator",
     "_private",
@@ -49,12 +52,14 @@ __all__ = [
     "init",
     "internal",
     "is_initialized",
+    "job_config",
     "kill",
     "method",
     "nodes",
     "put",
     "remote",
     "remote_function",
+    "runtime_context",
     "runtime_env",
     "serve",
     "shutdown",

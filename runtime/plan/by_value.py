@@ -144,7 +144,7 @@ class _CopyingPickler(cloudpickle.Pickler):  # type: ignore[misc]
             arguments = ()
             fill = reducers.fill_dispatcher
             state = reducers.get_singledispatch_state(function)
-        elif library is not None:
+        elif library is not None and not variables.is_method_without_globals(function):
             # A library's closure, such as a decorator's wrapper, uses the receiver's own library.
             slots["_cloudpickle_submodules"] = []
             arguments = (arguments[0], Deferred(modules.get_globals, library), *arguments[2:])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import dataclasses
 import dis
 import functools
@@ -13,6 +14,8 @@ from typing import Any, NamedTuple
 
 from runtime.base import private_names
 from runtime.plan.code import modules
+
+_BUILTINS_THAT_SEE_GLOBALS = {"eval", "exec", "globals"}
 
 _GLOBAL_ASSIGNMENT_OPCODES = ("STORE_GLOBAL", "DELETE_GLOBAL")
 _CLASS_LOAD_OPCODES = ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
@@ -92,6 +95,18 @@ def read_globals(function: FunctionType) -> dict[str, Any]:
     namespace = function.__globals__
     names = [name for name in find_global_names(function.__code__).used if name in namespace]
     return {name: modules.refer_to_process_state(namespace[name]) for name in names}
+
+
+def is_method_without_globals(function: FunctionType) -> bool:
+    """Return whether `function` is a method that uses no global of its module.
+
+    Its receiver need not import that module, which may call the receiver while it is imported.
+    """
+    qualname = function.__code__.co_qualname
+    if "." not in qualname or "<locals>" in qualname:
+        return False
+    builtin_names = vars(builtins).keys() - function.__globals__.keys() - _BUILTINS_THAT_SEE_GLOBALS
+    return builtin_names.issuperset(find_global_names(function.__code__).used)
 
 
 def find_assigned_globals(namespace: dict[str, Any]) -> set[str]:

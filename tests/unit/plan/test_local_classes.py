@@ -1,6 +1,10 @@
 """A function that travels takes along its classes whole, with their globals."""
 
-from tests.support.by_value import run_script, send
+import importlib
+import sys
+
+from runtime.plan.code import modules
+from tests.support.by_value import dump, load, run_script, send
 
 SCRIPT = """
     import threading
@@ -56,3 +60,32 @@ def test_the_body_of_a_local_class_has_its_globals_and_no_others():
     assert vars(settings) == {"rate": 0.5, "limit": 100}
     assert settings.steps == 3
     assert settings.description == "the class's own"
+
+
+LIBRARY = """
+RATE = 1
+
+class Registry:
+    def list_names(self):
+        return list("ab")
+
+    def get_rate(self):
+        return RATE
+
+wrapped = [Registry]
+del Registry  # A decorator has put something else under its name.
+"""
+
+
+def test_a_method_of_an_installed_module_imports_it_only_for_its_globals(tmp_path, monkeypatch):
+    (tmp_path / "a_library.py").write_text(LIBRARY)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr(modules, "_LIBRARY_PREFIXES", (str(tmp_path),))
+    (registry,) = importlib.import_module("a_library").wrapped
+    without_globals = dump(registry.list_names)
+    with_globals = dump(registry.get_rate)
+    del sys.modules["a_library"]
+
+    assert load(without_globals)(None) == ["a", "b"]
+    assert "a_library" not in sys.modules
+    assert load(with_globals).__globals__ is vars(sys.modules.pop("a_library"))

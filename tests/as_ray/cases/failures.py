@@ -146,6 +146,15 @@ def test_stop_iteration_and_an_error_that_cannot_be_pickled_reach_the_caller():
         ray.get(Fragile.remote().__ray_call__.remote(lambda _: next(iter([]))))
 
 
+def test_an_error_whose_class_cannot_be_rebuilt_arrives_with_its_text():
+    @ray.remote
+    def fail():
+        raise ExceptionGroup("the true cause", [ValueError(threading.Lock())])
+
+    with pytest.raises(RayTaskError, match="the true cause"):
+        ray.get(fail.remote())
+
+
 def test_an_error_of_a_method_is_never_retried(tmp_path):
     def fail(self, path):
         raise OverBudget(count_attempt(path), 0)

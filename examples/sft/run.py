@@ -1,6 +1,6 @@
 """Start the job of job.toml with options, as in `python examples/sft/run.py --steps 600`.
 
-Other options, such as `--log-dir`, go to the launcher (see `peer-runtime launch --help`).
+Other options, such as `--log-dir`, go to the launcher (see `peer-runtime launch --help-all`).
 """
 
 from __future__ import annotations

@@ -98,3 +98,5 @@ if __name__ == "__main__":
     except Exception as error:  # noqa: BLE001 - accelerate refuses with errors of many types
         sys.exit(" ".join(f"{type(error).__name__}: {error}".split()))
     sys.stdout.write(f"\n{json.dumps(description)}\n")
+    sys.stdout.flush()
+    os._exit(0)  # A library could print at the exit, and only the last line counts.

@@ -12,12 +12,18 @@ from runtime.base.logs import warn_once
 from runtime.base.textfile import read_text
 from runtime.errors import ConfigError
 from runtime.job import Entry
+from runtime.launcher import slurm
 from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
 from runtime.launcher.options import LaunchOptions
 from runtime.plan.entries import find_module_files
 from runtime.plan.plan import Facts
 
 log = logging.getLogger(__name__)
+
+_TRAINING_SETTING_PATTERN = (
+    r"distributed_type\W+(FSDP|DEEPSPEED|MEGATRON_LM)|mixed_precision\W+(fp16|bf16|fp8)"
+)
+_SEVERAL_WORKERS_PATTERN = r"distributed_type\W+MULTI_\w+"
 
 
 def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
@@ -39,17 +45,33 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
             'it, give that argument default=int(os.environ["LOCAL_RANK"]), or each rank may train '
             "on all of the data. --no-local-rank ends this warning",
         )
+    _warn_of_unread_default_config(options, options.entry, facts)
 
-    # A line without any size may be `accelerate launch train.py` with its first words changed.
-    sizes = (options.total, options.nproc_per_node, options.nnodes, options.hosts, options.hostfile)
+
+def _warn_of_unread_default_config(options: LaunchOptions, entry: Entry, facts: Facts) -> None:
+    """Warn if `accelerate launch` would have found settings that change the training."""
+    if entry.form not in ("script", "module"):
+        return
+    if any(name.startswith("ACCELERATE_") for name in {**facts.env, **options.env}):
+        return  # The user gives accelerate's settings as variables.
     cache = facts.env.get("XDG_CACHE_HOME", "~/.cache")
     hugging_face_home = os.path.expanduser(facts.env.get("HF_HOME", f"{cache}/huggingface"))
-    default_config = f"{hugging_face_home}/accelerate/default_config.yaml"
-    if not any(sizes) and os.path.exists(default_config):
+    path = f"{hugging_face_home}/accelerate/default_config.yaml"
+    try:
+        config = read_text(path)
+    except (OSError, ConfigError):
+        return
+
+    sizes = (options.total, options.nproc_per_node, options.nnodes, options.hosts, options.hostfile)
+    has_size = any(sizes) or slurm.uses_allocation(options, facts.env)
+    setting = re.search(_TRAINING_SETTING_PATTERN, config)
+    if setting is None and not has_size:
+        setting = re.search(_SEVERAL_WORKERS_PATTERN, config)
+    if setting is not None:
         warn_once(
             log,
-            f"accelerate's default config is not read; give --config_file {default_config} "
-            "for it, or -n 1 for one worker without it",
+            f"`{setting[0]}` in accelerate's default config has no effect; give --config_file "
+            f"{path} for it. Any ACCELERATE_ variable ends this warning",
         )
 
 

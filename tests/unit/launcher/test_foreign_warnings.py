@@ -41,11 +41,21 @@ def test_an_option_without_effect_is_named(collect_warnings):
     assert "--numa-binding has no effect" in collect_warnings("--numa_binding node train.py")
 
 
-@pytest.mark.parametrize(("line", "is_warned"), [("train.py", True), ("-n 1 train.py", False)])
-def test_a_line_without_sizes_is_told_of_the_default_config(
-    collect_warnings, tmp_path, line, is_warned
+@pytest.mark.parametrize(
+    ("line", "settings", "is_warned"),
+    [
+        ("--nproc-per-node 8 train.py", "distributed_type: FSDP", True),
+        ("-n 2 -m train", "mixed_precision: 'bf16'", True),
+        ("train.py", "distributed_type: MULTI_GPU", True),
+        ("-n 2 train.py", "distributed_type: MULTI_GPU\nmixed_precision: 'no'", False),
+        ("-n 2 -x ACCELERATE_USE_FSDP=true train.py", "distributed_type: FSDP", False),
+        ("-n 2 --no-python bash train.sh", "distributed_type: FSDP", False),
+    ],
+)
+def test_settings_that_the_default_config_would_have_given_are_named(
+    collect_warnings, tmp_path, line, settings, is_warned
 ):
     config = tmp_path / "accelerate" / "default_config.yaml"
     config.parent.mkdir()
-    config.touch()
+    config.write_text(settings)
     assert (f"--config_file {config}" in collect_warnings(line)) == is_warned

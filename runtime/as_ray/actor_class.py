@@ -115,8 +115,8 @@ def _copy_function(function: FunctionType) -> FunctionType:
         argdefs=function.__defaults__,
         closure=function.__closure__,
     )
-    copied.__kwdefaults__ = function.__kwdefaults__
-    functools.update_wrapper(copied, function)
+    attributes = (*functools.WRAPPER_ASSIGNMENTS, "__kwdefaults__")
+    functools.update_wrapper(copied, function, assigned=attributes)
     return copied
 
 

@@ -34,5 +34,6 @@ def method(function: Any = None, /, **options: Any) -> Any:
     """
     if function is None:
         return partial(method, **options)
-    setattr(function, OPTIONS_ATTRIBUTE, options)
+    plain_function = getattr(function, "__func__", function)  # It may be a static method.
+    setattr(plain_function, OPTIONS_ATTRIBUTE, options)
     return function

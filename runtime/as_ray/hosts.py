@@ -161,7 +161,7 @@ def available_resources() -> dict[str, float]:
     for resources in available_resources_per_node().values():
         free.update(resources)
 
-    # The master does not know of the CPUs of tasks, so only those of this process are counted.
+    # A host's free amounts leave out the CPUs of tasks. Only those of this process are known.
     scheduler = session.ensure_started().task_scheduler
     if scheduler is not None:
         free.subtract({"CPU": scheduler.count_busy_cpus()})

@@ -43,6 +43,7 @@ def extract_uv_command(parent_words: Sequence[str], own_words: Sequence[str]) ->
     while program and remaining[-1] in (program[-1], os.path.basename(program[-1])):
         remaining.pop()
         program.pop()
+    # `uv run ray job submit` replaces itself with the program, which uv has then not started.
     is_submitted = "submit" in remaining
     if is_submitted or program not in ([], ["-m"]):
         return None

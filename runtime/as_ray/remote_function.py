@@ -95,7 +95,7 @@ class RemoteFunction:
 
     def options(self, **given: Any) -> RemoteFunction:
         """Return the same function, with these options in place of the decorator's."""
-        if "max_calls" in given:
+        if given.pop("max_calls", None) is not None:
             raise ValueError(
                 "Setting 'max_calls' is not supported in '.options()': give it to @ray.remote"
             )

@@ -72,12 +72,14 @@ def borrow_packages(description: str) -> None:
     """Put the packages of the Python that has made `description` behind this one's own."""
     version, *folders = description.split(os.pathsep)
     if version != OWN_VERSION:
-        return  # Their compiled modules would not load.
+        folders = []  # Their compiled modules would not load.
     for folder in folders:
         if folder not in sys.path:
             sys.path.append(folder)
             borrowed_folders.append(folder)
-    if ROOT not in sys.path:  # This package runs from a checkout.
+
+    is_checkout = os.path.basename(ROOT) not in _PACKAGE_FOLDER_NAMES
+    if ROOT not in sys.path and (is_checkout or version == OWN_VERSION):
         sys.path.append(ROOT)
 
 

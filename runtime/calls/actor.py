@@ -138,7 +138,7 @@ class RoleActor:
 
     @classmethod
     def _unpickle(cls, info: ActorInfo, options: CallOptions) -> RoleActor:
-        """Load a pickle of version 0.7 or earlier."""
+        """Load a pickle of a version before 0.12."""
         return cls(info, context.get_current().endpoint, options)
 
     _here = _unpickle  # Pickles of version 0.1 use this name.

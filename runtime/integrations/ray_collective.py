@@ -3,7 +3,7 @@
 Ray's members know each other by rank, and those of a `TensorGroup` by name. As with Ray's NCCL
 backend, `init_collective_group` waits for nobody. The members meet in the group's first operation:
 each tells rank 0 its name through `kv`, and gets back the names of all. Each key is deleted when it
-is read, so a later group of the same name finds nothing of this one.
+is read, so the name can be used again once the members have met.
 
 Frameworks import this module whether or not they use it, so torch is imported late.
 """

@@ -485,7 +485,7 @@ class DataQueue(Generic[T]):
 
 
 def _join_queue(queue_class: type[DataQueue[T]], name: str, lease_s: float | None) -> DataQueue[T]:
-    """Create a client of a queue that version 0.7 or earlier has pickled."""
+    """Create a client of a queue that a version before 0.12 has pickled."""
     return queue_class(name, lease_s=lease_s)
 
 

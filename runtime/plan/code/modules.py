@@ -15,7 +15,7 @@ from typing import Any
 
 import cloudpickle
 
-from runtime.base import pythons
+from runtime.base import program, pythons
 from runtime.plan.entries import find_module_files
 
 PYTHON_LIBRARY_FOLDERS = (
@@ -28,7 +28,6 @@ PYTHON_LIBRARY_FOLDERS = (
 
 _LIBRARY_PREFIXES = tuple(os.path.join(folder, "") for folder in PYTHON_LIBRARY_FOLDERS)
 
-_OWN_PREFIX = os.path.join(pythons.ROOT, "runtime", "")
 
 _INITIAL_SYS_PATH = frozenset(map(os.path.abspath, sys.path))
 """`sys.path` before this process has started any worker. Every worker gets at least these."""
@@ -127,7 +126,7 @@ def _is_off_the_import_path(module: ModuleType) -> bool:
     if name == "__main__" or not has_run_python_code or is_installed(module):
         return False
     file: str | None = vars(module).get("__file__")
-    if file is not None and file.startswith(_OWN_PREFIX):
+    if file is not None and file.startswith(program.PACKAGE_FOLDER):
         return False  # Every worker has this package, even if its path leads to another or none.
     files_on_path = find_module_files(name, sys.path)
     if len(files_on_path) > name.count("."):

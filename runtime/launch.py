@@ -207,10 +207,11 @@ def _explain_idle_launcher(options: LaunchOptions, facts: Facts) -> None:
 def _print_plan(options: LaunchOptions, facts: Facts) -> None:
     """Print the plan of a `--dry-run`."""
     from runtime.launcher import per_node
+    from runtime.launcher.exported import hide_secrets
     from runtime.launcher.run import plan_launch
     from runtime.plan.dry_run import format_as_json, format_as_text
 
-    plan = plan_launch(options, facts)
+    plan = hide_secrets(plan_launch(options, facts))
     missing_hosts = per_node.describe_missing_hosts(options, plan, facts.env)
     if missing_hosts:
         sys.stderr.write(f"runtime: {missing_hosts}; this plan knows nothing of the others\n")

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from dataclasses import replace
 from enum import Enum, auto
 from fnmatch import fnmatchcase
 
 from runtime.plan.devices import MASK_VARIABLE
+from runtime.plan.plan import Plan
 
 
 class VariableKind(Enum):
@@ -95,6 +97,21 @@ def looks_secret(name: str, value: str) -> bool:
     if value.lower() in _SWITCH_VALUES:
         return False
     return bool(re.search(_SECRET_NAME_PATTERN, name) or re.search(_SECRET_VALUE_PATTERN, value))
+
+
+def hide_secrets(plan: Plan) -> Plan:
+    """Return a plan that may be printed: no variable in it has a value that looks like a secret."""
+    roles = {
+        name: replace(role, env=_hide_secret_values(role.env))
+        for name, role in plan.job.roles.items()
+    }
+    job = replace(plan.job, roles=roles, global_env=_hide_secret_values(plan.job.global_env))
+    launches = [replace(launch, env=_hide_secret_values(launch.env)) for launch in plan.launches]
+    return replace(plan, job=job, launches=tuple(launches))
+
+
+def _hide_secret_values(env: Mapping[str, str]) -> dict[str, str]:
+    return {name: "<hidden>" if looks_secret(name, value) else value for name, value in env.items()}
 
 
 def _matches_any(name: str, pattern_rows: tuple[str, ...]) -> bool:

@@ -4,7 +4,11 @@ import pytest
 
 from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.launcher.assigning import describe_withheld_secrets
-from runtime.launcher.exported import VariableKind, classify_variable
+from runtime.launcher.exported import VariableKind, classify_variable, hide_secrets
+from runtime.launcher.options import parse_options
+from runtime.launcher.prepare import prepare_plan
+from runtime.plan.dry_run import format_as_json, format_as_text
+from runtime.plan.plan import Facts
 
 NAMES_BY_KIND = {
     VariableKind.OVERRIDE: """
@@ -75,3 +79,24 @@ def test_one_line_names_the_secrets_that_the_job_does_not_pass_on():
     assert describe_withheld_secrets(job, env | {"B_KEY": "hunter2", "A_KEY": "hunter2"}) == (
         "not passed to other hosts, as they may be secrets: A_KEY, B_KEY (-x A_KEY passes one)"
     )
+
+
+@pytest.mark.parametrize("format_plan", [format_as_text, format_as_json])
+@pytest.mark.parametrize("line", ["-x HF_TOKEN --env-file env t.py", "--job job.toml"])
+def test_a_dry_run_shows_settings_and_no_secrets(line, format_plan):
+    files = {
+        "env": "DB=postgres://me:hunter2@db\nLR=3e-4\n",
+        "job.toml": """
+            [global_env]
+            HF_TOKEN = "hunter2"
+            [roles.r]
+            entry = "t.py"
+            env = { DB = "postgres://me:hunter2@db", LR = "3e-4" }
+        """,
+    }
+    env = {"HF_TOKEN": "hunter2"}
+    plan = prepare_plan(parse_options(line.split(), env), Facts("job", files=files, env=env))
+    text = format_plan(hide_secrets(plan))
+    assert "hunter2" not in text
+    assert "HF_TOKEN" in text
+    assert "3e-4" in text

@@ -50,6 +50,8 @@ def suggest_words(parser: argparse.ArgumentParser, line: str) -> list[str]:
     wants_option = beginning.startswith("-")
     if earlier_words[:1] == ["launch"]:
         candidates = _list_launch_candidates(earlier_words[1:], wants_option)
+        if wants_option and "_" in beginning:  # torchrun and accelerate spell flags like this.
+            candidates = ["--" + flag.removeprefix("--").replace("-", "_") for flag in candidates]
     else:
         candidates = _list_candidates(parser, earlier_words, wants_option)
     return sorted(word for word in candidates if word.startswith(beginning))

@@ -20,6 +20,7 @@ from runtime.cli import main
         ("completion --s", ""),
         ("bogus --", ""),
         ("launch --max-r", "--max-restarts"),
+        ("launch --nproc_p", "--nproc_per_node"),
         ("launch -n 2 \\\n --log_dir 'a b' --detach --dry", "--dry-run"),
         ("launch --nproc-per-node ", "auto cpu gpu"),
         ("launch ", ""),

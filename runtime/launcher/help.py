@@ -25,8 +25,8 @@ Common options:
   --hosts H1:8,H2:8        hosts to reach by ssh, each with its workers
   -H, --hostfile FILE      the same from a file; under Slurm, give neither
   -m MODULE                run a module in place of a script
-  --entry PKG.MOD:OBJ      run a function or a class in place of a script
   --job FILE               run a job of several roles in place of a script
+  --config-file FILE       take the settings from a config of accelerate
   -x NAME[=VALUE]          set a variable for the workers, or pass on a secret
   --max-restarts N         restart all workers up to N times when one fails
   --log-dir DIR            where the log files go

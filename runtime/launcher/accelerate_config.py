@@ -53,6 +53,9 @@ def add_accelerate_settings(options: LaunchOptions) -> LaunchOptions:
 
     Raise `ConfigError` for what accelerate refuses.
     """
+    # accelerate would say so only after it has imported torch, and advise its default config.
+    if options.accelerate_config and not os.path.exists(options.accelerate_config):
+        raise ConfigError(f"--config_file: no such file: {options.accelerate_config}")
     return apply_accelerate_launch(options, _ask_accelerate(options))
 
 

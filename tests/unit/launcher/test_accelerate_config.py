@@ -6,7 +6,11 @@ import pytest
 
 from runtime.errors import ConfigError
 from runtime.launcher import per_node
-from runtime.launcher.accelerate_config import AccelerateLaunch, apply_accelerate_launch
+from runtime.launcher.accelerate_config import (
+    AccelerateLaunch,
+    add_accelerate_settings,
+    apply_accelerate_launch,
+)
 from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
@@ -96,3 +100,9 @@ def test_a_config_that_is_not_distributed_gives_one_plain_process(caplog):
 def test_sizes_that_cannot_be_kept_are_refused(line, answer, remedy):
     with pytest.raises(ConfigError, match=remedy):
         plan_workers(line, **answer)
+
+
+def test_a_missing_config_is_refused_before_accelerate_is_asked(tmp_path):
+    options = parse_options([f"--config_file={tmp_path}/c.yaml", "t.py"], {})
+    with pytest.raises(ConfigError, match=r"^--config_file: no such file: .*/c\.yaml$"):
+        add_accelerate_settings(options)

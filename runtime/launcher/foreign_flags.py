@@ -91,6 +91,11 @@ _ACCELERATE_PREFIXES = (
 )
 """accelerate's options that take a value begin like this. Its own parser judges the rest."""
 
+ACCELERATE_NAMES = sorted(
+    name for name in (*ACCELERATE_SWITCHES, *_ACCELERATE_PREFIXES) if not name.endswith("-")
+)
+"""The options of accelerate whose whole name we know, to suggest after a typo."""
+
 
 def is_accelerate_option(name: str) -> bool:
     return name in ACCELERATE_SWITCHES or name.startswith(_ACCELERATE_PREFIXES)

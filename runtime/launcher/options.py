@@ -28,6 +28,7 @@ from runtime.launcher.flags import (
     StreamSelection,
 )
 from runtime.launcher.foreign_flags import (
+    ACCELERATE_NAMES,
     ACCELERATE_SWITCHES,
     REASON_BY_IGNORED_FLAG,
     complete_torchrun_name,
@@ -289,9 +290,8 @@ def _scan_command_line(
             if words and re.fullmatch(r"[\w,:]+", words[0]):
                 words.pop(0)
         elif flag is None:
-            problems.append(
-                f"{word}: unknown option{suggest_name(name, FLAGS_BY_NAME)}; --help-all lists them"
-            )
+            suggestion = suggest_name(name, [*FLAGS_BY_NAME, *ACCELERATE_NAMES])
+            problems.append(f"{word}: unknown option{suggestion}; --help-all lists them")
         elif flag.convert is None:
             uses += _expand_switches(flag, name, attached_value, problems)
         elif attached_value is not None:
@@ -540,6 +540,9 @@ def _find_conflicts_with_accelerate(values: Mapping[str, Any]) -> list[str]:
         )
     if _names_num_processes(values) and ("total" in values or "nproc_per_node" in values):
         problems.append("--num_processes, and -n or --nproc-per-node: one of them, not both")
+    # accelerate takes --config as short for --config_file.
+    if values.get("config_file", "").endswith((".yaml", ".yml")):
+        problems.append("--config: takes a runtime.toml; give accelerate's config as --config_file")
     return problems
 
 

@@ -178,6 +178,15 @@ def test_a_choice_on_the_command_line_drops_the_variable_it_excludes() -> None:
             "--max-retsarts t.py",
             "--max-retsarts: unknown option (did you mean --max-restarts?); --help-all lists them",
         ),
+        (
+            "--num_proceses=2 t.py",
+            "--num_proceses=2: unknown option (did you mean --num-processes?); "
+            "--help-all lists them",
+        ),
+        (
+            "--config ddp.yaml t.py",
+            "--config: takes a runtime.toml; give accelerate's config as --config_file",
+        ),
         ("-z t.py", "-z: unknown option; --help-all lists them"),
         (
             "--nproc-per-node 0 t.py",

@@ -39,7 +39,10 @@ def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOp
         has_other_steps = options.node_rank is not None or _names_endpoint(options)
         if not has_other_steps or options.spares:
             return options
-        options = _complete_for_several_steps(options, env)
+        options = _complete_by_endpoint(options, env)
+    elif task_count == node_count > most and _names_endpoint(options) and not options.spares:
+        # The step may hold several jobs, and only their endpoints tell which nodes belong together.
+        options = _complete_by_endpoint(options, env)
     elif task_count == node_count or fewest > node_count:
         options = _complete_for_one_step(options, env, node_count, task_count)
     else:
@@ -100,8 +103,8 @@ def _complete_for_one_step(
     )
 
 
-def _complete_for_several_steps(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOptions:
-    """Complete the options of a task whose job has further steps, as in a loop over `srun -N1`.
+def _complete_by_endpoint(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOptions:
+    """Complete the options of a launcher whose job is not one step, as in a loop over `srun -N1`.
 
     Such launchers meet as they would outside Slurm, or else at the allocation's first node.
     """
@@ -114,8 +117,8 @@ def _complete_for_several_steps(options: LaunchOptions, env: Mapping[str, str]) 
             rdzv_endpoint=f"{first_node}:{_derive_port(options, slurm_id)}",
             rdzv_conf={**options.rdzv_conf, "is_host": str(is_on_first_node)},
         )
-    _, port = per_node.get_endpoint(options)
-    return replace(options, slurm_step=f"{slurm_id}-{port}")
+    host, port = per_node.get_endpoint(options)
+    return replace(options, slurm_step=f"{slurm_id}-{host}-{port}")
 
 
 def _names_endpoint(options: LaunchOptions) -> bool:

@@ -70,6 +70,20 @@ def test_steps_that_run_one_line_at_once_have_their_own_ports_and_keys():
     assert one.slurm_step != other.slurm_step
 
 
+def test_jobs_that_share_a_step_keep_their_endpoints_and_have_their_own_keys():
+    launches = [
+        complete(
+            f"--nnodes 2 --node-rank {task % 2} --master-addr {first_node}",
+            make_task_env(task, nodes="n[1-4]", tasks=4, SLURM_JOB_NODELIST="n[1-4]"),
+        )
+        for task, first_node in enumerate(["n1", "n1", "n3", "n3"])
+    ]
+    assert [options.node_rank for options in launches] == [0, 1, 0, 1]
+    assert [per_node.get_endpoint(options)[0] for options in launches] == ["n1", "n1", "n3", "n3"]
+    names = [options.slurm_step for options in launches]
+    assert names[0] == names[1] != names[2] == names[3]
+
+
 def test_a_port_is_kept_for_hosts_that_have_the_users_key():
     options = complete("--rdzv-endpoint n1:1234", make_task_env(0, RUNTIME_JOB_KEY="k"))
     assert per_node.get_endpoint(options) == ("n1", 1234)

@@ -26,7 +26,7 @@ from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
-from runtime.launcher import job_client, per_node, step_key
+from runtime.launcher import job_client, per_node, slurm_step, step_key
 from runtime.launcher.addresses import (
     ChosenAddresses,
     choose_addresses,
@@ -243,6 +243,8 @@ async def _ask_rendezvous(
                 raise ConfigError(
                     f"port {port} is in use here, where --node-rank 0 is to listen; {remedy}"
                 )
+        if options.slurm_step and not slurm_step.is_whole_step(options, facts.env):
+            await step_key.check_dismissal(options, facts)
         try:
             if options.slurm_step and not key:
                 await rendezvous.check_listening(endpoint)

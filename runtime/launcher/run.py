@@ -19,7 +19,7 @@ from runtime.agent.messages import ResizeCommand, ResumedCommand, SuspendedComma
 from runtime.config import read_config
 from runtime.control.failures import HOST_LOST, STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import foreign_warnings, per_node, step_key
+from runtime.launcher import foreign_warnings, per_node, slurm_step, step_key
 from runtime.launcher.assigning import (
     build_assignments,
     build_record,
@@ -85,7 +85,9 @@ class Launcher:
         self._session: LaunchSession | None = None
         self._outcome_before_session: Outcome | None = None
         """The outcome of a launch that was stopped before it had a session."""
-        self._has_stored_key = False
+        self._stored_for: LaunchOptions | None = None
+        """The options by which `step_key` has named its files, while these exist."""
+        self._is_dismissed = False
         self._invitation: Welcome | None = None
         """The welcome of a running job, for which this first node has given up its own."""
 
@@ -99,7 +101,7 @@ class Launcher:
     def shows_outcome(self) -> bool:
         """Return False if another launcher shows the job's outcome in the same output of `srun`."""
         if not self.options.slurm_step or self._session is None:
-            return True
+            return not self._is_dismissed
         return not self._session.has_outcome_from_other_master
 
     async def run(self, listener: EventListener) -> Outcome | None:
@@ -114,6 +116,14 @@ class Launcher:
             if self._invitation is not None:
                 outcome = await self._run_session(listener)
             return outcome
+        except step_key.Dismissed:
+            self._is_dismissed = True
+            text = (
+                "nothing to do here: the first launcher runs outside srun, so it starts the job on "
+                "all nodes, with its own arguments and outside any container of this step"
+            )
+            await listener(LaunchEvent("message", text))
+            return Outcome(0)
         except TimeoutError:
             if self._outcome_before_session is None:
                 raise
@@ -121,8 +131,7 @@ class Launcher:
         finally:
             self._setup_timeout = None
             self.abandon()
-            if self._has_stored_key:
-                await step_key.remove(self.options, self._facts)
+            await self._remove_key_files()
             self._open_files.close()
             await asyncio.gather(*(link.close() for link in self._links))
 
@@ -189,10 +198,7 @@ class Launcher:
             session = await self._join_job(listener, is_per_node)
             if session is not None:
                 return session
-        if self.options.slurm_step and not self._facts.env.get(JOB_KEY_VARIABLE):
-            self._has_stored_key = True
-            key = await step_key.create(self.options, self._facts)
-            self._facts = replace(self._facts, env={**self._facts.env, JOB_KEY_VARIABLE: key})
+        await self._store_key_files()
         if self.options.job_id:
             is_id_shared = is_per_node and not self.options.slurm_step
             await self._claim_job_id(listener, is_id_shared)
@@ -201,6 +207,22 @@ class Launcher:
             log_fd = await self._open_agent_log()
             self._start_local_agent = partial(spawn.start_agent, stderr=log_fd)
         return await self._start_job(listener, is_per_node)
+
+    async def _store_key_files(self) -> None:
+        """Store a key or a dismissal for the launchers that `srun` has started on other nodes."""
+        needless_steps = slurm_step.name_needless_steps(self.options, self._facts.env)
+        if needless_steps:
+            self._stored_for = replace(self.options, slurm_step=needless_steps)
+            await step_key.dismiss(self._stored_for, self._facts)
+        elif self.options.slurm_step and not self._facts.env.get(JOB_KEY_VARIABLE):
+            self._stored_for = self.options
+            key = await step_key.create(self.options, self._facts)
+            self._facts = replace(self._facts, env={**self._facts.env, JOB_KEY_VARIABLE: key})
+
+    async def _remove_key_files(self) -> None:
+        if self._stored_for is not None:
+            await step_key.remove(self._stored_for, self._facts)
+            self._stored_for = None
 
     async def _join_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession | None:
         """Return the session of a joining host, or None if this node must start the job itself."""

@@ -25,6 +25,8 @@ def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOp
     only its own node. Otherwise return `options` unchanged. Raise `ConfigError`.
     """
     node_count = len(slurm.list_step_nodes(env))
+    if options.as_torchrun and not node_count and _may_have_other_steps(options, env):
+        return _complete_by_endpoint(options, env)  # torchrun never starts the other nodes.
     if not node_count or not slurm.uses_allocation(options, env):
         return options
     is_interactive = "SLURM_PTY_PORT" in env  # The user types only in the first task's shell.
@@ -36,8 +38,7 @@ def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOp
     if most == 1:
         return options
     if task_count == 1 or task_count < fewest:
-        has_other_steps = options.node_rank is not None or _names_endpoint(options)
-        if not has_other_steps or options.spares:
+        if not _is_line_for_each_node(options) or options.spares:
             return options
         options = _complete_by_endpoint(options, env)
     elif task_count == node_count > most and _names_endpoint(options) and not options.spares:
@@ -54,6 +55,39 @@ def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOp
     if worker_count is None and owns_its_node and gpu_count.isdecimal():
         worker_count = int(gpu_count) or None
     return replace(options, launcher="local", nproc_per_node=worker_count)
+
+
+def is_whole_step(options: LaunchOptions, env: Mapping[str, str]) -> bool:
+    """Return whether the job's launchers are exactly the tasks of the step that we run in."""
+    return options.slurm_step == _name_step(env)
+
+
+def name_needless_steps(options: LaunchOptions, env: Mapping[str, str]) -> str:
+    """Return the `slurm_step` of launchers that may wait for this one in vain, or "".
+
+    A script may run node rank 0 itself, and only the others by `srun`. That launcher cannot know
+    of them, so it starts all nodes.
+    """
+    if options.slurm_step or not _may_have_other_steps(options, env):
+        return ""
+    if not slurm.uses_allocation(options, env):
+        return ""
+    return _complete_by_endpoint(options, env).slurm_step
+
+
+def _may_have_other_steps(options: LaunchOptions, env: Mapping[str, str]) -> bool:
+    """Return whether the line is one that a script may also run on other allocated nodes."""
+    if "SLURM_JOB_ID" not in env or "SLURM_JOB_NODELIST" not in env:
+        return False
+    if options.hostfile or _needs_one_launcher(options):
+        return False
+    fewest, most = options.nnodes or (1, 1)
+    fits_allocation = max(fewest, 2) <= len(slurm.list_allocation_nodes(env))
+    return most > 1 and fits_allocation and _is_line_for_each_node(options)
+
+
+def _is_line_for_each_node(options: LaunchOptions) -> bool:
+    return options.node_rank is not None or _names_endpoint(options)
 
 
 def _needs_one_launcher(options: LaunchOptions) -> bool:
@@ -81,7 +115,7 @@ def _complete_for_one_step(
             "give srun more nodes"
         )
 
-    step = f"{env['SLURM_JOB_ID']}.{env['SLURM_STEP_ID']}"
+    step = _name_step(env)
     port = _derive_port(options, step)
     if env.get(JOB_KEY_VARIABLE) and _names_endpoint(options):
         _, port = per_node.get_endpoint(options)  # With that key, other hosts may join there.
@@ -119,6 +153,10 @@ def _complete_by_endpoint(options: LaunchOptions, env: Mapping[str, str]) -> Lau
         )
     host, port = per_node.get_endpoint(options)
     return replace(options, slurm_step=f"{slurm_id}-{host}-{port}")
+
+
+def _name_step(env: Mapping[str, str]) -> str:
+    return f"{env.get('SLURM_JOB_ID')}.{env.get('SLURM_STEP_ID')}"
 
 
 def _names_endpoint(options: LaunchOptions) -> bool:

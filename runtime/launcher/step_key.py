@@ -3,6 +3,9 @@
 Slurm gives its tasks no secret. So the first node draws one, and stores it in private files while
 its launcher runs. It uses several folders, since a container may share any one of them with the
 other nodes. A node that sees none of these files has `srun` read one on the first node.
+
+A launcher that starts all nodes itself stores a *dismissal* in the key's place. That tells the
+launchers which wait for it to leave.
 """
 
 from __future__ import annotations
@@ -22,20 +25,36 @@ from runtime.processes.disks import run_on_disk
 from runtime.status.jobs import check_private
 
 _KEY_BYTES = 32
+_DISMISSAL = "one launcher starts all nodes"
 _SRUN_TIMEOUT_S = 120.0
+
+
+class Dismissed(Exception):
+    """This launcher has nothing to do, because the first one starts all nodes."""
 
 
 async def create(options: LaunchOptions, facts: Facts) -> str:
     """Draw the key, and store it for the other nodes."""
     key = os.urandom(_KEY_BYTES).hex()
-    for path in _list_all_paths(options, facts):
-        with suppress(OSError, ConfigError):
-            await run_on_disk(_write_key, path, key)
+    await _store(_list_all_paths(options, facts), key)
     return key
 
 
+async def dismiss(options: LaunchOptions, facts: Facts) -> None:
+    """Tell the launchers of `options.slurm_step` that they are not needed."""
+    await _store(_list_shared_paths(options, facts), _DISMISSAL)
+
+
+async def check_dismissal(options: LaunchOptions, facts: Facts) -> None:
+    """Raise `Dismissed` if the first node has stored a dismissal."""
+    for path in _list_shared_paths(options, facts):
+        with suppress(OSError, ConfigError):
+            if await run_on_disk(_read_if_listed, path) == _DISMISSAL:
+                raise Dismissed
+
+
 async def remove(options: LaunchOptions, facts: Facts) -> None:
-    """Remove the files that `create` has written."""
+    """Remove the files that `create` or `dismiss` has written."""
     for path in _list_all_paths(options, facts):
         with suppress(OSError):
             await run_on_disk(os.unlink, path)
@@ -49,7 +68,7 @@ async def fetch(options: LaunchOptions, facts: Facts) -> str:
     paths = _list_shared_paths(options, facts)
     for path in paths:
         with suppress(OSError, ConfigError):
-            return await run_on_disk(_read_key, path)
+            return _check_key(await run_on_disk(_read_file, path), path)
     with suppress(OSError, subprocess.SubprocessError):
         return await asyncio.to_thread(_read_key_by_srun, options, facts)
 
@@ -60,6 +79,12 @@ async def fetch(options: LaunchOptions, facts: Facts) -> str:
         f"{folders} for writing, and srun did not bring it. Mount one of these on all nodes, "
         f"or put this before srun: export {JOB_KEY_VARIABLE}=$(openssl rand -hex 32)"
     )
+
+
+async def _store(paths: list[str], text: str) -> None:
+    for path in paths:
+        with suppress(OSError, ConfigError):
+            await run_on_disk(_write_file, path, text)
 
 
 def _list_all_paths(options: LaunchOptions, facts: Facts) -> list[str]:
@@ -86,20 +111,26 @@ def _name_file(options: LaunchOptions, facts: Facts) -> str:
     return f".runtime-key-{os.getuid()}-{options.slurm_step}-{run_number}"
 
 
-def _write_key(path: str, key: str) -> None:
+def _write_file(path: str, text: str) -> None:
     """Write a new private file. Raise `ConfigError` on a file system that ignores modes."""
     with suppress(FileNotFoundError):
         os.unlink(path)  # A launcher that was killed may have left one.
     with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
         check_private(os.fstat(file.fileno()), path)
-        file.write(key)
+        file.write(text)
 
 
-def _read_key(path: str) -> str:
-    """Read a key. Raise `ConfigError` if another user may have written or read its file."""
+def _read_if_listed(path: str) -> str:
+    """Read a file, or return "" without asking for a missing one, which NFS would remember."""
+    folder, name = os.path.split(path)
+    return _read_file(path) if name in os.listdir(folder) else ""
+
+
+def _read_file(path: str) -> str:
+    """Read a file. Raise `ConfigError` if another user may have written or read it."""
     with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as file:
         check_private(os.fstat(file.fileno()), path)
-        return _check_key(file.read(), path)
+        return file.read()
 
 
 def _read_key_by_srun(options: LaunchOptions, facts: Facts) -> str:

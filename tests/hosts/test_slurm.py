@@ -255,6 +255,23 @@ def test_a_loop_over_srun_is_one_job_and_a_step_alone_keeps_to_its_node(hosts, o
     assert ranks(done.stdout) == sorted([*ON_THREE, "0 host3 1"]), done.stderr
 
 
+@pytest.mark.parametrize("form", ["", "--as-torchrun"])
+def test_a_batch_script_may_run_node_rank_0_without_srun(hosts, on_host1, write, tmp_path, form):
+    options = f"{form} --nnodes 2 --master-addr host1 --nproc-per-node 1 --node-rank"
+    hello = write("hello.py", HELLO)
+    first = " ".join(map(str, on_host1(options=f"{options} 0", script=hello)))
+    second = " ".join(map(str, on_host1("srun -N1 -whost2", options=f"{options} 1", script=hello)))
+    out = tmp_path / "out.txt"
+    script = f"{second} & {first} && wait $!; echo code $?"
+    sbatch = ("sbatch", "-N2", "-whost[1-2]", f"-o{out}", "--wrap", script)
+    hosts.exec("host1", *sbatch, env={"HOME": str(tmp_path)}, cwd=tmp_path)
+
+    wait_for(lambda: out.exists() and "code " in out.read_text(), "the script's end", 120)
+    assert "code 0" in out.read_text()
+    assert ranks(out.read_text()) == ["0 host1 2", "1 host2 2"]
+    assert not list(tmp_path.glob(".runtime-key-*"))
+
+
 def test_agents_have_their_whole_node_whatever_a_task_is_to_have(hosts, on_host1, write):
     script = write(
         "t.py",

@@ -171,10 +171,10 @@ def _launch(
         # `asyncio.run` would wait for threads at its end, and one may be stuck on a hanging disk.
         loop = stack.enter_context(closing(asyncio.new_event_loop()))
         code = loop.run_until_complete(run_in_terminal(launcher, on_begun))
-    if options.slurm_step and not launcher.is_first:
+    if options.slurm_step and launcher.welcome is not None:
         from runtime.launcher.joining import wait_for_first_node
 
-        return wait_for_first_node(options, code)
+        return wait_for_first_node(options, launcher.welcome, code)
     return code
 
 

@@ -490,7 +490,7 @@ def _check_same_roles(options: LaunchOptions, plan: Plan, common: Assignment) ->
 # Leaving a Slurm step
 
 
-def wait_for_first_node(options: LaunchOptions, code: int) -> int:
+def wait_for_first_node(options: LaunchOptions, welcome: Welcome, code: int) -> int:
     """Keep this task of `srun` alive while the first node runs the job. Return the task's code.
 
     With `--wait` or `--kill-on-bad-exit`, Slurm kills all tasks soon after one has ended. But the
@@ -500,8 +500,7 @@ def wait_for_first_node(options: LaunchOptions, code: int) -> int:
         signal.signal(number, signal.SIG_IGN)  # The first node gets them too, and ends the job.
     has_waited = False
     with suppress(OSError):
-        while True:
-            socket.create_connection(per_node.get_endpoint(options), _CONNECT_TIMEOUT_S).close()
+        while not _serves_other_job(per_node.get_endpoint(options), welcome.common):
             has_waited = True
             time.sleep(_RETRY_INTERVAL_S)
     if code == HOST_LOST and has_waited:
@@ -509,3 +508,21 @@ def wait_for_first_node(options: LaunchOptions, code: int) -> int:
     if code:
         time.sleep(_FIRST_LAUNCHER_EXIT_S)
     return code
+
+
+def _serves_other_job(endpoint: tuple[str, int], common: Assignment) -> bool:
+    """Return whether the rendezvous is that of a later launch. Raise `OSError` if it is gone.
+
+    A task may run several launches in a row, and these all meet at the same endpoint.
+    """
+    assert common.security is not None
+    with socket.create_connection(endpoint, _CONNECT_TIMEOUT_S) as connection:
+        try:
+            with connection.makefile("rb") as reader:
+                message = rendezvous.unseal_line(1, reader.readline(), common.rendezvous_key)
+        except OSError:
+            return False  # The first node is too busy to answer.
+        except ConfigError:
+            return True  # It has drawn another key.
+    # A first node that waits to get back into the job offers no public key.
+    return decode(message, rendezvous.JobOffer).key not in ("", common.security[0].hex())

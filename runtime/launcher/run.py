@@ -75,6 +75,8 @@ class Launcher:
         unused.warn_of_settings(self.config)
         self.is_first = True
         """This is False after joining a job. `stop` then takes only this host out of the job."""
+        self.welcome: Welcome | None = None
+        """The settings of the job that this host has joined."""
         self._facts = facts
         self._job_id = options.join or options.job_id or facts.job_id
         self._start_local_agent = start_local_agent
@@ -237,6 +239,7 @@ class Launcher:
         if welcome is None:
             return None
         self.is_first = False
+        self.welcome = welcome
         await asyncio.gather(*(link.close() for link in self._links))  # Those of a job given up.
         settings = joining.build_ssh_settings(options, facts)
         self._links = await dial_all([Host(facts.own_names[0])], settings, self._start_local_agent)

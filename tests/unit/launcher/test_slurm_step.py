@@ -1,11 +1,14 @@
 """Launchers that srun has started: which of them start their own node, and with which key."""
 
+import asyncio
 import os
+from types import SimpleNamespace
 
 import pytest
 
+from runtime.agent import rendezvous
 from runtime.errors import ConfigError
-from runtime.launcher import per_node, slurm, slurm_step, step_key
+from runtime.launcher import joining, per_node, slurm, slurm_step, step_key
 from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
@@ -157,6 +160,21 @@ def test_a_loop_of_steps_keeps_its_node_ranks_and_its_address(address, host):
 )
 def test_other_launches_stay_as_they_are(line, env):
     assert complete(line, env) == parse_options([*line.split(), "t.py"], env)
+
+
+@pytest.mark.parametrize(
+    ("public_key", "job_key", "is_other"),
+    [("01", "k", False), ("", "k", False), ("02", "k", True), ("02", "drawn anew", True)],
+)
+async def test_a_task_does_not_wait_for_the_end_of_its_next_launch(public_key, job_key, is_other):
+    def offer(reader, writer):
+        writer.write(rendezvous.seal_line(1, rendezvous.JobOffer("7", "t", public_key, ""), job_key))
+        writer.close()
+
+    ended_job = SimpleNamespace(security=(b"\x01", b""), rendezvous_key="k")
+    async with await asyncio.start_server(offer, "127.0.0.1", 0) as server:
+        endpoint = server.sockets[0].getsockname()
+        assert await asyncio.to_thread(joining._serves_other_job, endpoint, ended_job) is is_other
 
 
 # The key

@@ -269,7 +269,17 @@ class Launcher:
         assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
         record = build_record(links, assignments, settings, plan.launches)
         on_invitation = partial(self._accept_invitation, plan)
+        if slurm_step.needs_all_tasks(options, self._facts.env):
+            listener = partial(self._remove_key_files_once_begun, listener)
         return LaunchSession(links, assignments, record, listener, on_invitation)
+
+    async def _remove_key_files_once_begun(
+        self, listener: EventListener, event: LaunchEvent
+    ) -> None:
+        """Pass an event on. Remove the key before it is copied with the code, or we are killed."""
+        await listener(event)
+        if event.kind == "begun":
+            await self._remove_key_files()
 
     async def _accept_invitation(self, plan: Plan, endpoint: tuple[str, int]) -> None:
         """Give up this node's own job, which has not begun, if the inviting job lets it in."""

@@ -62,6 +62,14 @@ def is_whole_step(options: LaunchOptions, env: Mapping[str, str]) -> bool:
     return options.slurm_step == _name_step(env)
 
 
+def needs_all_tasks(options: LaunchOptions, env: Mapping[str, str]) -> bool:
+    """Return whether the job begins only with all tasks of the step, so that none comes later."""
+    if not is_whole_step(options, env) or options.nnodes is None:
+        return False
+    fewest, _ = options.nnodes
+    return fewest == int(env["SLURM_STEP_NUM_TASKS"])
+
+
 def name_needless_steps(options: LaunchOptions, env: Mapping[str, str]) -> str:
     """Return the `slurm_step` of launchers that may wait for this one in vain, or "".
 

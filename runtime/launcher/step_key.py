@@ -1,7 +1,7 @@
 """Gives the launchers that `srun` has started a common key, so that no other user can join them.
 
 Slurm gives its tasks no secret. So the first node draws one, and stores it in private files while
-its launcher runs. It uses several folders, since a container may share any one of them with the
+other nodes may come. It uses several folders, since a container may share any one of them with the
 other nodes. A node that sees none of these files has `srun` read one on the first node.
 
 A launcher that starts all nodes itself stores a *dismissal* in the key's place. That tells the

@@ -114,6 +114,14 @@ def test_a_server_and_its_client_are_one_command(
     assert f"is ready at http://{hosts.address('host2')}:" in done.stderr
 
 
+IN_OWN_TASK_WITHOUT_KEY_FILES = """
+    import glob, time
+    assert os.environ["TASK"] == os.environ["RANK"]
+    while glob.glob(".runtime-key-*"):
+        time.sleep(0.05)
+"""
+
+
 def test_each_task_of_a_step_starts_its_own_node_and_stays(
     hosts: Hosts,
     on_host1: Callable[..., list[object]],
@@ -123,7 +131,7 @@ def test_each_task_of_a_step_starts_its_own_node_and_stays(
     # As in a container, there is no srun, the home is not shared, and each task has its own world.
     container = ("sh", "-c", 'TASK=$SLURM_PROCID PATH=/nowhere HOME=/tmp exec "$@"', "sh")
     step = ("salloc", "-Q", "-N3", "srun", "-N3", "--ntasks-per-node=1", *container)
-    script = write("hello.py", HELLO + '    assert os.environ["TASK"] == os.environ["RANK"]\n')
+    script = write("hello.py", HELLO + IN_OWN_TASK_WITHOUT_KEY_FILES)
     done = hosts.exec("host1", *on_host1(*step, script=script), cwd=tmp_path, timeout=120)
     assert ranks(done.stdout) == ON_THREE
     assert done.stderr.count("finished in") == 1

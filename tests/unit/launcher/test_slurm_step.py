@@ -168,7 +168,9 @@ def test_other_launches_stay_as_they_are(line, env):
 )
 async def test_a_task_does_not_wait_for_the_end_of_its_next_launch(public_key, job_key, is_other):
     def offer(reader, writer):
-        writer.write(rendezvous.seal_line(1, rendezvous.JobOffer("7", "t", public_key, ""), job_key))
+        writer.write(
+            rendezvous.seal_line(1, rendezvous.JobOffer("7", "t", public_key, ""), job_key)
+        )
         writer.close()
 
     ended_job = SimpleNamespace(security=(b"\x01", b""), rendezvous_key="k")

@@ -76,6 +76,9 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     # The other nodes of a per-node launch need a better name for this one than "localhost".
     if per_node.is_selected(options, facts.env) and facts.own_names:
         hosts = (replace(hosts[0], name=facts.own_names[0]),)
+    # The roles of a job file spread over the nodes only if these have slots.
+    if options.slurm_step and options.job_file and isinstance(options.nproc_per_node, int):
+        hosts = (replace(hosts[0], slots=options.nproc_per_node),)
     # A task of a Slurm step owns only a share of this node, so even here srun starts the agent.
     owns_only_a_share = uses_allocation and slurm.is_one_of_several_tasks(facts.env)
     if options.launcher == "ssh" or owns_only_a_share:

@@ -54,6 +54,8 @@ def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOp
     owns_its_node = task_count == node_count
     if worker_count is None and owns_its_node and gpu_count.isdecimal():
         worker_count = int(gpu_count) or None
+    if worker_count is None and owns_its_node and task_count > 1:
+        worker_count = 1  # Without GPUs, a node has a slot for each task.
     return replace(options, launcher="local", nproc_per_node=worker_count)
 
 

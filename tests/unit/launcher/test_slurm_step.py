@@ -118,6 +118,15 @@ def test_a_node_gets_a_worker_for_each_gpu_by_default(line, workers):
     assert complete(line, make_task_env(1, SLURM_GPUS_ON_NODE="8")).nproc_per_node == workers
 
 
+@pytest.mark.parametrize(("gpus", "slots"), [({"SLURM_GPUS_ON_NODE": "8"}, 8), ({}, 1)])
+def test_a_job_file_finds_the_slots_that_slurm_has_given(gpus, slots):
+    env = make_task_env(1, **gpus)
+    options = slurm_step.complete_options(parse_options(["--job", "j.toml"], env), env)
+    files = {"j.toml": '[roles.train]\nkind = "elastic"\nentry = "t.py"\ntotal = 3\n'}
+    plan = prepare_plan(options, Facts("job", own_names=("n2",), env=env, files=files))
+    assert [node.slots for node in plan.begin.nodes] == [slots]
+
+
 def test_tasks_that_nnodes_counts_are_nodes_as_under_torchrun():
     envs = [make_task_env(task, tasks=6, tasks_per_node=2) for task in range(6)]
     launches = [complete("--nnodes 6", env) for env in envs]

@@ -26,7 +26,7 @@ from runtime.base.messages import decode
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.failures import HOST_LOST
 from runtime.errors import ConfigError, MisuseError, RendezvousError, RuntimeFault
-from runtime.launcher import job_client, per_node, step_key
+from runtime.launcher import job_client, per_node, slurm_step, step_key
 from runtime.launcher.addresses import (
     ChosenAddresses,
     choose_addresses,
@@ -243,6 +243,8 @@ async def _ask_rendezvous(
                 raise ConfigError(
                     f"port {port} is in use here, where --node-rank 0 is to listen; {remedy}"
                 )
+        if options.slurm_step and not slurm_step.is_whole_step(options, facts.env):
+            await step_key.check_dismissal(options, facts)
         try:
             if options.slurm_step and not key:
                 await rendezvous.check_listening(endpoint)
@@ -488,7 +490,7 @@ def _check_same_roles(options: LaunchOptions, plan: Plan, common: Assignment) ->
 # Leaving a Slurm step
 
 
-def wait_for_first_node(options: LaunchOptions, code: int) -> int:
+def wait_for_first_node(options: LaunchOptions, welcome: Welcome, code: int) -> int:
     """Keep this task of `srun` alive while the first node runs the job. Return the task's code.
 
     With `--wait` or `--kill-on-bad-exit`, Slurm kills all tasks soon after one has ended. But the
@@ -498,8 +500,7 @@ def wait_for_first_node(options: LaunchOptions, code: int) -> int:
         signal.signal(number, signal.SIG_IGN)  # The first node gets them too, and ends the job.
     has_waited = False
     with suppress(OSError):
-        while True:
-            socket.create_connection(per_node.get_endpoint(options), _CONNECT_TIMEOUT_S).close()
+        while not _serves_other_job(per_node.get_endpoint(options), welcome.common):
             has_waited = True
             time.sleep(_RETRY_INTERVAL_S)
     if code == HOST_LOST and has_waited:
@@ -507,3 +508,21 @@ def wait_for_first_node(options: LaunchOptions, code: int) -> int:
     if code:
         time.sleep(_FIRST_LAUNCHER_EXIT_S)
     return code
+
+
+def _serves_other_job(endpoint: tuple[str, int], common: Assignment) -> bool:
+    """Return whether the rendezvous is that of a later launch. Raise `OSError` if it is gone.
+
+    A task may run several launches in a row, and these all meet at the same endpoint.
+    """
+    assert common.security is not None
+    with socket.create_connection(endpoint, _CONNECT_TIMEOUT_S) as connection:
+        try:
+            with connection.makefile("rb") as reader:
+                message = rendezvous.unseal_line(1, reader.readline(), common.rendezvous_key)
+        except OSError:
+            return False  # The first node is too busy to answer.
+        except ConfigError:
+            return True  # It has drawn another key.
+    # A first node that waits to get back into the job offers no public key.
+    return decode(message, rendezvous.JobOffer).key not in ("", common.security[0].hex())

@@ -19,7 +19,7 @@ from runtime.agent.messages import ResizeCommand, ResumedCommand, SuspendedComma
 from runtime.config import read_config
 from runtime.control.failures import HOST_LOST, STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import foreign_warnings, per_node, step_key
+from runtime.launcher import foreign_warnings, per_node, slurm_step, step_key
 from runtime.launcher.assigning import (
     build_assignments,
     build_record,
@@ -75,6 +75,8 @@ class Launcher:
         unused.warn_of_settings(self.config)
         self.is_first = True
         """This is False after joining a job. `stop` then takes only this host out of the job."""
+        self.welcome: Welcome | None = None
+        """The settings of the job that this host has joined."""
         self._facts = facts
         self._job_id = options.join or options.job_id or facts.job_id
         self._start_local_agent = start_local_agent
@@ -85,7 +87,9 @@ class Launcher:
         self._session: LaunchSession | None = None
         self._outcome_before_session: Outcome | None = None
         """The outcome of a launch that was stopped before it had a session."""
-        self._has_stored_key = False
+        self._stored_for: LaunchOptions | None = None
+        """The options by which `step_key` has named its files, while these exist."""
+        self._is_dismissed = False
         self._invitation: Welcome | None = None
         """The welcome of a running job, for which this first node has given up its own."""
 
@@ -99,7 +103,7 @@ class Launcher:
     def shows_outcome(self) -> bool:
         """Return False if another launcher shows the job's outcome in the same output of `srun`."""
         if not self.options.slurm_step or self._session is None:
-            return True
+            return not self._is_dismissed
         return not self._session.has_outcome_from_other_master
 
     async def run(self, listener: EventListener) -> Outcome | None:
@@ -114,6 +118,14 @@ class Launcher:
             if self._invitation is not None:
                 outcome = await self._run_session(listener)
             return outcome
+        except step_key.Dismissed:
+            self._is_dismissed = True
+            text = (
+                "nothing to do here: the first launcher runs outside srun, so it starts the job on "
+                "all nodes, with its own arguments and outside any container of this step"
+            )
+            await listener(LaunchEvent("message", text))
+            return Outcome(0)
         except TimeoutError:
             if self._outcome_before_session is None:
                 raise
@@ -121,8 +133,7 @@ class Launcher:
         finally:
             self._setup_timeout = None
             self.abandon()
-            if self._has_stored_key:
-                await step_key.remove(self.options, self._facts)
+            await self._remove_key_files()
             self._open_files.close()
             await asyncio.gather(*(link.close() for link in self._links))
 
@@ -189,10 +200,7 @@ class Launcher:
             session = await self._join_job(listener, is_per_node)
             if session is not None:
                 return session
-        if self.options.slurm_step and not self._facts.env.get(JOB_KEY_VARIABLE):
-            self._has_stored_key = True
-            key = await step_key.create(self.options, self._facts)
-            self._facts = replace(self._facts, env={**self._facts.env, JOB_KEY_VARIABLE: key})
+        await self._store_key_files()
         if self.options.job_id:
             is_id_shared = is_per_node and not self.options.slurm_step
             await self._claim_job_id(listener, is_id_shared)
@@ -201,6 +209,22 @@ class Launcher:
             log_fd = await self._open_agent_log()
             self._start_local_agent = partial(spawn.start_agent, stderr=log_fd)
         return await self._start_job(listener, is_per_node)
+
+    async def _store_key_files(self) -> None:
+        """Store a key or a dismissal for the launchers that `srun` has started on other nodes."""
+        needless_steps = slurm_step.name_needless_steps(self.options, self._facts.env)
+        if needless_steps:
+            self._stored_for = replace(self.options, slurm_step=needless_steps)
+            await step_key.dismiss(self._stored_for, self._facts)
+        elif self.options.slurm_step and not self._facts.env.get(JOB_KEY_VARIABLE):
+            self._stored_for = self.options
+            key = await step_key.create(self.options, self._facts)
+            self._facts = replace(self._facts, env={**self._facts.env, JOB_KEY_VARIABLE: key})
+
+    async def _remove_key_files(self) -> None:
+        if self._stored_for is not None:
+            await step_key.remove(self._stored_for, self._facts)
+            self._stored_for = None
 
     async def _join_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession | None:
         """Return the session of a joining host, or None if this node must start the job itself."""
@@ -215,6 +239,7 @@ class Launcher:
         if welcome is None:
             return None
         self.is_first = False
+        self.welcome = welcome
         await asyncio.gather(*(link.close() for link in self._links))  # Those of a job given up.
         settings = joining.build_ssh_settings(options, facts)
         self._links = await dial_all([Host(facts.own_names[0])], settings, self._start_local_agent)
@@ -244,7 +269,17 @@ class Launcher:
         assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
         record = build_record(links, assignments, settings, plan.launches)
         on_invitation = partial(self._accept_invitation, plan)
+        if slurm_step.needs_all_tasks(options, self._facts.env):
+            listener = partial(self._remove_key_files_once_begun, listener)
         return LaunchSession(links, assignments, record, listener, on_invitation)
+
+    async def _remove_key_files_once_begun(
+        self, listener: EventListener, event: LaunchEvent
+    ) -> None:
+        """Pass an event on. Remove the key before it is copied with the code, or we are killed."""
+        await listener(event)
+        if event.kind == "begun":
+            await self._remove_key_files()
 
     async def _accept_invitation(self, plan: Plan, endpoint: tuple[str, int]) -> None:
         """Give up this node's own job, which has not begun, if the inviting job lets it in."""

@@ -1,11 +1,14 @@
 """Launchers that srun has started: which of them start their own node, and with which key."""
 
+import asyncio
 import os
+from types import SimpleNamespace
 
 import pytest
 
+from runtime.agent import rendezvous
 from runtime.errors import ConfigError
-from runtime.launcher import per_node, slurm, slurm_step, step_key
+from runtime.launcher import joining, per_node, slurm, slurm_step, step_key
 from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import prepare_plan
 from runtime.plan.plan import Facts
@@ -70,6 +73,20 @@ def test_steps_that_run_one_line_at_once_have_their_own_ports_and_keys():
     assert one.slurm_step != other.slurm_step
 
 
+def test_jobs_that_share_a_step_keep_their_endpoints_and_have_their_own_keys():
+    launches = [
+        complete(
+            f"--nnodes 2 --node-rank {task % 2} --master-addr {first_node}",
+            make_task_env(task, nodes="n[1-4]", tasks=4, SLURM_JOB_NODELIST="n[1-4]"),
+        )
+        for task, first_node in enumerate(["n1", "n1", "n3", "n3"])
+    ]
+    assert [options.node_rank for options in launches] == [0, 1, 0, 1]
+    assert [per_node.get_endpoint(options)[0] for options in launches] == ["n1", "n1", "n3", "n3"]
+    names = [options.slurm_step for options in launches]
+    assert names[0] == names[1] != names[2] == names[3]
+
+
 def test_a_port_is_kept_for_hosts_that_have_the_users_key():
     options = complete("--rdzv-endpoint n1:1234", make_task_env(0, RUNTIME_JOB_KEY="k"))
     assert per_node.get_endpoint(options) == ("n1", 1234)
@@ -99,6 +116,15 @@ def test_a_lost_node_is_waited_for_only_on_request(line, timeout_s):
 @pytest.mark.parametrize(("line", "workers"), [("", 8), ("--nproc-per-node 2", 2)])
 def test_a_node_gets_a_worker_for_each_gpu_by_default(line, workers):
     assert complete(line, make_task_env(1, SLURM_GPUS_ON_NODE="8")).nproc_per_node == workers
+
+
+@pytest.mark.parametrize(("gpus", "slots"), [({"SLURM_GPUS_ON_NODE": "8"}, 8), ({}, 1)])
+def test_a_job_file_finds_the_slots_that_slurm_has_given(gpus, slots):
+    env = make_task_env(1, **gpus)
+    options = slurm_step.complete_options(parse_options(["--job", "j.toml"], env), env)
+    files = {"j.toml": '[roles.train]\nkind = "elastic"\nentry = "t.py"\ntotal = 3\n'}
+    plan = prepare_plan(options, Facts("job", own_names=("n2",), env=env, files=files))
+    assert [node.slots for node in plan.begin.nodes] == [slots]
 
 
 def test_tasks_that_nnodes_counts_are_nodes_as_under_torchrun():
@@ -143,6 +169,23 @@ def test_a_loop_of_steps_keeps_its_node_ranks_and_its_address(address, host):
 )
 def test_other_launches_stay_as_they_are(line, env):
     assert complete(line, env) == parse_options([*line.split(), "t.py"], env)
+
+
+@pytest.mark.parametrize(
+    ("public_key", "job_key", "is_other"),
+    [("01", "k", False), ("", "k", False), ("02", "k", True), ("02", "drawn anew", True)],
+)
+async def test_a_task_does_not_wait_for_the_end_of_its_next_launch(public_key, job_key, is_other):
+    def offer(reader, writer):
+        writer.write(
+            rendezvous.seal_line(1, rendezvous.JobOffer("7", "t", public_key, ""), job_key)
+        )
+        writer.close()
+
+    ended_job = SimpleNamespace(security=(b"\x01", b""), rendezvous_key="k")
+    async with await asyncio.start_server(offer, "127.0.0.1", 0) as server:
+        endpoint = server.sockets[0].getsockname()
+        assert await asyncio.to_thread(joining._serves_other_job, endpoint, ended_job) is is_other
 
 
 # The key

@@ -86,7 +86,7 @@ def plan_worker_envs(
             mask = ""
 
         # Each of these steps overrides the earlier ones.
-        env = _make_default_env(workers_on_host[info.host], facts)
+        env = _make_default_env(role, workers_on_host[info.host], facts)
         env.update(inherited_tunables)
         env.update(job.global_env)
         if mask is not None:
@@ -107,12 +107,15 @@ def plan_worker_envs(
     return envs
 
 
-def _make_default_env(workers_on_host: int, facts: Facts) -> dict[str, str]:
+def _make_default_env(role: RoleSpec, workers_on_host: int, facts: Facts) -> dict[str, str]:
     """Return the variables that we set only if the launcher's environment lacks them."""
     defaults = {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
     if workers_on_host > 1:
         # torchrun does the same. Otherwise each worker would start a thread for each core.
         defaults["OMP_NUM_THREADS"] = "1"
+    if role.kind == "elastic":
+        # As under torchrun, a failed collective aborts its communicator before the worker ends.
+        defaults["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"
     return {name: value for name, value in defaults.items() if name not in facts.env}
 
 

@@ -254,6 +254,7 @@ def test_a_worker_has_the_whole_environment_of_torchrun_and_ours() -> None:
         "RUNTIME_GLOBAL_WORLD_SIZE": "3",
         "PYTHONUNBUFFERED": "1",
         "PYTHONFAULTHANDLER": "1",
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING": "1",
         "GLIBC_TUNABLES": "glibc.malloc.hugetlb=1",
     }
     assert plan.launches[1].env["OMP_NUM_THREADS"] == "1", "two workers share h1"
@@ -607,7 +608,8 @@ def test_the_text_form_reads_well() -> None:
         "PYTHONFAULTHANDLER=1 ROLE_NAME=train ROLE_WORLD_SIZE=2 RUNTIME_GLOBAL_WORLD_SIZE=3 "
         "RUNTIME_HOST=localhost RUNTIME_JOB_ID=j1 RUNTIME_ROLE=train RUNTIME_ROLES=train,eval "
         "TORCHELASTIC_MAX_RESTARTS=3 "
-        "TORCHELASTIC_RUN_ID=j1 TORCHELASTIC_USE_AGENT_STORE=False WORLD_SIZE=2\n"
+        "TORCHELASTIC_RUN_ID=j1 TORCHELASTIC_USE_AGENT_STORE=False "
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING=1 WORLD_SIZE=2\n"
         "  train-0 on localhost: LOCAL_RANK=0 RANK=0 ROLE_RANK=0 RUNTIME_ACTOR=train-0 "
         "RUNTIME_GLOBAL_RANK=0\n"
         "  train-1 on localhost: LOCAL_RANK=1 RANK=1 ROLE_RANK=1 RUNTIME_ACTOR=train-1 "

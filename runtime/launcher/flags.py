@@ -267,7 +267,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--virtual-local-rank", "each worker sees only its own GPU, and has LOCAL_RANK=0"),
         Flag(
             "--no-local-rank --use-env",
-            "do not warn that a script for DeepSpeed gets no --local_rank",
+            "do not warn that the script gets no --local_rank",
             dest="expects_local_rank",
             switch_value=False,
         ),

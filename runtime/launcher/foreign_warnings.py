@@ -31,13 +31,14 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
     expects_local_rank = options.expects_local_rank
     if expects_local_rank is None:
         folder = os.path.join(facts.cwd, options.workdir or "")
-        expects_local_rank = _looks_written_for_deepspeed(options.entry, folder)
+        expects_local_rank = _relies_on_local_rank_argument(options.entry, folder)
     if expects_local_rank:
         warn_once(
             log,
-            "unlike `deepspeed`, this launcher does not pass --local_rank. If the script relies on "
-            'it, give that argument default=int(os.environ["LOCAL_RANK"]), or each rank may train '
-            "on all of the data. --no-local-rank ends this warning",
+            "unlike `deepspeed` and torch.distributed.launch, this launcher does not pass "
+            "--local_rank. If the script relies on it, give that argument "
+            'default=int(os.environ["LOCAL_RANK"]), or all ranks may use one GPU, or each may '
+            "train on all of the data. --no-local-rank ends this warning",
         )
 
     # A line without any size may be `accelerate launch train.py` with its first words changed.
@@ -53,7 +54,7 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
         )
 
 
-def _looks_written_for_deepspeed(entry: Entry, folder: str) -> bool:
+def _relies_on_local_rank_argument(entry: Entry, folder: str) -> bool:
     """Guess from its source whether a program has its local rank only from --local_rank."""
     if entry.form == "script":
         paths = [os.path.join(folder, entry.target)]
@@ -65,5 +66,6 @@ def _looks_written_for_deepspeed(entry: Entry, folder: str) -> bool:
     for path in paths:
         with suppress(OSError, ConfigError):
             source = read_text(path)
-    uses_argument = re.search(r"--local_rank|args\.local_rank", source) is not None
-    return uses_argument and "deepspeed" in source and "LOCAL_RANK" not in source
+    # The argument may be declared in another file, so a use of it counts, too.
+    uses_argument = re.search(r"--local[-_]rank|\b(args|opts?)\.local_rank", source) is not None
+    return uses_argument and "LOCAL_RANK" not in source

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -22,6 +23,8 @@ from runtime.calls.directory import get_actor_name
 from runtime.calls.method import is_internal
 from runtime.calls.references.ledger import Reference
 from runtime.calls.stream_producer import NEXT_ITEMS_METHOD
+from runtime.control.membership.records import ACCELERATOR
+from runtime.plan.devices import MASK_VARIABLE
 
 INTERRUPT_METHOD = "interrupt"
 IS_BLOCKED_METHOD = "is_blocked"
@@ -53,6 +56,7 @@ class TaskRunner:
         self._session = session.ensure_started()
         self._session.runs_tasks = True
         self._name = get_actor_name(self._session.endpoint.peer)
+        self._device_mask = os.environ.get(MASK_VARIABLE)
         self._running_number: int | None = None
         self._cancelled_number: int | None = None
         signal.signal(_INTERRUPT_SIGNAL, self._raise_if_cancelled)
@@ -76,6 +80,9 @@ class TaskRunner:
     def run(self, task: TaskHeader, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a task."""
         self._session.own_needs = task.needs
+        if ACCELERATOR in task.needs and self._device_mask is not None:
+            # An earlier task may have changed it, to give a child process one of its GPUs.
+            os.environ[MASK_VARIABLE] = self._device_mask
         function = self._run_user_code(task, partial(fetch_function, task.function))
         return self._run_user_code(task, partial(function, *args, **kwargs))
 

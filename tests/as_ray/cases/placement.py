@@ -197,6 +197,16 @@ def test_tasks_with_a_named_resource_share_a_worker_that_gives_it_back():
     wait_until(lambda: free("licence") == 1, "the licence is free")
 
 
+def test_a_task_does_not_get_the_mask_that_an_earlier_one_has_set():
+    @ray.remote(num_gpus=4, max_calls=0)
+    def narrow_mask():
+        mask = os.environ["CUDA_VISIBLE_DEVICES"]
+        os.environ["CUDA_VISIBLE_DEVICES"] = "0"
+        return sorted(mask.split(","))
+
+    assert ray.get([narrow_mask.remote() for _ in range(2)]) == [["0", "1", "2", "3"]] * 2
+
+
 def test_tasks_without_gpus_share_the_workers_of_a_bundle_until_it_is_removed():
     group = placement_group([{"CPU": 1}])
     where = ray.remote(scheduling_strategy=inside(group, 0))(lambda: os.getpid())

@@ -28,6 +28,7 @@ from runtime.plan.devices import MASK_VARIABLE
 
 INTERRUPT_METHOD = "interrupt"
 IS_BLOCKED_METHOD = "is_blocked"
+LEAVE_GROUP_METHOD = "leave_group_if_needed"
 RETIRE_METHOD = "retire"
 
 _INTERRUPT_SIGNAL = signal.SIGRTMIN
@@ -68,6 +69,12 @@ class TaskRunner:
         async def is_blocked() -> bool:
             return self._is_blocked()
 
+        async def leave_group_if_needed() -> bool:
+            is_needed = self._session.endpoint.futures.is_needed or _has_dependents(self._session)
+            if is_needed:
+                await _release_own_needs(self._session)
+            return is_needed
+
         async def retire(life_token_holder: object) -> None:
             fetch_function.cache_clear()  # Their closures may keep other workers from ending.
             loop = self._session.endpoint.mailbox.loop
@@ -75,6 +82,7 @@ class TaskRunner:
 
         self._session.endpoint.export(INTERRUPT_METHOD, interrupt)
         self._session.endpoint.export(IS_BLOCKED_METHOD, is_blocked)
+        self._session.endpoint.export(LEAVE_GROUP_METHOD, leave_group_if_needed)
         self._session.endpoint.export(RETIRE_METHOD, retire)
 
     def run(self, task: TaskHeader, /, *args: Any, **kwargs: Any) -> Any:
@@ -148,9 +156,14 @@ async def _keep_while_needed(current: session.RaySession, life_token_holder: obj
             await _wait_until_not_needed(current)
     except TimeoutError:
         # It may stay for long, and other tasks may be waiting for its devices.
-        assert current.own_role is not None
-        await asyncio.wrap_future(run_on_thread("ray-release", release_needs, current.own_role))
+        await _release_own_needs(current)
         await _wait_until_not_needed(current)
+
+
+async def _release_own_needs(current: session.RaySession) -> None:
+    """Give back this worker's devices and resources, and its place in a placement group."""
+    assert current.own_role is not None
+    await asyncio.wrap_future(run_on_thread("ray-release", release_needs, current.own_role))
 
 
 async def _wait_until_not_needed(current: session.RaySession) -> None:

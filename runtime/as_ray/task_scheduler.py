@@ -174,6 +174,10 @@ class TaskScheduler:
             answer = attempts.start_attempt(self._endpoint, worker.name, task.call, task.results)
             try:
                 await _wait_for_answer(answer, worker, budget, claim)
+                # The program may remove the group as soon as it has the result. A worker with
+                # devices leaves only when it is retired, since its end would free their memory.
+                if task.place.group is not None and not needs_more_than_cpus(task.place):
+                    await worker.leave_group_if_needed()
             finally:
                 task.worker = None
                 answer.cancel()  # This does something only at a shutdown.

@@ -24,7 +24,7 @@ from runtime.as_ray.exceptions import (
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.session import RaySession
 from runtime.as_ray.signatures import READY_METHOD
-from runtime.as_ray.task_runner import RETIRE_METHOD, TaskRunner
+from runtime.as_ray.task_runner import LEAVE_GROUP_METHOD, RETIRE_METHOD, TaskRunner
 from runtime.base.threads import run_on_thread
 from runtime.calls.future import Future
 from runtime.calls.references.ledger import Reference
@@ -49,7 +49,7 @@ class TaskWorker:
         self.is_killed = False
         """True once its kill has been asked for, although it may answer for a moment longer."""
         self.is_used_up = False
-        """True once it has run a function as often as `max_calls` allows."""
+        """True once it has reached a function's `max_calls`, or has left its placement group."""
         self.started_at = 0.0
         self._call_counts: Counter[Reference] = Counter()
 
@@ -57,7 +57,7 @@ class TaskWorker:
         """Note that the worker has run a function, which may have a limit of calls."""
         if max_calls:
             self._call_counts[function] += 1
-            self.is_used_up = self._call_counts[function] >= max_calls
+            self.is_used_up |= self._call_counts[function] >= max_calls
 
     def call(self, method: str, *args: Any) -> Future[Any]:
         """Call a method of the worker's `TaskRunner`."""
@@ -68,6 +68,16 @@ class TaskWorker:
         ready = self.call(READY_METHOD)
         await attempts.watch(ready)
         return ready.exception()
+
+    async def leave_group_if_needed(self) -> None:
+        """Take the worker out of its placement group, if it owns something that others need.
+
+        The removal of the group would kill it. Outside of the group, it takes no further task.
+        """
+        has_left = self.call(LEAVE_GROUP_METHOD)
+        await attempts.watch(has_left)
+        if has_left.exception() is not None or has_left.result():
+            self.is_used_up = True
 
     def retire(self) -> None:
         """Let the worker end, as soon as it owns nothing that others need."""

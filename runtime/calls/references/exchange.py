@@ -195,12 +195,17 @@ class FutureExchange:
         for future_id, registration in registrations.items():
             self._apply(self._ledger.remove_holder(future_id, Holder(peer, registration)))
 
+    @property
+    def is_needed(self) -> bool:
+        """Return whether another process would lose a future if this one ended."""
+        return self._ledger.is_needed or self._has_unsent_futures()
+
     async def wait_until_not_needed(self) -> None:
         """Wait until no other process would lose a future if this one ended."""
         # This polls, because no event tells when a call leaves. The first pause also lets the
         # calls begin that still lie in the mailbox.
         await asyncio.sleep(_POLL_INTERVAL_S)
-        while self._ledger.is_needed or self._has_unsent_futures():  # noqa: ASYNC110
+        while self.is_needed:  # noqa: ASYNC110
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _has_unsent_futures(self) -> bool:

@@ -218,6 +218,19 @@ def test_tasks_without_gpus_share_the_workers_of_a_bundle_until_it_is_removed():
         ray.get(where.remote())
 
 
+def test_a_value_that_a_task_in_a_bundle_has_put_outlives_the_group():
+    group = placement_group([{"CPU": 1}])
+
+    @ray.remote(scheduling_strategy=inside(group, 0))
+    def make():
+        return ray.put("kept"), ray.util.get_current_placement_group()
+
+    made = [ray.get(make.remote()) for _ in range(2)]
+    remove_placement_group(group)
+    wait_until(lambda: free("CPU") == 4, "the group is gone")
+    assert [(ray.get(value), place) for value, place in made] == [("kept", group)] * 2
+
+
 def test_what_a_task_in_a_bundle_has_made_outlives_it(own):
     group = own(placement_group([BUNDLE], name="one"))
     assert ray.util.get_placement_group("one") == group

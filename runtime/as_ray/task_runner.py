@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import signal
 import threading
 from collections.abc import Callable, Iterator, Mapping
@@ -22,9 +23,12 @@ from runtime.calls.directory import get_actor_name
 from runtime.calls.method import is_internal
 from runtime.calls.references.ledger import Reference
 from runtime.calls.stream_producer import NEXT_ITEMS_METHOD
+from runtime.control.membership.records import ACCELERATOR
+from runtime.plan.devices import MASK_VARIABLE
 
 INTERRUPT_METHOD = "interrupt"
 IS_BLOCKED_METHOD = "is_blocked"
+LEAVE_GROUP_METHOD = "leave_group_if_needed"
 RETIRE_METHOD = "retire"
 
 _INTERRUPT_SIGNAL = signal.SIGRTMIN
@@ -53,6 +57,7 @@ class TaskRunner:
         self._session = session.ensure_started()
         self._session.runs_tasks = True
         self._name = get_actor_name(self._session.endpoint.peer)
+        self._device_mask = os.environ.get(MASK_VARIABLE)
         self._running_number: int | None = None
         self._cancelled_number: int | None = None
         signal.signal(_INTERRUPT_SIGNAL, self._raise_if_cancelled)
@@ -64,6 +69,12 @@ class TaskRunner:
         async def is_blocked() -> bool:
             return self._is_blocked()
 
+        async def leave_group_if_needed() -> bool:
+            is_needed = self._session.endpoint.futures.is_needed or _has_dependents(self._session)
+            if is_needed:
+                await _release_own_needs(self._session)
+            return is_needed
+
         async def retire(life_token_holder: object) -> None:
             fetch_function.cache_clear()  # Their closures may keep other workers from ending.
             loop = self._session.endpoint.mailbox.loop
@@ -71,11 +82,15 @@ class TaskRunner:
 
         self._session.endpoint.export(INTERRUPT_METHOD, interrupt)
         self._session.endpoint.export(IS_BLOCKED_METHOD, is_blocked)
+        self._session.endpoint.export(LEAVE_GROUP_METHOD, leave_group_if_needed)
         self._session.endpoint.export(RETIRE_METHOD, retire)
 
     def run(self, task: TaskHeader, /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a task."""
         self._session.own_needs = task.needs
+        if ACCELERATOR in task.needs and self._device_mask is not None:
+            # An earlier task may have changed it, to give a child process one of its GPUs.
+            os.environ[MASK_VARIABLE] = self._device_mask
         function = self._run_user_code(task, partial(fetch_function, task.function))
         return self._run_user_code(task, partial(function, *args, **kwargs))
 
@@ -141,9 +156,14 @@ async def _keep_while_needed(current: session.RaySession, life_token_holder: obj
             await _wait_until_not_needed(current)
     except TimeoutError:
         # It may stay for long, and other tasks may be waiting for its devices.
-        assert current.own_role is not None
-        await asyncio.wrap_future(run_on_thread("ray-release", release_needs, current.own_role))
+        await _release_own_needs(current)
         await _wait_until_not_needed(current)
+
+
+async def _release_own_needs(current: session.RaySession) -> None:
+    """Give back this worker's devices and resources, and its place in a placement group."""
+    assert current.own_role is not None
+    await asyncio.wrap_future(run_on_thread("ray-release", release_needs, current.own_role))
 
 
 async def _wait_until_not_needed(current: session.RaySession) -> None:

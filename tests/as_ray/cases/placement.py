@@ -197,6 +197,16 @@ def test_tasks_with_a_named_resource_share_a_worker_that_gives_it_back():
     wait_until(lambda: free("licence") == 1, "the licence is free")
 
 
+def test_a_task_does_not_get_the_mask_that_an_earlier_one_has_set():
+    @ray.remote(num_gpus=4, max_calls=0)
+    def narrow_mask():
+        mask = os.environ["CUDA_VISIBLE_DEVICES"]
+        os.environ["CUDA_VISIBLE_DEVICES"] = "0"
+        return sorted(mask.split(","))
+
+    assert ray.get([narrow_mask.remote() for _ in range(2)]) == [["0", "1", "2", "3"]] * 2
+
+
 def test_tasks_without_gpus_share_the_workers_of_a_bundle_until_it_is_removed():
     group = placement_group([{"CPU": 1}])
     where = ray.remote(scheduling_strategy=inside(group, 0))(lambda: os.getpid())
@@ -206,6 +216,19 @@ def test_tasks_without_gpus_share_the_workers_of_a_bundle_until_it_is_removed():
     wait_for_exit(pid)
     with pytest.raises(ray.exceptions.RayError):
         ray.get(where.remote())
+
+
+def test_a_value_that_a_task_in_a_bundle_has_put_outlives_the_group():
+    group = placement_group([{"CPU": 1}])
+
+    @ray.remote(scheduling_strategy=inside(group, 0))
+    def make():
+        return ray.put("kept"), ray.util.get_current_placement_group()
+
+    made = [ray.get(make.remote()) for _ in range(2)]
+    remove_placement_group(group)
+    wait_until(lambda: free("CPU") == 4, "the group is gone")
+    assert [(ray.get(value), place) for value, place in made] == [("kept", group)] * 2
 
 
 def test_what_a_task_in_a_bundle_has_made_outlives_it(own):

@@ -213,7 +213,7 @@ _ADVICE_BY_MISTAKEN_SCRIPT = {
 }
 """Patterns of what users write in place of a script, and what they should write."""
 
-_RAY_LAUNCH_PROGRAM_PATTERN = r"(.*/)?(bash|sh|uv)"
+_RAY_LAUNCH_PROGRAM_PATTERN = r"(.*/)?(bash|sh|uv)|ray|.*/.*\.sh"
 """The programs with which Ray's users start theirs. With `--as-ray` they need no `--no-python`."""
 
 

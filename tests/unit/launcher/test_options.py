@@ -39,6 +39,8 @@ def test_defaults_are_those_of_torchrun_with_a_grace_of_ten_seconds() -> None:
         ("--entry pkg.mod.Cls", Entry("object", "pkg.mod:Cls")),
         ("--no-python ./a.out 1", Entry("program", "./a.out", ("1",))),
         ("--as-ray bash -e run.sh", Entry("program", "bash", ("-e", "run.sh"))),
+        ("--as-ray ./run.sh 1", Entry("program", "./run.sh", ("1",))),
+        ("--as-ray ray job submit -- a", Entry("program", "ray", ("job", "submit", "--", "a"))),
         ("-- --odd.py x", Entry("script", "--odd.py", ("x",))),
         ("train.py -- x", Entry("script", "train.py", ("--", "x"))),
         ("--nnodes=1 -- train.py", Entry("script", "train.py")),

@@ -33,6 +33,17 @@ from runtime.errors import RuntimeFault
 from runtime.processes import child, titles
 
 _USAGE_EXIT_CODE = 2
+_HELP = """\
+This is peer-runtime's `ray`. The hosts of the job take the place of the cluster.
+
+  ray job submit [OPTIONS] -- PROGRAM   run a program in its runtime_env, and wait for it
+  ray start [OPTIONS]                   say which GPUs, CPUs and resources a host offers
+  ray status                            list the hosts, and the resources that are in use
+  ray stop                              end the actors and placement groups that are left
+"""
+_NO_RECORDS = (
+    "`ray job submit` prints a program's output and waits for its end, and keeps no record"
+)
 _SUBMIT_OPTIONS_WITHOUT_EFFECT = (
     "--address",
     "--submission-id",
@@ -61,6 +72,9 @@ def _run_command(words: Sequence[str]) -> int:
     if words == ["--version"]:
         sys.stdout.write(f"ray, version {sys.modules['ray'].__version__}\n")
         return 0
+    if words in ([], ["--help"], ["job", "--help"], ["status", "--help"], ["stop", "--help"]):
+        sys.stdout.write(_HELP)
+        return 0
     if "RUNTIME_ACTOR" not in os.environ:
         refuse(
             "the command `ray` outside of a job",
@@ -69,6 +83,15 @@ def _run_command(words: Sequence[str]) -> int:
     match words:
         case ["job", "submit", *options]:
             return _submit(options)
+        case ["job", "list" | "logs" as command, *_]:
+            # Scripts run these to wait for the cluster or for a program. Neither is needed here.
+            _say(f"`ray job {command}` has nothing to show: {_NO_RECORDS}")
+            return 0
+        case ["job", "status" | "stop" as command, *_]:
+            # With an empty answer, a script that polls for the result would never end.
+            refuse(f"the command `ray job {command}`", f"{_NO_RECORDS}. Use its exit code")
+        case ["disable-usage-stats"]:
+            return 0  # None are collected.
         case ["start", *options]:
             return _start(options)
         case ["status", *_]:

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import os
 import pickle
+import re
 from dataclasses import replace
 
 from runtime.base import ray_path
-from runtime.job import JobSpec, Restart, RoleSpec
+from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.launcher.options import LaunchOptions
+
+_SCRIPT_PATH = re.compile(r"(\S*/)?(?P<name>\w[\w.-]*)\.(py|sh)", re.ASCII)
 
 
 def add_ray_job_to_options(options: LaunchOptions) -> LaunchOptions:
@@ -21,10 +24,20 @@ def add_ray_job_to_options(options: LaunchOptions) -> LaunchOptions:
         ray_path.DRIVER_ROLE, "simple", options.entry, restart=restart, rank_variables=False
     )
     job = JobSpec(
-        name=os.path.basename(options.entry.target.rstrip("/")).removesuffix(".py"),
+        name=_choose_name(options.entry),
         roles={driver.name: driver},
         config=pickle.dumps({}),
         global_env={ray_path.JOB_VARIABLE: "1"},
     )
     # Planning takes its roles from `job` only if a job file is named, too.
     return replace(options, job=job, job_file="--as-ray")
+
+
+def _choose_name(entry: Entry) -> str:
+    """Return the name of the script, also if a program such as bash or uv starts it."""
+    if entry.form == "program":
+        for word in (entry.target, *entry.args):
+            script = _SCRIPT_PATH.fullmatch(word)
+            if script:
+                return script["name"]
+    return os.path.basename(entry.target.rstrip("/")).removesuffix(".py")

@@ -13,8 +13,8 @@ from runtime.as_ray.refusals import refuse
 SUBMITTED_VARIABLE = "RAY_JOB_CONFIG_JSON_ENV_VAR"
 """As in Ray, `ray job submit` leaves its `runtime_env` here for the program's `init`."""
 
-_KEYS_WITHOUT_EFFECT = ("excludes",)
-"""These say which files Ray leaves out of its copy of the `working_dir`. Here none is made."""
+_KEYS_WITHOUT_EFFECT = ("excludes", "config")
+"""These tune how Ray copies the `working_dir` and installs packages. Neither happens here."""
 
 _INSTALL_ADVICE = "install the packages on every host, or name another Python with py_executable"
 _COPY_ADVICE = "keep the code on a shared disk, or copy it with `peer-runtime launch --sync DIR`"

@@ -49,6 +49,7 @@ def test_a_script_starts_asks_submits_and_stops(launch, write):
         "env.yaml",
         """
         excludes: ["/.git/"]
+        config: {setup_timeout_seconds: 1200}
         env_vars: {MODE: "${MODE}er", PYTHONPATH: "${HERE}/library"}
         """,
     )

@@ -56,6 +56,11 @@ _SUBMIT_OPTIONS_WITHOUT_EFFECT = (
     "--log-style",
     "--log-color",
 )
+_SUBMIT_OPTIONS_THAT_PLACE = (
+    "--entrypoint-num-gpus",
+    "--entrypoint-resources",
+    "--entrypoint-label-selector",
+)
 
 
 def main() -> int:
@@ -117,8 +122,15 @@ def _submit(words: Sequence[str]) -> int:
     parser.add_argument("-v", "--verbose", action="count", help="without effect")
     for name in _SUBMIT_OPTIONS_WITHOUT_EFFECT:
         parser.add_argument(name, help="without effect")
+    for name in _SUBMIT_OPTIONS_THAT_PLACE:
+        parser.add_argument(name, dest="placement", help="refused")
     parser.add_argument("program", nargs=argparse.REMAINDER)
     options = parser.parse_args(words)
+    if options.placement is not None:
+        refuse(
+            "asking for GPUs, resources or labels with `ray job submit --entrypoint-...`",
+            "leave that out. The program runs on the script's host, and sees its GPUs",
+        )
     program = options.program[1:] if options.program[:1] == ["--"] else options.program
     if not program:
         parser.error("give the program after --")

@@ -22,6 +22,11 @@ def test_the_status_of_a_submitted_program_is_not_made_up():
         command._run_command(["job", "status", "id"])
 
 
+def test_gpus_for_the_submitted_program_are_refused_with_advice():
+    with pytest.raises(UnsupportedError, match="runs on the script's host"):
+        command._run_command(["job", "submit", "--entrypoint-num-gpus", "1"])
+
+
 @pytest.mark.parametrize("line", ["", "--help", "stop --help"])
 def test_help_only_lists_the_commands(line, capsys):
     assert command._run_command(line.split()) == 0

@@ -209,7 +209,9 @@ _ADVICE_BY_MISTAKEN_SCRIPT = {
         "leave it out, the launcher starts Python itself; --python PATH chooses another one"
     ),
     r"(.*/)?(torchrun|deepspeed|accelerate)": "leave it out, this launcher takes its place",
-    r".*\.sh|(.*/)?(ba)?sh": "a program that is no Python script goes after --no-python",
+    r".*\.sh|(.*/)?(ba)?sh": (
+        "a program that is no Python script goes after --no-python, with ./ if it is in this folder"
+    ),
 }
 """Patterns of what users write in place of a script, and what they should write."""
 

@@ -407,7 +407,7 @@ def test_a_home_is_found_where_the_shell_leaves_it(monkeypatch: pytest.MonkeyPat
     ("words", "advice"),
     [
         ("-np 2 python t.py", "leave it out"),
-        ("run.sh", "--no-python"),
+        ("run.sh", "--no-python, with ./"),
         ("job.toml", "--job"),
         ("pkg.mod:run", "--entry"),
         ("--ntasks 2 -N 2 t.py", "(?s)-n N.*--nnodes N"),

@@ -34,6 +34,17 @@ from runtime.plan.devices import MASK_VARIABLE
 from runtime.processes import child, titles
 
 _USAGE_EXIT_CODE = 2
+_HELP = """\
+This is peer-runtime's `ray`. The hosts of the job take the place of the cluster.
+
+  ray job submit [OPTIONS] -- PROGRAM   run a program in its runtime_env, and wait for it
+  ray start [OPTIONS]                   say which GPUs, CPUs and resources a host offers
+  ray status                            list the hosts, and the resources that are in use
+  ray stop                              end the actors and placement groups that are left
+"""
+_NO_RECORDS = (
+    "`ray job submit` prints a program's output and waits for its end, and keeps no record"
+)
 _SUBMIT_OPTIONS_WITHOUT_EFFECT = (
     "--address",
     "--submission-id",
@@ -45,6 +56,11 @@ _SUBMIT_OPTIONS_WITHOUT_EFFECT = (
     "--verify",
     "--log-style",
     "--log-color",
+)
+_SUBMIT_OPTIONS_THAT_PLACE = (
+    "--entrypoint-num-gpus",
+    "--entrypoint-resources",
+    "--entrypoint-label-selector",
 )
 
 
@@ -62,6 +78,9 @@ def _run_command(words: Sequence[str]) -> int:
     if words == ["--version"]:
         sys.stdout.write(f"ray, version {sys.modules['ray'].__version__}\n")
         return 0
+    if words in ([], ["--help"], ["job", "--help"], ["status", "--help"], ["stop", "--help"]):
+        sys.stdout.write(_HELP)
+        return 0
     if "RUNTIME_ACTOR" not in os.environ:
         refuse(
             "the command `ray` outside of a job",
@@ -70,6 +89,15 @@ def _run_command(words: Sequence[str]) -> int:
     match words:
         case ["job", "submit", *options]:
             return _submit(options)
+        case ["job", "list" | "logs" as command, *_]:
+            # Scripts run these to wait for the cluster or for a program. Neither is needed here.
+            _say(f"`ray job {command}` has nothing to show: {_NO_RECORDS}")
+            return 0
+        case ["job", "status" | "stop" as command, *_]:
+            # With an empty answer, a script that polls for the result would never end.
+            refuse(f"the command `ray job {command}`", f"{_NO_RECORDS}. Use its exit code")
+        case ["disable-usage-stats"]:
+            return 0  # None are collected.
         case ["start", *options]:
             return _start(options)
         case ["status", *_]:
@@ -95,8 +123,15 @@ def _submit(words: Sequence[str]) -> int:
     parser.add_argument("-v", "--verbose", action="count", help="without effect")
     for name in _SUBMIT_OPTIONS_WITHOUT_EFFECT:
         parser.add_argument(name, help="without effect")
+    for name in _SUBMIT_OPTIONS_THAT_PLACE:
+        parser.add_argument(name, dest="placement", help="refused")
     parser.add_argument("program", nargs=argparse.REMAINDER)
     options = parser.parse_args(words)
+    if options.placement is not None:
+        refuse(
+            "asking for GPUs, resources or labels with `ray job submit --entrypoint-...`",
+            "leave that out. The program runs on the script's host, and sees its GPUs",
+        )
     program = options.program[1:] if options.program[:1] == ["--"] else options.program
     if not program:
         parser.error("give the program after --")

@@ -28,7 +28,7 @@ from runtime.control.membership.messages import (
     GetProgram,
     JobLayout,
 )
-from runtime.job import ActorInfo, Entry, JobSpec, RoleSpec
+from runtime.job import LOCAL_RANK_MACRO, ActorInfo, Entry, JobSpec, RoleSpec
 from runtime.job.servers import expand_variables
 from runtime.plan.assignment import AddedProgram, Assignment
 from runtime.plan.devices import compute_masks
@@ -165,7 +165,7 @@ class WorkerFactory:
             env = make_worker_env(planned_env, assignment.env, start)
             spec = replace(
                 spec,
-                entry=expanded_role.entry,
+                entry=_fill_in_local_rank(expanded_role, info.local_rank),
                 env=_add_python_folder_to_path(env, role),
                 workdir=role.workdir or assignment.workdir,
                 error_file=error_file,
@@ -308,6 +308,14 @@ def _plan_worker_environments(
 def _select_changed(env: Mapping[str, str], original: Mapping[str, str]) -> dict[str, str]:
     """Return the variables of `env` that differ from those of `original`."""
     return {name: value for name, value in env.items() if value != original[name]}
+
+
+def _fill_in_local_rank(role: RoleSpec, local_rank: int) -> Entry:
+    """Return the role's entry. As in torchrun, an elastic role's arguments may name the rank."""
+    if role.kind != "elastic":
+        return role.entry
+    args = [argument.replace(LOCAL_RANK_MACRO, str(local_rank)) for argument in role.entry.args]
+    return replace(role.entry, args=tuple(args))
 
 
 def _add_python_folder_to_path(env: dict[str, str], role: RoleSpec) -> dict[str, str]:

@@ -18,7 +18,6 @@ from typing import Any
 from runtime.api.reservations import (
     list_hosts,
     list_reservations,
-    offer_amounts,
     release_reservation,
 )
 from runtime.api.roles import remove_role
@@ -30,7 +29,6 @@ from runtime.base import ray_path
 from runtime.base.phrases import format_count
 from runtime.control.membership.reservation_messages import HostSummary
 from runtime.errors import RuntimeFault
-from runtime.plan.devices import MASK_VARIABLE
 from runtime.processes import child, titles
 
 _USAGE_EXIT_CODE = 2
@@ -199,10 +197,6 @@ def _start(words: Sequence[str]) -> int:
     parser.add_argument("--block", action="store_true")
     # The other options set up the ports, folders and services of Ray's own processes.
     options, _ = parser.parse_known_args(words)
-    mask = os.environ.get(MASK_VARIABLE)
-    if mask and (options.num_gpus or 0) > len(mask.split(",")):
-        # The host would pretend the missing ones, with the numbers of GPUs that the mask excludes.
-        raise ValueError(f"--num-gpus {options.num_gpus} is more than {MASK_VARIABLE}={mask} has")
     resources = _parse_json("--resources", options.resources)
     amounts = session.read_amounts(
         {"num_cpus": options.num_cpus, "num_gpus": options.num_gpus, "resources": resources}
@@ -213,7 +207,7 @@ def _start(words: Sequence[str]) -> int:
         if options.node_ip_address and not options.head:
             host = _find_host(options.node_ip_address)
         if amounts:
-            offer_amounts(amounts, host.name)
+            session.offer_amounts(amounts, host.name)
         host_count = sum(each.is_up for each in list_hosts())
     job_size = format_count(host_count, "host")
     _say(f"`ray start` starts nothing: {host.name} is up already, in a job of {job_size}")

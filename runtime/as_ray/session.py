@@ -210,7 +210,7 @@ def init(
                 )
             by_value.enable(program=True)
             if amounts:
-                _offer_amounts(amounts)
+                offer_amounts(amounts)
             session = RaySession(settings, cleanup.pop_all())
         session.cleanup.callback(_release_groups, session)
         session.cleanup.callback(_kill_actors, session, of_whole_job=has_started_job)
@@ -304,10 +304,16 @@ def _attach(job_id: str | None, cleanup: ExitStack) -> None:
         ) from None
 
 
-def _offer_amounts(amounts: Mapping[str, float]) -> None:
-    from runtime.api.reservations import offer_amounts
+def offer_amounts(amounts: Mapping[str, float], host: str | None = None) -> None:
+    """Have a host offer the `amounts`. Raise `ValueError` for more GPUs than the mask has."""
+    from runtime.api import reservations
 
-    offer_amounts(amounts)
+    gpu_count = amounts.get("accelerator", 0)
+    mask = os.environ.get(MASK_VARIABLE)
+    if mask and gpu_count > len(mask.split(",")):
+        # The host would pretend the missing ones, with the numbers of GPUs that the mask excludes.
+        raise ValueError(f"{gpu_count:g} GPUs are more than {MASK_VARIABLE}={mask} has")
+    reservations.offer_amounts(amounts, host)
 
 
 def _release_groups(session: RaySession) -> None:

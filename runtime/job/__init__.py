@@ -26,6 +26,9 @@ Policy = Literal["gang", "one", "never"]
 WITNESS = "@witness"
 """The role of a host that runs no workers, and only votes in the election of the master."""
 
+LOCAL_RANK_MACRO = "${local_rank}"
+"""In the arguments of an elastic role, each worker's local rank replaces this, as in torchrun."""
+
 
 @dataclass(frozen=True)
 class Entry:

@@ -100,6 +100,12 @@ def _ask_accelerate(options: LaunchOptions) -> AccelerateLaunch:
 
 def apply_accelerate_launch(options: LaunchOptions, launch: AccelerateLaunch) -> LaunchOptions:
     """Fill in what our own flags have left open. Raise `ConfigError`."""
+    if options.nnodes is None and (options.node_rank or 0) >= launch.num_machines:
+        raise ConfigError(
+            f"--node-rank {options.node_rank}: must be less than accelerate's num_machines "
+            f"({launch.num_machines})"
+        )
+
     # Where the ranks meet is decided by the options below, and not by a default of accelerate.
     env = {name: value for name, value in launch.env.items() if name not in _MASTER_VARIABLES}
     options = replace(options, accelerate_env=env)
@@ -164,6 +170,8 @@ def _add_plain_process(options: LaunchOptions, launch: AccelerateLaunch) -> Laun
     finding = "accelerate starts one process with these settings"
     remedy = "for several, give --multi_gpu or a distributed config, or write -n N"
     _, most_nodes = options.nnodes or (1, 1)
+    if options.nnodes is None and slurm.uses_allocation(options, os.environ):
+        most_nodes = len(slurm.list_step_nodes(os.environ))
     has_several_machines = launch.num_machines > 1 or most_nodes > 1
     if has_several_machines or has_named_hosts(options) or options.launcher == slurm.NAME:
         raise ConfigError(f"{finding}, on this machine; {remedy}")

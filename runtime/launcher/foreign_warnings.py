@@ -11,7 +11,7 @@ from contextlib import suppress
 from runtime.base.logs import warn_once
 from runtime.base.textfile import read_text
 from runtime.errors import ConfigError
-from runtime.job import Entry
+from runtime.job import LOCAL_RANK_MACRO, Entry
 from runtime.launcher import slurm
 from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
 from runtime.launcher.options import LaunchOptions
@@ -38,13 +38,14 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
     if expects_local_rank is None:
         folder = os.path.join(facts.cwd, options.workdir or "")
         expects_local_rank = _relies_on_local_rank_argument(options.entry, folder)
-    if expects_local_rank:
+    gets_local_rank = any(LOCAL_RANK_MACRO in argument for argument in options.entry.args)
+    if expects_local_rank and not gets_local_rank:
         warn_once(
             log,
             "unlike `deepspeed` and torch.distributed.launch, this launcher does not pass "
-            "--local_rank. If the script relies on it, give that argument "
-            'default=int(os.environ["LOCAL_RANK"]), or all ranks may use one GPU, or each may '
-            "train on all of the data. --no-local-rank ends this warning",
+            f"--local_rank. If the script relies on it, add --local_rank='{LOCAL_RANK_MACRO}' to "
+            "the script's arguments, or all ranks may use one GPU, or each may train on all of "
+            "the data. --no-local-rank ends this warning",
         )
     _warn_of_unread_default_config(options, options.entry, facts)
 

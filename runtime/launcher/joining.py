@@ -276,7 +276,7 @@ async def _may_be_first_node(options: LaunchOptions, facts: Facts) -> bool:
     """Return whether this node may serve the rendezvous, by torchrun's rules."""
     is_host = options.rdzv_conf.get("is_host")
     if is_host is not None:
-        return is_host.lower() in ("1", "true", "t", "yes", "y")
+        return is_host == "1"
     node_rank = per_node.get_node_rank(options)
     if node_rank is not None:
         return node_rank == 0

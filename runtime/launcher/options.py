@@ -639,7 +639,8 @@ def _find_conflicting_flags(values: Mapping[str, Any]) -> list[str]:
     if values.get("standalone") and most_nodes > 1:
         problems.append(f"--standalone: is one host, but --nnodes says {most_nodes}")
     node_rank = values.get("node_rank", 0)
-    if node_rank >= most_nodes:
+    takes_nodes_from_config = "accelerate_config" in values and "nnodes" not in values
+    if node_rank >= most_nodes and not takes_nodes_from_config:
         problems.append(f"--node-rank {node_rank}: must be less than --nnodes ({most_nodes})")
 
     hang_policy = HangPolicy(values.get("hang_timeout"), values.get("on_hang", "report"))

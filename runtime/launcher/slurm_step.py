@@ -142,7 +142,7 @@ def _complete_for_one_step(
         spares=0,
         rdzv_backend="static",
         rdzv_endpoint=f"{first_node}:{port}",
-        rdzv_conf={**options.rdzv_conf, "is_host": str(is_first)},
+        rdzv_conf={**options.rdzv_conf, "is_host": "1" if is_first else "0"},
         dashboard=options.dashboard and is_first,
     )
 
@@ -159,7 +159,7 @@ def _complete_by_endpoint(options: LaunchOptions, env: Mapping[str, str]) -> Lau
         options = replace(
             options,
             rdzv_endpoint=f"{first_node}:{_derive_port(options, slurm_id)}",
-            rdzv_conf={**options.rdzv_conf, "is_host": str(is_on_first_node)},
+            rdzv_conf={**options.rdzv_conf, "is_host": "1" if is_on_first_node else "0"},
         )
     host, port = per_node.get_endpoint(options)
     return replace(options, slurm_step=f"{slurm_id}-{host}-{port}")

@@ -174,9 +174,11 @@ def test_the_check_of_this_machine_passes(shell):
 
 
 def test_a_trainer_that_calls_torchrun_gets_ours(write, shell):
-    write("train.py", "import os, sys\nprint(os.environ['RUNTIME_ACTOR'], sys.prefix)")
+    write(
+        "train.py", "import os, sys\nprint(os.environ['RUNTIME_ACTOR'], sys.prefix, *sys.argv[1:])"
+    )
     output = shell("""
         export PATH=$(peer-runtime torchrun-path):$PATH
-        torchrun --nnode=1 --nproc_per_node 2 --role gpu-17: train.py
+        torchrun --nnode=1 --nproc_per_node 2 --role gpu-17: train.py '--rank=${local_rank}'
     """)
-    assert f"[gpu-17:1]:default-1 {sys.prefix}" in output
+    assert f"[gpu-17:1]:default-1 {sys.prefix} --rank=1" in output

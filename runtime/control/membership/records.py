@@ -54,6 +54,8 @@ class JobNode(HostDescription, omit_defaults=False):
     """For each actor, its first incarnation on this node, so that its logs can be found."""
     amounts: Amounts = field(default_factory=dict)
     """The amounts that the host offers besides its devices."""
+    withheld_devices: list[str] = field(default_factory=list)
+    """The devices that the host has stopped offering. They come back before any is pretended."""
 
     @property
     def joined(self) -> bool:

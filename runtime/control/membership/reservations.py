@@ -143,7 +143,8 @@ def offer_amounts(job: JobState, request: OfferAmounts) -> None:
     free = FreeRoom(job).hosts[numbers[request.host]]
 
     amounts = dict(request.amounts)
-    devices = _resize_device_list(node.devices, amounts.pop(ACCELERATOR, len(node.devices)))
+    known_devices = node.devices + node.withheld_devices
+    devices = _resize_device_list(known_devices, amounts.pop(ACCELERATOR, len(node.devices)))
     busy = [name for name, share in free.devices.items() if share < 1 - SHARE_TOLERANCE]
     dropped = [f"device {name}" for name in busy if name not in devices]
     if dropped:
@@ -154,6 +155,7 @@ def offer_amounts(job: JobState, request: OfferAmounts) -> None:
     if not Room({}, node.amounts | amounts).can_hold(held):
         raise MisuseError(f"host {node.name} cannot offer less than is in use")
     node.devices = devices
+    node.withheld_devices = known_devices[len(devices) :]
     node.amounts |= amounts
 
 

@@ -26,6 +26,7 @@ def collect_warnings(tmp_path, caplog):
     ("line", "source", "is_warned"),
     [
         ("--num_gpus 2 train.py", "", True),
+        ("--num_gpus 2 train.py --local_rank=${local_rank}", "", False),
         ("--include localhost:0,1 train.py", FOR_DEEPSPEED, True),
         ("--module train", FOR_DEEPSPEED, True),
         ("--num_gpus 2 --no_local_rank train.py", FOR_DEEPSPEED, False),

@@ -57,7 +57,7 @@ def test_the_tasks_of_a_step_meet_at_its_first_node_in_slurms_order(line):
 
     ((host, _),) = {per_node.get_endpoint(options) for options in launches}
     assert host == "n1"
-    assert [options.rdzv_conf["is_host"] for options in launches] == ["True", "False", "False"]
+    assert [options.rdzv_conf["is_host"] for options in launches] == ["1", "0", "0"]
     assert not any(map(slurm.is_follower, launches, envs))
     for task, env in enumerate(envs):
         setup = plan_job(line, env)
@@ -131,7 +131,7 @@ def test_tasks_that_nnodes_counts_are_nodes_as_under_torchrun():
     envs = [make_task_env(task, tasks=6, tasks_per_node=2) for task in range(6)]
     launches = [complete("--nnodes 6", env) for env in envs]
     assert [options.node_rank for options in launches] == list(range(6))
-    assert [options.rdzv_conf["is_host"] for options in launches].count("True") == 1
+    assert [options.rdzv_conf["is_host"] for options in launches].count("1") == 1
 
 
 @pytest.mark.parametrize(

@@ -84,6 +84,14 @@ def test_a_role_is_pending_until_there_is_room_and_holds_nobody_up():
     assert describe(rig, "a.2")["devices"] == [["0", "1"]]
 
 
+def test_a_host_that_offers_fewer_devices_for_a_while_gets_its_own_back():
+    rig = Rig(role("main", 2, "one", per_group=2), nodes=[{"devices": ["4", "5"]}])
+    send(rig, OfferAmounts("h0", {"accelerator": 1}))
+    send(rig, OfferAmounts("h0", {"accelerator": 2}))
+    add(rig, needs={"accelerator": 2})
+    assert describe(rig, "a.1")["devices"] == [["4", "5"]]
+
+
 def test_a_long_wait_is_announced_once_with_the_holders():
     rig = job_on(1)
     send(rig, OfferAmounts("h0", {"licence": 1}))

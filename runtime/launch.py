@@ -244,7 +244,7 @@ def run_and_exit(argv: Sequence[str]) -> NoReturn:
     gc.set_threshold(_GC_THRESHOLD)
     from runtime.processes import titles
 
-    titles.set_name("runtime launch")
+    titles.set_name("runtime-launch")
     try:
         code = _launch_and_report_errors(argv)
         sys.stdout.flush()

@@ -80,7 +80,7 @@ def main(timeout_s: int = 0, first_zygote: zygote.StartedZygote | None = None) -
     The agent waits `timeout_s` seconds for its assignment, or forever if that is 0. `first_zygote`
     was started before this module was imported. An agent that adopts its workers has none.
     """
-    titles.set_name("runtime agent")
+    titles.set_name("runtime-agent")
     child.restore_path()
     for number in (signal.SIGINT, signal.SIGHUP, *spawn.WARNING_SIGNALS):
         signal.signal(number, signal.SIG_IGN)  # The launcher handles these, and sends a command.

@@ -64,7 +64,7 @@ _SUBMIT_OPTIONS_THAT_PLACE = (
 
 def main() -> int:
     """Run the command in `sys.argv`, and return its exit code."""
-    titles.set_name("runtime command")
+    titles.set_name("runtime-command")
     try:
         return _run_command(sys.argv[1:])
     except (OSError, RuntimeFault, TypeError, ValueError) as error:

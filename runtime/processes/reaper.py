@@ -41,7 +41,7 @@ def fork_agent() -> zygote.StartedZygote:
 
     Return the agent's first zygote, together with the descriptor for `store_cleanup_plan`.
     """
-    titles.set_name("runtime reaper")
+    titles.set_name("runtime-reaper")
     spawn.fill_standard_streams()
     plan_fd = syscalls.memfd_create("cleanup-plan")
     # The launching program may have ignored SIGCHLD, and then no child could be waited for.

@@ -54,6 +54,7 @@ def set_name(name: str) -> None:
     """Set the name that `top` shows, and that `pkill` and `killall` look at.
 
     Many launch scripts begin by ending all processes whose name contains "python" or "ray".
+    The name must have no space, or Slurm's `proctrack/linuxproc` sends the process no signals.
     """
     with suppress(OSError), open("/proc/self/comm", "w") as file:
         file.write(name[:_MAX_PROCESS_NAME_LENGTH])

@@ -181,7 +181,7 @@ def main(control_fd: int, agent_pid: int) -> None:
     if not spawn.die_with_parent(agent_pid):
         return
     titles.set_command_line("runtime zygote")
-    titles.set_name("runtime zygote")
+    titles.set_name("runtime-zygote")
     for name in WORKER_MODULES:
         child.try_to_import(name)
     spec = _ZygoteServer(socket.socket(fileno=control_fd), agent_pid).serve()

@@ -81,7 +81,7 @@ def test_a_script_starts_asks_submits_and_stops(launch, write):
 
     # Such scripts often begin by ending every process whose name contains one of these words.
     names = lines[1].split(",")
-    assert {"runtime launch", "runtime reaper", "runtime agent", "runtime zygote"} <= set(names)
+    assert {"runtime-launch", "runtime-reaper", "runtime-agent", "runtime-zygote"} <= set(names)
     assert not [name for name in names if re.search("python|ray", name)]
     job.assert_nothing_left()
 

@@ -274,7 +274,7 @@ def start_pods(cluster: Cluster) -> list[subprocess.Popen[bytes]]:
 def terminate_pod(pod: subprocess.Popen[bytes]) -> None:
     """Send SIGTERM to a pod's first process alone, as Kubernetes does."""
     processes = psutil.Process(pod.pid).children(recursive=True)
-    launcher = next(process for process in processes if process.name() == "runtime launch")
+    launcher = next(process for process in processes if process.name() == "runtime-launch")
     launcher.send_signal(signal.SIGTERM)
 
 

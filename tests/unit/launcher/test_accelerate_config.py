@@ -71,6 +71,20 @@ def test_machines_meet_at_the_main_process():
     assert (per_node.get_node_rank(options), options.nproc_per_node) == (1, 2)
 
 
+def test_a_node_rank_is_checked_against_the_machines_of_the_config():
+    options = apply("--node-rank 1", num_machines=2, main_process_ip="a")
+    assert per_node.get_node_rank(options) == 1
+    with pytest.raises(ConfigError, match="--node-rank 2: must be less than accelerate's"):
+        apply("--node-rank 2", num_machines=2)
+
+
+def test_a_plain_process_is_refused_on_several_nodes_of_a_step(monkeypatch):
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "a,b")
+    monkeypatch.setenv("SLURM_STEP_NODELIST", "a,b")
+    with pytest.raises(ConfigError, match="accelerate starts one process"):
+        apply("", is_distributed=False)
+
+
 def test_one_machine_takes_the_port_and_the_gpus():
     worker, _ = plan_workers("", num_processes=2, main_process_port=1234, gpu_ids="2,3")
     assert (worker.env["MASTER_PORT"], worker.env["CUDA_VISIBLE_DEVICES"]) == ("1234", "2,3")

@@ -28,9 +28,18 @@ def test_only_the_same_version_borrows_and_its_own_packages_come_first(monkeypat
     monkeypatch.setattr(pythons, "borrowed_folders", [])
 
     pythons.borrow_packages(description.replace(pythons.OWN_VERSION, "3.99"))
-    assert sys.path == ["/own"]
+    assert "/job/site-packages" not in sys.path
+    sys.path[:] = ["/own"]
     pythons.borrow_packages(description)
     assert sys.path == ["/own", "/job/site-packages", pythons.ROOT]
+
+
+@pytest.mark.parametrize(("root", "is_added"), [("/checkout", True), ("/job/site-packages", False)])
+def test_another_version_gets_a_checkout_but_no_installed_packages(monkeypatch, root, is_added):
+    monkeypatch.setattr(sys, "path", ["/own"])
+    monkeypatch.setattr(pythons, "ROOT", root)
+    pythons.borrow_packages("3.99")
+    assert (root in sys.path) == is_added
 
 
 def test_all_missing_packages_are_named_with_the_way_to_add_them(monkeypatch):

@@ -58,7 +58,7 @@ def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Told:
     ("options", "words"),
     [
         (("--no-such-option", "1"), ("--no-such-option",)),
-        (("--nproc-per-nod", "2"), ("--nproc-per-nod", "--nproc-per-node")),
+        (("--nproc-per-ndoe", "2"), ("--nproc-per-ndoe", "--nproc-per-node")),
         (("--nproc-per-node", "0"), ("--nproc-per-node", "0", "at least 1")),
         (("--nproc-per-node", "-2"), ("--nproc-per-node", "-2")),
         (("--nproc-per-node", "many"), ("--nproc-per-node", "many", "gpu", "cpu", "auto")),
@@ -311,7 +311,7 @@ def test_a_dry_run_in_words_names_every_worker(write: Write, launch: Launch) -> 
 
 
 def test_help_names_the_ways_to_give_a_program(launch: Launch) -> None:
-    job = launch("--help")
+    job = launch("--help-all")
     assert job.wait(20) == 0
     for word in ("--entry", "--job", "--nproc-per-node", "--max-restarts", "--dry-run"):
         assert word in job.out

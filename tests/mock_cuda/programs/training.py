@@ -54,6 +54,7 @@ def train():
         if version >= 2:
             reserved.add(torch.cuda.memory_reserved())
     assert len(reserved) == 1, reserved
+    runtime.kv.put(f"delivered by {rank}", True)
 
     # The recorder holds this rank's own collectives, and nothing of the transfers.
     recorder = FlightRecorder(common.ME.name, "", find_user_frame=lambda _: None)
@@ -83,6 +84,10 @@ def fetch_each_version():
 
 
 def die_in_a_transfer():
+    # The other engine may still fetch the last version, whose delivery must see no death.
+    for rank in range(2):
+        next(runtime.kv.watch(f"delivered by {rank}"))
+
     rounds = itertools.count()
     last_round = common.ME.restart_count % 3
 

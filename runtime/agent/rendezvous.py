@@ -83,7 +83,7 @@ class JoinRequest(_JoinRequestHead):
 
 
 class Invitation(Payload):
-    """What a running job sends in place of a `JoinRequest`: where it lets the first node in."""
+    """Tells a returning first node where a running job lets it in. It replaces a `JoinRequest`."""
 
     invited_to: tuple[str, int]
 

@@ -141,8 +141,10 @@ class ActorMethod:
         name = self._method_name
         outline = self._handle._ray_outline.methods[name]
         outline.signature.check(name, args, kwargs)
-        checked = options.check_options(self._options, options.METHOD_OPTIONS, "a method")
-        num_returns = checked.get("num_returns")
+        num_returns = None
+        if self._options:  # Most calls have none, and pay for no check.
+            checked = options.check_options(self._options, options.METHOD_OPTIONS, "a method")
+            num_returns = checked.get("num_returns")
         args, kwargs = separate_arguments(name, args, kwargs)
         current = session.ensure_started()
         if not outline.is_generator and num_returns in (None, 1):

@@ -25,7 +25,7 @@ _DISTRIBUTION_BY_NEEDED_MODULE = {
     "psutil": "psutil",
     "zmq": "pyzmq",
 }
-"""What a process needs to make and answer calls."""
+"""The packages that a process needs to make and answer calls, by the names of their modules."""
 _UV_OPTIONS_WITH_PATH = ("-p", "--python", "--project", "--directory")
 """The value of these options may end in "python", without being the program to run."""
 

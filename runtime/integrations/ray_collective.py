@@ -31,7 +31,7 @@ _BACKENDS = ("nccl", "gloo", "torch_gloo")
 
 
 class _CollectiveMember(NamedTuple):
-    """What a member tells the others."""
+    """Describes one member of a group to the others."""
 
     role: str
     world_size: int

@@ -31,7 +31,7 @@ _MASTER_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 
 @dataclass(frozen=True)
 class AccelerateLaunch:
-    """What `accelerate launch` would start. Most fields have the names of its options."""
+    """Describes the job that `accelerate launch` would start, by the names of its options."""
 
     env: dict[str, str]
     is_distributed: bool

@@ -17,7 +17,7 @@ from runtime.plan.plan import Plan
 
 
 class VariableKind(Enum):
-    """What happens to an exported variable on another host."""
+    """Says whether an exported variable reaches another host, and whose value wins there."""
 
     OVERRIDE = auto()
     """It replaces the host's own value."""

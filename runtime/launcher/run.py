@@ -90,7 +90,7 @@ class Launcher:
         self._stored_for: LaunchOptions | None = None
         """The options by which `step_key` has named its files, while these exist."""
         self._is_dismissed = False
-        self._invitation: Welcome | None = None
+        self._welcome_back: Welcome | None = None
         """The welcome of a running job, for which this first node has given up its own."""
 
     @property
@@ -113,9 +113,9 @@ class Launcher:
         """
         try:
             outcome = await self._run_session(listener)
-            if self.options.slurm_step and self.is_first and self._invitation is None:
+            if self.options.slurm_step and self.is_first and self._welcome_back is None:
                 await self._return_to_job(outcome)
-            if self._invitation is not None:
+            if self._welcome_back is not None:
                 outcome = await self._run_session(listener)
             return outcome
         except step_key.Dismissed:
@@ -233,7 +233,7 @@ class Launcher:
         options = self.options
         facts = self._facts
         plan = plan_launch(options, facts) if is_per_node else None
-        welcome = self._invitation or await joining.request_welcome(
+        welcome = self._welcome_back or await joining.request_welcome(
             options, facts, plan, listener, self._open_files
         )
         if welcome is None:
@@ -293,7 +293,7 @@ class Launcher:
         reason = f"given up for the running job {welcome.common.job_id}"
         self._session.stop(STOPPED, reason, force=True)
         self._session = None
-        self._invitation = welcome
+        self._welcome_back = welcome
 
     async def _choose_addresses(
         self, plan: Plan, settings: DialSettings, is_per_node: bool
@@ -364,7 +364,7 @@ class Launcher:
         if is_lost and self._session and self._session.list_hosts_that_may_continue_job():
             self._session = None
             plan = plan_launch(self.options, self._facts)
-            self._invitation = await joining.ask_to_return(self.options, self._facts, plan)
+            self._welcome_back = await joining.ask_to_return(self.options, self._facts, plan)
 
     async def _claim_job_id(self, listener: EventListener, is_id_shared: bool) -> None:
         """Lock the id that the user has chosen. If another job has it, add a random suffix.

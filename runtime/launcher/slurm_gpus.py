@@ -19,11 +19,16 @@ _GPU_COUNT_PATTERN = r"(?:^|,)gpu(?::[^,(]+)?(?::|\(CNT:)(\d+)[()]"
 """This finds the 2 in "gpu:2(IDX:0-1)", "gpu:a100:2(IDX:0,3)" and "gpu(CNT:2)"."""
 
 
+def count_on_own_node(env: Mapping[str, str]) -> int:
+    """Return how many GPUs Slurm has given to the step or the job on this node."""
+    text = env.get("SLURM_GPUS_ON_NODE", "")
+    return int(text) if text.isdecimal() else 0
+
+
 def count_by_node(names: Sequence[str], facts: Facts) -> dict[str, int]:
     """Return how many GPUs the workers have on each of these allocated nodes."""
     env = facts.env
-    own_text = env.get("SLURM_GPUS_ON_NODE", "")
-    own_count = int(own_text) if own_text.isdecimal() else 0
+    own_count = count_on_own_node(env)
     allocated = _read_allocated_counts(facts.slurm_job)
     # If Slurm has not answered, the best guess is that all nodes are like ours.
     counts = {name: allocated.get(name, own_count) for name in names}

@@ -12,7 +12,7 @@ from dataclasses import replace
 from zlib import crc32
 
 from runtime.errors import ConfigError
-from runtime.launcher import per_node, slurm
+from runtime.launcher import per_node, slurm, slurm_gpus
 from runtime.launcher.options import LaunchOptions
 from runtime.plan.hosts import JOB_KEY_VARIABLE, is_local
 
@@ -50,10 +50,9 @@ def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOp
         return options  # The tasks stand for workers, and each owns only a share of its node.
 
     worker_count = options.nproc_per_node
-    gpu_count = env.get("SLURM_GPUS_ON_NODE", "")
     owns_its_node = task_count == node_count
-    if worker_count is None and owns_its_node and gpu_count.isdecimal():
-        worker_count = int(gpu_count) or None
+    if worker_count is None and owns_its_node:
+        worker_count = slurm_gpus.count_on_own_node(env) or None
     if worker_count is None and owns_its_node and task_count > 1:
         worker_count = 1  # Without GPUs, a node has a slot for each task.
     return replace(options, launcher="local", nproc_per_node=worker_count)

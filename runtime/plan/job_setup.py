@@ -32,7 +32,7 @@ class JobSettings(Payload):
     join_timeout_s: float = 0.0
     """How long a job or role that has too few hosts waits for another one to join."""
     waits_after_loss: bool = True
-    """Whether `join_timeout_s` also applies once the job has begun."""
+    """True if `join_timeout_s` also applies once the job has begun."""
     node_num: int | None = None
     """The `JobSpec.node_num` of the job."""
     embedded: bool = False

@@ -83,4 +83,4 @@ class Facts:
     lost: frozenset[str] = frozenset()
     """The hosts that could not be reached."""
     slurm_job: str = ""
-    """What `scontrol` says of the allocation that we run in. It is empty if that is not known."""
+    """The line of `scontrol show job` about the allocation that we run in, or "" if unknown."""

@@ -144,8 +144,6 @@ def _launch(
 
         options = add_accelerate_settings(options)
     options = slurm_step.complete_options(options, os.environ)
-    if options.as_torchrun and not (options.launcher or options.hosts or options.hostfile):
-        options = replace(options, launcher="local")  # torchrun starts no other node.
     facts = gather_facts(options)
     # Creating the launcher checks the settings file, which a dry run must do, too.
     launcher = Launcher(

@@ -68,7 +68,6 @@ def make_job_options(
     job = JobSpec(_ROLE, {_ROLE: role}, config=pickle.dumps({}), global_env=env)
     return replace(
         options,
-        job_file=_ROLE,
         job=job,
         traceless=True,
         shutdown_timeout=_SHUTDOWN_TIMEOUT_S,

@@ -12,7 +12,7 @@ which talks to the agents while the job runs.
     starting the agents      addresses, assigning; exported says which variables they get
     while the job runs       session, agent_state
     showing the job          terminal, tracebacks, cause_first, console
-    one launcher per host    per_node, joining; under srun also slurm_step and step_key
+    one launcher per host    per_node, joining, first_node; under srun also slurm_step and step_key
     a job from outside       commands, stack_command, job_client, host_search, admin_client
     its history              why_command, history_client
 

@@ -188,5 +188,4 @@ def _add_plain_process(options: LaunchOptions, launch: AccelerateLaunch) -> Laun
         rank_variables=False,
     )
     job = JobSpec(derive_job_name(role), {role.name: role}, config=pickle.dumps({}), node_num=1)
-    # Planning takes its roles from `job` only if a job file is named, too.
-    return replace(options, job=job, job_file="accelerate's config")
+    return replace(options, job=job)

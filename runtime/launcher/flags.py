@@ -412,16 +412,6 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
 }
 FLAGS = tuple(itertools.chain.from_iterable(FLAGS_BY_SECTION.values()))
 
-_OTHER_LAUNCHERS_FLAGS = {
-    "--nprocs --ntasks": "write -n N, the workers of all hosts",
-    "-N": "write --nnodes N",
-    "--npernode -npernode --map-by": "write --nproc-per-node N",
-    "--machinefile -machinefile -hostfile --mpirun-hostfile": "write --hostfile",
-    "--allow-run-as-root --oversubscribe": "leave it out: it is not needed",
-    "--bind-to": "leave it out: workers are not bound to cores",
-    "--print-completion": "it starts no job, so give it to torch's own torchrun",
-}
-
 
 def _index_flags_by_spelling() -> dict[str, Flag]:
     flags_by_name: dict[str, Flag] = {}
@@ -430,14 +420,5 @@ def _index_flags_by_spelling() -> dict[str, Flag]:
     return flags_by_name
 
 
-def _index_other_launchers_flags() -> dict[str, str]:
-    advice_by_name: dict[str, str] = {}
-    for names, advice in _OTHER_LAUNCHERS_FLAGS.items():
-        advice_by_name |= dict.fromkeys(names.split(), advice)
-    return advice_by_name
-
-
 FLAGS_BY_NAME = _index_flags_by_spelling()
 """Each flag under every one of its spellings."""
-ADVICE_BY_FOREIGN_FLAG = _index_other_launchers_flags()
-"""What to write in place of a flag of accelerate, mpirun, srun or torchrun that we do not have."""

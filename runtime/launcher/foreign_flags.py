@@ -1,9 +1,17 @@
-"""Knows the options of torchrun and of `accelerate launch` that are no flags of ours.
+"""Knows the options of other launchers that are no flags of ours, and the rules of their lines.
 
-The tests compare these tables with the parsers of both.
+The rules work on the values that `options.py` has parsed, by the fields of `LaunchOptions`. The
+options of `accelerate launch` are only collected, for `accelerate_config.py`. The tests compare
+these tables with the parsers of torchrun and accelerate.
 """
 
 from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from runtime.job.validation import is_role_name
+from runtime.launcher.flags import Flag
 
 # torchrun
 
@@ -45,6 +53,40 @@ def complete_torchrun_name(name: str) -> list[str]:
         if completions:
             return completions
     return []
+
+
+def apply_rules_of_torchrun(values: dict[str, Any]) -> None:
+    """Settle the combinations of values that torchrun accepts, and that our checks would refuse."""
+    if values.get("run_path"):
+        values.pop("module", None)
+        values.pop("no_python", None)
+
+    fewest_nodes, most_nodes = values.get("nnodes", (1, 1))
+    if values.get("standalone") and fewest_nodes == 1 and most_nodes > 1:
+        most_nodes = 1  # No other node could find this one.
+        values["nnodes"] = (1, 1)
+    is_static = values.get("rdzv_backend", "static") == "static" and not values.get("standalone")
+    if not is_static and values.get("node_rank", 0) >= most_nodes:
+        del values["node_rank"]
+
+    # Scripts label each node's output by `--role $(hostname -s):`. The nodes still share one role.
+    if "role" in values and not is_role_name(values["role"]) and "job_file" not in values:
+        label = values.pop("role").replace("$", "$$")
+        if values.get("tag_output", True):
+            template = values.get("log_prefix", "[${role}${local_rank}]:")
+            values["log_prefix"] = template.replace("${role}", label)
+
+
+def imitate_torchrun(values: dict[str, Any], program: list[str], env: Mapping[str, str]) -> None:
+    """Give a line torchrun's meaning where it has another one for this launcher."""
+    _, most_nodes = values.get("nnodes", (1, 1))
+    meets_in_slurm_step = most_nodes > 1 and "SLURM_STEP_NODELIST" in env
+    if meets_in_slurm_step and "total" not in values:
+        values.setdefault("nproc_per_node", 1)
+    if program[1:2] == ["--"]:
+        del program[1]
+    if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
+        values.setdefault("python", env["PYTHON_EXEC"])
 
 
 # accelerate
@@ -97,5 +139,57 @@ ACCELERATE_NAMES = sorted(
 """The options of accelerate whose whole name we know, to suggest after a typo."""
 
 
-def is_accelerate_option(name: str) -> bool:
+def _is_accelerate_option(name: str) -> bool:
     return name in ACCELERATE_SWITCHES or name.startswith(_ACCELERATE_PREFIXES)
+
+
+def names_num_processes(values: Mapping[str, Any]) -> bool:
+    return any(word.startswith("--num_processes=") for word in values.get("accelerate_args", ()))
+
+
+def find_conflicts_with_accelerate(values: Mapping[str, Any]) -> list[str]:
+    problems = []
+    uses_accelerate = "accelerate_config" in values or "accelerate_args" in values
+    if uses_accelerate and ("job_file" in values or values.get("as_ray")):
+        problems.append(
+            "accelerate's config and options describe the ranks of one program, and do not go with "
+            "--job or --as-ray; give its settings to Accelerator(...) or TrainingArguments(...)"
+        )
+    if names_num_processes(values) and ("total" in values or "nproc_per_node" in values):
+        problems.append("--num_processes, and -n or --nproc-per-node: one of them, not both")
+    # accelerate takes --config as short for --config_file.
+    if values.get("config_file", "").endswith((".yaml", ".yml")):
+        problems.append("--config: takes a runtime.toml; give accelerate's config as --config_file")
+    return problems
+
+
+# All other launchers
+
+_ADVICE_BY_NAMES = {
+    "--nprocs --ntasks": "write -n N, the workers of all hosts",
+    "-N": "write --nnodes N",
+    "--npernode -npernode --map-by": "write --nproc-per-node N",
+    "--machinefile -machinefile -hostfile --mpirun-hostfile": "write --hostfile",
+    "--allow-run-as-root --oversubscribe": "leave it out: it is not needed",
+    "--bind-to": "leave it out: workers are not bound to cores",
+    "--print-completion": "it starts no job, so give it to torch's own torchrun",
+}
+
+ADVICE_BY_FOREIGN_FLAG = {
+    name: advice for names, advice in _ADVICE_BY_NAMES.items() for name in names.split()
+}
+"""The words to write in place of another launcher's flag that we do not have."""
+
+
+def make_foreign_flag(name: str) -> Flag | None:
+    """Return a flag that collects an option of accelerate, or an ignored one of torchrun."""
+    if name in REASON_BY_IGNORED_FLAG:
+        return Flag(name, "", "VALUE", lambda _: name, dest="ignored_flags", many=True)
+    if not _is_accelerate_option(name):
+        return None
+    spelling = "--" + name.removeprefix("--").replace("-", "_")
+    if name in ACCELERATE_SWITCHES:
+        return Flag(name, "", dest="accelerate_args", switch_value=spelling, many=True)
+    return Flag(
+        name, "", "VALUE", lambda text: f"{spelling}={text}", dest="accelerate_args", many=True
+    )

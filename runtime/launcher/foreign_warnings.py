@@ -29,7 +29,7 @@ _SEVERAL_WORKERS_PATTERN = r"distributed_type\W+MULTI_\w+"
 def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
     for name in options.ignored_flags:
         warn_once(log, f"{name} has no effect here: {REASON_BY_IGNORED_FLAG[name]}")
-    if options.entry is None or options.job_file is not None:
+    if options.entry is None or options.has_job:
         return
     if options.as_torchrun or options.uses_accelerate:
         return  # Neither passes --local_rank, and accelerate has read its config.

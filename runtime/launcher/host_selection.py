@@ -29,11 +29,11 @@ def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
             "name the spares with --hosts, too"
         )
     candidates = named_hosts[:working_count]
-    if options.job_file is None and options.nnodes:
+    if not options.has_job and options.nnodes:
         _, most_nodes = options.nnodes
         candidates = candidates[:most_nodes]
-    elif options.job_file is not None and len(candidates) > 1:
-        candidates = candidates[: load_job_file(options, facts).node_num]
+    elif options.has_job and len(candidates) > 1:
+        candidates = candidates[: load_job(options, facts).node_num]
 
     spares = [host for host in named_hosts[working_count:] if host.name not in facts.lost]
     hosts = []
@@ -43,7 +43,7 @@ def choose_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
         elif spares:
             hosts.append(replace(spares.pop(0), role=host.role))
 
-    if options.job_file is None:
+    if not options.has_job:
         hosts = _select_hosts_with_workers(options, hosts, facts)
     hosts += [replace(host, spare=True) for host in spares]
     witness = _choose_witness(options, named_hosts, facts)
@@ -77,14 +77,12 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     if per_node.is_selected(options, facts.env) and facts.own_names:
         hosts = (replace(hosts[0], name=facts.own_names[0]),)
     # The roles of a job file spread over the nodes only if these have slots.
-    if options.slurm_step and options.job_file and isinstance(options.nproc_per_node, int):
+    if options.slurm_step and options.has_job and isinstance(options.nproc_per_node, int):
         hosts = (replace(hosts[0], slots=options.nproc_per_node),)
-    # A task of a Slurm step owns only a share of this node, so even here srun starts the agent.
+    # Even on this node srun starts the agent, if the launcher itself has only a part of the node.
     owns_only_a_share = uses_allocation and slurm.is_one_of_several_tasks(facts.env)
-    if options.launcher == "ssh" or owns_only_a_share:
-        hosts = tuple(replace(host, local=False) for host in hosts)
-
-    if uses_allocation and slurm_gpus.are_out_of_reach(facts):
+    lacks_gpus = uses_allocation and slurm_gpus.are_out_of_reach(facts)
+    if options.launcher == "ssh" or owns_only_a_share or lacks_gpus:
         hosts = tuple(replace(host, local=False) for host in hosts)
 
     remote_names = ", ".join(host.name for host in hosts if not host.local)
@@ -93,14 +91,13 @@ def list_named_hosts(options: LaunchOptions, facts: Facts) -> tuple[Host, ...]:
     return hosts
 
 
-def load_job_file(options: LaunchOptions, facts: Facts) -> JobSpec:
-    """Return the job of the file `--job`, or the job that a Python program has passed to the
-    launcher.
-    """
-    assert options.job_file is not None
-    job = options.job or read_job_with_overrides(
-        facts.files[options.job_file], options.job_file, options.overrides
-    )
+def load_job(options: LaunchOptions, facts: Facts) -> JobSpec:
+    """Return the job that was built in Python, or else that of the file `--job`."""
+    job = options.job
+    if job is None:
+        assert options.job_file is not None
+        job_text = facts.files[options.job_file]
+        job = read_job_with_overrides(job_text, options.job_file, options.overrides)
     if not options.driven and not any(role.driver for role in job.roles.values()):
         raise ConfigError(
             f"{options.job_file}: none of its roles is a driver, so the job would end at once; "

@@ -475,7 +475,7 @@ def _check_same_roles(options: LaunchOptions, plan: Plan, common: Assignment) ->
             f"this node has the roles {own_names}, but the job on {common.first_host} has "
             f"{job_names}; for several roles give all nodes the same --job"
         )
-    if not options.job_file:
+    if not options.has_job:
         return
     for name, own_role in plan.job.roles.items():
         job_role = common.job.roles[name]

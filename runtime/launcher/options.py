@@ -2,8 +2,8 @@
 
 `flags.py` declares the flags. Each one is looked for on the command line, then in `RUNTIME_<FLAG>`,
 then in `PET_<FLAG>`, and `-` and `_` are alike. The words after the script, or after a lone `--`,
-belong to the user's program. The options of `accelerate launch` are only collected here, for
-`accelerate_config.py`.
+belong to the user's program. `foreign_flags.py` has the rules for lines that were written for other
+launchers.
 
 All mistakes are reported together in one `ConfigError`. Nothing here reads a file or prints.
 """
@@ -18,22 +18,16 @@ from typing import Any, Literal, NamedTuple
 from runtime.errors import ConfigError, suggest_name
 from runtime.job import Entry, JobSpec
 from runtime.job.entry_text import parse_entry
-from runtime.job.validation import is_role_name, raise_problems
+from runtime.job.validation import raise_problems
+from runtime.launcher import foreign_flags
 from runtime.launcher.flag_values import BOOL_BY_WORD, is_module_name, parse_module_names
 from runtime.launcher.flags import (
-    ADVICE_BY_FOREIGN_FLAG,
     FLAGS,
     FLAGS_BY_NAME,
     Flag,
     StreamSelection,
 )
-from runtime.launcher.foreign_flags import (
-    ACCELERATE_NAMES,
-    ACCELERATE_SWITCHES,
-    REASON_BY_IGNORED_FLAG,
-    complete_torchrun_name,
-    is_accelerate_option,
-)
+from runtime.launcher.foreign_flags import ADVICE_BY_FOREIGN_FLAG
 from runtime.launcher.overrides import Override
 from runtime.plan.hang_policy import HangAction, HangPolicy
 from runtime.plan.plan import Host
@@ -140,7 +134,7 @@ class LaunchOptions:
     stdin_fd: int | None = None
     """The descriptor under which the local agent has inherited the launcher's standard input."""
     job: JobSpec | None = None
-    """A job that was built in Python, in place of `job_file`. Its config is pickled."""
+    """A job that was built in Python, in place of `job_file` or `entry`. Its config is pickled."""
     path: tuple[str, ...] = ()
     """The folders to add to the workers' `sys.path`."""
     driven: bool = False
@@ -155,6 +149,11 @@ class LaunchOptions:
     """If `srun` has started a launcher on each node, a name that only this job's launchers have."""
     is_spare: bool = False
     """This node of a per-node launch stays idle until it replaces another one."""
+
+    @property
+    def has_job(self) -> bool:
+        """Return whether a job gives the roles. If not, the options describe one elastic role."""
+        return self.job is not None or self.job_file is not None
 
     @property
     def uses_accelerate(self) -> bool:
@@ -245,12 +244,12 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
     values |= _read_flags_from_environment(values, program, env, problems)
     if any(use.spelling in _DEEPSPEED_SPELLINGS for use in uses):
         values.setdefault("expects_local_rank", True)
-    _apply_rules_of_torchrun(values)
+    foreign_flags.apply_rules_of_torchrun(values)
     if values.get("as_torchrun"):
-        _imitate_torchrun(values, program, env)
+        foreign_flags.imitate_torchrun(values, program, env)
     entry = _choose_entry(values, program, problems)
     problems += _find_conflicting_flags(values)
-    problems += _find_conflicts_with_accelerate(values)
+    problems += foreign_flags.find_conflicts_with_accelerate(values)
     if "env" in values:
         values["env"] = _resolve_env_assignments(values["env"], env, problems)
     if values.get("preload") == ("none",):
@@ -283,7 +282,7 @@ def _scan_command_line(
         completions = _complete_name(name)
         if len(completions) == 1:
             (name,) = completions
-        flag = FLAGS_BY_NAME.get(name) or _make_foreign_flag(name)
+        flag = FLAGS_BY_NAME.get(name) or foreign_flags.make_foreign_flag(name)
         if len(completions) > 1:
             problems.append(f"{word}: could be {' or '.join(completions)}")
         elif name in ADVICE_BY_FOREIGN_FLAG:
@@ -292,7 +291,7 @@ def _scan_command_line(
             if words and re.fullmatch(r"[\w,:]+", words[0]):
                 words.pop(0)
         elif flag is None:
-            suggestion = suggest_name(name, [*FLAGS_BY_NAME, *ACCELERATE_NAMES])
+            suggestion = suggest_name(name, [*FLAGS_BY_NAME, *foreign_flags.ACCELERATE_NAMES])
             problems.append(f"{word}: unknown option{suggestion}; --help-all lists them")
         elif flag.convert is None:
             uses += _expand_switches(flag, name, attached_value, problems)
@@ -322,21 +321,7 @@ def _complete_name(name: str) -> list[str]:
     """Return the options of torchrun that `name` may abbreviate, unless it is a whole name."""
     if name in FLAGS_BY_NAME or not name.startswith("--"):
         return []
-    return complete_torchrun_name(name)
-
-
-def _make_foreign_flag(name: str) -> Flag | None:
-    """Return a flag that collects an option of accelerate, or an ignored one of torchrun."""
-    if name in REASON_BY_IGNORED_FLAG:
-        return Flag(name, "", "VALUE", lambda _: name, dest="ignored_flags", many=True)
-    if not is_accelerate_option(name):
-        return None
-    spelling = "--" + name.removeprefix("--").replace("-", "_")
-    if name in ACCELERATE_SWITCHES:
-        return Flag(name, "", dest="accelerate_args", switch_value=spelling, many=True)
-    return Flag(
-        name, "", "VALUE", lambda text: f"{spelling}={text}", dest="accelerate_args", many=True
-    )
+    return foreign_flags.complete_torchrun_name(name)
 
 
 def _can_be_flag_value(word: str) -> bool:
@@ -419,7 +404,7 @@ def _read_flags_from_environment(
     """Return the values that the environment gives to fields which the command line left open."""
     # RUNTIME_CONFIG_FILE would be meant for another program.
     settled_fields = {"help", "accelerate_config", *values}
-    if _names_num_processes(values):
+    if foreign_flags.names_num_processes(values):
         settled_fields.add("total")
     for alternatives in _MUTUALLY_EXCLUSIVE_FIELDS:
         if settled_fields & alternatives:
@@ -485,67 +470,6 @@ def _split_shell_words(text: str) -> list[str]:
         return shlex.split(text)
     except ValueError:
         return text.split()
-
-
-# Lines that were written for other launchers
-
-
-def _apply_rules_of_torchrun(values: dict[str, Any]) -> None:
-    """Settle the combinations of values that torchrun accepts, and that our checks would refuse."""
-    if values.get("run_path"):
-        values.pop("module", None)
-        values.pop("no_python", None)
-
-    fewest_nodes, most_nodes = values.get("nnodes", (1, 1))
-    if values.get("standalone") and fewest_nodes == 1 and most_nodes > 1:
-        most_nodes = 1  # No other node could find this one.
-        values["nnodes"] = (1, 1)
-    is_static = values.get("rdzv_backend", "static") == "static" and not values.get("standalone")
-    if not is_static and values.get("node_rank", 0) >= most_nodes:
-        del values["node_rank"]
-
-    # Scripts label each node's output by `--role $(hostname -s):`. The nodes still share one role.
-    if "role" in values and not is_role_name(values["role"]) and "job_file" not in values:
-        label = values.pop("role").replace("$", "$$")
-        if values.get("tag_output", True):
-            template = values.get("log_prefix", "[${role}${local_rank}]:")
-            values["log_prefix"] = template.replace("${role}", label)
-
-
-def _imitate_torchrun(values: dict[str, Any], program: list[str], env: Mapping[str, str]) -> None:
-    """Give a line torchrun's meaning where it has another one for this launcher."""
-    # torchrun starts no other node, not even in a Slurm allocation. Under srun each node has its
-    # launcher anyway, and Slurm's variables tell them how to meet.
-    _, most_nodes = values.get("nnodes", (1, 1))
-    meets_in_slurm_step = most_nodes > 1 and "SLURM_STEP_NODELIST" in env
-    if not (meets_in_slurm_step or "hosts" in values or "hostfile" in values):
-        values.setdefault("launcher", "local")
-    if meets_in_slurm_step and "total" not in values:
-        values.setdefault("nproc_per_node", 1)
-    if program[1:2] == ["--"]:
-        del program[1]
-    if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
-        values.setdefault("python", env["PYTHON_EXEC"])
-
-
-def _names_num_processes(values: Mapping[str, Any]) -> bool:
-    return any(word.startswith("--num_processes=") for word in values.get("accelerate_args", ()))
-
-
-def _find_conflicts_with_accelerate(values: Mapping[str, Any]) -> list[str]:
-    problems = []
-    uses_accelerate = "accelerate_config" in values or "accelerate_args" in values
-    if uses_accelerate and ("job_file" in values or values.get("as_ray")):
-        problems.append(
-            "accelerate's config and options describe the ranks of one program, and do not go with "
-            "--job or --as-ray; give its settings to Accelerator(...) or TrainingArguments(...)"
-        )
-    if _names_num_processes(values) and ("total" in values or "nproc_per_node" in values):
-        problems.append("--num_processes, and -n or --nproc-per-node: one of them, not both")
-    # accelerate takes --config as short for --config_file.
-    if values.get("config_file", "").endswith((".yaml", ".yml")):
-        problems.append("--config: takes a runtime.toml; give accelerate's config as --config_file")
-    return problems
 
 
 # Checks across flags

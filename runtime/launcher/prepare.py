@@ -26,7 +26,7 @@ from runtime.launcher.host_selection import (
     distribute_workers,
     keep_hosts_with_workers,
     list_named_hosts,
-    load_job_file,
+    load_job,
 )
 from runtime.launcher.options import LaunchOptions
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, make_role_descriptions
@@ -52,15 +52,15 @@ def list_needed_files(options: LaunchOptions) -> tuple[str, ...]:
 
 def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
     """Return the plan of a launch. Raise `ConfigError`."""
-    job_from_file = load_job_file(options, facts) if options.job_file else None
-    per_node.check_options(options, job_from_file, facts)
+    given_job = load_job(options, facts) if options.has_job else None
+    per_node.check_options(options, given_job, facts)
     all_hosts = choose_hosts(options, facts)
     hosts = tuple(host for host in all_hosts if not host.spare)
     spares = tuple(host for host in all_hosts if host.spare)
 
     # The roles of a job file place their own workers. Otherwise the options give the counts.
     workers_by_host: dict[str, int] = {}
-    if options.job_file is None:
+    if not options.has_job:
         counts = distribute_workers(options, hosts, facts)
         workers_by_host = {host.name: count for host, count in zip(hosts, counts, strict=True)}
         hosts = tuple(keep_hosts_with_workers(hosts, counts))
@@ -78,7 +78,7 @@ def prepare_plan(options: LaunchOptions, facts: Facts) -> Plan:
         plan = make_plan(job, hosts, facts)
 
     roles = make_role_descriptions(job)
-    if options.job_file is None:
+    if not options.has_job:
         # The command line's single role grows and shrinks with the job's hosts.
         roles[0].per_host = True
         roles[0].nnodes = [settings.fewest, settings.most]
@@ -135,7 +135,7 @@ def _build_job_settings(options: LaunchOptions, job: JobSpec, facts: Facts) -> J
         join_timeout_s = per_node.get_timeout(options, "join_timeout")
         last_call_s = per_node.get_timeout(options, "last_call_timeout")
 
-    if options.job_file is None:
+    if not options.has_job:
         hosts_without_losses = choose_hosts(options, replace(facts, lost=frozenset()))
         host_count = sum(not host.spare for host in hosts_without_losses)
         fewest, most = options.nnodes or (host_count, host_count)
@@ -169,8 +169,8 @@ def build_job(options: LaunchOptions, hosts: tuple[Host, ...], facts: Facts) -> 
 
     Options on the command line override the job file.
     """
-    if options.job_file is not None:
-        job = load_job_file(options, facts)
+    if options.has_job:
+        job = load_job(options, facts)
     else:
         assert options.entry is not None  # `parse_options` refuses a launch without one.
         role = _build_single_role(options, options.entry, hosts, facts)
@@ -255,11 +255,11 @@ def build_dial_settings(
 
     paths = []
     pythons = []
-    if options.job_file is None:
+    if not options.has_job:
         assert options.entry is not None  # `parse_options` refuses a launch without one.
         paths += _list_required_paths(options.entry, options.workdir)
     else:
-        for role in load_job_file(options, facts).roles.values():
+        for role in load_job(options, facts).roles.values():
             paths += _list_required_paths(role.entry, options.workdir or role.workdir)
             if role.python and not options.python and not _is_command(role.python):
                 pythons.append(role.python)

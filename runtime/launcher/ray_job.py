@@ -29,8 +29,7 @@ def add_ray_job_to_options(options: LaunchOptions) -> LaunchOptions:
         config=pickle.dumps({}),
         global_env={ray_path.JOB_VARIABLE: "1"},
     )
-    # Planning takes its roles from `job` only if a job file is named, too.
-    return replace(options, job=job, job_file="--as-ray")
+    return replace(options, job=job)
 
 
 def _choose_name(entry: Entry) -> str:

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING
 
 from runtime.agent.messages import ResizeCommand, ResumedCommand, SuspendedCommand
 from runtime.config import read_config
-from runtime.control.failures import HOST_LOST, STOPPED
+from runtime.control.failures import STOPPED
 from runtime.errors import ConfigError, RuntimeFault
-from runtime.launcher import foreign_warnings, per_node, slurm_step, step_key
+from runtime.launcher import foreign_warnings, per_node
 from runtime.launcher.assigning import (
     build_assignments,
     build_record,
@@ -27,6 +27,7 @@ from runtime.launcher.assigning import (
     is_open,
 )
 from runtime.launcher.dial import StartAgent, dial_all
+from runtime.launcher.first_node import FirstNode
 from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.launcher.options import LaunchOptions
@@ -36,7 +37,7 @@ from runtime.launcher.ssh import DialSettings
 from runtime.plan import unused
 from runtime.plan.entries import check_plan
 from runtime.plan.hostinfo import list_interfaces
-from runtime.plan.hosts import JOB_KEY_VARIABLE, HostFailure
+from runtime.plan.hosts import HostFailure
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.processes import spawn
 from runtime.processes.disks import run_in_home, run_on_disk
@@ -87,11 +88,7 @@ class Launcher:
         self._session: LaunchSession | None = None
         self._outcome_before_session: Outcome | None = None
         """The outcome of a launch that was stopped before it had a session."""
-        self._stored_for: LaunchOptions | None = None
-        """The options by which `step_key` has named its files, while these exist."""
-        self._is_dismissed = False
-        self._welcome_back: Welcome | None = None
-        """The welcome of a running job, for which this first node has given up its own."""
+        self._first_node = FirstNode(options, facts)
 
     @property
     def job(self) -> JobRecord:
@@ -103,29 +100,24 @@ class Launcher:
     def shows_outcome(self) -> bool:
         """Return False if another launcher shows the job's outcome in the same output of `srun`."""
         if not self.options.slurm_step or self._session is None:
-            return not self._is_dismissed
+            return True
         return not self._session.has_outcome_from_other_master
 
     async def run(self, listener: EventListener) -> Outcome | None:
         """Run the job to its end. Return None if it is detached and goes on. Cancelling kills it.
 
-        `ConfigError` and `HostsFailed` are raised only before any worker has been started.
+        `ConfigError`, `HostsFailed` and `step_key.Dismissed` are raised only before any worker has
+        been started.
         """
         try:
             outcome = await self._run_session(listener)
-            if self.options.slurm_step and self.is_first and self._welcome_back is None:
-                await self._return_to_job(outcome)
-            if self._welcome_back is not None:
+            session = self._session
+            if self.is_first and session and self._first_node.may_return(session, outcome):
+                self._session = None
+                await self._first_node.ask_to_return(plan_launch(self.options, self._facts))
+            if self._first_node.welcome_back is not None:
                 outcome = await self._run_session(listener)
             return outcome
-        except step_key.Dismissed:
-            self._is_dismissed = True
-            text = (
-                "nothing to do here: the first launcher runs outside srun, so it starts the job on "
-                "all nodes, with its own arguments and outside any container of this step"
-            )
-            await listener(LaunchEvent("message", text))
-            return Outcome(0)
         except TimeoutError:
             if self._outcome_before_session is None:
                 raise
@@ -133,7 +125,7 @@ class Launcher:
         finally:
             self._setup_timeout = None
             self.abandon()
-            await self._remove_key_files()
+            await self._first_node.remove_key_files()
             self._open_files.close()
             await asyncio.gather(*(link.close() for link in self._links))
 
@@ -200,7 +192,7 @@ class Launcher:
             session = await self._join_job(listener, is_per_node)
             if session is not None:
                 return session
-        await self._store_key_files()
+        self._facts = await self._first_node.store_key_files()
         if self.options.job_id:
             is_id_shared = is_per_node and not self.options.slurm_step
             await self._claim_job_id(listener, is_id_shared)
@@ -210,22 +202,6 @@ class Launcher:
             self._start_local_agent = partial(spawn.start_agent, stderr=log_fd)
         return await self._start_job(listener, is_per_node)
 
-    async def _store_key_files(self) -> None:
-        """Store a key or a dismissal for the launchers that `srun` has started on other nodes."""
-        needless_steps = slurm_step.name_needless_steps(self.options, self._facts.env)
-        if needless_steps:
-            self._stored_for = replace(self.options, slurm_step=needless_steps)
-            await step_key.dismiss(self._stored_for, self._facts)
-        elif self.options.slurm_step and not self._facts.env.get(JOB_KEY_VARIABLE):
-            self._stored_for = self.options
-            key = await step_key.create(self.options, self._facts)
-            self._facts = replace(self._facts, env={**self._facts.env, JOB_KEY_VARIABLE: key})
-
-    async def _remove_key_files(self) -> None:
-        if self._stored_for is not None:
-            await step_key.remove(self._stored_for, self._facts)
-            self._stored_for = None
-
     async def _join_job(self, listener: EventListener, is_per_node: bool) -> LaunchSession | None:
         """Return the session of a joining host, or None if this node must start the job itself."""
         from runtime.launcher import joining
@@ -233,7 +209,7 @@ class Launcher:
         options = self.options
         facts = self._facts
         plan = plan_launch(options, facts) if is_per_node else None
-        welcome = self._welcome_back or await joining.request_welcome(
+        welcome = self._first_node.welcome_back or await joining.request_welcome(
             options, facts, plan, listener, self._open_files
         )
         if welcome is None:
@@ -269,31 +245,17 @@ class Launcher:
         assignments = build_assignments(options, plan, self.config, links, addresses, self._facts)
         record = build_record(links, assignments, settings, plan.launches)
         on_invitation = partial(self._accept_invitation, plan)
-        if slurm_step.needs_all_tasks(options, self._facts.env):
-            listener = partial(self._remove_key_files_once_begun, listener)
+        listener = partial(self._first_node.pass_on_event, listener)
         return LaunchSession(links, assignments, record, listener, on_invitation)
-
-    async def _remove_key_files_once_begun(
-        self, listener: EventListener, event: LaunchEvent
-    ) -> None:
-        """Pass an event on. Remove the key before it is copied with the code, or we are killed."""
-        await listener(event)
-        if event.kind == "begun":
-            await self._remove_key_files()
 
     async def _accept_invitation(self, plan: Plan, endpoint: tuple[str, int]) -> None:
         """Give up this node's own job, which has not begun, if the inviting job lets it in."""
-        from runtime.launcher import joining
-
-        try:
-            welcome = await joining.follow_invitation(self.options, self._facts, plan, endpoint)
-        except (OSError, RuntimeFault):
-            return  # That is some other job, which once had the same endpoint.
-        assert self._session is not None
-        reason = f"given up for the running job {welcome.common.job_id}"
-        self._session.stop(STOPPED, reason, force=True)
-        self._session = None
-        self._welcome_back = welcome
+        await self._first_node.accept_invitation(plan, endpoint)
+        welcome = self._first_node.welcome_back
+        if welcome is not None and self._session is not None:
+            reason = f"given up for the running job {welcome.common.job_id}"
+            self._session.stop(STOPPED, reason, force=True)
+            self._session = None
 
     async def _choose_addresses(
         self, plan: Plan, settings: DialSettings, is_per_node: bool
@@ -352,19 +314,6 @@ class Launcher:
             if withheld_secrets:
                 await listener(LaunchEvent("message", withheld_secrets))
         return plan
-
-    async def _return_to_job(self, outcome: Outcome | None) -> None:
-        """Try to get back into a job that goes on without this first node's agent.
-
-        Slurm does not start this task again, and would take its exit for the job's failure.
-        """
-        from runtime.launcher import joining
-
-        is_lost = outcome is not None and outcome.code == HOST_LOST
-        if is_lost and self._session and self._session.list_hosts_that_may_continue_job():
-            self._session = None
-            plan = plan_launch(self.options, self._facts)
-            self._welcome_back = await joining.ask_to_return(self.options, self._facts, plan)
 
     async def _claim_job_id(self, listener: EventListener, is_id_shared: bool) -> None:
         """Lock the id that the user has chosen. If another job has it, add a random suffix.

@@ -21,8 +21,24 @@ _RENDEZVOUS_PORTS = (20_000, 29_399)
 
 
 def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOptions:
+    """Return `options` with the local launcher, if it is to start only its own node.
+
+    Raise `ConfigError`.
+    """
+    names_hosts = options.launcher or options.hosts or options.hostfile
+    if names_hosts or not options.as_torchrun:
+        return _complete_for_srun(options, env)
+
+    # torchrun starts no other node, not even in an allocation, and by default it meets none.
+    _, most_nodes = options.nnodes or (1, 1)
+    if most_nodes > 1:
+        options = _complete_for_srun(options, env)
+    return replace(options, launcher="local")
+
+
+def _complete_for_srun(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOptions:
     """Return the options of a per-node launch, if this launcher is a task of `srun` that starts
-    only its own node. Otherwise return `options` unchanged. Raise `ConfigError`.
+    only its own node. Otherwise return `options` unchanged.
     """
     node_count = len(slurm.list_step_nodes(env))
     if options.as_torchrun and not node_count and _may_have_other_steps(options, env):

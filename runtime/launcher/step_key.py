@@ -50,7 +50,11 @@ async def check_dismissal(options: LaunchOptions, facts: Facts) -> None:
     for path in _list_shared_paths(options, facts):
         with suppress(OSError, ConfigError):
             if await run_on_disk(_read_if_listed, path) == _DISMISSAL:
-                raise Dismissed
+                raise Dismissed(
+                    "nothing to do here: the first launcher runs outside srun, so it starts the "
+                    "job on all nodes, with its own arguments and outside any container of this "
+                    "step"
+                )
 
 
 async def remove(options: LaunchOptions, facts: Facts) -> None:

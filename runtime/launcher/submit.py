@@ -77,7 +77,7 @@ def _build_sbatch_argv(options: LaunchOptions, facts: Facts) -> list[str]:
     name = "runtime"
     node_range = options.nnodes
     tasks_per_node = options.nproc_per_node
-    if options.job_file is not None and not options.as_ray:
+    if options.job_file is not None:
         job_text = facts.files[options.job_file]
         job = read_job_with_overrides(job_text, options.job_file, options.overrides)
         name = job.name

@@ -20,6 +20,7 @@ from runtime.launcher.console import Console
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.run import Launcher
 from runtime.launcher.session import LaunchEvent
+from runtime.launcher.step_key import Dismissed
 from runtime.launcher.tracebacks import TracebackFolder
 from runtime.processes import spawn
 from runtime.processes.ptys import TerminalSize, can_redraw, measure_terminal
@@ -104,6 +105,9 @@ class _Terminal:
             if not outcome.code:
                 self._print_unless_quiet(_describe_finished_job(outcome, duration))
             return outcome.code
+        except Dismissed as dismissal:
+            await self._handle_event(LaunchEvent("message", str(dismissal)))
+            return 0
         finally:
             self._show_held_events()
             # The job is over, so a signal now only ends the wait for a slow reader.

@@ -6,7 +6,7 @@ import pytest
 from torch.distributed.run import get_args_parser
 
 from runtime.job import Entry
-from runtime.launcher import addresses
+from runtime.launcher import addresses, slurm_step
 from runtime.launcher.foreign_flags import complete_torchrun_name
 from runtime.launcher.options import parse_options
 from runtime.launcher.prepare import prepare_plan
@@ -97,6 +97,7 @@ def test_our_torchrun_starts_only_its_own_node_and_reads_the_line_as_torchs_does
     assert options.python == "/opt/python"
 
     allocation = {"SLURM_JOB_NODELIST": "a,b", "SLURM_GPUS_ON_NODE": "8"}
+    options = slurm_step.complete_options(options, allocation)
     plan = prepare_plan(options, Facts("job", env=allocation))
     assert [launch.info.host for launch in plan.launches] == ["localhost"]
 

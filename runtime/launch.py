@@ -126,11 +126,10 @@ def _launch(
 
     from runtime.launcher import slurm, slurm_step
     from runtime.launcher.facts import gather_facts
-    from runtime.launcher.options import parse_options
     from runtime.launcher.run import Launcher
     from runtime.launcher.terminal import add_terminal_to_options, run_in_terminal
 
-    options = parse_options(argv, os.environ)
+    options = _parse_or_hand_over(argv)
     if options.help:
         from runtime.launcher.help import format_full_help, format_short_help
 
@@ -176,6 +175,22 @@ def _launch(
 
         return wait_for_first_node(options, launcher.welcome, code)
     return code
+
+
+def _parse_or_hand_over(argv: Sequence[str]) -> LaunchOptions:
+    """Parse the command line. If we stand in for torchrun, a line that we refuse goes to that."""
+    from runtime.errors import ConfigError
+    from runtime.launcher.options import parse_options
+
+    try:
+        return parse_options(argv, os.environ)
+    except ConfigError as refusal:
+        if argv and argv[0] == "--as-torchrun":
+            from runtime.launcher.torchrun_fallback import hand_over
+
+            _discard_prestarted_agent()
+            hand_over(argv[1:], refusal)
+        raise
 
 
 def _announce_and_add_ray_job(options: LaunchOptions) -> LaunchOptions:

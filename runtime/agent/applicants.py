@@ -69,11 +69,15 @@ def find_reason_to_refuse(node: Applicant, first: Applicant, *, has_key: bool) -
 
 def compare_programs(node: Applicant, first: Applicant) -> str:
     """Return how the programs of two nodes differ; "" if they do not."""
+    job_programs = first.programs
+    if len(node.programs) == len(job_programs) == 1:
+        # Nodes may call their only role by different names.
+        job_programs = dict(zip(node.programs, job_programs.values(), strict=True))
     for role, program in node.programs.items():
-        if first.programs.get(role, program) != program:
+        if job_programs.get(role, program) != program:
             return (
                 f"{node.host} runs the program {program!r}, "
-                f"but the job on {first.host} runs {first.programs[role]!r}"
+                f"but the job on {first.host} runs {job_programs[role]!r}"
             )
     return ""
 

@@ -6,7 +6,7 @@ which talks to the agents while the job runs.
     the command line         flags, flag_values, options, envfile, overrides; help, completion
     from options to a plan   facts, host_selection, prepare
     other launchers' lines   foreign_flags, foreign_warnings; accelerate_config, accelerate_probe;
-                             torchrun-path/ holds our command `torchrun`
+                             torchrun-path/ holds our command `torchrun`; torchrun_fallback
     reaching the hosts       dial, link, ssh; sync copies files first
     on Slurm                 slurm, slurm_gpus; submit runs sbatch
     starting the agents      addresses, assigning; exported says which variables they get

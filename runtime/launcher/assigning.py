@@ -290,10 +290,20 @@ def _build_output_settings(options: LaunchOptions, plan: Plan) -> OutputSettings
     }
     return OutputSettings(
         console=console,
-        prefix=options.log_prefix if options.tag_output else "",
+        prefix=_choose_prefix(options),
         timestamp=options.timestamp,
         colour=options.colour,
         terminal_streams=options.terminal_streams,
         terminal_size=options.terminal_size,
         several_hosts=len(plan.hosts) > 1 or bool(plan.begin.settings.join_timeout_s),
     )
+
+
+def _choose_prefix(options: LaunchOptions) -> str | None:
+    """Return the template of the prefix on the console, or None for the default one."""
+    if not options.tag_output:
+        return ""
+    if options.role_label is None:
+        return options.log_prefix
+    template = options.log_prefix or "[${role}${local_rank}]:"  # This is torchrun's.
+    return template.replace("${role}", options.role_label.replace("$", "$$"))

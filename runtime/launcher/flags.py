@@ -140,6 +140,10 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--no-python", "the program is an executable, not a Python script"),
         Flag("--run-path", "as torchrun's: the program is a script, despite -m or --no-python"),
         Flag("--as-torchrun", "read the line as torchrun does, and start only this node"),
+        Flag(
+            "--as-deepspeed",
+            "as deepspeed: use all GPUs, pass --local_rank, set its variables",
+        ),
         Flag("--as-ray", "the program is written for Ray: run it once, with our `ray`"),
         Flag("--python", "the interpreter of the workers (this one)", "PATH", parse_path),
         Flag("--workdir", "the directory that workers start in (this one)", "DIR", parse_path),
@@ -267,7 +271,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         Flag("--virtual-local-rank", "each worker sees only its own GPU, and has LOCAL_RANK=0"),
         Flag(
             "--no-local-rank --use-env",
-            "do not warn that the script gets no --local_rank",
+            "the script needs no --local_rank: do not warn, and with --as-deepspeed pass none",
             dest="expects_local_rank",
             switch_value=False,
         ),

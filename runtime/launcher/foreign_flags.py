@@ -7,9 +7,10 @@ these tables with the parsers of torchrun and accelerate.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
+from runtime.job import LOCAL_RANK_MACRO
 from runtime.job.validation import is_role_name
 from runtime.launcher.flags import Flag
 
@@ -71,14 +72,16 @@ def apply_rules_of_torchrun(values: dict[str, Any]) -> None:
 
     # Scripts label each node's output by `--role $(hostname -s):`. The nodes still share one role.
     if "role" in values and not is_role_name(values["role"]) and "job_file" not in values:
-        label = values.pop("role").replace("$", "$$")
-        if values.get("tag_output", True):
-            template = values.get("log_prefix", "[${role}${local_rank}]:")
-            values["log_prefix"] = template.replace("${role}", label)
+        values["role_label"] = values.pop("role")
 
 
-def imitate_torchrun(values: dict[str, Any], program: list[str], env: Mapping[str, str]) -> None:
+def imitate_torchrun(
+    values: dict[str, Any], program: list[str], env: Mapping[str, str], problems: list[str]
+) -> None:
     """Give a line torchrun's meaning where it has another one for this launcher."""
+    backend = values.get("rdzv_backend", "")
+    if backend.startswith("etcd") and not values.get("standalone"):
+        problems.append(f"--rdzv-backend {backend}: our nodes cannot meet at an etcd server")
     _, most_nodes = values.get("nnodes", (1, 1))
     meets_in_slurm_step = most_nodes > 1 and "SLURM_STEP_NODELIST" in env
     if meets_in_slurm_step and "total" not in values:
@@ -87,6 +90,28 @@ def imitate_torchrun(values: dict[str, Any], program: list[str], env: Mapping[st
         del program[1]
     if env.get("PYTHON_EXEC") and not (values.get("no_python") or values.get("run_path")):
         values.setdefault("python", env["PYTHON_EXEC"])
+
+
+# DeepSpeed
+
+
+def apply_rules_of_deepspeed(
+    values: dict[str, Any], program: list[str], spellings: Collection[str]
+) -> None:
+    """Pass `--local_rank` with `--as-deepspeed`. Otherwise note whether a line seems to lack that.
+
+    No other flag implies it. They all are ours too, and our scripts may reject that argument.
+    """
+    if values.get("as_deepspeed"):
+        if program and values.get("expects_local_rank", True):
+            program.insert(1, f"--local_rank={LOCAL_RANK_MACRO}")
+        return
+
+    has_its_spelling = "--num-gpus" in spellings or "--num-nodes" in spellings
+    chooses_hosts = "hostfile" in values or "include" in values or "exclude" in values
+    has_its_config = any(word.startswith("--deepspeed") for word in program)
+    if has_its_spelling or (chooses_hosts and has_its_config):
+        values.setdefault("expects_local_rank", True)
 
 
 # accelerate
@@ -155,6 +180,8 @@ def find_conflicts_with_accelerate(values: Mapping[str, Any]) -> list[str]:
             "accelerate's config and options describe the ranks of one program, and do not go with "
             "--job or --as-ray; give its settings to Accelerator(...) or TrainingArguments(...)"
         )
+    if uses_accelerate and values.get("as_deepspeed"):
+        problems.append("--as-deepspeed: leave it out of a line for accelerate")
     if names_num_processes(values) and ("total" in values or "nproc_per_node" in values):
         problems.append("--num_processes, and -n or --nproc-per-node: one of them, not both")
     # accelerate takes --config as short for --config_file.
@@ -170,8 +197,22 @@ _ADVICE_BY_NAMES = {
     "-N": "write --nnodes N",
     "--npernode -npernode --map-by": "write --nproc-per-node N",
     "--machinefile -machinefile -hostfile --mpirun-hostfile": "write --hostfile",
-    "--allow-run-as-root --oversubscribe": "leave it out: it is not needed",
-    "--bind-to": "leave it out: workers are not bound to cores",
+    "--allow-run-as-root --oversubscribe --no-ssh-check": "leave it out: it is not needed",
+    "--save-pid": "leave it out: `peer-runtime stop` finds the job",
+    "--bind-to --bind-cores-to-rank --bind-core-list": (
+        "leave it out: workers are not bound to cores"
+    ),
+    "--num-accelerators": "write --num_gpus N",
+    "--no-ssh": "leave out the host file too, and give --num_nodes, --node_rank and --master_addr",
+    "--force-multi": "write --launcher ssh",
+    "--launcher-args": "write --ssh-args or --slurm-args",
+    "--venv-script": "write --python PATH",
+    "--enable-each-rank-log": "write --log-dir DIR",
+    "--log-level": "write -v or -q",
+    "--elastic-training --min-elastic-nodes --max-elastic-nodes": (
+        "write --nnodes MIN:MAX and --max-restarts N"
+    ),
+    "--autotuning": "tune with deepspeed itself, and launch the config that it writes",
     "--print-completion": "it starts no job, so give it to torch's own torchrun",
 }
 

@@ -20,6 +20,7 @@ from runtime.plan.plan import Facts
 
 log = logging.getLogger(__name__)
 
+_DEEPSPEED_HOSTFILE = "/job/hostfile"
 _TRAINING_SETTING_PATTERN = (
     r"distributed_type\W+(FSDP|DEEPSPEED|MEGATRON_LM)|mixed_precision\W+(fp16|bf16|fp8)"
 )
@@ -30,6 +31,9 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
     for name in options.ignored_flags:
         warn_once(log, f"{name} has no effect here: {REASON_BY_IGNORED_FLAG[name]}")
     if options.entry is None or options.has_job:
+        return
+    if options.as_deepspeed:
+        _warn_of_unread_deepspeed_files(options, facts)
         return
     if options.as_torchrun or options.uses_accelerate:
         return  # Neither passes --local_rank, and accelerate has read its config.
@@ -43,11 +47,26 @@ def warn_of_differences(options: LaunchOptions, facts: Facts) -> None:
         warn_once(
             log,
             "unlike `deepspeed` and torch.distributed.launch, this launcher does not pass "
-            f"--local_rank. If the script relies on it, add --local_rank='{LOCAL_RANK_MACRO}' to "
-            "the script's arguments, or all ranks may use one GPU, or each may train on all of "
-            "the data. --no-local-rank ends this warning",
+            "--local_rank. If the script relies on it, all ranks may use one GPU, or each may "
+            "train on all of the data. Give a line for `deepspeed` --as-deepspeed, which also sets "
+            f"its variables. Otherwise add --local_rank='{LOCAL_RANK_MACRO}' to the script's "
+            "arguments. --no-local-rank ends this warning",
         )
     _warn_of_unread_default_config(options, options.entry, facts)
+
+
+def _warn_of_unread_deepspeed_files(options: LaunchOptions, facts: Facts) -> None:
+    """Warn of the files that `deepspeed` reads although its line does not name them."""
+    has_hosts = options.hosts or options.hostfile
+    if not has_hosts and os.path.isfile(_DEEPSPEED_HOSTFILE):
+        warn_once(log, f"{_DEEPSPEED_HOSTFILE} has no effect; name it with --hostfile")
+    if not has_hosts or options.env_files:
+        return  # On one host, deepspeed reads no variables from a file either.
+    file_name = facts.env.get("DS_ENV_FILE", ".deepspeed_env")
+    for folder in (os.path.expanduser("~"), facts.cwd):
+        path = os.path.join(folder, file_name)
+        if os.path.isfile(path):
+            warn_once(log, f"{path} has no effect; name it with --env-file")
 
 
 def _warn_of_unread_default_config(options: LaunchOptions, entry: Entry, facts: Facts) -> None:

@@ -215,7 +215,8 @@ def count_workers_on(options: LaunchOptions, host: Host, facts: Facts) -> int | 
         gpu_count = len(parse_mask(options.env[MASK_VARIABLE]))
     if nproc is None:
         # As in DeepSpeed, named hosts use all their GPUs. As in torchrun, the default is 1.
-        return gpu_count if gpu_count and has_named_hosts(options) else 1
+        uses_all_gpus = options.as_deepspeed or has_named_hosts(options)
+        return gpu_count if gpu_count and uses_all_gpus else 1
     if nproc == "cpu":
         return cpu_count
     if nproc == "gpu" and not gpu_count:

@@ -327,6 +327,25 @@ def build_ssh_settings(options: LaunchOptions, facts: Facts) -> DialSettings:
 # Starting this host's agent
 
 
+async def adopt_role(
+    options: LaunchOptions, welcome: Welcome, listener: EventListener
+) -> LaunchOptions:
+    """Return `options` with the job's only role, and with this node's own `--role` as its label.
+
+    Under torchrun, too, all nodes form one process group, whatever their roles are called.
+    """
+    role, *other_roles = welcome.common.job.roles.values()
+    if options.has_job or other_roles or role.kind != "elastic" or role.name == options.role:
+        return options
+    label = options.role_label or options.role
+    notice = (
+        f"--role {label} only labels this node, whose workers join the role {role.name}. "
+        "Unlike under torchrun, ROLE_RANK and ROLE_WORLD_SIZE count the workers of all nodes"
+    )
+    await listener(LaunchEvent("message", notice))
+    return replace(options, role=role.name, role_label=label)
+
+
 async def build_session(
     options: LaunchOptions,
     facts: Facts,

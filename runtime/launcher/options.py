@@ -46,6 +46,7 @@ class LaunchOptions:
     entry: Entry | None = None
     job_file: str | None = None
     overrides: tuple[Override, ...] = ()
+    as_deepspeed: bool = False
     as_ray: bool = False
     as_torchrun: bool = False
     nnodes: tuple[int, int] | None = None
@@ -147,6 +148,8 @@ class LaunchOptions:
     """The job leaves no record for `status` and `list`, and no logs unless `log_dir` is given."""
     slurm_step: str = ""
     """If `srun` has started a launcher on each node, a name that only this job's launchers have."""
+    role_label: str | None = None
+    """The `--role` of this node, if that is not the name of the job's role."""
     is_spare: bool = False
     """This node of a per-node launch stays idle until it replaces another one."""
 
@@ -154,6 +157,10 @@ class LaunchOptions:
     def has_job(self) -> bool:
         """Return whether a job gives the roles. If not, the options describe one elastic role."""
         return self.job is not None or self.job_file is not None
+
+    @property
+    def imitates_other_launcher(self) -> bool:
+        return self.as_torchrun or self.as_deepspeed
 
     @property
     def uses_accelerate(self) -> bool:
@@ -167,6 +174,7 @@ PER_ROLE_FLAGS = {
     "max_restarts": "--max-restarts",
     "init_process_group": "--init-process-group",
     "virtual_local_rank": "--virtual-local-rank",
+    "as_deepspeed": "--as-deepspeed",
 }
 """The flags that `--job` excludes, because a job file sets them for each role. Keys are fields."""
 
@@ -200,15 +208,14 @@ _FIELDS_THAT_MAY_BE_EMPTY = frozenset(
 )
 """As in torchrun, an empty value counts as none for these. Scripts pass unset variables to them."""
 
-_DEEPSPEED_SPELLINGS = ("--num-gpus", "--num-nodes")
-
 _ADVICE_BY_MISTAKEN_SCRIPT = {
     r".*\.toml": "a job file goes after --job",
     r"[\w.]+:\w+": "a function or class goes after --entry",
     r"(.*/)?python[\d.]*": (
         "leave it out, the launcher starts Python itself; --python PATH chooses another one"
     ),
-    r"(.*/)?(torchrun|deepspeed|accelerate)": "leave it out, this launcher takes its place",
+    r"(.*/)?(torchrun|accelerate)": "leave it out, this launcher takes its place",
+    r"(.*/)?deepspeed": "write --as-deepspeed in its place",
     r".*\.sh|(.*/)?(ba)?sh": (
         "a program that is no Python script goes after --no-python, with ./ if it is in this folder"
     ),
@@ -242,11 +249,11 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
 
     values = _parse_flag_values(uses, problems)
     values |= _read_flags_from_environment(values, program, env, problems)
-    if any(use.spelling in _DEEPSPEED_SPELLINGS for use in uses):
-        values.setdefault("expects_local_rank", True)
+    spellings = {use.spelling for use in uses}
+    foreign_flags.apply_rules_of_deepspeed(values, program, spellings)
     foreign_flags.apply_rules_of_torchrun(values)
     if values.get("as_torchrun"):
-        foreign_flags.imitate_torchrun(values, program, env)
+        foreign_flags.imitate_torchrun(values, program, env, problems)
     entry = _choose_entry(values, program, problems)
     problems += _find_conflicting_flags(values)
     problems += foreign_flags.find_conflicts_with_accelerate(values)

@@ -33,7 +33,11 @@ from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, make_
 from runtime.plan.placement import HostCapacity
 from runtime.plan.plan import Facts, Host, Plan
 from runtime.plan.planning import compute_capacities, make_plan
-from runtime.plan.worker_env import VIRTUAL_LOCAL_RANK_VARIABLE
+from runtime.plan.worker_env import (
+    DEEPSPEED_VARIABLE,
+    ROLE_LABEL_VARIABLE,
+    VIRTUAL_LOCAL_RANK_VARIABLE,
+)
 from runtime.processes.tunables import READ_AT_START
 
 if TYPE_CHECKING:
@@ -203,7 +207,13 @@ def _build_single_role(
     fewest_nodes = len(hosts)
     if options.nnodes:
         fewest_nodes = min(options.nnodes[0], len(hosts))
-    env = {VIRTUAL_LOCAL_RANK_VARIABLE: "1"} if options.virtual_local_rank else {}
+    env = {}
+    if options.virtual_local_rank:
+        env[VIRTUAL_LOCAL_RANK_VARIABLE] = "1"
+    if options.as_deepspeed:
+        env[DEEPSPEED_VARIABLE] = "1"
+    if options.role_label:
+        env[ROLE_LABEL_VARIABLE] = options.role_label
     return RoleSpec(
         name=options.role,
         kind="elastic",

@@ -216,6 +216,10 @@ class Launcher:
             return None
         self.is_first = False
         self.welcome = welcome
+        if is_per_node:
+            options = await joining.adopt_role(options, welcome, listener)
+        if options.role != self.options.role:
+            plan = plan_launch(options, facts)
         await asyncio.gather(*(link.close() for link in self._links))  # Those of a job given up.
         settings = joining.build_ssh_settings(options, facts)
         self._links = await dial_all([Host(facts.own_names[0])], settings, self._start_local_agent)

@@ -26,10 +26,10 @@ def complete_options(options: LaunchOptions, env: Mapping[str, str]) -> LaunchOp
     Raise `ConfigError`.
     """
     names_hosts = options.launcher or options.hosts or options.hostfile
-    if names_hosts or not options.as_torchrun:
+    if names_hosts or not options.imitates_other_launcher:
         return _complete_for_srun(options, env)
 
-    # torchrun starts no other node, not even in an allocation, and by default it meets none.
+    # torchrun and deepspeed do not start the nodes of an allocation, and by default they meet none.
     _, most_nodes = options.nnodes or (1, 1)
     if most_nodes > 1:
         options = _complete_for_srun(options, env)
@@ -41,8 +41,8 @@ def _complete_for_srun(options: LaunchOptions, env: Mapping[str, str]) -> Launch
     only its own node. Otherwise return `options` unchanged.
     """
     node_count = len(slurm.list_step_nodes(env))
-    if options.as_torchrun and not node_count and _may_have_other_steps(options, env):
-        return _complete_by_endpoint(options, env)  # torchrun never starts the other nodes.
+    if options.imitates_other_launcher and not node_count and _may_have_other_steps(options, env):
+        return _complete_by_endpoint(options, env)  # It never starts the other nodes.
     if not node_count or not slurm.uses_allocation(options, env):
         return options
     is_interactive = "SLURM_PTY_PORT" in env  # The user types only in the first task's shell.

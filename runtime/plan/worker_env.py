@@ -45,8 +45,10 @@ UNINHERITED_VARIABLES = (
 )
 """The variables that describe an outer job, or hold a secret. No worker inherits them."""
 
+# By these variables a role asks for what a flag of the launcher means. No worker gets them.
 VIRTUAL_LOCAL_RANK_VARIABLE = "RUNTIME_VIRTUAL_LOCAL_RANK"
-"""The variable by which a plan asks for `--virtual-local-rank`. The worker does not get it."""
+DEEPSPEED_VARIABLE = "RUNTIME_AS_DEEPSPEED"
+ROLE_LABEL_VARIABLE = "RUNTIME_ROLE_LABEL"
 
 
 class WorkerStart(NamedTuple):
@@ -94,6 +96,8 @@ def plan_worker_envs(
         env.update(role.env)
         if role.rank_variables:
             env.update(_make_torchrun_env(role, info, node_counts[info.role], facts.job_id))
+        if ROLE_LABEL_VARIABLE in env:
+            env["ROLE_NAME"] = env.pop(ROLE_LABEL_VARIABLE)
         env["RUNTIME_JOB_ID"] = facts.job_id
         env["RUNTIME_ROLE"] = role.name
         env["RUNTIME_ACTOR"] = info.name
@@ -110,10 +114,12 @@ def plan_worker_envs(
 def _make_default_env(role: RoleSpec, workers_on_host: int, facts: Facts) -> dict[str, str]:
     """Return the variables that we set only if the launcher's environment lacks them."""
     defaults = {"PYTHONUNBUFFERED": "1", "PYTHONFAULTHANDLER": "1"}
-    if workers_on_host > 1:
+    # deepspeed sets neither of these, and its optimizer for the CPU needs the threads.
+    follows_torchrun = DEEPSPEED_VARIABLE not in role.env
+    if follows_torchrun and workers_on_host > 1:
         # torchrun does the same. Otherwise each worker would start a thread for each core.
         defaults["OMP_NUM_THREADS"] = "1"
-    if role.kind == "elastic":
+    if follows_torchrun and role.kind == "elastic":
         # As under torchrun, a failed collective aborts its communicator before the worker ends.
         defaults["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "1"
     return {name: value for name, value in defaults.items() if name not in facts.env}
@@ -161,6 +167,9 @@ def make_worker_env(
     env.update(make_server_env(start))
 
     # Only the worker's own host knows which GPUs are visible there.
+    if DEEPSPEED_VARIABLE in planned and start.rank_variables:
+        del env[DEEPSPEED_VARIABLE]
+        _add_deepspeed_variables(env)
     if VIRTUAL_LOCAL_RANK_VARIABLE in planned and start.rank_variables:
         del env[VIRTUAL_LOCAL_RANK_VARIABLE]
         _make_local_rank_virtual(env)
@@ -177,6 +186,19 @@ def make_worker_env(
     if ray_path.JOB_VARIABLE in env and env.get("RUNTIME_ROLE") == ray_path.DRIVER_ROLE:
         env[start_variables.CHECKSUMS_VARIABLE] = start_variables.make_checksums(env)
     return env
+
+
+def _add_deepspeed_variables(env: dict[str, str]) -> None:
+    """Add deepspeed's names for a worker's place, and hide the GPUs that no worker is to use."""
+    env["LOCAL_SIZE"] = env["LOCAL_WORLD_SIZE"]
+    env["CROSS_RANK"] = env["GROUP_RANK"]
+    env["CROSS_SIZE"] = env["GROUP_WORLD_SIZE"]
+
+    worker_count = int(env["LOCAL_SIZE"])
+    devices = [str(number) for number in range(worker_count)]
+    if MASK_VARIABLE in env:
+        devices = parse_mask(env[MASK_VARIABLE])[:worker_count]
+    env[MASK_VARIABLE] = ",".join(devices)
 
 
 def _make_local_rank_virtual(env: dict[str, str]) -> None:

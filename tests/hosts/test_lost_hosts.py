@@ -178,6 +178,17 @@ def test_nodes_by_hand_outlive_the_first_one_and_take_it_back(hosts, start, tmp_
         assert job.wait() == 0, job.describe()
 
 
+def test_nodes_with_different_role_names_form_one_group(start, tmp_path):
+    (tmp_path / "t.py").write_text("import os; print(os.getenv('ROLE_NAME'), os.getenv('RANK'))")
+    line = "--nnodes 2 --master-addr host1 --node-rank {} --role {} t.py"
+    first = start(line.format(0, "trainer"), "host1")
+    second = start(line.format(1, "reader"), "host2")
+    assert (first.wait(60), second.wait(60)) == (0, 0), second.describe()
+    assert "trainer 0" in first.out
+    assert "[reader0]:reader 1" in second.out
+    assert "ROLE_RANK and ROLE_WORLD_SIZE count the workers of all nodes" in second.err
+
+
 def test_with_static_ranks_every_node_ends_as_the_job_does(start, tmp_path):
     (tmp_path / "t.py").write_text("import os, sys; sys.exit(7 * (os.environ['RANK'] == '2'))")
     order = {"host2": 2, "host1": 0, "host3": 1}

@@ -45,6 +45,7 @@ def test_a_node_of_the_same_user_that_means_the_job_is_let_in(node):
         (replace(NODE, user="bob", job_id="123"), "another user's"),
         (replace(NODE, user="", uid=1001), "another user's"),
         (replace(NODE, programs={"default": "serve"}), "node2 runs the program 'serve'"),
+        (replace(NODE, programs={"server": "serve"}), "node2 runs the program 'serve'"),
     ],
 )
 def test_another_user_or_program_needs_the_key(node, words):

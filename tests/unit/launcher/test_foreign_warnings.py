@@ -28,6 +28,9 @@ def collect_warnings(tmp_path, caplog):
         ("--num_gpus 2 train.py", "", True),
         ("--num_gpus 2 train.py --local_rank=${local_rank}", "", False),
         ("--include localhost:0,1 train.py", FOR_DEEPSPEED, True),
+        ("--hostfile hosts train.py --deepspeed zero3.json", "", True),
+        ("--hostfile hosts train.py", "", False),
+        ("--as-deepspeed --num_gpus 2 train.py", FOR_DEEPSPEED, False),
         ("--module train", FOR_DEEPSPEED, True),
         ("--num_gpus 2 --no_local_rank train.py", FOR_DEEPSPEED, False),
         ("-n 2 train.py", FOR_DEEPSPEED + "os.environ['LOCAL_RANK']", False),
@@ -40,6 +43,15 @@ def collect_warnings(tmp_path, caplog):
 )
 def test_a_script_that_expects_local_rank_is_told(collect_warnings, line, source, is_warned):
     assert ("--local_rank" in collect_warnings(line, source)) == is_warned
+
+
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [("-H hosts", True), ("-H hosts --env-file .deepspeed_env", False), ("", False)],
+)
+def test_deepspeeds_file_of_variables_is_named(collect_warnings, tmp_path, options, is_warned):
+    (tmp_path / ".deepspeed_env").write_text("A=1")
+    assert ("--env-file" in collect_warnings(f"--as-deepspeed {options} train.py")) == is_warned
 
 
 def test_an_option_without_effect_is_named(collect_warnings):

@@ -74,13 +74,16 @@ def test_the_table_of_abbreviations_knows_every_option():
         ("--rdzv-backend c10d --node-rank 3", "--rdzv-backend c10d"),
         ("-t 0:1,0:2", "-t 0:2"),
         ("--run-path --no-python -m", ""),
-        ("--role gpu-17:", "--log-prefix [gpu-17:${local_rank}]:"),
-        ("--role 17: --no-tag-output", "--no-tag-output"),
         ("--log-line-prefix-template ${hostname}$x$rank:", "--log-prefix ${host}$$x${rank}:"),
     ],
 )
 def test_a_line_of_torchrun_means_the_same_as_a_plain_one(line, plain_line):
     assert parse(f"{line} t.py") == parse(f"{plain_line} t.py")
+
+
+def test_a_role_that_is_no_name_labels_the_workers_of_the_default_role():
+    (launch,) = prepare_plan(parse("--role gpu-17: t.py"), Facts("job")).launches
+    assert (launch.info.role, launch.env["ROLE_NAME"]) == ("default", "gpu-17:")
 
 
 def test_any_text_gives_a_job_id_of_its_own_that_can_name_a_folder():

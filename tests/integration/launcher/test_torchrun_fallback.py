@@ -1,0 +1,29 @@
+"""Our command `torchrun` leaves to torch's what it cannot run."""
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from runtime import launcher
+
+
+@pytest.mark.parametrize(
+    "option", ["--print-completion bash", "--nproc-per-node xpu", "--rdzv-backend etcd"]
+)
+def test_our_torchrun_hands_a_line_that_we_refuse_to_the_next_one(option, tmp_path):
+    stand_in = Path(launcher.__file__).parent / "torchrun-path" / "torchrun"
+    (tmp_path / "links").mkdir()
+    (tmp_path / "links" / "torchrun").symlink_to(stand_in)
+    (tmp_path / "torchrun").write_text('#!/bin/sh\necho "$@"\nexit 7\n')
+    (tmp_path / "torchrun").chmod(0o755)
+    env = {**os.environ, "PATH": f"{stand_in.parent}:{tmp_path}/links:{tmp_path}"}
+
+    argv = [sys.executable, "-m", "runtime.launch", "--as-torchrun", *option.split(), "t.py"]
+    process = subprocess.run(argv, env=env, capture_output=True, text=True)
+    assert (process.returncode, process.stdout) == (7, f"{option} t.py\n")
+    (line,) = process.stderr.splitlines()
+    assert f"{tmp_path}/torchrun takes over" in line
+    assert option.split()[0] in line

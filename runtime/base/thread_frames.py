@@ -1,15 +1,18 @@
-"""Get the frames that the threads of this process are running."""
+"""Get the frames that the threads of this process run, and the exceptions that they handle."""
 
 from __future__ import annotations
 
 import gc
 import sys
+from collections.abc import Callable
 from itertools import chain
 from operator import call
 from types import FrameType
-from typing import cast
+from typing import TypeVar, cast
 
 from runtime.base.private_names import PYTHON, Feature
+
+T = TypeVar("T")
 
 _THREAD_STACKS = Feature(
     "reading the stacks of threads",
@@ -23,17 +26,34 @@ def get_current_frames() -> dict[int, FrameType]:
     """Return the innermost frame of each thread."""
     if not _THREAD_STACKS.finds(sys, "_current_frames"):
         return {}
+    return _call_without_collector(sys._current_frames)
+
+
+def get_handled_errors() -> dict[int, BaseException]:
+    """Return the exception of each thread that is in an `except`, a `finally` or an `__exit__`."""
+    if not _THREAD_STACKS.finds(sys, "_current_exceptions"):
+        return {}
+    errors = {}
+    for thread, handled in _call_without_collector(sys._current_exceptions).items():
+        # Python 3.11 gives the triple of `sys.exc_info()`.
+        error: object = handled[1] if isinstance(handled, tuple) else handled
+        if isinstance(error, BaseException):
+            errors[thread] = error
+    return errors
+
+
+def _call_without_collector(read_threads: Callable[[], T]) -> T:
     if sys.version_info >= (3, 12):
-        return sys._current_frames()
+        return read_threads()
 
     # In Python 3.11 a garbage collection inside that call can deadlock (cpython#106883), so the
     # collector is turned off around it. No other thread may run meanwhile: it could find the
     # collector off, or turn it off itself. So lazy iterators make all calls from within C.
     steps_by_collector_state = {
-        True: (gc.disable, sys._current_frames, gc.enable),
-        False: (gc.disable, sys._current_frames, gc.disable),
+        True: (gc.disable, read_threads, gc.enable),
+        False: (gc.disable, read_threads, gc.disable),
     }
     collector_state = map(call, [gc.isenabled])
     steps = chain.from_iterable(map(steps_by_collector_state.__getitem__, collector_state))
     # The result holds this very frame. In a variable it would form a cycle, and keep all alive.
-    return cast("dict[int, FrameType]", tuple(map(call, steps))[1])
+    return cast("T", tuple(map(call, steps))[1])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from runtime.base.phrases import format_duration
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.looks import ChildLook, WorkerLook
@@ -79,6 +81,16 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
     )
     culprit.set_frames(frames)
     return culprit
+
+
+def describe_errors(strands: Iterable[Strand]) -> list[str]:
+    """Return notes on the first two exceptions that these strands are stuck with."""
+    names_by_error: dict[str, list[str]] = {}
+    for strand in strands:
+        for stack in (strand.own_stack, strand.stack):
+            if stack is not None and stack.error:
+                names_by_error.setdefault(stack.error, []).append(strand.worker.name)
+    return [f"{names[0]} {error}" for error, names in names_by_error.items()][:2]
 
 
 def trace_frames(strand: Strand) -> list[Frames]:

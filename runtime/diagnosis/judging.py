@@ -21,6 +21,7 @@ from runtime.diagnosis import stack_clues
 from runtime.diagnosis.collectives import Attendance, describe_input
 from runtime.diagnosis.culprits import (
     describe_culprit,
+    describe_errors,
     explain_missing_lines,
     find_sign_of_work,
     trace_frames,
@@ -298,7 +299,7 @@ class _StalledJob:
             summary=summary,
             roles=self._roles,
             seconds=self._seconds,
-            notes=notes[:1],
+            notes=[*describe_errors([*strands, *self._edges_by_strand]), *notes[:1]],
         )
 
     def _measure_stall(self) -> float:

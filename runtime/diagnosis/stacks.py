@@ -191,6 +191,8 @@ def _fold_threads(process: _ShownProcess, formatter: _FrameFormatter) -> dict[_S
     for stack in sort_by_interest(process.stacks):
         if formatter.full or stack.is_main or stack.holds_gil or runs_user_code(stack):
             lines = formatter.format_frames(stack.frames)
+            if stack.error:
+                lines = (stack.error, *lines)
             names_by_look[_name_kind(stack), stack.holds_gil, lines].append(stack.name)
     return {_ShownThreads(*look, len(names)): names[0] for look, names in names_by_look.items()}
 

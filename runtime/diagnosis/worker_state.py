@@ -71,6 +71,8 @@ class ThreadStack:
     is_task: bool = False
     holds_gil: bool = False
     """True only if the thread is known to hold the GIL."""
+    error: str = ""
+    """A phrase such as "is handling KeyError: 'x', raised at train.py:12", if there is an error."""
 
 
 @dataclass(frozen=True)

@@ -5,6 +5,7 @@ Threads of this package that only wait for work are left out, and so are its own
 
 from __future__ import annotations
 
+import os
 import sys
 import threading
 from collections.abc import Collection, Sequence
@@ -17,7 +18,7 @@ from runtime.base.private_names import PYTHON, Feature
 from runtime.base.program import PACKAGE_FOLDER
 from runtime.base.thread_frames import get_current_frames
 from runtime.diagnosis.worker_state import StackFrame, ThreadStack, trim_stack
-from runtime.worker.watcher import frames, hidden_threads
+from runtime.worker.watcher import frames, hidden_threads, thread_errors
 from runtime.worker.watcher.frames import Location
 from runtime.worker.watcher.source_lines import SourceLines
 
@@ -61,12 +62,14 @@ class StackReader:
         self._load_user_files([*locations_by_thread.values(), *task_names_by_locations])
 
         names = {thread.ident: thread.name for thread in threading.enumerate()}
+        errors = thread_errors.find_thread_errors()
         stacks = [
             ThreadStack(
                 name=names.get(thread, "a native thread"),
                 frames=self._describe_frames(locations),
                 thread=thread,
                 is_main=thread == main_thread,
+                error=self._describe_error(errors.get(thread)),
             )
             for thread, locations in locations_by_thread.items()
         ]
@@ -85,6 +88,13 @@ class StackReader:
                 self._load_user_files([[location]])
                 return self._describe_frame(location)
         return None
+
+    def _describe_error(self, error: thread_errors.ThreadError | None) -> str:
+        """Return "" for an error that has not reached the user's code, as a library's own retry."""
+        frame = self.find_user_frame(error.locations) if error else None
+        if error is None or frame is None:
+            return ""
+        return f"{error.text}, raised at {os.path.basename(frame.file)}:{frame.line}"
 
     def _is_user_file(self, file: str) -> bool:
         if file not in self._is_user_by_file:

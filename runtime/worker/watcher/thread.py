@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING
 from runtime.base import torch_versions
 from runtime.status import watcher_protocol
 from runtime.status.pulse import PULSE_INTERVAL_S, PulseCounters, PulseFile
-from runtime.worker.watcher import frames
+from runtime.worker.watcher import frames, thread_errors
 from runtime.worker.watcher.hidden_threads import HiddenThread, hide_again
 from runtime.worker.watcher.stack_signal import StackSignalHandler
 
@@ -47,6 +47,7 @@ _abandoned_pulse_files: list[PulseFile | None] = []
 def start_watcher(spec: WorkerSpec, phases: OpenPhases) -> Watcher | None:
     """Start the watcher of this process. If the system refuses that, warn and return None."""
     _turn_on_flight_recorder()
+    thread_errors.record_thread_deaths()
     if _has_something_to_count():
         # On the watcher's thread, the import would disturb a loop over `sys.modules`.
         import_answer_builder()

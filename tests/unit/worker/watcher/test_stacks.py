@@ -6,6 +6,7 @@ import linecache
 import os
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -13,6 +14,7 @@ from typing import Any
 from runtime.base.thread_frames import get_current_frames
 from runtime.base.threads import ThreadRunner
 from runtime.diagnosis.worker_state import ThreadStack
+from runtime.worker.watcher import thread_errors
 from runtime.worker.watcher.source_lines import SourceLines
 from runtime.worker.watcher.stacks import StackReader
 from tests.support.watchers import wait_for
@@ -104,3 +106,24 @@ def test_reading_frames_never_shows_another_thread_a_changed_collector() -> None
         sys.setprofile(None)
     assert threading.get_ident() in frames
     assert states == {gc.isenabled()}
+
+
+def test_a_stack_names_the_exception_that_its_thread_is_handling() -> None:
+    try:
+        raise MemoryError("no room\nfor the batch", object())
+    except MemoryError as error:
+        place = f"test_stacks.py:{traceback.extract_tb(error.__traceback__)[0].lineno}"
+        assert read_stacks()[0].error == f"is handling MemoryError: no room, raised at {place}"
+    assert read_stacks()[0].error == ""
+
+
+def test_the_main_stack_names_the_exception_of_a_dead_thread(monkeypatch) -> None:
+    printed: list[object] = []
+    monkeypatch.setattr(threading, "excepthook", printed.append)
+    monkeypatch.setattr(thread_errors, "_thread_deaths", [])
+    thread_errors.record_thread_deaths()
+    thread = threading.Thread(target=lambda: {}["label"], name="prefetch")
+    thread.start()
+    thread.join()
+    assert read_stacks()[0].error.startswith("has lost its thread prefetch to KeyError: label, ")
+    assert len(printed) == 1

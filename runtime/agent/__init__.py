@@ -31,6 +31,7 @@ The workers of this host:
 
 What the workers are doing:
     inspector.py            samples this host's workers, which `inspected.py` declares
+    wrapped_pythons.py      finds the Python behind a worker's shell script
     worker_looks.py         looks at one worker; `child_looks.py` looks at its children
     watcher_client.py       asks a worker's watcher
     outside_stacks.py       reads stacks with py-spy; `signal_stacks.py` gets them by a signal

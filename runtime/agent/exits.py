@@ -1,4 +1,4 @@
-"""Collect what `waitpid` does not tell about a worker's death, from its error file and /proc."""
+"""Collect what `waitpid` does not tell about a worker's death, from its files and /proc."""
 
 from __future__ import annotations
 
@@ -8,17 +8,19 @@ import logging
 import os
 import struct
 import time
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
 
-from runtime.base.messages import decode, encode
-from runtime.control.failures import Death
+from runtime.base.messages import Payload, decode, encode
+from runtime.control.failures import Death, is_rank_missing_in, put_real_error_first
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.errors import WireError
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable
+from runtime.processes.jobdir import locate_exit_note
 from runtime.processes.proctable import ProcessInfo
 from runtime.processes.spawn import ExitStatus
 
@@ -34,6 +36,14 @@ _MSGPACK_INTEGER_RANGE = range(-(1 << 63), 1 << 64)
 _PIDFD_GET_INFO = 0xC040FF0B
 _PIDFD_INFO_STRUCT = struct.Struct("=Q52xi")
 _PIDFD_INFO_EXIT = 8
+
+
+class _FirstError(Payload, omit_defaults=False):
+    """The exception with which a chain of exceptions has begun."""
+
+    type: str
+    message: str
+    frames: list[StackFrame]
 
 
 def read_wall_clock() -> float:
@@ -129,7 +139,10 @@ def add_error_file(death: Death, path: str) -> Death:
             error["details"] = _select_known_error_details(details)
         with suppress(WireError):  # The worker's own frames, if this package has written the file.
             error["frames"] = encode(decode(record.get("frames"), list[StackFrame]))
-        death = replace(death, error=error, step=_read_training_step(record.get("step")))
+        with suppress(WireError):
+            error["first"] = encode(decode(record.get("first"), _FirstError))
+        step = _read_training_step(record.get("step"))
+        death = replace(death, error=put_real_error_first(error), step=step)
 
         if "monotonic" in record:
             return _backdate_death_to_error(death, float(record["monotonic"]))
@@ -143,6 +156,29 @@ def add_error_file(death: Death, path: str) -> Death:
     except (OSError, ValueError, TypeError, KeyError, AttributeError) as problem:
         logger.warning("cannot read %s: %s", path, problem)
         return death
+
+
+def add_exit_note(death: Death, address: str) -> Death:
+    """Return `death` with the exit note of the worker at `address`, and remove that note."""
+    path = locate_exit_note(address)
+    try:
+        with open(path, "rb") as file:
+            note = json.load(file)
+        os.unlink(path)
+    except (OSError, ValueError):  # It has left none, or was killed while it wrote it.
+        return death
+    death = replace(death, exit_trace=put_real_error_first(note["trace"]))
+    if note["code"] != death.exit_code:
+        return death  # Something else has ended it after all, such as a kill.
+    return _backdate_death_to_error(death, note["monotonic"])
+
+
+def add_abort_message(death: Death, last_lines: Sequence[str]) -> Death:
+    """Return `death` with the line in which NCCL or gloo has aborted for want of another rank."""
+    for line in reversed(last_lines):
+        if is_rank_missing_in(line) and not death.exception:
+            return replace(death, exit_trace={"type": "", "message": line})
+    return death
 
 
 def _select_known_error_details(details: dict[str, Any]) -> dict[str, Any]:

@@ -23,6 +23,7 @@ from runtime.agent.exits import read_wall_clock
 from runtime.agent.inspected import InspectedWorker, WorkerOwner
 from runtime.agent.outside_stacks import OutsideStackReader, read_process_state
 from runtime.agent.worker_looks import look_at_worker, look_through_watcher
+from runtime.agent.wrapped_pythons import find_watched_python
 from runtime.base import aio
 from runtime.base.messages import decode, encode
 from runtime.calls.endpoint import Endpoint
@@ -53,12 +54,12 @@ class HostInspector(aio.Service):
         super().__init__("inspector")
         self._owner = owner
         self._clock = AwakeClock()
-        self._trackers: dict[str, ActivityTracker] = {}
-        """The tracker of each running process, by its peer name."""
+        self._trackers: dict[tuple[str, int], ActivityTracker] = {}
+        """The tracker of each running process, by its peer name and its pid."""
         self._sampling_paused_until = 0.0
         self._stack_reader = OutsideStackReader()
         self._work_under_way: dict[tuple[str, ...], asyncio.Task[Any]] = {}
-        """By the kind of work and the peer names of its workers, the task that is doing it."""
+        """By the kind of work and the addresses of its workers, the task that is doing it."""
         endpoint.export(look_messages.METHOD, self._serve_request)
 
     async def _on_start(self) -> None:
@@ -122,10 +123,10 @@ class HostInspector(aio.Service):
 
         trackers = {}
         sampled = []
-        for worker in self._owner.list_inspected_workers():
-            known_tracker = self._trackers.get(worker.spec.peer)
+        for worker in self._list_workers():
+            known_tracker = self._trackers.get((worker.spec.peer, worker.pid))
             tracker = known_tracker or self._make_tracker(worker)
-            trackers[worker.spec.peer] = tracker
+            trackers[worker.spec.peer, worker.pid] = tracker
             if known_tracker is None or not is_paused:
                 tracker.add(_take_sample(worker))
             sampled.append((worker, tracker.describe()))
@@ -135,6 +136,9 @@ class HostInspector(aio.Service):
             used_s = time.thread_time() - cpu_s_before
             self._sampling_paused_until = time.monotonic() + _PAUSE_PER_SAMPLING_SECOND * used_s
         return sampled
+
+    def _list_workers(self) -> list[InspectedWorker]:
+        return [find_watched_python(worker) for worker in self._owner.list_inspected_workers()]
 
     def _make_tracker(self, worker: InspectedWorker) -> ActivityTracker:
         info = worker.spec.info
@@ -168,7 +172,7 @@ class HostInspector(aio.Service):
         If this kind of work is under way for the same workers, wait for that instead. So looks that
         overlap share their answers, and never signal a worker at the same time.
         """
-        key = (kind, *(worker.spec.peer for worker in workers))
+        key = (kind, *(worker.spec.address for worker in workers))
 
         async def run() -> T | None:
             try:
@@ -187,7 +191,7 @@ class HostInspector(aio.Service):
 
     async def _collect_arrivals(self, max_count: int) -> dict[str, list[Arrivals]]:
         """Ask all watchers at once, and leave out the workers whose watchers do not answer."""
-        specs = [worker.spec for worker in self._owner.list_inspected_workers()]
+        specs = [worker.spec for worker in self._list_workers()]
         questions = [watcher_client.fetch_arrivals(spec, _ARRIVALS_TIMEOUT_S) for spec in specs]
         answers = await asyncio.gather(*questions)
         return {

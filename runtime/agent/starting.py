@@ -43,7 +43,7 @@ from runtime.processes.starter import NewWorker, Starter, close_streams
 from runtime.transport.arena import ArenaTable
 
 _PYTHON_WORKER_ENTRY_POINT = "runtime.worker.main:main"
-_EXEC_PROGRAM_ENTRY_POINT = "runtime.processes.child:exec_program"
+_EXEC_PROGRAM_ENTRY_POINT = "runtime.worker.wrapped:exec_program"
 _LOOPBACK = "127.0.0.1"
 
 _ARENA_SLOT_COUNT = 256
@@ -339,16 +339,12 @@ def _add_python_folder_to_path(env: dict[str, str], role: RoleSpec) -> dict[str,
 
 def _make_child_spec(spec: WorkerSpec) -> child.ChildSpec:
     """Return the instructions with which a new process becomes this worker."""
-    argument: object
+    function = _PYTHON_WORKER_ENTRY_POINT
     if spec.entry.form == "program":
         function = _EXEC_PROGRAM_ENTRY_POINT
-        argument = (spec.entry.target, *spec.entry.args)
-    else:
-        function = _PYTHON_WORKER_ENTRY_POINT
-        argument = spec
     return child.ChildSpec(
         function=function,
-        argument=pickle.dumps(argument, protocol=5),
+        argument=pickle.dumps(spec, protocol=5),
         env=dict(spec.env),
         workdir=spec.workdir,
         agent_pid=spec.agent_pid,

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from runtime.agent.exits import is_exiting
+from runtime.agent.exits import add_abort_message, add_exit_note, is_exiting
 from runtime.control.failures import Death
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
@@ -105,7 +105,7 @@ class SupervisedProcess:
         ended_early = is_server and has_exited_well and not self.dismissed
         if ended_early:
             evidence = "a server must run until it is stopped"
-        return Death(
+        death = Death(
             info.name,
             info.role,
             info.rank,
@@ -120,6 +120,10 @@ class SupervisedProcess:
             host_time=host_time,
             ended_early=ended_early,
         )
+        death = add_exit_note(death, self.spec.address)
+        if death.exit_code == 128 + signal.SIGABRT:
+            death = add_abort_message(death, self.capture.list_last_lines())
+        return death
 
     def has_ended_after_stop(self, death: Death) -> bool:
         """Return whether the process raised or died only after the stop had reached it."""

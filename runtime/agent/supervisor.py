@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from runtime.agent import wrapped_pythons
 from runtime.agent.exits import (
     add_error_file,
     explain_memory_excess,
@@ -306,6 +307,8 @@ class Supervisor(aio.Service):
             self._history.note_start(spec, pid)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
+            if spec.entry.form == "program" and role.drives and spec.info.rank == 0:
+                self.spawn(self._warn_if_unwatched(process), f"watcher of {name}")
             # The ranks of an elastic role form one server, at which only rank 0 listens.
             if role_spec.is_server and (role_spec.kind == "simple" or spec.info.rank == 0):
                 process.health_watch = self._watch_server(spec)
@@ -417,6 +420,13 @@ class Supervisor(aio.Service):
             self._processes[name].kill()
         elif name in self._start_tasks:
             self._start_tasks[name].cancel()
+
+    async def _warn_if_unwatched(self, process: SupervisedProcess) -> None:
+        await asyncio.sleep(wrapped_pythons.UNWATCHED_AFTER_S)
+        worker = InspectedWorker(process.spec, process.exit_watcher.pid, process.started_at)
+        is_running = process.exit_watcher.exit is None and not process.dismissed
+        if is_running and wrapped_pythons.find_watched_python(worker) is worker:
+            self._warn_user(wrapped_pythons.UNWATCHED_WARNING.format(name=process.spec.info.name))
 
     def _warn_user(self, text: str) -> None:
         self._send_event(MessageEvent(text))

@@ -3,17 +3,21 @@
 The clocks of two hosts are never compared. Deaths are ordered by this evidence:
 
 1. Their kind. A lost host or a kill explains the errors of others, and is not caused by them. An
-   error that only reports another worker's death (`PeerLostError` and the like) comes last.
+   error that only says that another worker is gone or has not come, a *consequence*, comes last.
 2. On one host, that host's monotonic clock. The moment of raising counts, since a worker that
    raised first may well exit last.
 3. Between hosts, when the reports reached the master, less how old each failure was by then.
+
+If the first is a consequence, its cause is looked for among the workers that it names, and then
+among the *suspects*: workers that have ended without a failure of their own.
 """
 
 from __future__ import annotations
 
+import re
 import signal
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any
 
@@ -39,6 +43,23 @@ such a death may be the cause of other deaths or their consequence.
 """
 _PEER_DEATH_ERRORS = ("PeerLostError", "BarrierBroken", "WorkerFailureError")
 """The errors that only report the death of another worker."""
+_RANK_MISSING_PATTERN = re.compile(
+    # gloo
+    r"Connection closed by peer|gloo.*(Connection reset by peer|Broken pipe|Socket.* closed)"
+    r"|Timed out waiting \d+ms for|Application timeout caused pair closure|pass monitoredBarrier"
+    # NCCL
+    r"|ncclRemoteError|remote process exited|Connection closed by remote peer"
+    r"|Watchdog caught collective operation timeout"
+    # TCPStore
+    r"|Connection was likely closed|DistNetworkError: (Connection reset by peer|Broken pipe)"
+    r"|wait timeout after \d+ms|waiting for clients"
+)
+"""How torch says that another rank is gone or has not come. Most are a plain `RuntimeError`."""
+_SERVER_MISSING_PATTERN = re.compile(
+    r"Connect\w*Error|Disconnected|BrokenPipeError|RemoteProtocolError|ReadError|IncompleteRead"
+    r"|ClientPayloadError|StatusCode\.UNAVAILABLE"
+)
+"""How sockets and the clients of HTTP and gRPC say that a server is gone, in the job or not."""
 
 
 class DeathKind(IntEnum):
@@ -50,6 +71,18 @@ class DeathKind(IntEnum):
     KILLED = 1
     FAILED = 2
     CONSEQUENCE = 3
+
+
+class Suspicion(IntEnum):
+    """The ways in which a worker that has not failed may have made others fail, likeliest first."""
+
+    NONE = 0
+    HAD_ERROR = 1
+    """It was stopped after an exception, or has turned one into exit code 0."""
+    LEFT = 2
+    """It has ended with code 0 by itself."""
+    ELSEWHERE = 3
+    """The stop found it in its own code, and so not in a collective."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +110,7 @@ class Death:
     """What it has raised: the "type", the "message" and the "traceback".
 
     "final" is set if no restart would help. "blames" names the actors whose deaths it reports.
+    "first" is the exception with which a chain of them has begun.
     """
     step: int | None = None
     """The last training step that the worker has reported."""
@@ -99,7 +133,15 @@ class Death:
     victim_of: str = ""
     """The hung worker for which this one has waited until it gave up."""
     ended_early: bool = False
-    """Whether a server has exited with code 0 though nobody had asked it to stop."""
+    """Whether its end counts as a failure, whatever its code: it is a server that nobody had asked
+    to stop, or a suspect that is named as the cause.
+    """
+    exit_trace: dict[str, Any] = field(default_factory=dict)
+    """Without an `error`, the exception that its exit has hidden, in the same form.
+
+    If there was none, the "type" is empty, and the "traceback" leads to the exit.
+    """
+    suspicion: int = Suspicion.NONE
 
     @classmethod
     def from_dict(cls, message: Mapping[str, Any]) -> Death:
@@ -110,11 +152,16 @@ class Death:
     def exit_code(self) -> int:
         """Return the exit code as a shell gives it, with 128 added to the number of a signal.
 
-        A server that has ended early has failed, so it counts as 1.
+        A worker that has ended early has failed, so it counts as 1.
         """
         if self.ended_early:
             return 1
         return 128 + self.signal if self.signal else self.code
+
+    @property
+    def exception(self) -> dict[str, Any]:
+        """Return the `error`, or the exception that the exit has hidden. It is empty if neither."""
+        return self.error or (self.exit_trace if self.exit_trace.get("type") else {})
 
     @property
     def is_final(self) -> bool:
@@ -156,7 +203,19 @@ class Death:
     @property
     def is_consequence(self) -> bool:
         """Return whether the worker's error only reports that another worker has died or hangs."""
-        return bool(self.victim_of) or self._error_class_name in _PEER_DEATH_ERRORS
+        names_others = bool(self.victim_of or self.exception.get("blames"))
+        return names_others or self.misses_rank or self._error_class_name in _PEER_DEATH_ERRORS
+
+    @property
+    def misses_rank(self) -> bool:
+        """Return whether torch has said that another rank is gone or has not come."""
+        return any(map(is_rank_missing_in, _list_messages(self.error or self.exit_trace)))
+
+    @property
+    def misses_server(self) -> bool:
+        """Return whether a connection to a server has broken or was refused."""
+        headlines = [message.partition("\n")[0] for message in _list_messages(self.exception)]
+        return any(map(_SERVER_MISSING_PATTERN.search, headlines))
 
     @property
     def kind(self) -> DeathKind:
@@ -176,7 +235,28 @@ class Death:
 
     def blames(self, name: str) -> bool:
         """Return whether the worker's error follows from a death or a hang of the actor `name`."""
-        return name == self.victim_of or name in self.error.get("blames", ())
+        return name == self.victim_of or name in self.exception.get("blames", ())
+
+
+def is_rank_missing_in(message: str) -> bool:
+    """Return whether a message of torch says that another rank is gone or has not come."""
+    return _RANK_MISSING_PATTERN.search(message) is not None
+
+
+def _list_messages(error: Mapping[str, Any]) -> list[str]:
+    """Return the messages of the last and the first exception of a chain."""
+    return [str(each.get("message", "")) for each in (error, error.get("first", {}))]
+
+
+def put_real_error_first(error: dict[str, Any]) -> dict[str, Any]:
+    """Return the first exception of a chain in place of a last one that only misses a rank.
+
+    That is how a barrier in a `finally` ends. The traceback still has both.
+    """
+    last_message, first_message = _list_messages(error)
+    if not first_message or not is_rank_missing_in(last_message):
+        return error
+    return {name: value for name, value in error.items() if name != "first"} | dict(error["first"])
 
 
 def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
@@ -193,7 +273,7 @@ def sort_causes_first(failures: Sequence[Death]) -> list[Death]:
         moment = death.job_time
         if death.host_time is not None:
             moment = death.host_time + offsets[death.host]
-        if not death.error:
+        if not death.error and not death.exit_trace:
             moment -= EXIT_HEAD_START_S
         return death.kind, moment
 
@@ -211,13 +291,49 @@ def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death |
     While a death only reports that of another actor, follow it from consequence to cause.
     """
     death = find_first_failure(current)
+    failures = [other for other in known if not other.suspicion]
     visited: list[Death] = []
     while death is not None and death.is_consequence:
         visited.append(death)
-        causes = [other for other in known if other not in visited and death.blames(other.name)]
+        causes = [other for other in failures if other not in visited and death.blames(other.name)]
         if not causes:
             break
         # Of several deaths of the blamed actor, take the last one before this death.
         earlier_causes = [cause for cause in causes if cause.job_time <= death.job_time]
         death = earlier_causes[-1] if earlier_causes else causes[0]
-    return death
+    if death is None:
+        return None
+
+    # A server closes its connections before it exits, so its clients may well fail first.
+    if death.kind is DeathKind.FAILED and death.misses_server:
+        for other in sort_causes_first(current):
+            if other.role != death.role and not other.is_consequence and not other.misses_server:
+                return other
+    return find_suspect(death, known) or death
+
+
+def find_suspect(victim: Death, known: Sequence[Death]) -> Death | None:
+    """Return the suspect that explains the victim's broken connection or timeout, as a failure."""
+    if victim.kind < DeathKind.FAILED:
+        return None
+    suspects = [death for death in known if death.suspicion]
+    if victim.misses_rank:
+        suspects = [death for death in suspects if death.role == victim.role]
+    elif victim.misses_server:
+        suspects = [
+            death
+            for death in suspects
+            if death.role != victim.role and death.exception and not death.misses_server
+        ]
+    else:
+        return None
+    if not suspects:
+        return None
+
+    suspect, *others = sorted(suspects, key=lambda death: (death.suspicion, death.job_time))
+    if suspect.suspicion == Suspicion.ELSEWHERE and others:
+        return None  # Nothing tells which of them the victim has missed.
+    evidence = f"{victim.name} failed for want of it"
+    if suspect.suspicion == Suspicion.LEFT:
+        evidence = f"it left while {victim.name} still needed it"
+    return replace(suspect, ended_early=True, recovered=False, evidence=evidence)

@@ -83,6 +83,11 @@ def locate_arena_socket(job_dir: str) -> str:
     return f"{job_dir}/arena"
 
 
+def locate_exit_note(address: str) -> str:
+    """Return the path of the note that `worker/exit_note.py` writes for the worker at `address`."""
+    return address.removeprefix("ipc://") + ".exit"
+
+
 def locate_stop_note(address: str) -> str:
     """Return the path of the stop note for the worker that listens at `address`.
 

@@ -11,6 +11,7 @@ import re
 from collections import deque
 from collections.abc import Callable
 
+from runtime.base.user_code import is_user_file
 from runtime.processes.screen import Screen, remove_escape_sequences
 
 BARS_SUFFIX = ".bars"
@@ -29,9 +30,10 @@ _TAIL_BYTES = 64 * 1024
 
 _CRASH_HEADLINE = "Fatal Python error: "
 """With this, `faulthandler` begins its dump of all threads' stacks when a process crashes."""
-_CRASH_DUMP_PREFIXES = ("Thread 0x", "Current thread", "Extension modules: ", " ")
-"""How the other lines of that dump begin. Frames are indented."""
 _CRASHED_THREAD_HEADLINE = "Current thread 0x"
+_THREAD_HEADLINES = (_CRASHED_THREAD_HEADLINE, "Thread 0x")
+_MODULES_HEADLINE = "Extension modules: "
+_NATIVE_FRAME_PREFIX = "frame #"
 _MAX_CRASH_FRAMES = 12
 _MORE_FRAMES_MARK = "  ... (the log has the other frames)"
 
@@ -171,24 +173,42 @@ class OutputTail:
 def _shorten_crash_dump(lines: list[str]) -> list[str]:
     """Keep only the headline of a crash's dump and the innermost frames of the crashed thread.
 
-    The rest would displace these, and the library's own message above them, from a report.
+    The rest would displace these, and the library's own message above them, from a report. So would
+    the C++ frames that torch prints below its message.
     """
-    kept = []
-    is_in_dump = False
-    frames_to_keep = 0
-    for line in lines:
-        if not is_in_dump or not line.startswith(_CRASH_DUMP_PREFIXES):
-            is_in_dump = line.startswith(_CRASH_HEADLINE)
-            kept.append(line)
-        elif line.startswith(_CRASHED_THREAD_HEADLINE):
-            frames_to_keep = _MAX_CRASH_FRAMES + 1
-            kept.append(line)
-        elif not line.startswith(" "):
-            frames_to_keep = 0
-        elif frames_to_keep > 0:
-            frames_to_keep -= 1
-            kept.append(line if frames_to_keep else _MORE_FRAMES_MARK)
-    return kept
+    headlines = [index for index, line in enumerate(lines) if line.startswith(_CRASH_HEADLINE)]
+    if not headlines:
+        return lines
+    dump_start = headlines[-1] + 1
+    above = [line for line in lines[:dump_start] if not line.startswith(_NATIVE_FRAME_PREFIX)]
+
+    threads: list[list[str]] = []
+    below = []
+    for line in lines[dump_start:]:
+        if line.startswith(_THREAD_HEADLINES):
+            threads.append([line])
+        elif line.startswith(" ") and threads and not below:
+            threads[-1].append(line)
+        elif not line.startswith(_MODULES_HEADLINE):
+            below.append(line)
+    if not threads:
+        return [*above, *below]
+
+    # A thread that runs no Python is not listed. Then the main thread, the last, tells the most.
+    crashed = [thread for thread in threads if thread[0].startswith(_CRASHED_THREAD_HEADLINE)]
+    headline, *frames = (crashed or threads)[-1]
+    shown = frames[:_MAX_CRASH_FRAMES]
+    if len(frames) > len(shown):
+        shown.append(_MORE_FRAMES_MARK)
+        # The user's own line may lie far out, behind the frames of libraries.
+        own_frames = [frame for frame in frames if _is_user_frame(frame)]
+        shown += [frame for frame in own_frames[:1] if frame not in shown]
+    return [*above, headline, *shown, *below]
+
+
+def _is_user_frame(line: str) -> bool:
+    file = line.partition('File "')[2].partition('"')[0]
+    return is_user_file(file)
 
 
 def _apply_carriage_returns(line: bytes) -> bytes:

@@ -97,10 +97,11 @@ def _blame_failure(failure: Death) -> Culprit:
             culprit.line = int(line)
         return culprit
 
-    cause = describe_cause(failure) if failure.error else failure.cause
+    cause = describe_cause(failure) if failure.exception else failure.cause
     culprit.detail = "; ".join(filter(None, (cause, failure.evidence)))
+    frames = (failure.error or failure.exit_trace).get("frames", ())
     with suppress(WireError):
-        culprit.set_frames(decode(failure.error.get("frames", ()), tuple[StackFrame, ...]))
+        culprit.set_frames(decode(frames, tuple[StackFrame, ...]))
     return culprit
 
 
@@ -109,7 +110,7 @@ def _name_end_state(failure: Death) -> str:
         return "hung"
     if failure.lost:
         return "lost"
-    if failure.error:
+    if failure.exception:
         return "crashed"
     if not failure.pid:
         return "not started"

@@ -7,6 +7,7 @@ never bury the cause. The short messages about restarts and stops are here, too.
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import sys
@@ -17,7 +18,7 @@ from typing import TYPE_CHECKING
 
 from runtime.base.columns import clip, count_columns, sanitize, wrap
 from runtime.base.phrases import format_count
-from runtime.control.failures import Death
+from runtime.control.failures import STOPPED, Death
 from runtime.errors import join_names
 
 if TYPE_CHECKING:
@@ -32,6 +33,10 @@ _MAX_TRACEBACK_LINES = 60
 _MAX_LAST_OUTPUT_LINES = 20
 _MAX_LINE_LENGTH = 2000
 _MAX_CAUSE_WIDTH = 200
+_UNKNOWN_CAUSE_NOTE = (
+    "this only says that another rank was gone or did not come, so the cause lies in that rank or "
+    "in the network"
+)
 _HINT_BY_SIGNAL = {
     int(signal.SIGKILL): "killed from outside, or by the kernel for want of memory",
     int(signal.SIGSEGV): "invalid memory access in native code",
@@ -94,6 +99,15 @@ def describe_cause(failure: Death) -> str:
     """Describe briefly how a worker ended, such as "KeyError: 'x'", "exit code 3" or "SIGKILL"."""
     if failure.error:
         return clip(_summarize_exception(failure.error), _MAX_CAUSE_WIDTH)
+    if failure.exception:
+        exception = clip(_summarize_exception(failure.exception), _MAX_CAUSE_WIDTH)
+        return f"{exception}, then {_describe_exit(failure)}"
+    return _describe_exit(failure)
+
+
+def _describe_exit(failure: Death) -> str:
+    if failure.suspicion and failure.code == STOPPED:
+        return "stopped with the others"
     if failure.signal or not failure.pid or failure.hung_at is not None:
         return failure.cause
     # A shell exits with 128 + n when signal n has killed its child.
@@ -117,7 +131,7 @@ def describe_restart(restart: ActorsRestarting) -> str:
     failure = restart.failure
     if failure is None:
         return f"restarting {workers} on {join_names(restart.hosts, 4)}"
-    cause = describe_cause(failure) if failure.error else failure.cause
+    cause = describe_cause(failure) if failure.exception or failure.suspicion else failure.cause
     reason = "; ".join(filter(None, (cause, failure.evidence)))
     return (
         f"{failure.name} failed ({reason}): restarting {workers}, "
@@ -180,21 +194,35 @@ def _format_first_failure(failure: Death, width: int) -> list[str]:
     lines = _format_field("first", place, width)
 
     exception = ""
-    if failure.error:
-        exception = _summarize_exception(failure.error)
+    if failure.exception:
+        exception = _summarize_exception(failure.exception)
         lines.append(_prefix_with_label("cause", _format_unwrapped_line(exception)))
-        if failure.signal:
+        if "first" in failure.exception:
+            lines.append(_prefix_with_label("began with", _describe_first_error(failure)))
+        if failure.signal or not failure.error:
             lines += _format_field("then", _explain_exit(failure), width)
     else:
         lines += _format_field("cause", _explain_exit(failure), width)
+    if failure.misses_rank:
+        lines += _format_field("note", _UNKNOWN_CAUSE_NOTE, width)
 
     # The traceback ends with the exception, which the line "cause" has shown already.
-    traceback = failure.error.get("traceback", "").rstrip()
+    traceback = (failure.error or failure.exit_trace).get("traceback", "").rstrip()
     if traceback not in exception:
         frames = traceback.removesuffix(f"\n{exception}")
         lines += _format_block("traceback", _shorten_traceback(frames))
     last_lines = _drop_traceback_lines(failure.last_lines, traceback)
     return lines + _format_block("last lines", _shorten_last_output_lines(last_lines))
+
+
+def _describe_first_error(failure: Death) -> str:
+    """Describe the exception with which a chain has begun. A long traceback may leave it out."""
+    first = failure.exception["first"]
+    text = clip(_summarize_exception(first), _MAX_CAUSE_WIDTH)
+    if first["frames"]:
+        innermost = first["frames"][0]
+        text += f", at {os.path.basename(innermost['file'])}:{innermost['line']}"
+    return sanitize(text)
 
 
 def _format_later_failures(failures: Sequence[Death], width: int) -> list[str]:
@@ -228,7 +256,7 @@ def _explain_exit(failure: Death) -> str:
 
     Add what the agent has found out about the cause, or else the usual cause of the signal.
     """
-    explanation = describe_cause(failure)
+    explanation = _describe_exit(failure)
     # An agent that kills a worker, as at its memory limit, gives a cause of its own.
     has_own_cause = failure.signal == signal.SIGKILL and failure.cause != signal.SIGKILL.name
     if failure.signal and failure.hung_at is None and not has_own_cause:

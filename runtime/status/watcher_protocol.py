@@ -44,6 +44,14 @@ def locate_stack_file(spec: WorkerSpec) -> str:
     return spec.address.removeprefix("ipc://") + ".stack"
 
 
+def locate_wrapped_pythons(spec: WorkerSpec) -> str:
+    """Return the folder for the watchers of the Pythons that a worker's program starts.
+
+    Each holds a lock on the file that is named by its pid, and uses that path as its address.
+    """
+    return spec.address.removeprefix("ipc://") + ".py"
+
+
 def encode_answer(answer: WorkerState | list[Arrivals]) -> bytes:
     """Encode a watcher's answer. A lone surrogate in a text becomes a question mark."""
     text = json.dumps(answer, default=_convert_record_to_dict, ensure_ascii=False)

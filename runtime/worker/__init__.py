@@ -15,7 +15,10 @@ Begin with `main.py`, which follows a worker from its start to its exit code.
     watcher           tells the agent what the worker is doing, for when the job hangs
     debugging         makes `breakpoint()` and `input()` work
     error_report      prints the program's error, and writes it down for the agent
+    exit_note         writes down an exit without an error, and the exception that it hides
     finalization      does what the interpreter does at a normal exit
+
+Behind a shell script or another command, `wrapped.py` gives each Python only a watcher.
 
 A rank that torchrun, srun or mpirun has started becomes a worker in `embedded.py`, with the help of
 `torchrun_env`, `store_rendezvous`, `embedded_plan` and `embedded_agent`.

@@ -67,34 +67,28 @@ def report_error(
     `step` is the last one that the worker has reported. `is_final` says that no restart would help.
     """
     failed_at = time.monotonic()
+    spec = context.get_identity()
+    description = describe_error(error, spec.entry.target if spec else "")
     if isinstance(error, SystemExit):
-        message = f"{error.code}"
-        full_text = message
+        description["message"] = f"{error.code}"
+        description["traceback"] = f"{error.code}"
         with contextlib.suppress(OSError, ValueError):  # stderr may be closed
-            print(message, file=sys.stderr)  # noqa: T201 - as Python does for sys.exit("text")
+            print(error.code, file=sys.stderr)  # noqa: T201 - as Python does for sys.exit("text")
     else:
         for linked_error in program.walk_errors(error):
             linked_error.__traceback__ = trim_traceback(linked_error)
-        message = "".join(traceback.format_exception_only(error)).strip()
-        full_text = "".join(traceback.format_exception(error))
         _print_uncaught_error(error)
     if not error_file:
         return
 
-    error_type = type(error)
     timestamp = int(datetime.now(UTC).timestamp())
-    record: dict[str, Any] = {
+    extra_info = {"py_callstack": description.pop("traceback"), "timestamp": str(timestamp)}
+    record: dict[str, Any] = description | {
         # This part has the shape of torchelastic's file, which tools around torchrun read.
-        "message": {
-            "message": message,
-            "extraInfo": {"py_callstack": full_text, "timestamp": str(timestamp)},
-        },
-        "type": f"{error_type.__module__}.{error_type.__qualname__}".removeprefix("builtins."),
+        "message": {"message": description["message"], "extraInfo": extra_info},
         "step": step,
         "final": is_final,
         "monotonic": failed_at,
-        "blames": list_blamed_workers(error),
-        "frames": _list_user_frames(error),
     }
     if isinstance(error, RendezvousError) and getattr(error, "details", None):
         record["details"] = error.details
@@ -107,7 +101,54 @@ def report_error(
         writer.join(_ERROR_FILE_WRITE_TIMEOUT_S)
 
 
-def _list_user_frames(error: BaseException) -> list[dict[str, Any]]:
+def describe_error(error: BaseException, entry_target: str) -> dict[str, Any]:
+    """Return the fields of a `Death.error`. The error itself stays as it is."""
+    description = _summarize_error(error, entry_target)
+    description["blames"] = list_blamed_workers(error)
+
+    tracebacks = [(linked, linked.__traceback__) for linked in program.walk_errors(error)]
+    for linked_error, _ in tracebacks:
+        linked_error.__traceback__ = trim_traceback(linked_error)
+    description["traceback"] = "".join(traceback.format_exception(error))
+    for linked_error, original in tracebacks:
+        linked_error.__traceback__ = original
+
+    earlier_errors = [each for each in list_chain(error)[1:] if isinstance(each, Exception)]
+    if earlier_errors:
+        description["first"] = _summarize_error(earlier_errors[-1], entry_target)
+    return description
+
+
+def _summarize_error(error: BaseException, entry_target: str) -> dict[str, Any]:
+    error_type = type(error)
+    return {
+        "type": f"{error_type.__module__}.{error_type.__qualname__}".removeprefix("builtins."),
+        "message": "".join(traceback.format_exception_only(error)).strip(),
+        "frames": _list_user_frames(error, entry_target),
+    }
+
+
+def list_chain(error: BaseException) -> list[BaseException]:
+    """Return `error`, the one that has led to it, and so on back to the first.
+
+    An error of this package ends the chain, since it tells its own cause.
+    """
+    chain: list[BaseException] = []
+    current: BaseException | None = error
+    while current is not None and not any(current is seen for seen in chain):
+        chain.append(current)
+        if isinstance(current, RuntimeFault):
+            break
+        if isinstance(current, BaseExceptionGroup):
+            current = current.exceptions[0]
+        elif current.__suppress_context__:
+            current = current.__cause__
+        else:
+            current = current.__context__
+    return chain
+
+
+def _list_user_frames(error: BaseException, entry_target: str) -> list[dict[str, Any]]:
     """Return where the user's own code has raised `error`, with the innermost frame first.
 
     Each frame has the fields of a `StackFrame`. `peer-runtime why` shows them.
@@ -119,8 +160,6 @@ def _list_user_frames(error: BaseException) -> list[dict[str, Any]]:
     if isinstance(error, SyntaxError) and isinstance(error.filename, str):
         places.append((error.filename, error.lineno or 0, "<module>"))
 
-    spec = context.get_identity()
-    entry_target = spec.entry.target if spec else ""
     frames: list[dict[str, Any]] = []
     for file, line, function in reversed(places):
         if len(frames) < _MAX_STORED_FRAMES and line and is_user_file(file, entry_target):

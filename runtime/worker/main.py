@@ -25,6 +25,7 @@ from runtime.errors import Closed, MisuseError
 from runtime.processes import spawn
 from runtime.worker import debugging, error_report, finalization, objects, rank_setup, scripts
 from runtime.worker.connection import JobConnection
+from runtime.worker.exit_note import ExitNote
 from runtime.worker.identity import Worker, current_worker, keep_variables_here, set_identity
 from runtime.worker.signals import STOPPED_EXIT_CODE
 from runtime.worker.stages import StageRunner
@@ -78,6 +79,7 @@ class _WorkerLifecycle:
         self._connection = JobConnection(self._spec, self._stop_request)
         self._handler_runner = self._connection.handlers
         self._stage_runner = StageRunner()
+        self._exit_note = ExitNote(self._spec)
         self._is_entry_loaded = False
         """True once the entry is imported and checked. An earlier failure is never restarted."""
         self._reported_error: BaseException | None = None
@@ -102,6 +104,7 @@ class _WorkerLifecycle:
         """Install the worker's signal handlers and its hooks for `breakpoint()` and `input()`."""
         self._stop_request.waits_for_agent = not self._is_driver
         self._stop_request.install()
+        self._exit_note.write_at_hard_exit()
         alarms.warn_off_main_thread()
         if not os.environ.get("PYTHONBREAKPOINT"):
             sys.breakpointhook = partial(debugging.enter_debugger, self._spec.info.name)
@@ -264,6 +267,9 @@ class _WorkerLifecycle:
         else:
             exit_code = program.convert_error_to_exit_code(error)
         self._report_error_once(error)
+        has_obeyed_stop = error is None and self._stop_request.is_requested
+        if not has_obeyed_stop and not error_report.is_reportable(error):
+            self._exit_note.write(SystemExit() if error is None else error, exit_code)
         program.set_exit_code(exit_code)
 
         # After a good end, the program's threads may take as long as they like.

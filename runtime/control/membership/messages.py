@@ -295,6 +295,7 @@ class ReportExit(BaseMembershipRequest[None], tag="exited"):
     sent: float = 0.0
     """When the report was sent, by the same clock as `host_time`."""
     ended_early: bool = False
+    exit_trace: dict[str, Any] = field(default_factory=dict)
 
     @classmethod
     def from_death(cls, peer: str, death: Death, *, stopped: bool, sent: float) -> Self:
@@ -313,6 +314,7 @@ class ReportExit(BaseMembershipRequest[None], tag="exited"):
             stopped=stopped,
             sent=sent,
             ended_early=death.ended_early,
+            exit_trace=death.exit_trace,
         )
 
 

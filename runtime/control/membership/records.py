@@ -223,6 +223,8 @@ class Role(RoleDescription):
     arrival_times: dict[int, float | None] = field(default_factory=dict)
     """By node, when the node first got actors of this role. None stands for the role's start."""
     counted_failures: list[CountedFailure] = field(default_factory=list)
+    suspicions: list[int] = field(default_factory=list)
+    """The `Suspicion` of each of its suspects among the job's failures."""
     failing_nodes: list[int] = field(default_factory=list)
     """The nodes that the role has left because it kept failing there. They are its last choice."""
     server_urls: dict[str, list[str]] = field(default_factory=dict)

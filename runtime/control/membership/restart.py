@@ -18,8 +18,23 @@ from __future__ import annotations
 import signal
 from dataclasses import replace
 
-from runtime.control.failures import HOST_LOST, HUNG, STOPPED, Death, find_first_failure
-from runtime.control.membership import bad_hosts, early_ends, hangs, job_end, last_saves, placement
+from runtime.control.failures import (
+    HOST_LOST,
+    HUNG,
+    STOPPED,
+    Death,
+    find_first_failure,
+    find_suspect,
+)
+from runtime.control.membership import (
+    bad_hosts,
+    early_ends,
+    hangs,
+    job_end,
+    last_saves,
+    placement,
+    suspects,
+)
 from runtime.control.membership.events import ActorsRestarting
 from runtime.control.membership.messages import ReportExit
 from runtime.control.membership.records import (
@@ -61,6 +76,7 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
     if not death.exit_code:
         if was_to_run and job.stage == "running" and not role.driver and role.temporary is None:
             early_ends.record_early_end(job, actor)
+        suspects.record_suspect(job, role, death, was_stopped=report.stopped)
         return
 
     if job.code == 0 and death.has_lost_a_save:
@@ -74,7 +90,10 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         return
     elif not was_to_run:
         is_dismissed = job.stage == "running" and not actor.start_pending
-        if is_dismissed or _has_ended_on_request(role, report):
+        if is_dismissed:
+            return
+        if _has_ended_on_request(role, report):
+            suspects.record_suspect(job, role, death, was_stopped=True)
             return
 
     death = hangs.explain_death(job, actor, death)
@@ -116,6 +135,7 @@ def _build_death_record(job: JobState, actor: Actor, report: ReportExit) -> Deat
         evidence=report.evidence,
         lost=report.lost,
         ended_early=report.ended_early,
+        exit_trace=report.exit_trace,
         host_time=report.host_time,
         job_time=job.now - age_s,
     )
@@ -270,7 +290,9 @@ def _restart_if_allowed(
             _fail_job_or_role(job, role, actors, refusal)
             return
         _charge_restart_budget(role, leader, first_failure)
+        first_failure = find_suspect(first_failure, job.failures) or first_failure
 
+    suspects.clear_suspects(job, role, actors)
     _mark_failures_recovered(job, failures)
     if places and places != [(actor.node, actor.devices) for actor in actors]:
         job.place_role_actors(role, places, "its role has fewer hosts now")

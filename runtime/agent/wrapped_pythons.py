@@ -1,0 +1,56 @@
+"""Find the Python that stands for a worker whose program is a shell script or another command.
+
+`worker/wrapped.py` gives a watcher to each Python that the program starts.
+"""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+from dataclasses import replace
+
+from runtime.agent.inspected import InspectedWorker
+from runtime.status.pulse import read_pulse
+from runtime.status.watcher_protocol import locate_wrapped_pythons
+
+UNWATCHED_AFTER_S = 20.0
+"""How long a program may prepare before the user is told that it runs no watched Python."""
+UNWATCHED_WARNING = (
+    "{name} runs no Python that can be watched so far, so a hang of it would not be noticed. "
+    "That needs Python 3.11 or newer, without -I, -E or -S, and a script that keeps $PYTHONPATH"
+)
+
+
+def find_watched_python(worker: InspectedWorker) -> InspectedWorker:
+    """Return `worker` with the pid and the watcher of its Python, or as it is if it has none.
+
+    Of several, take the one that runs collectives, or else the last to start: a script starts its
+    helpers in the background first.
+    """
+    if worker.spec.entry.form != "program":
+        return worker
+    folder = locate_wrapped_pythons(worker.spec)
+    pythons = []
+    with suppress(OSError):
+        for name in os.listdir(folder):
+            if name.isdecimal() and _is_locked(f"{folder}/{name}"):
+                spec = replace(worker.spec, address=f"ipc://{folder}/{name}")
+                pythons.append(worker._replace(spec=spec, pid=int(name)))
+    return max(pythons, key=_rate_python, default=worker)
+
+
+def _rate_python(python: InspectedWorker) -> tuple[bool, int]:
+    pulse = read_pulse(python.spec)
+    uses_job = pulse is not None and (pulse.collectives_done > 0 or pulse.is_waiting)
+    return uses_job, python.pid
+
+
+def _is_locked(path: str) -> bool:
+    try:
+        with open(path, "r+b") as file:
+            os.lockf(file.fileno(), os.F_TEST, 0)
+    except (PermissionError, BlockingIOError):
+        return True
+    except FileNotFoundError:
+        pass  # Its Python has ended just now.
+    return False

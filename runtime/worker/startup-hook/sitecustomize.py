@@ -1,0 +1,52 @@
+"""Start a watcher in a Python that a worker's shell script or command has started.
+
+`worker/wrapped.py` puts this folder on `PYTHONPATH`. This file takes it off again, so neither the
+program nor its children see it. Any version of Python may run this, so its syntax stays old.
+"""
+
+import os
+import sys
+
+_FOLDER = os.path.dirname(os.path.abspath(__file__))
+_SPEC_FILE = os.environ.pop("RUNTIME_WATCHED_SPEC", "")
+_HAD_PYTHON_PATH = os.environ.pop("RUNTIME_HAD_PYTHONPATH", "")
+
+
+def _restore_python_path():
+    # type: () -> None
+    folders = os.environ.pop("PYTHONPATH", _FOLDER).split(os.pathsep)
+    if _HAD_PYTHON_PATH or folders == [_FOLDER]:
+        folders = [folder for folder in folders if folder != _FOLDER]
+        sys.path[:] = [folder for folder in sys.path if folder != _FOLDER]
+    else:
+        # Without us, `$PYTHONPATH:/x` would have had an empty entry: the working directory.
+        folders = ["" if folder == _FOLDER else folder for folder in folders]
+        sys.path[:] = [os.getcwd() if folder == _FOLDER else folder for folder in sys.path]
+    if folders:
+        os.environ["PYTHONPATH"] = os.pathsep.join(folders)
+
+
+def _start_watching():
+    # type: () -> None
+    # The package may not be installed for this Python, and what lies beside it may not fit it.
+    root = os.path.dirname(os.path.dirname(os.path.dirname(_FOLDER)))
+    sys.path.insert(0, root)
+    try:
+        __import__("runtime")
+    finally:
+        sys.path.remove(root)
+    from runtime.worker import wrapped
+
+    wrapped.watch_this_python(_SPEC_FILE)
+
+
+_restore_python_path()
+if _SPEC_FILE and sys.version_info >= (3, 11):
+    try:
+        _start_watching()
+    except Exception:  # noqa: BLE001, S110 - the program must run, and its agent warns the user
+        pass
+
+# Run the module that this one hides. If there is none, `site` expects the ImportError.
+_THIS_MODULE = sys.modules.pop("sitecustomize")
+__import__("sitecustomize")

@@ -1,0 +1,134 @@
+"""Watch the Pythons that a worker's program starts, such as a shell script or a console script.
+
+They do not become workers, and run as they would without us. Each only gets a watcher, and leaves
+an exit note. `startup-hook/sitecustomize.py` calls this module in them, and keeps it from their own
+children. `agent/wrapped_pythons.py` chooses the one that stands for the worker.
+"""
+
+from __future__ import annotations
+
+import atexit
+import faulthandler
+import functools
+import os
+import pickle
+import re
+import sys
+from contextlib import suppress
+from dataclasses import replace
+from importlib.machinery import PathFinder
+from types import TracebackType
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from runtime.base import program
+from runtime.job import Entry
+from runtime.status.watcher_protocol import locate_wrapped_pythons
+from runtime.worker.exit_note import ExitNote, make_exit_at_caller
+from runtime.worker.watcher.phases import OpenPhases
+from runtime.worker.watcher.thread import import_answer_builder, start_watcher
+
+if TYPE_CHECKING:
+    from runtime.plan.worker_spec import WorkerSpec
+
+_HOOK_FOLDER = os.path.join(os.path.dirname(os.path.abspath(__file__)), "startup-hook")
+_CONSOLE_SCRIPT_PATTERN = rb"^\s*from ([\w.]+) import \w+\s+if __name__"
+_MAX_CONSOLE_SCRIPT_BYTES = 1024
+
+
+def exec_program(spec: WorkerSpec) -> int:
+    """Replace this process with the worker's program. Return an exit code if that fails."""
+    from runtime.processes import child  # The program's Pythons do not need it.
+
+    folder = locate_wrapped_pythons(spec)
+    with suppress(OSError):  # The agent says so if the worker is not watched.
+        os.mkdir(folder)
+        with open(f"{folder}/spec", "wb") as file:
+            # The job may hold objects that another Python cannot load, and no watcher reads it.
+            pickle.dump(replace(spec, job=None, actors=(), env={}, security=None), file, protocol=5)  # type: ignore[arg-type]
+        python_path = os.environ.get("PYTHONPATH", "")
+        os.environ["RUNTIME_WATCHED_SPEC"] = file.name
+        os.environ["RUNTIME_HAD_PYTHONPATH"] = "1" if python_path else ""
+        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (_HOOK_FOLDER, python_path)))
+    return child.exec_program((spec.entry.target, *spec.entry.args))
+
+
+def watch_this_python(spec_file: str) -> None:
+    """Start the watcher of a Python that has not begun its program yet."""
+    try:
+        with open(spec_file, "rb") as file:
+            spec: WorkerSpec = pickle.load(file)
+        spec = replace(spec, entry=Entry("script", _find_entry_target()))
+        import_answer_builder()
+        _start_own_watcher(spec)
+        faulthandler.enable()
+        # A script probes with `python -c`, and goes on if that fails.
+        if sys.argv[0] != "-c":
+            _note_failures(ExitNote(spec))
+    finally:
+        _hide_package_unless_importable()
+
+
+def _find_entry_target() -> str:
+    """Return the script or module that this Python runs, whose package counts as the user's."""
+    if sys.argv[0] == "-m":
+        return sys.orig_argv[-len(sys.argv)].removeprefix("-m")
+    if not sys.argv[0].endswith(".py") and os.path.isfile(sys.argv[0]):
+        with open(sys.argv[0], "rb") as file:
+            source = file.read(_MAX_CONSOLE_SCRIPT_BYTES)
+        console_script = re.search(_CONSOLE_SCRIPT_PATTERN, source, re.MULTILINE)
+        if console_script:
+            return console_script[1].decode()
+    return sys.argv[0]
+
+
+def _start_own_watcher(spec: WorkerSpec) -> None:
+    """Start a watcher under this process's id, since several Pythons may run side by side."""
+    pid = os.getpid()
+    path = f"{locate_wrapped_pythons(spec)}/{pid}"
+    with suppress(FileNotFoundError):  # A Python that has executed this one leaves its socket.
+        os.unlink(f"{path}.watch")
+    watcher = start_watcher(replace(spec, address=f"ipc://{path}"), OpenPhases())
+    if watcher is None:
+        return
+    # The lock ends with the watcher, also at a kill or an exec, and a fork does not inherit it.
+    os.lockf(os.open(path, os.O_WRONLY | os.O_CREAT, 0o600), os.F_TLOCK, 0)
+
+    @atexit.register
+    def stop_watcher() -> None:
+        if os.getpid() == pid:
+            watcher.stop()
+            with suppress(OSError):
+                os.unlink(path)
+
+
+def _note_failures(note: ExitNote) -> None:
+    """Write `note` if the program fails. One that ends well leaves that of an earlier Python."""
+    previous_hook = sys.excepthook
+    original_exit = sys.exit
+
+    def note_and_print(
+        kind: type[BaseException], error: BaseException, frames: TracebackType | None
+    ) -> None:
+        note.write(error, program.convert_error_to_exit_code(error))
+        previous_hook(kind, error, frames)
+
+    @functools.wraps(original_exit)
+    def note_and_exit(status: Any = None, /) -> NoReturn:
+        if status:
+            ending = make_exit_at_caller(status)
+            ending.__context__ = sys.exception()
+            note.write(ending, program.convert_error_to_exit_code(ending), may_go_on=True)
+        original_exit(status)
+
+    sys.excepthook = note_and_print
+    sys.exit = note_and_exit
+    note.write_at_hard_exit()
+
+
+def _hide_package_unless_importable() -> None:
+    """Let `import runtime` mean what it would have meant: another package, or none."""
+    first_folder = os.path.dirname(os.path.realpath(sys.argv[0]))
+    found = PathFinder.find_spec("runtime", [first_folder, *sys.path])
+    if found is None or found.origin != f"{program.PACKAGE_FOLDER}__init__.py":
+        for name in [name for name in sys.modules if name.partition(".")[0] == "runtime"]:
+            del sys.modules[name]

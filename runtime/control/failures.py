@@ -320,11 +320,9 @@ def find_suspect(victim: Death, known: Sequence[Death]) -> Death | None:
     if victim.misses_rank:
         suspects = [death for death in suspects if death.role == victim.role]
     elif victim.misses_server:
-        suspects = [
-            death
-            for death in suspects
-            if death.role != victim.role and death.exception and not death.misses_server
-        ]
+        with_errors = [death for death in suspects if death.suspicion == Suspicion.HAD_ERROR]
+        others = [death for death in with_errors if death.role != victim.role]
+        suspects = [death for death in others if not death.misses_server]
     else:
         return None
     if not suspects:

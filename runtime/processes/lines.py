@@ -32,7 +32,7 @@ _CRASH_HEADLINE = "Fatal Python error: "
 """With this, `faulthandler` begins its dump of all threads' stacks when a process crashes."""
 _CRASHED_THREAD_HEADLINE = "Current thread 0x"
 _THREAD_HEADLINES = (_CRASHED_THREAD_HEADLINE, "Thread 0x")
-_MODULES_HEADLINE = "Extension modules: "
+_UNSHOWN_DUMP_PREFIXES = ("Extension modules: ", "Current thread's C stack", "  Binary file ")
 _NATIVE_FRAME_PREFIX = "frame #"
 _MAX_CRASH_FRAMES = 12
 _MORE_FRAMES_MARK = "  ... (the log has the other frames)"
@@ -185,11 +185,13 @@ def _shorten_crash_dump(lines: list[str]) -> list[str]:
     threads: list[list[str]] = []
     below = []
     for line in lines[dump_start:]:
+        if line.startswith(_UNSHOWN_DUMP_PREFIXES):
+            continue
         if line.startswith(_THREAD_HEADLINES):
             threads.append([line])
         elif line.startswith(" ") and threads and not below:
             threads[-1].append(line)
-        elif not line.startswith(_MODULES_HEADLINE):
+        else:
             below.append(line)
     if not threads:
         return [*above, *below]

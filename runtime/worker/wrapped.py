@@ -8,7 +8,6 @@ children. `agent/wrapped_pythons.py` chooses the one that stands for the worker.
 from __future__ import annotations
 
 import atexit
-import faulthandler
 import functools
 import os
 import pickle
@@ -60,7 +59,6 @@ def watch_this_python(spec_file: str) -> None:
         spec = replace(spec, entry=Entry("script", _find_entry_target()))
         import_answer_builder()
         _start_own_watcher(spec)
-        faulthandler.enable()
         # A script probes with `python -c`, and goes on if that fails.
         if sys.argv[0] != "-c":
             _note_failures(ExitNote(spec))

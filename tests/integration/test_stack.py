@@ -232,7 +232,7 @@ def test_a_signal_shows_who_holds_the_gil_without_py_spy(
 
 def test_a_program_without_a_watcher_is_seen_from_outside(launch: Launch, write: Write) -> None:
     write("train.py", STUCK)
-    script = write("run.sh", f"#!/bin/sh\n{sys.executable} train.py\nexit 1\n")
+    script = write("run.sh", f"#!/bin/sh\n{sys.executable} -I train.py\nexit 1\n")
     script.chmod(0o755)
     job = launch("--no-python", script)
     texts = ["no stack: it is not a Python program", "train.py:4 in load_batch    time.sleep(600)"]

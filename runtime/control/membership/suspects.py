@@ -14,13 +14,16 @@ from runtime.control.membership.state import JobState
 
 _MAX_OF_ONE_KIND = 2
 """The first is the likeliest cause, and a second shows that it is not the only one."""
+_POLLING_ERRORS = ("Empty", "Full", "Timeout", "TimeoutError", "Closed", "BlockingIOError")
+"""A healthy worker that waits in a loop is often stopped while it handles one of these."""
 
 
 def record_suspect(job: JobState, role: Role, death: Death, *, was_stopped: bool) -> None:
     """Keep a death that is no failure among the job's past failures, if it could explain one."""
     if role.temporary is not None or role.removing or job.code is not None or death.is_consequence:
         return
-    if death.exception:
+    is_polling = str(death.exit_trace.get("type")).endswith(_POLLING_ERRORS)
+    if death.exception and not is_polling:
         suspicion = Suspicion.HAD_ERROR
     elif not was_stopped:
         suspicion = Suspicion.LEFT

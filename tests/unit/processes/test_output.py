@@ -84,6 +84,19 @@ def test_a_tail_keeps_the_innermost_frames_of_the_thread_that_crashed() -> None:
     assert tail.list_lines() == start + crashed_thread[:13] + mark + later
 
 
+def test_a_tail_keeps_the_message_and_the_users_line_of_an_abort_in_a_native_thread() -> None:
+    message = ["  what():  CUDA error: an illegal memory access was encountered"]
+    native = [f"frame #{number}: c10::Error::Error()" for number in range(40)]
+    start = ["Fatal Python error: Aborted", "Thread 0x01 (most recent call first):"]
+    library = ['  File "/v/site-packages/torch/nn/module.py", line 1 in _call_impl'] * 30
+    own = ['  File "/p/train.py", line 9 in step', '  File "/p/train.py", line 20 in <module>']
+
+    tail = OutputTail()
+    tail.feed("\n".join(message + native + start + library + own).encode())
+    mark = ["  ... (the log has the other frames)"]
+    assert tail.list_lines() == message + start + library[:12] + mark + own[:1]
+
+
 def test_a_tail_keeps_the_stacks_that_a_program_prints_without_a_crash() -> None:
     dump = ["Timeout (0:00:05)!", "Thread 0x01 (most recent call first):", '  File "w.py", line 1']
     tail = OutputTail()

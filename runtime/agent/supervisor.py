@@ -507,7 +507,9 @@ class Supervisor(aio.Service):
         self._send_event(ExitedEvent(death.name, death.cause, was_killed))
         logger.info("%s has ended: %s", death.name, death.cause)
         # Only a failure needs its last lines, and a job may kill thousands of workers on purpose.
-        if not death.exit_code or (was_stopped and death.killed):
+        # A rank that leaves with 0 may yet be named as the cause of the others' failures.
+        is_rank = process.spec.job.roles[death.role].kind == "elastic"
+        if not is_rank and (not death.exit_code or (was_stopped and death.killed)):
             self._captures.pop((death.name, death.incarnation), None)
         self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
 

@@ -331,7 +331,7 @@ def find_suspect(victim: Death, known: Sequence[Death]) -> Death | None:
     suspect, *others = sorted(suspects, key=lambda death: (death.suspicion, death.job_time))
     if suspect.suspicion == Suspicion.ELSEWHERE and others:
         return None  # Nothing tells which of them the victim has missed.
-    evidence = f"{victim.name} failed for want of it"
+    evidence = f"{victim.name} had lost it, or had waited for it in vain"
     if suspect.suspicion == Suspicion.LEFT:
         evidence = f"it left while {victim.name} still needed it"
     return replace(suspect, ended_early=True, recovered=False, evidence=evidence)

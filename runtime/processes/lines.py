@@ -11,7 +11,6 @@ import re
 from collections import deque
 from collections.abc import Callable
 
-from runtime.base.user_code import is_user_file
 from runtime.processes.screen import Screen, remove_escape_sequences
 
 BARS_SUFFIX = ".bars"
@@ -34,6 +33,7 @@ _CRASHED_THREAD_HEADLINE = "Current thread 0x"
 _THREAD_HEADLINES = (_CRASHED_THREAD_HEADLINE, "Thread 0x")
 _UNSHOWN_DUMP_PREFIXES = ("Extension modules: ", "Current thread's C stack", "  Binary file ")
 _NATIVE_FRAME_PREFIX = "frame #"
+_LIBRARY_FRAME = re.compile(r'-packages/|/lib(64)?/python3|File "<')
 _MAX_CRASH_FRAMES = 12
 _MORE_FRAMES_MARK = "  ... (the log has the other frames)"
 
@@ -203,14 +203,9 @@ def _shorten_crash_dump(lines: list[str]) -> list[str]:
     if len(frames) > len(shown):
         shown.append(_MORE_FRAMES_MARK)
         # The user's own line may lie far out, behind the frames of libraries.
-        own_frames = [frame for frame in frames if _is_user_frame(frame)]
+        own_frames = [frame for frame in frames if not _LIBRARY_FRAME.search(frame)]
         shown += [frame for frame in own_frames[:1] if frame not in shown]
     return [*above, headline, *shown, *below]
-
-
-def _is_user_frame(line: str) -> bool:
-    file = line.partition('File "')[2].partition('"')[0]
-    return is_user_file(file)
 
 
 def _apply_carriage_returns(line: bytes) -> bytes:

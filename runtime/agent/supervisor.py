@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from runtime.agent import wrapped_pythons
 from runtime.agent.exits import (
     add_error_file,
     explain_memory_excess,
@@ -306,6 +307,8 @@ class Supervisor(aio.Service):
             self._history.note_start(spec, pid)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
+            if spec.entry.form == "program" and role.drives and spec.info.rank == 0:
+                self.spawn(self._warn_if_unwatched(process), f"watcher of {name}")
             # The ranks of an elastic role form one server, at which only rank 0 listens.
             if role_spec.is_server and (role_spec.kind == "simple" or spec.info.rank == 0):
                 process.health_watch = self._watch_server(spec)
@@ -418,6 +421,13 @@ class Supervisor(aio.Service):
         elif name in self._start_tasks:
             self._start_tasks[name].cancel()
 
+    async def _warn_if_unwatched(self, process: SupervisedProcess) -> None:
+        await asyncio.sleep(wrapped_pythons.UNWATCHED_AFTER_S)
+        worker = InspectedWorker(process.spec, process.exit_watcher.pid, process.started_at)
+        is_running = process.exit_watcher.exit is None and not process.dismissed
+        if is_running and wrapped_pythons.find_watched_python(worker) is worker:
+            self._warn_user(wrapped_pythons.UNWATCHED_WARNING.format(name=process.spec.info.name))
+
     def _warn_user(self, text: str) -> None:
         self._send_event(MessageEvent(text))
 
@@ -497,7 +507,9 @@ class Supervisor(aio.Service):
         self._send_event(ExitedEvent(death.name, death.cause, was_killed))
         logger.info("%s has ended: %s", death.name, death.cause)
         # Only a failure needs its last lines, and a job may kill thousands of workers on purpose.
-        if not death.exit_code or (was_stopped and death.killed):
+        # A rank that leaves with 0 may yet be named as the cause of the others' failures.
+        is_rank = process.spec.job.roles[death.role].kind == "elastic"
+        if not is_rank and (not death.exit_code or (was_stopped and death.killed)):
             self._captures.pop((death.name, death.incarnation), None)
         self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
 

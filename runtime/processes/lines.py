@@ -29,9 +29,11 @@ _TAIL_BYTES = 64 * 1024
 
 _CRASH_HEADLINE = "Fatal Python error: "
 """With this, `faulthandler` begins its dump of all threads' stacks when a process crashes."""
-_CRASH_DUMP_PREFIXES = ("Thread 0x", "Current thread", "Extension modules: ", " ")
-"""How the other lines of that dump begin. Frames are indented."""
 _CRASHED_THREAD_HEADLINE = "Current thread 0x"
+_THREAD_HEADLINES = (_CRASHED_THREAD_HEADLINE, "Thread 0x")
+_UNSHOWN_DUMP_PREFIXES = ("Extension modules: ", "Current thread's C stack", "  Binary file ")
+_NATIVE_FRAME_PREFIX = "frame #"
+_LIBRARY_FRAME = re.compile(r'-packages/|/lib(64)?/python3|File "<')
 _MAX_CRASH_FRAMES = 12
 _MORE_FRAMES_MARK = "  ... (the log has the other frames)"
 
@@ -171,24 +173,39 @@ class OutputTail:
 def _shorten_crash_dump(lines: list[str]) -> list[str]:
     """Keep only the headline of a crash's dump and the innermost frames of the crashed thread.
 
-    The rest would displace these, and the library's own message above them, from a report.
+    The rest would displace these, and the library's own message above them, from a report. So would
+    the C++ frames that torch prints below its message.
     """
-    kept = []
-    is_in_dump = False
-    frames_to_keep = 0
-    for line in lines:
-        if not is_in_dump or not line.startswith(_CRASH_DUMP_PREFIXES):
-            is_in_dump = line.startswith(_CRASH_HEADLINE)
-            kept.append(line)
-        elif line.startswith(_CRASHED_THREAD_HEADLINE):
-            frames_to_keep = _MAX_CRASH_FRAMES + 1
-            kept.append(line)
-        elif not line.startswith(" "):
-            frames_to_keep = 0
-        elif frames_to_keep > 0:
-            frames_to_keep -= 1
-            kept.append(line if frames_to_keep else _MORE_FRAMES_MARK)
-    return kept
+    headlines = [index for index, line in enumerate(lines) if line.startswith(_CRASH_HEADLINE)]
+    if not headlines:
+        return lines
+    dump_start = headlines[-1] + 1
+    above = [line for line in lines[:dump_start] if not line.startswith(_NATIVE_FRAME_PREFIX)]
+
+    threads: list[list[str]] = []
+    below = []
+    for line in lines[dump_start:]:
+        if line.startswith(_UNSHOWN_DUMP_PREFIXES):
+            continue
+        if line.startswith(_THREAD_HEADLINES):
+            threads.append([line])
+        elif line.startswith(" ") and threads and not below:
+            threads[-1].append(line)
+        else:
+            below.append(line)
+    if not threads:
+        return [*above, *below]
+
+    # A thread that runs no Python is not listed. Then the main thread, the last, tells the most.
+    crashed = [thread for thread in threads if thread[0].startswith(_CRASHED_THREAD_HEADLINE)]
+    headline, *frames = (crashed or threads)[-1]
+    shown = frames[:_MAX_CRASH_FRAMES]
+    if len(frames) > len(shown):
+        shown.append(_MORE_FRAMES_MARK)
+        # The user's own line may lie far out, behind the frames of libraries.
+        own_frames = [frame for frame in frames if not _LIBRARY_FRAME.search(frame)]
+        shown += [frame for frame in own_frames[:1] if frame not in shown]
+    return [*above, headline, *shown, *below]
 
 
 def _apply_carriage_returns(line: bytes) -> bytes:

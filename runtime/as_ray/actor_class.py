@@ -18,6 +18,8 @@ from runtime.as_ray.separate_arguments import separate_arguments
 
 T = TypeVar("T")
 
+_DEFAULT_ASYNC_CONCURRENCY = 1000
+
 
 class ActorClass(Generic[T]):
     """A class whose instances are actors. It also shows the attributes of the user's class."""
@@ -98,9 +100,15 @@ def _make_named_subclass(class_name: str, module: str) -> type[ActorClass[Any]]:
 
 def outline_actor(cls: type, max_concurrency: int | None, max_task_retries: int) -> ActorOutline:
     """Describe an actor of `cls` for those who call it."""
-    keeps_order = max_concurrency in (None, 1) and not signatures.has_async_methods(cls)
-    methods = signatures.outline_methods(cls)
-    return ActorOutline(cls.__name__, methods, keeps_order, max_task_retries)
+    is_async = signatures.has_async_methods(cls)
+    concurrency = max_concurrency or (_DEFAULT_ASYNC_CONCURRENCY if is_async else 1)
+    return ActorOutline(
+        class_name=cls.__name__,
+        methods=signatures.outline_methods(cls),
+        keeps_order=concurrency == 1 and not is_async,
+        max_task_retries=max_task_retries,
+        concurrency=concurrency,
+    )
 
 
 def _is_generator_function(function: FunctionType) -> bool:

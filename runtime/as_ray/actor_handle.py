@@ -47,6 +47,8 @@ class ActorOutline(NamedTuple):
     """How often a call is sent again after the actor's process has died. -1 means no limit."""
     unschedulable_reason: str | None = None
     """Why the actor could not be given a place, if it could not."""
+    concurrency: int = 1
+    """How many calls the actor runs at once."""
 
 
 class ActorId(NamedTuple):
@@ -190,7 +192,7 @@ def _connect(current: session.RaySession, handle: ActorHandle[Any]) -> RoleActor
         raw=True,
         blocks=False,
         keeps_order=outline.keeps_order,
-        runs_in_turn=outline.keeps_order,
+        callee_concurrency=outline.concurrency,
         fails_program_at_exit=False,  # `ray.shutdown` kills the actor, whatever it still runs.
         retry=retries,
         idempotent=retries > 0,

@@ -40,7 +40,6 @@ from runtime.worker import finalization
 from runtime.worker.hosted_object import HostedObject
 from runtime.worker.identity import current_worker
 
-_DEFAULT_ASYNC_CONCURRENCY = 1000
 _EXIT_TIMEOUT_S = 5.0
 """How long an actor that calls `sys.exit` has for its last answers and its exit handlers."""
 _POLL_INTERVAL_S = 0.005
@@ -87,8 +86,7 @@ class ActorWorker:
     def _construct_and_export(self, call: ConstructorCall) -> None:
         cls = call.cls
         self._class_name = cls.__name__
-        max_concurrency = self._setup.max_concurrency
-        outline = outline_actor(cls, max_concurrency, self._setup.max_task_retries)
+        outline = outline_actor(cls, self._setup.max_concurrency, self._setup.max_task_retries)
         self._session.own_handle = ActorHandle(self._session.job_id, self._info, outline, None)
 
         args = list(map(_resolve_argument, call.args))
@@ -111,10 +109,8 @@ class ActorWorker:
 
         make_handler: Callable[[str], Callable[..., Any]]
         if is_async:
-            concurrency = max_concurrency or _DEFAULT_ASYNC_CONCURRENCY
             make_handler = hosted.make_loop_handler
         else:
-            concurrency = max_concurrency or 1
             # Ray looks through decorators to find a generator, but not to find an `async def`.
             make_handler = partial(hosted.make_handler, unwraps_async=False, unwraps_generator=True)
         handlers = {name: make_handler(name) for name in outline.methods}
@@ -128,7 +124,7 @@ class ActorWorker:
             setattr(handler, KEEPS_TURN, True)
             # The last thing that a process does may be a call, as to a logger or a buffer.
             setattr(handler, OUTLIVES_CALLER, True)
-            options = RpcOptions(name, concurrency=concurrency)
+            options = RpcOptions(name, concurrency=outline.concurrency)
             self._session.endpoint.export(name, handler, options=options)
 
     def _call_after_earlier_answers(

@@ -28,20 +28,34 @@ def start_attempt(
     The items of a stream go straight to `results`, and its answer is None. Cancelling the future
     gives the call up.
     """
-    answer: Future[Any]
     if results.travels_as_stream:
-        pump = _ItemPump(endpoint, prepared.method, target, results)
-        source = StreamSource(pump, 0)
-        source.open(target, prepared)
-        answer = pump.ended
-        _note_attempt(results, answer, lambda: source.opening_call)
-    else:
-        calls: list[OutgoingCall] = []
-        answer = submit.create_future(endpoint, prepared.method, target, calls)
-        settle = submit.make_settler(answer)
-        endpoint.mailbox.run(submit.start_call, endpoint, target, prepared, settle, calls)
-        _note_attempt(results, answer, lambda: next(iter(calls), None))
+        ended, _ = start_stream(endpoint, target, prepared, results, retries=0)
+        return ended
+
+    calls: list[OutgoingCall] = []
+    answer: Future[Any] = submit.create_future(endpoint, prepared.method, target, calls)
+    settle = submit.make_settler(answer)
+    endpoint.mailbox.run(submit.start_call, endpoint, target, prepared, settle, calls)
+    _note_attempt(results, answer, lambda: next(iter(calls), None))
     return answer
+
+
+def start_stream(
+    endpoint: Endpoint,
+    target: str,
+    prepared: submit.PreparedCall,
+    results: CallResults,
+    retries: int,
+) -> tuple[Future[None], StreamSource]:
+    """Call a generator, and return the future of its end and the source of its items.
+
+    Until the first item comes, it is an ordinary call with so many `retries`.
+    """
+    pump = _ItemPump(endpoint, prepared.method, target, results)
+    source = StreamSource(pump, 0)
+    source.open(target, prepared, retries)
+    _note_attempt(results, pump.ended, lambda: source.opening_call)
+    return pump.ended, source
 
 
 def _note_attempt(

@@ -12,6 +12,7 @@ from runtime.as_ray.results import CallResults, split_result
 from runtime.as_ray.signatures import READY_METHOD
 from runtime.calls.actor import RoleActor
 from runtime.calls.future import Future
+from runtime.calls.stream_consumer import StreamSource
 
 SPLIT_METHOD = "__ray_split__"
 """The generator that each actor exports, which calls a method and yields the parts of its result.
@@ -36,14 +37,18 @@ class MethodStream:
         self._send()
 
     def _send(self) -> None:
-        endpoint = self._worker._endpoint
-        answer = attempts.start_attempt(endpoint, self._worker.name, self._prepared, self._results)
-        answer.add_done_callback(self._on_answer)
+        worker = self._worker
+        answer, source = attempts.start_stream(
+            worker._endpoint, worker.name, self._prepared, self._results, self._retries_left
+        )
+        answer.add_done_callback(functools.partial(self._on_answer, source))
         self._results.completion.add_done_callback(lambda _: answer.cancel())
 
-    def _on_answer(self, answer: Future[Any]) -> None:
+    def _on_answer(self, source: StreamSource, answer: Future[Any]) -> None:
         if answer.cancelled():
             return
+        if source.opening_call is not None:  # It may have used some retries before it began.
+            self._retries_left = source.opening_call.retries_left
         if attempts.is_lost_process(answer.exception()) and self._retries_left:
             self._retries_left -= 1
             # Only an ordinary call finds out whether the actor restarts, or is dead for good.

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from contextlib import suppress
 from functools import partial
@@ -500,10 +500,11 @@ class Caller:
         """
         retried = []
         failed = []
-        busy_routes = set()
+        older_call_counts: Counter[Route] = Counter()
         for call in calls:
-            was_queued = call.options.runs_in_turn and call.route in busy_routes
-            busy_routes.add(call.route)
+            concurrency = call.options.callee_concurrency
+            was_queued = concurrency is not None and older_call_counts[call.route] >= concurrency
+            older_call_counts[call.route] += 1
             if cause is not None and _may_retry(call):
                 if not was_queued:
                     call.retries_left -= 1

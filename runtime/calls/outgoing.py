@@ -47,8 +47,8 @@ class CallOptions(NamedTuple):
     """False if the calling thread never waits for the send window. The call waits on its route."""
     keeps_order: bool = True
     """False if later calls may pass this one while it waits for futures among its arguments."""
-    runs_in_turn: bool = False
-    """True if the callee runs one call at a time. Its death then costs only the oldest a retry."""
+    callee_concurrency: int | None = None
+    """How many calls the callee runs at once. Its death costs only so many, the oldest, a retry."""
     fails_program_at_exit: bool = True
     """False if the program has still succeeded when the call fails after its last line."""
 

@@ -229,21 +229,26 @@ class StreamSource:
         """True once an item could not be decoded, which ends the stream at that item."""
         buffer.sources.append(self)
 
-    def open(self, target: str, prepared: submit.PreparedCall) -> None:
-        """Make the streaming call. Any thread may call this."""
-        self.role = target.rpartition("-")[0]
-        self._buffer.endpoint.mailbox.run(self._open_on_loop, target, prepared)
+    def open(self, target: str, prepared: submit.PreparedCall, opening_retries: int = 0) -> None:
+        """Make the streaming call. Any thread may call this.
 
-    def _open_on_loop(self, target: str, prepared: submit.PreparedCall) -> None:
+        Until its first answer, the call may go to a restarted actor `opening_retries` times.
+        """
+        self.role = target.rpartition("-")[0]
+        self._buffer.endpoint.mailbox.run(self._open_on_loop, target, prepared, opening_retries)
+
+    def _open_on_loop(self, target: str, prepared: submit.PreparedCall, retries: int) -> None:
         """Make the opening call. Its deadline holds for the whole stream."""
         method, payload, options = prepared
         self._deadline = None
         if options.timeout is not None:
             self._deadline = self._clock() + options.timeout
-        # A stream is never retried, since the consumer may have used some of its items.
+        # A stream that has begun is never retried, since the consumer may have used its items.
         self._options = options._replace(retry=0, idempotent=False, raw=True)
         try:
-            opening_options = self._options._replace(kind=messages.STREAM)
+            opening_options = self._options._replace(
+                kind=messages.STREAM, retry=retries, idempotent=retries > 0
+            )
             call = self._caller.call(target, method, payload, self._on_answer, opening_options)
             self.opening_call = call
             self._set_pending_call(call)

@@ -8,7 +8,7 @@ import psutil
 import pytest
 import ray
 from failures import Fragile, OverBudget
-from kit import MIB, count_attempt, is_name_free, stays_pending, wait_for_exit
+from kit import MIB, Gate, count_attempt, is_name_free, stays_pending, wait_for_exit
 from lifetime import Keeper
 from ray.exceptions import ActorDiedError, TaskCancelledError
 from ray.experimental.state import api as state_api
@@ -130,6 +130,65 @@ def test_the_calls_behind_one_that_crashes_the_actor_keep_their_retries(gate):
     with pytest.raises(ActorDiedError):
         ray.get(crashing)
     assert ray.get(earlier + later) == [1, 2, 3, *range(1, 21)]
+
+
+class Crasher:
+    def crash(self, go):
+        go.wait()
+        os._exit(1)
+
+    def stay(self, go):
+        go.wait()
+
+    def give(self):
+        return 1
+
+    def stream(self):
+        yield 1
+
+    def crash_in_stream(self, path):
+        attempt = count_attempt(path)
+        if attempt > 1:  # The first attempt dies before its first item, and the others after it.
+            yield attempt
+            Gate(f"{path}.read").wait()
+        os._exit(1)
+
+
+class AsyncCrasher(Crasher):
+    async def crash(self, go):
+        await go.wait_async()
+        os._exit(1)
+
+    async def stay(self, go):
+        await go.wait_async()
+
+    async def stream(self):
+        yield 1
+
+
+@pytest.mark.parametrize("cls", [Crasher, AsyncCrasher])
+def test_a_crash_costs_only_the_running_calls_and_streams_a_retry(cls, gate):
+    go = gate("go")
+    actor = ray.remote(cls).options(max_restarts=2, max_task_retries=1, max_concurrency=2).remote()
+    ray.get(actor.give.remote())
+    running = [actor.crash.remote(go), actor.stay.remote(gate("never"))]
+    queued_calls = [actor.give.remote() for _ in range(3)]
+    queued_stream = actor.stream.remote()
+    go.open()
+    for call in running:
+        with pytest.raises(ActorDiedError):
+            ray.get(call)
+    assert ray.get([*queued_calls, *queued_stream]) == [1, 1, 1, 1]
+
+
+def test_a_stream_has_the_same_retries_before_and_after_its_first_item(gate, tmp_path):
+    actor = ray.remote(Crasher).options(max_restarts=-1, max_task_retries=1).remote()
+    stream = actor.crash_in_stream.remote(tmp_path / "n")
+    assert ray.get(next(stream)) == 2
+    gate("n.read").open()
+    with pytest.raises(ActorDiedError):
+        ray.get(next(stream))
+    assert count_attempt(tmp_path / "n") == 3
 
 
 def test_an_idle_worker_of_tasks_ends_but_not_while_it_owns_a_value(monkeypatch):

@@ -20,16 +20,20 @@ from runtime.base import waits
 from runtime.base.threads import run_on_thread
 from runtime.calls import peer_loop
 from runtime.calls.directory import get_actor_name
-from runtime.calls.method import is_internal
+from runtime.calls.method import RESERVED_PREFIX, is_internal
 from runtime.calls.references.ledger import Reference
 from runtime.calls.stream_producer import NEXT_ITEMS_METHOD
 from runtime.control.membership.records import ACCELERATOR
 from runtime.plan.devices import MASK_VARIABLE
 
 INTERRUPT_METHOD = "interrupt"
-IS_BLOCKED_METHOD = "is_blocked"
 LEAVE_GROUP_METHOD = "leave_group_if_needed"
 RETIRE_METHOD = "retire"
+WAIT_UNTIL_BLOCKED_METHOD = RESERVED_PREFIX + "ray_wait_until_blocked"
+"""With this prefix, the open call does not show as one of the user's."""
+
+BLOCKED_CHECK_INTERVAL_S = 0.25
+"""A task that runs is checked so often for whether it uses its CPUs."""
 
 _INTERRUPT_SIGNAL = signal.SIGRTMIN
 """Unlike SIGINT, this signal has no other meaning, and libraries leave its handler alone."""
@@ -66,8 +70,9 @@ class TaskRunner:
         async def interrupt(number: int) -> None:
             self._interrupt(number)
 
-        async def is_blocked() -> bool:
-            return self._is_blocked()
+        async def wait_until_blocked(is_blocked: bool) -> None:
+            while self._is_blocked() != is_blocked:  # noqa: ASYNC110 - no event tells this
+                await asyncio.sleep(BLOCKED_CHECK_INTERVAL_S)
 
         async def leave_group_if_needed() -> bool:
             is_needed = self._session.endpoint.futures.is_needed or _has_dependents(self._session)
@@ -81,7 +86,7 @@ class TaskRunner:
             peer_loop.submit(_keep_while_needed(self._session, life_token_holder), loop)
 
         self._session.endpoint.export(INTERRUPT_METHOD, interrupt)
-        self._session.endpoint.export(IS_BLOCKED_METHOD, is_blocked)
+        self._session.endpoint.export(WAIT_UNTIL_BLOCKED_METHOD, wait_until_blocked)
         self._session.endpoint.export(LEAVE_GROUP_METHOD, leave_group_if_needed)
         self._session.endpoint.export(RETIRE_METHOD, retire)
 

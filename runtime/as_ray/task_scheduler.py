@@ -22,7 +22,7 @@ from runtime.as_ray.failures import UserCodeFailure
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.results import CallResults
 from runtime.as_ray.task_functions import StoredFunction
-from runtime.as_ray.task_runner import INTERRUPT_METHOD, IS_BLOCKED_METHOD
+from runtime.as_ray.task_runner import BLOCKED_CHECK_INTERVAL_S, INTERRUPT_METHOD
 from runtime.as_ray.task_workers import (
     TaskWorker,
     TaskWorkerPool,
@@ -37,9 +37,6 @@ from runtime.control.membership.records import CPU
 from runtime.control.membership.reservation_messages import ListHosts
 from runtime.control.public import ask_sync, get_client
 from runtime.errors import Closed, RuntimeFault
-
-_BLOCKED_CHECK_INTERVAL_S = 0.25
-"""A task that runs is asked so often whether it uses its CPUs, for which any caller may wait."""
 
 _creation_lock = threading.Lock()
 
@@ -281,15 +278,22 @@ async def _wait_for_answer(
     It may be waiting for one of those, through a queue or a reference.
     """
     ended = attempts.watch(answer)
-    while not ended.done():
-        await asyncio.wait([ended], timeout=_BLOCKED_CHECK_INTERVAL_S)
-        if not ended.done() and claim.cpus:
-            is_blocked = worker.call(IS_BLOCKED_METHOD)
-            await asyncio.wait(
-                [ended, attempts.watch(is_blocked)], return_when=asyncio.FIRST_COMPLETED
-            )
-            if is_blocked.done() and is_blocked.exception() is None:
-                budget.set_lent(claim, is_blocked.result())
+    # Most tasks end within this time, and cost no further call.
+    await asyncio.wait([ended], timeout=BLOCKED_CHECK_INTERVAL_S)
+    is_blocked = False
+    while claim.cpus and not ended.done():
+        changed = worker.wait_until_blocked(not is_blocked)
+        try:
+            await asyncio.wait([ended, changed], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            changed.cancel()
+        if changed.cancelled() or changed.exception() is not None:
+            break  # The task has ended, or its worker is lost.
+        is_blocked = not is_blocked
+        budget.set_lent(claim, is_blocked)
+        # A task that waits very often must not keep the master busy with its CPUs.
+        await asyncio.wait([ended], timeout=BLOCKED_CHECK_INTERVAL_S)
+    await ended
 
 
 def _is_retried(error: BaseException | None, task: SubmittedTask, worker: TaskWorker) -> bool:

@@ -24,11 +24,18 @@ from runtime.as_ray.exceptions import (
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.session import RaySession
 from runtime.as_ray.signatures import READY_METHOD
-from runtime.as_ray.task_runner import LEAVE_GROUP_METHOD, RETIRE_METHOD, TaskRunner
+from runtime.as_ray.task_runner import (
+    LEAVE_GROUP_METHOD,
+    RETIRE_METHOD,
+    WAIT_UNTIL_BLOCKED_METHOD,
+    TaskRunner,
+)
 from runtime.base.threads import run_on_thread
 from runtime.calls.future import Future
+from runtime.calls.outgoing import CallOptions
 from runtime.calls.references.ledger import Reference
 from runtime.control.membership.records import CPU
+from runtime.wire.codec import encode_arguments
 
 _MAX_STARTING_WORKERS = 4
 """A pool starts only so many workers at once, since a busy one may be free again sooner."""
@@ -37,6 +44,8 @@ _RESOURCES_IDLE_TIMEOUT_S = 0.25
 """A worker that holds more than CPUs waits only so long for a task, since others may need that."""
 _RESOURCES_TURN_S = 30.0
 """After this time such a worker takes no further task, so that whoever waits gets a turn."""
+_WATCH_OPTIONS = CallOptions(parent="the watch over a task")
+"""With a parent, a call passes the send window, which the task's arguments may have filled."""
 
 
 class TaskWorker:
@@ -68,6 +77,12 @@ class TaskWorker:
         ready = self.call(READY_METHOD)
         await attempts.watch(ready)
         return ready.exception()
+
+    def wait_until_blocked(self, is_blocked: bool) -> asyncio.Future[None]:
+        """Return a future that is done when the task is blocked or, with False, runs again."""
+        caller = self._session.endpoint.caller
+        request = encode_arguments([is_blocked])
+        return caller.call_async(self.name, WAIT_UNTIL_BLOCKED_METHOD, request, _WATCH_OPTIONS)
 
     async def leave_group_if_needed(self) -> None:
         """Take the worker out of its placement group, if it owns something that others need.

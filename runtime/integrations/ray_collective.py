@@ -3,7 +3,7 @@
 Ray's members know each other by rank, and those of a `TensorGroup` by name. As with Ray's NCCL
 backend, `init_collective_group` waits for nobody. The members meet in the group's first operation:
 each tells rank 0 its name through `kv`, and gets back the names of all. Each key is deleted when it
-is read, so the name can be used again once the members have met.
+is read, and one that a dead member has left is ignored. So the name can be used again.
 
 Frameworks import this module whether or not they use it, so torch is imported late.
 """
@@ -16,11 +16,13 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from runtime.api.temporary_roles import describe_role
 from runtime.as_ray import session
 from runtime.as_ray.refusals import refuse
 from runtime.control.public import kv
 from runtime.errors import RuntimeFault
 from runtime.job import format_actor_name
+from runtime.worker.identity import current_worker
 
 if TYPE_CHECKING:
     import torch
@@ -34,9 +36,15 @@ class _CollectiveMember(NamedTuple):
     """Describes one member of a group to the others."""
 
     role: str
+    restart_count: int
     world_size: int
     token: str
     """Tells this use of the group's name from any other."""
+
+    def is_alive(self) -> bool:
+        """Ask the master whether the member's process is still that of its role."""
+        role = describe_role(self.role)
+        return role.state == "placed" and role.restarts == self.restart_count
 
 
 class _CollectiveGroup:
@@ -82,21 +90,24 @@ class _CollectiveGroup:
         prefix = f"@ray-collective/{self._name}"
         if self._rank != 0:
             kv.put(f"{prefix}/rank {self._rank}", self._me)
-            members: list[_CollectiveMember] = _take_value(f"{prefix}/members for {self._me.token}")
+            key = f"{prefix}/members for {self._me.token}"
+            members: list[_CollectiveMember] = next(kv.watch(key)).value
+            kv.delete(key)
             return members
 
-        others = [_take_value(f"{prefix}/rank {rank}") for rank in range(1, self._me.world_size)]
+        others = [_take_member(f"{prefix}/rank {rank}") for rank in range(1, self._me.world_size)]
         members = [self._me, *others]
         for other in others:
             kv.put(f"{prefix}/members for {other.token}", members)
         return members
 
 
-def _take_value(key: str) -> Any:
-    """Wait until `key` exists, and delete it. Return its value."""
-    entry = next(kv.watch(key))
+def _take_member(key: str) -> _CollectiveMember:
+    """Wait until a living member stands under `key`. Delete the key, and return the member."""
+    announced = (entry.value for entry in kv.watch(key) if entry.version)
+    member: _CollectiveMember = next(filter(_CollectiveMember.is_alive, announced))
     kv.delete(key)
-    return entry.value
+    return member
 
 
 @contextmanager
@@ -132,7 +143,8 @@ def init_collective_group(
     if rank not in range(world_size):
         raise ValueError(f"rank={rank!r} does not fit world_size={world_size!r}")
 
-    me = _CollectiveMember(role, int(world_size), os.urandom(8).hex())
+    restart_count = current_worker().actor_info.restart_count
+    me = _CollectiveMember(role, restart_count, int(world_size), os.urandom(8).hex())
     group = _CollectiveGroup(group_name, int(rank), me)
     if _groups.setdefault(group_name, group) is not group:
         raise RuntimeError(f"the collective group {group_name!r} is initialized already")

@@ -6,8 +6,10 @@ import numpy
 import pytest
 import ray
 import torch
-from kit import stays_pending
+from kit import stays_pending, wait_until
 from ray.util import collective
+
+from runtime import kv
 
 
 @ray.remote
@@ -78,6 +80,19 @@ def test_mistakes_are_named(members):
     for call in calls:
         with pytest.raises(RuntimeError, match="same dtype and shape"):
             ray.get(call)
+
+
+def test_a_member_that_has_died_before_the_meeting_does_not_block_the_name(members):
+    doomed = Member.remote()
+    ray.get(doomed.join.remote(2, 1, "again"))
+    doomed.meet.remote("again")
+    wait_until(lambda: kv.get("@ray-collective/again/rank 1"), "the member has announced itself")
+    ray.kill(doomed)
+
+    join(members[:2], "again")
+    early = members[0].meet.remote("again")
+    assert stays_pending(early)
+    ray.get([early, members[1].meet.remote("again")])
 
 
 def test_the_death_of_a_member_ends_the_wait_for_it(members):

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from runtime.api.roles import JobWithEarlierVariables, build_hosting_role
-from runtime.api.temporary_roles import add_temporary_role, admit_role
+from runtime.api.temporary_roles import add_temporary_role, admit_role, find_role
 from runtime.as_ray import creation, env_vars
 from runtime.as_ray.actor_handle import (
     ActorHandle,
@@ -73,6 +73,14 @@ def start_actor(
     place: RolePlace,
 ) -> ActorHandle[Any]:
     """Start an actor with checked `options`, and return its handle without waiting for it."""
+    name = options.get("name")
+    namespace = options.get("namespace", current.settings.namespace)
+    if options.get("get_if_exists"):
+        # Programs ask so for a shared actor at each use, and describing a role takes long.
+        existing_role = find_role(options["name"], namespace)
+        if existing_role is not None:
+            return make_handle_of_named_actor(existing_role)
+
     settings, variables = _inherit_settings(current.settings, options, place)
     role_spec = _build_role(outline.class_name, options, settings, variables, place.needs)
 
@@ -96,7 +104,6 @@ def start_actor(
         config=setup,
         changed_variables=settings.changed_variables,
     )
-    name = options.get("name")
     # Nobody would admit a detached actor after the end of its maker.
     arguments_ready = None if is_detached else _find_awaited_arguments(call, place)
     try:
@@ -104,7 +111,7 @@ def start_actor(
             job,
             owned=not is_detached,
             alias=name,
-            namespace=options.get("namespace", settings.namespace),
+            namespace=namespace,
             exist_ok=bool(options.get("get_if_exists")),
             note=b"" if name is None else pickle.dumps(outline),
             always_restart=True,

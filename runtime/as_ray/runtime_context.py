@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import warnings
 from typing import Any, NoReturn
 
 from runtime.api.temporary_roles import TemporaryRole, describe_role
@@ -17,12 +18,45 @@ from runtime.calls.handler_context import current_handler
 from runtime.worker.identity import current_worker
 
 
+class ContextId(str):
+    """An id from the older properties of the context. Programs pass it on, or call its `hex`."""
+
+    __slots__ = ()
+
+    def hex(self) -> str:
+        """Return the id as a plain text."""
+        return str(self)
+
+
+def _make_older_property(getter_name: str) -> property:
+    """Return a property of the id that a method gives. Ray has deprecated these properties."""
+
+    def read_id(context: RuntimeContext) -> ContextId | None:
+        warnings.warn(f"Use {getter_name}() instead", DeprecationWarning, stacklevel=2)
+        text = getattr(context, getter_name)()
+        return None if text is None else ContextId(text)
+
+    return property(read_id)
+
+
 class RuntimeContext:
     """The answers of `ray.get_runtime_context()`."""
+
+    job_id = _make_older_property("get_job_id")
+    node_id = _make_older_property("get_node_id")
+    task_id = _make_older_property("get_task_id")
+    actor_id = _make_older_property("get_actor_id")
+    current_placement_group_id = _make_older_property("get_placement_group_id")
 
     def __init__(self, current: RaySession) -> None:
         self._session = current
         self._actor_role = None if current.runs_tasks else current.own_role
+
+    def get(self) -> dict[str, str]:
+        """Return the namespace, and the ids that exist here, by the names of their properties."""
+        names = ("job_id", "node_id", "namespace", "task_id", "actor_id")
+        found = {name: getattr(self, name) for name in names}
+        return {name: value for name, value in found.items() if value is not None}
 
     def get_job_id(self) -> str:
         """Return the id of the job, which the commands of `peer-runtime` take."""

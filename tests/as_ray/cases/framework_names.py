@@ -69,6 +69,16 @@ def test_an_actor_ends_itself_for_good_after_its_shutdown_hook(way, tmp_path):
     assert (tmp_path / "shutdowns").stat().st_size == 1
 
 
+@pytest.mark.filterwarnings("ignore::DeprecationWarning")
+def test_the_older_properties_of_the_context_give_the_same_ids():
+    context = ray.get_runtime_context()
+    assert context.job_id.hex() == context.get_job_id()
+    assert context.get().keys() == {"job_id", "node_id", "namespace"}
+    in_task = ray.get(ray.remote(lambda: ray.get_runtime_context().get()).remote())
+    assert in_task.keys() - context.get().keys() == {"task_id"}
+    assert in_task["node_id"].hex() == context.get_node_id()
+
+
 def test_only_an_actor_can_call_exit_actor():
     with pytest.raises(TypeError):
         ray.actor.exit_actor()

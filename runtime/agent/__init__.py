@@ -17,6 +17,7 @@ The agent and the launcher:
 The agent and other agents:
     session.py              its session with the control plane: desired states and heartbeats
     rendezvous.py           lets a host join without ssh; `applicants.py` decides who may
+    open_files.py           notices that this agent has no descriptor left
     death_notice.py         tells the others that this agent has died
 
 The workers of this host:

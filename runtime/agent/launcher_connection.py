@@ -2,6 +2,7 @@
 
 The agent's standard error is the launcher's. Still its log goes through the pipe, so that it does
 not break into the lines of workers. After the launcher has detached, events go to a file instead.
+That file always gets the agent's messages, of which the launcher shows only some.
 """
 
 from __future__ import annotations
@@ -57,6 +58,8 @@ class LauncherConnection:
         self._loop = asyncio.get_running_loop()
         self._loop_thread = threading.get_ident()
         self._log_writer = ThreadPoolExecutor(1)
+        self.log_path = ""
+        """The agent's log file. It is empty until the job's log folder has been made."""
         self.is_detached = False
         """True once the launcher has told the agent to go on without it."""
         self._expects_pings = False
@@ -168,12 +171,18 @@ class LauncherConnection:
         """
         if not self.is_detached:
             self._channel.send_message(FrameKind.EVENT, event)
-            return
+            if not (self.log_path and isinstance(event, LogEvent | MessageEvent)):
+                return
         line = _format_event_for_log(event)
-        if line:
-            # This happens on a thread, because the disk may be full or may hang.
-            data = f"{line.rstrip()}\n".encode(errors="backslashreplace")
-            self._log_writer.submit(os.write, 2, data)
+        if not line:
+            return
+        # This happens on a thread, because the disk may be full or may hang.
+        data = f"{line.rstrip()}\n".encode(errors="backslashreplace")
+        with suppress(RuntimeError):  # No thread can be started.
+            if self.is_detached:
+                self._log_writer.submit(os.write, 2, data)
+            else:
+                self._log_writer.submit(_append_to_file, self.log_path, data)
 
     def send_final_report(self, event: AgentEvent) -> None:
         """Send the agent's last event to the launcher, even if that is detaching just now."""
@@ -205,13 +214,13 @@ class LauncherConnection:
         self.send_event(OpenRowsEvent(open_rows))
         return True
 
-    async def detach(self, log_path: str) -> None:
+    async def detach(self) -> None:
         """Go on without the launcher, and make `log_path` the agent's standard error."""
         flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND
         try:
-            fd = await run_on_disk(os.open, log_path, flags, 0o666)
+            fd = await run_on_disk(os.open, self.log_path, flags, 0o666)
         except OSError as error:
-            logger.warning("no log file %s: %s", log_path, error.strerror)
+            logger.warning("no log file %s: %s", self.log_path, error.strerror)
             fd = os.open(os.devnull, os.O_WRONLY)
         os.dup2(fd, 2)
         os.close(fd)
@@ -219,8 +228,13 @@ class LauncherConnection:
         self.is_detached = True
 
 
+def _append_to_file(path: str, data: bytes) -> None:
+    with open(path, "ab") as file:
+        file.write(data)
+
+
 def _format_event_for_log(event: AgentEvent) -> str:
-    """Return the line that an event gets in the log of a detached agent, or "" for none."""
+    """Return the line that an event gets in the agent's log, or "" for none."""
     match event:
         case LogEvent():
             return event.text  # It has its time already.

@@ -26,6 +26,7 @@ from runtime.agent.job_looks import JobInspector
 from runtime.agent.launcher_connection import LauncherConnection
 from runtime.agent.messages import EndEvent, RefusedEvent
 from runtime.agent.monitor import HangMonitor, MonitorOutlets
+from runtime.agent.open_files import OpenFileWatch
 from runtime.agent.record import RecordKeeper
 from runtime.agent.saves import Saves
 from runtime.agent.session import AgentSession, UndecidedEnd, list_local_failures
@@ -131,6 +132,7 @@ class _Agent:
         self._starter = starter
         self._cleanup_plan_fd = cleanup_plan_fd
         self._record_keeper = RecordKeeper()
+        self._open_files = OpenFileWatch(assignment.host, launcher.send_event)
         self._session: AgentSession | None = None
         self._event_log = EventLog()
         self._history: HostHistory | None = None
@@ -167,6 +169,7 @@ class _Agent:
             # This comes after the job's folder, which holds the logs of a traceless job.
             log_folder = await make_log_folder(assignment.log_dir, assignment.job_id)
             self._assignment = replace(assignment, log_dir=os.path.dirname(log_folder))
+            self._launcher.log_path = os.path.join(log_folder, f"agent_{assignment.node_rank}.log")
             output_settings = replace(assignment.output, log_dir=log_folder)
             self._event_log = make_event_log(self._assignment)
             async with (
@@ -311,6 +314,7 @@ class _Agent:
             supervisor.spawn(session.run(supervisor), "desired state")
             supervisor.serve(self._handle_launcher_commands(session, saves, outputs), "launcher")
             supervisor.serve(_handle_sigterm(session, assignment.host, terminated), "SIGTERM")
+            supervisor.serve(self._open_files.run(), "open files")
             if assignment.address:
                 supervisor.serve(_keep_renewing_lease(session, assignment.job_dir), "lease")
             end = await supervisor.ended
@@ -328,8 +332,7 @@ class _Agent:
         while (command := await self._launcher.receive_command()) is not None:
             match command:
                 case messages.DetachCommand():
-                    name = f"agent_{assignment.node_rank}.log"
-                    await self._launcher.detach(os.path.join(assignment.log_folder, name))
+                    await self._launcher.detach()
                 case messages.RegisterCommand():
                     record = jobs.decode_record(command.record)
                     self._record_keeper.set_record(record, written=command.written)
@@ -428,6 +431,7 @@ class _Agent:
         )
         outcome = build_outcome(end, base, local_failures)
         if decides:
+            outcome = self._open_files.explain(outcome)
             self._event_log.append(make_end_event(outcome))
             await _store_outcome(outcome, self._record_keeper.first_peer)
         elif not is_undecided:

@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from runtime.agent.servers import ServerPorts
 from runtime.agent.session import ControlAccess
-from runtime.base import aio, pythons
+from runtime.base import aio, limits, pythons
 from runtime.base.start_variables import apply_changes
 from runtime.control.membership.messages import (
     AttachedIdentity,
@@ -45,6 +45,9 @@ from runtime.transport.arena import ArenaTable
 _PYTHON_WORKER_ENTRY_POINT = "runtime.worker.main:main"
 _EXEC_PROGRAM_ENTRY_POINT = "runtime.processes.child:exec_program"
 _LOOPBACK = "127.0.0.1"
+
+_DESCRIPTORS_PER_START = 6
+"""A worker that is being started takes both ends of two pipes, and two log files."""
 
 _ARENA_SLOT_COUNT = 256
 """How many processes of a host get shared memory. Any others use sockets."""
@@ -131,6 +134,7 @@ class WorkerFactory:
             master_address = ip or _LOOPBACK
 
         # All that can be refused comes before the first pipe is opened.
+        limits.check_descriptors(_DESCRIPTORS_PER_START * len(workers))
         starts = {}
         expanded_roles = {}
         for worker in workers:

@@ -83,14 +83,10 @@ class SupervisedProcess:
         self.signalled = ()
 
     def clean_up(self) -> None:
-        """Cancel the kill timer and the probes of a process that has exited, and remove the file
-        that told it of its stop.
-        """
+        """Cancel the kill timer and the probes of a process that has exited."""
         self._stop_health_watch()
         if self.kill_timer is not None:
             self.kill_timer.cancel()
-        with suppress(OSError):
-            os.unlink(locate_stop_note(self.spec.address))
 
     def describe_death(self, status: spawn.ExitStatus, job_clock: float) -> Death:
         """Return the record of the process's exit, which was seen at the time `job_clock`."""

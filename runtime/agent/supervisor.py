@@ -42,7 +42,7 @@ from runtime.agent.servers import ProbeTiming, ServerOutlets, ServerPorts, Serve
 from runtime.agent.session import ControlAccess
 from runtime.agent.starting import PreparedWorker, WorkerFactory
 from runtime.agent.supervised import SupervisedProcess
-from runtime.base import aio
+from runtime.base import aio, limits
 from runtime.base.messages import decode
 from runtime.control.failures import Death, sort_causes_first
 from runtime.control.membership.messages import (
@@ -63,6 +63,7 @@ from runtime.processes import proctable, spawn
 from runtime.processes.cgroups import count_oom_kills
 from runtime.processes.disks import run_on_disk
 from runtime.processes.family import Family
+from runtime.processes.jobdir import remove_worker_files
 from runtime.processes.output import Capture, Outputs
 from runtime.processes.ports import PortChooser
 from runtime.processes.starter import Starter
@@ -80,6 +81,9 @@ _LAST_LINES_TIMEOUT_S = 0.1
 
 _SHELL_CHILDREN_POLL_INTERVAL_S = 0.02
 _REAP_AND_MEMORY_CHECK_INTERVAL_S = 1.0
+
+_EARLIER_CAPTURES_KEPT = 64
+"""How many ended processes keep their last lines, beyond one for each worker of this host."""
 
 _DRIVERS_SHARE_OF_GRACE_PERIOD = 0.8
 """The share of a leaving host's grace period that drivers get before the other workers must stop.
@@ -134,8 +138,8 @@ class Supervisor(aio.Service):
         """By worker name, the task that is starting it."""
         self._processes: dict[str, SupervisedProcess] = {}
         """By worker name, its running process."""
-        self._captures: dict[tuple[str, int], Capture] = {}
-        """By worker name and incarnation, the output of each process that runs or has failed."""
+        self._ended_captures: dict[tuple[str, int], Capture] = {}
+        """By worker name and incarnation, the output of the processes that have ended last."""
         self._process_exited = asyncio.Event()
         self._new_exits: list[_ExitedProcess] = []
         """The exits that were seen in this pass of the event loop."""
@@ -228,9 +232,8 @@ class Supervisor(aio.Service):
 
     async def read_last_lines(self, name: str) -> list[str]:
         """Return the last lines of the latest process of the worker `name` that has failed."""
-        running = [process.capture for process in self._processes.values()]
-        for (worker_name, _), capture in reversed(list(self._captures.items())):
-            if worker_name == name and capture not in running:
+        for (worker_name, _), capture in reversed(self._ended_captures.items()):
+            if worker_name == name:
                 await capture.wait(_LAST_LINES_TIMEOUT_S)
                 return capture.list_last_lines()
         return []
@@ -289,7 +292,7 @@ class Supervisor(aio.Service):
             prepared = self._worker_factory.prepare(assignment, role_spec, role, workers, layout)
             pids = await self._worker_factory.start(role_spec, prepared)
         except (OSError, RuntimeFault) as error:
-            self._warn_user(f"cannot start {role_name}: {error}")
+            self._warn_user(f"cannot start {role_name}: {_explain_start_error(error)}")
             self._report_unstarted_workers(workers, error)
             return
         finally:
@@ -302,7 +305,6 @@ class Supervisor(aio.Service):
             exit_watcher = ChildWatcher(pid, self._handle_exit)
             process = SupervisedProcess(spec, capture, exit_watcher, Family(pid), oom_kills)
             self._processes[name] = process
-            self._captures[name, spec.incarnation] = capture
             self._history.note_start(spec, pid)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
@@ -426,7 +428,9 @@ class Supervisor(aio.Service):
         while True:
             await asyncio.sleep(_REAP_AND_MEMORY_CHECK_INTERVAL_S)
             worker_pids = [process.exit_watcher.pid for process in self._processes.values()]
-            spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
+            # A worker that exits while others are still being forked would look like an orphan.
+            if not self._start_tasks:
+                spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
             self._starter.end_idle_zygotes(worker_pids)
             for process in self._processes.values():
                 excess = explain_memory_excess(process.spec, process.exit_watcher.pid)
@@ -456,6 +460,7 @@ class Supervisor(aio.Service):
         if not self._new_exits:
             loop.call_soon(self._queue_new_exits)
         death = process.describe_death(status, self._read_job_clock())
+        self._ended_captures[death.name, death.incarnation] = process.capture
         self._new_exits.append(_ExitedProcess(process, death))
 
     def _queue_new_exits(self) -> None:
@@ -485,6 +490,7 @@ class Supervisor(aio.Service):
         """
         was_stopped = process.has_ended_after_stop(death)
         self._history.note_exit(process.spec, death, was_stopped=was_stopped)
+        remove_worker_files(process.spec.address)  # The history has read its last reports.
         if self._has_left_job:
             return
         leftovers_ending = None
@@ -497,8 +503,13 @@ class Supervisor(aio.Service):
         self._send_event(ExitedEvent(death.name, death.cause, was_killed))
         logger.info("%s has ended: %s", death.name, death.cause)
         # Only a failure needs its last lines, and a job may kill thousands of workers on purpose.
-        if not death.exit_code or (was_stopped and death.killed):
-            self._captures.pop((death.name, death.incarnation), None)
+        # A rank that leaves with 0 may yet be named as the cause of the others' failures.
+        is_rank = process.spec.job.roles[death.role].kind == "elastic"
+        if not is_rank and (not death.exit_code or (was_stopped and death.killed)):
+            self._ended_captures.pop((death.name, death.incarnation), None)
+        elif len(self._ended_captures) > len(self._last_actions) + _EARLIER_CAPTURES_KEPT:
+            oldest = next(iter(self._ended_captures))
+            del self._ended_captures[oldest]
         self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
 
         if leftovers_ending is not None and process.dismissed:
@@ -546,7 +557,7 @@ class Supervisor(aio.Service):
                 report.signal = int(signal.SIGTERM)
                 report.stopped = True
             else:
-                report.cause = str(error)
+                report.cause = _explain_start_error(error)
                 # A shell gives these codes for "not found" and "cannot execute".
                 report.code = 127 if isinstance(error, FileNotFoundError) else 126
             self.spawn(self._ask_control_plane(report), "report")
@@ -568,11 +579,18 @@ class Supervisor(aio.Service):
 
     async def _add_output_to_failure(self, failure: Death) -> Death:
         """Return `failure` with its last lines and its log folder, if it happened on this host."""
-        capture = self._captures.get((failure.name, failure.incarnation))
+        capture = self._ended_captures.get((failure.name, failure.incarnation))
+        process = self._processes.get(failure.name)
+        if process is not None and process.spec.incarnation == failure.incarnation:
+            capture = process.capture  # It hangs, and has not died of SIGKILL.
         if capture is None:
             return failure
         await capture.wait(_PIPE_CLOSE_TIMEOUT_S)
         return replace(failure, log_dir=capture.folder or "", last_lines=capture.list_last_lines())
+
+
+def _explain_start_error(error: Exception) -> str:
+    return limits.explain(error) if isinstance(error, OSError) else str(error)
 
 
 async def _add_error_details(seen: _ExitedProcess) -> Death:

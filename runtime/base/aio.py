@@ -90,7 +90,8 @@ class Service:
         except TimeoutError:
             if not limit.expired():
                 raise
-            logger.warning("%s did not close within %g s", self._name, self._close_timeout)
+            # A busy host causes this in every process. Whoever loses work by it says so itself.
+            logger.info("%s did not close within %g s", self._name, self._close_timeout)
         finally:
             self._stop.set()
             try:

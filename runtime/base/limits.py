@@ -1,17 +1,26 @@
-"""Say which limit of Linux lies behind an error, so that a user knows what to raise."""
+"""Raise the limit of open files, and say which limit of Linux lies behind an error."""
 
 from __future__ import annotations
 
 import errno
 import os
+import resource
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
+_WANTED_OPEN_FILES = 65536
+"""The soft limit that our processes give themselves. A master needs about ten for each host.
+
+Users' programs inherit it, and some close every descriptor up to the limit before they start a
+child. With the hard limit, which is a billion in some containers, that would take minutes.
+"""
+
+OPEN_FILES_ADVICE = "raise the hard limit of `ulimit -n`"
 _MEMORY_ADVICE = "free some memory, or raise the container's limit, `ulimit -v` or vm.max_map_count"
 _TASK_LIMIT_ADVICE = "raise `ulimit -u`, `ulimit -v` or the container's limit of pids"
 _ADVICE_BY_ERRNO = {
-    errno.EMFILE: "raise `ulimit -n`",
-    errno.ETOOMANYREFS: "raise `ulimit -n`",
+    errno.EMFILE: OPEN_FILES_ADVICE,
+    errno.ETOOMANYREFS: OPEN_FILES_ADVICE,
     errno.ENFILE: "raise the host's fs.file-max",
     errno.ENOMEM: _MEMORY_ADVICE,
     errno.ENOBUFS: _MEMORY_ADVICE,
@@ -20,6 +29,16 @@ _ADVICE_BY_ERRNO = {
     errno.EAGAIN: _TASK_LIMIT_ADVICE,
     errno.ENOSYS: "the kernel lacks a system call, or the container's seccomp profile forbids it",
 }
+
+
+def raise_open_file_limit() -> None:
+    """Raise this process's soft limit of open files, as far as its hard limit allows."""
+    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = min(_WANTED_OPEN_FILES, hard_limit)
+    if soft_limit < wanted:
+        # A sandbox may forbid this, and a small job runs all the same.
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard_limit))
 
 
 def explain(error: BaseException) -> str:

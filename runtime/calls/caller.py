@@ -17,7 +17,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -489,7 +489,7 @@ class Caller:
     def _resume_routes(
         self,
         peer: str,
-        routes: Iterable[Route],
+        routes: Collection[Route],
         calls: list[OutgoingCall],
         cause: str | None,
         reason: str,
@@ -524,6 +524,12 @@ class Caller:
                 self.routes.remove(route)
         for call in failed:
             self._fail_call(call, _build_peer_lost_error(call, peer, cause, reason))
+
+        # A driver may call thousands of temporary roles, one after the other.
+        for route in routes:
+            if not route.is_fixed and route.is_unused() and not self.get_load(route.name):
+                self.routes.remove(route)
+                self._open_call_count_by_target.pop(route.name, None)
 
     def _prepare_retry(self, call: OutgoingCall) -> None:
         """Reset `call` to be sent again under a new id."""

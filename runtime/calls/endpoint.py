@@ -15,6 +15,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from runtime.base import limits
 from runtime.base.aio import Service
 from runtime.base.running_loop import find_running_loop
 from runtime.base.threads import SyncRunner, ThreadRunner
@@ -183,6 +184,7 @@ class Endpoint(Service):
 
     async def _on_start(self) -> None:
         """Create the calling and the serving side, and start the transport."""
+        limits.raise_open_file_limit()  # Each peer takes a descriptor.
         loop = asyncio.get_running_loop()
         self._mailbox = Mailbox(loop)
         links = LinkSettings(self._connect, self._hand_over, control_only=self.peer.startswith("@"))

@@ -98,6 +98,10 @@ class Route:
                 self.withdraw(call)
                 self._transmit_and_count_bytes(call, link)
 
+    def is_unused(self) -> bool:
+        """Return whether the route has no link, is getting none, and holds no call back."""
+        return self.link is None and self.task is None and not self._open_broadcasts
+
     def close(self) -> None:
         """Forget the link, which has ended, and what was in flight on it."""
         self.link = None
@@ -397,9 +401,12 @@ class RouteTable:
         return route
 
     def remove(self, route: Route) -> None:
-        """Forget the route to one particular process, which is no longer called."""
-        assert route.address is not None
-        self._routes.pop(route.address.peer, None)
+        """Forget a route that is no longer needed. A later call to its target gets a new one."""
+        key = route.name
+        if route.is_fixed:
+            assert route.address is not None
+            key = route.address.peer
+        self._routes.pop(key, None)
 
     def connect(self, route: Route) -> None:
         """Make a link for `route`, unless it has one or a task is already working on that."""

@@ -38,7 +38,7 @@ def read_limits() -> HostLimits:
     memory = psutil.virtual_memory().total
     allowed_memory = read_memory_limit()
     locked_memory, _ = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    descriptors, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    _, descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     return HostLimits(
         shm_free=_measure_free_bytes("/dev/shm"),
         memory=memory,

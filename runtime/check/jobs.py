@@ -14,6 +14,7 @@ from runtime.check.records import CheckJobRecord, CheckStep, StepResult
 from runtime.config import GROUP_LIMIT_VARIABLE
 from runtime.errors import RendezvousError, RuntimeFault
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
+from runtime.launcher.dial import compute_longest_dial_s
 from runtime.launcher.link import HostsFailed
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.run import Launcher
@@ -118,7 +119,8 @@ class CheckJob:
     async def run(self) -> None:
         """Run the job to its end. What goes wrong is recorded, not raised."""
         # Logins and the import of torch come before the first step.
-        start_s = self._options.connect_timeout + self._step_timeout_s
+        dial_s = compute_longest_dial_s(len(self.record.ranks), self._options.connect_timeout)
+        start_s = dial_s + self._step_timeout_s
         self._start_timeout(start_s, f"the workers did not start within {start_s:g} s")
         try:
             outcome = await self._launcher.run(self._handle_event)

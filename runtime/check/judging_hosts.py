@@ -18,6 +18,8 @@ _MIN_FREE_SHM_BYTES = _GIB // 2
 """The free /dev/shm below which the check warns: half of NVIDIA's `--shm-size=1g` for
 containers."""
 _MIN_FILE_DESCRIPTOR_LIMIT = 4096
+_DESCRIPTORS_PER_HOST = 16
+"""The master, which may move to any host, needs about ten for each host of eight ranks."""
 _OLDEST_FAST_PYZMQ = (27, 3)
 """The wheels before it have a libzmq that was compiled without optimisation.
 
@@ -73,7 +75,7 @@ def judge_hosts(hosts: Sequence[HostRecord]) -> Iterator[Finding]:
             yield _judge_shm(host.name, limits)
             yield _judge_memory(host.name, limits, software.gpu_memory if software else 0)
             yield _judge_locked_memory(host.name, limits)
-            yield _judge_file_descriptor_limit(host.name, limits)
+            yield _judge_file_descriptor_limit(host.name, limits, len(hosts))
 
 
 def _judge_login(host: HostRecord) -> Finding:
@@ -237,12 +239,14 @@ def _judge_locked_memory(host: str, limits: HostLimits) -> Finding:
     return finding(Status.WARNING, "limited, and the host has RDMA devices", advice)
 
 
-def _judge_file_descriptor_limit(host: str, limits: HostLimits) -> Finding:
+def _judge_file_descriptor_limit(host: str, limits: HostLimits, host_count: int) -> Finding:
     finding = partial(Finding, Check.DESCRIPTORS, host, value=limits.descriptors, unit="a process")
-    if limits.descriptors >= _MIN_FILE_DESCRIPTOR_LIMIT:
+    needed = max(_MIN_FILE_DESCRIPTOR_LIMIT, _DESCRIPTORS_PER_HOST * host_count)
+    if limits.descriptors >= needed:
         return finding(Status.OK, "")
     advice = (
-        "A large job needs one for each connection and each shared buffer. Run `ulimit -n 65536` "
-        "before the launch; for hosts behind ssh, set `nofile` in /etc/security/limits.conf."
+        "A large job needs one for each connection and each shared buffer. Raise the hard limit of "
+        "`ulimit -n` to 65536: set `hard nofile` in /etc/security/limits.conf, or use "
+        "`docker run --ulimit nofile=65536`."
     )
     return finding(Status.WARNING, "", advice)

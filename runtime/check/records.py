@@ -59,6 +59,7 @@ class HostLimits:
     cgroup_memory: int | None
     locked_memory: int | None
     descriptors: int
+    """The hard limit of open files, up to which our processes raise their own."""
     rdma_devices: list[str]
     kernel: str
     variables: dict[str, str]

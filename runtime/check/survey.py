@@ -13,7 +13,7 @@ from dataclasses import replace
 from runtime.check import jobs
 from runtime.check.records import HostRecord, Survey, Versions
 from runtime.config import read_config
-from runtime.launcher.dial import raise_fd_limit, survey_hosts
+from runtime.launcher.dial import HOSTS_AT_ONCE, survey_hosts
 from runtime.launcher.host_selection import choose_hosts
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_dial_settings
@@ -21,7 +21,6 @@ from runtime.plan.plan import Facts, Host
 
 _MIN_RANKS_PER_HOST = 2
 """A call needs two workers, and so does an all-reduce over gloo."""
-_CONCURRENT_JOBS_PER_HOST = 2
 
 
 class Surveyor:
@@ -68,11 +67,16 @@ class Surveyor:
         self._log_progress(
             "testing GPUs, calls, checkpoints, an all-reduce and weights on each host"
         )
-        raise_fd_limit(_CONCURRENT_JOBS_PER_HOST * len(usable))
+        turns = asyncio.Semaphore(HOSTS_AT_ONCE)
+
+        async def test_in_turn(host: HostRecord) -> None:
+            async with turns:
+                await self._test_single_host(host)
+
         async with asyncio.TaskGroup() as group:
             group.create_task(self._test_calls_between_hosts(usable))
             for host in usable:
-                group.create_task(self._test_single_host(host))
+                group.create_task(test_in_turn(host))
 
         fit = self._select_hosts_for_all_reduce()
         if len(fit) > 1:

@@ -132,7 +132,6 @@ class ControlClient(Service):
         self._addresses: dict[str, PeerAddress] = {}
         """The actors that have been resolved, and whose processes are not known to have ended."""
         self._resolutions: dict[str, asyncio.Task[PeerAddress | RuntimeFault]] = {}
-        self._exit_causes: dict[str, str] = {}
         self._membership_update_task: asyncio.Task[None] | None = None
         self._recorded_broadcasts: set[tuple[str, str]] = set()
         """The actors and methods of the broadcasts that the master has been told of."""
@@ -336,7 +335,7 @@ class ControlClient(Service):
             actor.peer, actor.address, actor.role, actor.rank, actor.host, actor.incarnation
         )
         # The update about the end of this process may have overtaken the answer.
-        if address.peer not in self._exit_causes:
+        if not self._endpoint.caller.is_dead(address.peer):
             self._addresses[name] = address
         return address
 
@@ -344,20 +343,17 @@ class ControlClient(Service):
         """Return why a process has died, or None if nobody knows that it has."""
         if peer == self._master_address.peer or peer.startswith("@agent"):
             return None  # The master records only the exits of actors.
-        if peer in self._exit_causes:
-            return self._exit_causes[peer]
         try:
             cause = await self.ask(GetExitCause(peer), _EXIT_CAUSE_TIMEOUT_S)
         except RuntimeFault:
             return None
         if cause is not None:
             # The update about a temporary role comes later, and a retry should not wait for it.
-            self._record_exit(peer, cause)
+            self._forget_address(peer)
         return cause
 
-    def _record_exit(self, peer: str, cause: str) -> None:
-        """Remember that a process has ended, and forget its address."""
-        self._exit_causes[peer] = cause
+    def _forget_address(self, peer: str) -> None:
+        """Forget the address of a process that has ended."""
         name = get_actor_name(peer)
         if name in self._addresses and self._addresses[name].peer == peer:
             del self._addresses[name]
@@ -404,6 +400,6 @@ class ControlClient(Service):
             if peer != self._peer:
                 self._endpoint.fence(peer)
         for peer, cause in update.ended.items():
-            self._record_exit(peer, cause)
+            self._forget_address(peer)
             if peer != self._peer:
                 self._endpoint.mark_dead(peer, cause)

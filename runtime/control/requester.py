@@ -229,5 +229,5 @@ def _build_master_lost_error(attempt: Attempt) -> PeerLostError:
     """Build the error for a master that has been out of reach for too long."""
     error = attempt.exception()
     assert isinstance(error, PeerLostError)
-    text = f"the control plane's agent is gone: {error}"
+    text = f"the master cannot be reached: {error}"
     return PeerLostError(text, error.peer, error.role, error.rank, error.host, error.cause)

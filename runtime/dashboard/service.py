@@ -23,13 +23,10 @@ from runtime.dashboard.reader import JobReader
 from runtime.dashboard.server import HttpResponse, PageServer
 from runtime.errors import Closed
 from runtime.launcher.admin_client import LoginPool
-from runtime.launcher.dial import raise_fd_limit
 from runtime.status.records import JobRecord
 from runtime.status.screens import to_json_data
 
 _SHUTDOWN_POLL_S = 0.1
-_LINKS_PER_HOST = 4
-"""Events, curves and a log may be read from a host at once, beside a launcher's own link."""
 
 
 class Dashboard:
@@ -39,7 +36,6 @@ class Dashboard:
     """
 
     def __init__(self, job: JobRecord, token: str, port: int = 0) -> None:
-        raise_fd_limit(_LINKS_PER_HOST * len(job.hosts))
         self._job_id = job.job_id
         self._reader = JobReader(job)
         self._logins = LoginPool()

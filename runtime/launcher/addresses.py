@@ -9,18 +9,22 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from ipaddress import ip_address, ip_network
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from runtime.agent.messages import AnyEvent, ConnectCommand, ListenCommand, ProbedEvent
 from runtime.errors import WireError
+from runtime.launcher.dial import HOSTS_AT_ONCE
 from runtime.launcher.link import AgentLink, HostsFailed
 from runtime.plan.hostinfo import list_interfaces
 from runtime.plan.hosts import HostFailure
 from runtime.processes.channel import FrameKind
+
+T = TypeVar("T")
 
 MAX_CANDIDATE_ADDRESSES = 16
 """At most this many addresses of a host are tried."""
@@ -76,7 +80,7 @@ async def choose_addresses(
     Nothing else may use the links meanwhile. Raise `HostsFailed` for hosts that have no fitting
     address, and for those that cannot reach the first host.
     """
-    candidate_lists = await asyncio.gather(*(_find_candidates(link, iface) for link in links))
+    candidate_lists = await _run_in_turns(partial(_find_candidates, link, iface) for link in links)
     candidates = dict(zip(links, candidate_lists, strict=True))
     failures = [_explain_no_address(link, iface) for link in links if not candidates[link]]
     if failures:
@@ -93,6 +97,17 @@ async def choose_addresses(
         accept_from=_list_source_addresses(links),
         is_explicit=is_explicit,
     )
+
+
+async def _run_in_turns(steps: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
+    """Run a step for each host, a few at once, so that no time limit is spent on other hosts."""
+    turns = asyncio.Semaphore(HOSTS_AT_ONCE)
+
+    async def run_in_turn(step: Callable[[], Awaitable[T]]) -> T:
+        async with turns:
+            return await step()
+
+    return await asyncio.gather(*map(run_in_turn, steps))
 
 
 def list_candidates(
@@ -194,8 +209,8 @@ async def _probe_addresses(
         for link in others:
             sources = _choose_source_addresses(candidates[link], is_explicit)
             command = ConnectCommand(port_by_address, sources, secret, timeout_s)
-            connecting.append(_try_connecting(link, command, candidates[link][0]))
-        results = await asyncio.gather(*connecting)
+            connecting.append(partial(_try_connecting, link, command, candidates[link][0]))
+        results = await _run_in_turns(connecting)
         attempts = {link.host.name: result for link, result in zip(others, results, strict=True)}
 
         # Among the targets that most hosts have reached, `max` returns the first and best one.

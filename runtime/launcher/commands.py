@@ -17,7 +17,7 @@ from typing import Any
 
 from runtime.base import aio
 from runtime.base.version import VERSION
-from runtime.errors import MisuseError, RuntimeFault
+from runtime.errors import MisuseError, RuntimeFault, join_names
 from runtime.launcher import job_client
 from runtime.processes.lines import BARS_SUFFIX
 from runtime.processes.ptys import can_redraw, measure_terminal
@@ -151,7 +151,8 @@ async def stop_job(arguments: Namespace) -> int:
     if not arguments.json:
         if not force:
             await _print_last_checkpoints(job)
-        print_line(f"job {job.job_id} has ended: nothing of it is left on {', '.join(leftovers)}")
+        hosts = join_names(list(leftovers))
+        print_line(f"job {job.job_id} has ended: nothing of it is left on {hosts}")
     return 0
 
 
@@ -195,7 +196,7 @@ async def _print_last_checkpoints(job: JobRecord) -> None:
 async def list_jobs(arguments: Namespace) -> int:
     """Print the jobs that run and those that ended lately, and remove the records of old ones."""
     now = _read_unix_time()
-    records, problems = await job_client.read_records(jobs.list_known)
+    records, problems = await job_client.search_records(jobs.list_known)
     states = await job_client.query_states(records)
     entries = []
     ended_count = 0

@@ -9,13 +9,13 @@ import asyncio
 import math
 import os
 import random
-import resource
 import secrets
 import sys
 from collections.abc import Callable, Sequence
 
 from runtime.agent import handshake
 from runtime.agent.messages import GreetCommand, Hello
+from runtime.base import limits
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.errors import WireError
 from runtime.launcher import slurm, ssh
@@ -28,12 +28,12 @@ from runtime.processes.channel import FrameKind
 from runtime.processes.tunables import make_zygote_variables
 from runtime.status.records import JobHost, RemoteShell
 
-_FDS_PER_HOST = 4
-_FDS_BESIDES_LINKS = 512
+HOSTS_AT_ONCE = 32
+"""The largest number of hosts that are dialled at the same time."""
 _RETRY_PAUSES_S = (1.0, 2.0, 4.0)
 """The pauses before a host that was too busy for a login is dialled again."""
 _AGENT_WAIT_FOR_JOB_S = 60.0
-"""An agent exits if it gets no job this long after the dialling's timeout.
+"""An agent exits if it gets no job this long after the last host's time to answer.
 
 If its launcher has lost power, TCP would take hours to notice.
 """
@@ -60,7 +60,6 @@ async def dial_all(
     out, provided that at least one host answers. Any other failure raises `HostsFailed`. No link
     stays open after an error or a cancellation.
     """
-    raise_fd_limit(len(hosts))
     dialer = _Dialer(hosts, settings, start_local_agent)
     try:
         await dialer.dial_hosts()
@@ -83,7 +82,6 @@ async def survey_hosts(
 
     Return the hosts' descriptions by name, and the failures that would stop a real launch.
     """
-    raise_fd_limit(len(hosts))
     dialer = _Dialer(hosts, settings, spawn.start_agent)
     try:
         await dialer.dial_hosts()
@@ -128,12 +126,9 @@ def derive_remote_shell(known_host: JobHost, machine: str) -> RemoteShell | None
     return shell._replace(words=(*shell.words[:-1], machine))
 
 
-def raise_fd_limit(link_count: int) -> None:
-    """Raise the soft limit of open files if necessary. 1,024 is too few for hundreds of links."""
-    soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = _FDS_PER_HOST * link_count + _FDS_BESIDES_LINKS
-    new_limit = max(soft_limit, min(needed, hard_limit))
-    resource.setrlimit(resource.RLIMIT_NOFILE, (new_limit, hard_limit))
+def compute_longest_dial_s(host_count: int, timeout_s: float) -> float:
+    """Return how long it may take to dial all hosts, each of which has `timeout_s` in its turn."""
+    return timeout_s * math.ceil(host_count / HOSTS_AT_ONCE)
 
 
 class _Dialer:
@@ -145,12 +140,9 @@ class _Dialer:
         self._hosts = hosts
         self._settings = settings
         self._start_local_agent = start_local_agent
-        self._login_semaphore = asyncio.Semaphore(settings.at_once)
-        self._deadline = asyncio.get_running_loop().time() + settings.timeout_s
-        # The timeout must suffice even if every round of logins uses up its time to connect.
-        round_count = math.ceil(len(hosts) / settings.at_once)
-        ssh_timeout_s = settings.timeout_s * _SSH_TIMEOUT_SHARE
-        self._connect_timeout_s = ssh_timeout_s / max(_EXPECTED_ADDRESSES_PER_HOST, round_count)
+        self._login_semaphore = asyncio.Semaphore(HOSTS_AT_ONCE)
+        longest_dial_s = compute_longest_dial_s(len(hosts), settings.timeout_s)
+        self._agent_wait_s = int(longest_dial_s + _AGENT_WAIT_FOR_JOB_S)
         self._failures: dict[str, HostFailure] = {}
         self.links: dict[str, AgentLink] = {}
 
@@ -178,32 +170,37 @@ class _Dialer:
         return [failures[host.name] for host in self._hosts if host.name in failures]
 
     async def _dial_with_retries(self, host: Host) -> None:
-        """Dial one host, and try again while its ssh server is busy."""
-        failure = await self._dial_once(host)
-        for pause_s in _RETRY_PAUSES_S:
-            if failure is None or not ssh.is_server_busy(failure):
-                break
-            # Spread the retries, without touching the random state of the user's program.
-            await asyncio.sleep(random.SystemRandom().uniform(0.5, 1) * pause_s)
-            failure = await self._dial_once(host)
+        """Dial one host in its turn, and try again while its ssh server is busy."""
+        async with self._login_semaphore:
+            # The host's time begins only now, so it does not depend on the number of hosts.
+            deadline = asyncio.get_running_loop().time() + self._settings.timeout_s
+            failure = await self._dial_once(host, deadline)
+            for pause_s in _RETRY_PAUSES_S:
+                if failure is None or not ssh.is_server_busy(failure):
+                    break
+                # Spread the retries, without touching the random state of the user's program.
+                await asyncio.sleep(random.SystemRandom().uniform(0.5, 1) * pause_s)
+                failure = await self._dial_once(host, deadline)
         if failure is not None:
             self._failures[host.name] = failure
 
-    async def _dial_once(self, host: Host) -> HostFailure | None:
+    async def _dial_once(self, host: Host, deadline: float) -> HostFailure | None:
         """Add a link to the host's agent to `links`, or return why that has failed."""
         attempt = _DialAttempt(host, self._settings)
         try:
-            async with asyncio.timeout_at(self._deadline), self._login_semaphore:
+            async with asyncio.timeout_at(deadline):
                 if host.local:
                     attempt.link = await AgentLink.from_local_agent(host, self._start_local_agent())
                 else:
-                    await attempt.start_remote_agent(self._connect_timeout_s)
+                    await attempt.start_remote_agent(self._agent_wait_s)
                 await attempt.shake_hands()
         except TimeoutError:
             failure = HostFailure(host.name, attempt.describe_timeout(), unreachable=True)
         except HostsFailed as error:
             (failure,) = error.failures
-        except (OSError, WireError) as error:
+        except OSError as error:
+            failure = HostFailure(host.name, limits.explain(error), unreachable=True)
+        except WireError as error:
             failure = HostFailure(host.name, str(error), unreachable=True)
         except BaseException:
             await attempt.abort()
@@ -223,16 +220,20 @@ class _DialAttempt:
         self._host = host
         self._settings = settings
         self._python = host.python or settings.python
-        self._waiting_for = "its turn to be dialled"
+        self._waiting_for = "its agent"
         self.link: AgentLink | None = None
 
-    async def start_remote_agent(self, connect_s: float) -> None:
-        """Start the agent through ssh or srun, and check the versions of Python and the package."""
+    async def start_remote_agent(self, agent_wait_s: int) -> None:
+        """Start the agent through ssh or srun, and check the versions of Python and the package.
+
+        The agent exits if it gets no job within `agent_wait_s`.
+        """
         token = secrets.token_hex(8)
-        agent_code = spawn.make_agent_code(int(self._settings.timeout_s + _AGENT_WAIT_FOR_JOB_S))
+        agent_code = spawn.make_agent_code(agent_wait_s)
         code = ssh.prepend_package_version_marker(spawn.ROOT, token, agent_code)
         env = [*self._settings.env, *make_zygote_variables(os.environ).items()]
         command = ssh.build_remote_command(self._python, code, token, env)
+        connect_s = self._settings.timeout_s * _SSH_TIMEOUT_SHARE / _EXPECTED_ADDRESSES_PER_HOST
         argv = build_remote_argv(self._host, self._settings, command, connect_s)
 
         self._waiting_for = f"{self._settings.carrier} and {self._python}"

@@ -197,7 +197,7 @@ FLAGS_BY_SECTION: dict[str, tuple[Flag, ...]] = {
         ),
         Flag(
             "--connect-timeout",
-            "how long the hosts have to answer at the start (30)",
+            "how long each host has to answer at the start (30)",
             "SECONDS",
             parse_seconds,
         ),

@@ -16,7 +16,6 @@ from runtime.base.messages import Request
 from runtime.base.version import VERSION
 from runtime.errors import RuntimeFault
 from runtime.launcher.admin_client import AdminConnection, connect_admin
-from runtime.launcher.dial import raise_fd_limit
 from runtime.launcher.host_search import (
     fetch_record,
     find_admin_host,
@@ -93,7 +92,6 @@ class _FileCollector(Generic[T]):
             with suppress(RuntimeFault):
                 await self._ask_host_that_knows_job()
         missing = self._list_missing_hosts()
-        raise_fd_limit(len(missing))
         await asyncio.gather(*map(self._ask_for_own_file, missing))
 
     def list_problems(self) -> list[tuple[JobHost, str]]:

@@ -27,7 +27,7 @@ from runtime.diagnosis.verdicts import Verdict
 from runtime.errors import Closed, ConfigError, MisuseError, RuntimeFault
 from runtime.job.role_names import is_name_of_role
 from runtime.launcher.admin_client import AdminConnection, connect_admin
-from runtime.launcher.dial import build_remote_shell, derive_remote_shell, raise_fd_limit
+from runtime.launcher.dial import build_remote_shell, derive_remote_shell
 from runtime.launcher.history_client import fetch_events as fetch_events
 from runtime.launcher.history_client import fetch_metrics as fetch_metrics
 from runtime.launcher.host_search import (
@@ -60,8 +60,11 @@ from runtime.status.records import EndedJob, JobHost, JobRecord, JobStatus, Miss
 from runtime.status.report import Outcome, get_own_command
 
 _MAX_CONCURRENT_LOGINS = 8
+_MAX_CONCURRENT_QUERIES = 32
 _RECORDS_TIMEOUT_S = 15.0
 """The time limit for reading the files without which a command cannot work."""
+_TIMEOUT_PER_RECORD_S = 0.1
+"""A search through the records of all jobs has this much longer for each of them."""
 _SHORT_WAIT_S = 2.0
 """The length of one short wait: for a job's processes to exit, or for an optional file."""
 _POLL_INTERVAL_S = 0.2
@@ -79,15 +82,24 @@ ShowLogCallback = Callable[[str, LogPiece | RuntimeFault], Awaitable[None]]
 # Finding a job
 
 
-async def read_records(read: Callable[..., T], *args: Any) -> T:
+async def read_records(
+    read: Callable[..., T], *args: Any, timeout_s: float = _RECORDS_TIMEOUT_S
+) -> T:
     """Call a function that reads files about jobs. Raise `RuntimeFault` if their disk hangs."""
     try:
-        return await run_on_disk(read, *args, timeout_s=_RECORDS_TIMEOUT_S)
+        return await run_on_disk(read, *args, timeout_s=timeout_s)
     except OSError as error:
         raise RuntimeFault(
             f"cannot read the home directory or the log folder: {error.strerror}; "
             "a job can still be ended by signalling its launcher"
         ) from None
+
+
+async def search_records(search: Callable[..., T], *args: Any) -> T:
+    """Do what `read_records` does, for a function that may read the records of all jobs."""
+    record_count = await read_records(jobs.count_known)
+    timeout_s = _RECORDS_TIMEOUT_S + record_count * _TIMEOUT_PER_RECORD_S
+    return await read_records(search, *args, timeout_s=timeout_s)
 
 
 async def find_job(id_or_name: str | None, *, must_be_unique: bool = False) -> JobRecord:
@@ -96,7 +108,7 @@ async def find_job(id_or_name: str | None, *, must_be_unique: bool = False) -> J
     Raise `MisuseError` if none matches, or if several running jobs have the given name. With
     `must_be_unique`, several running jobs are also an error when no name is given.
     """
-    matches = await read_records(jobs.find_matching, id_or_name)
+    matches = await search_records(jobs.find_matching, id_or_name)
     newest = matches[0]
     if len(matches) == 1:
         return newest
@@ -146,7 +158,7 @@ async def find_job_via(id_or_name: str | None, host_name: str) -> JobRecord:
     shell = None
     with suppress(RuntimeFault):
         # If we know the job, use the ssh options of its launch.
-        matches = await read_records(jobs.find_matching, id_or_name)
+        matches = await search_records(jobs.find_matching, id_or_name)
         shell = derive_remote_shell(matches[0].hosts[0], host_name)
     if shell is None:
         shell = build_remote_shell(Host(host_name), DialSettings(sys.executable, os.getcwd()))
@@ -188,7 +200,14 @@ async def _try_optional_file_access(work: Callable[..., T], *args: Any) -> T | N
 async def query_states(records: Sequence[JobRecord]) -> list[JobState]:
     """Query the state of several jobs concurrently."""
     login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
-    return await asyncio.gather(*(query_state(job, login_limit=login_limit) for job in records))
+    # With a thousand at once, their files would be late, and the hosts of ended jobs be asked.
+    turns = asyncio.Semaphore(_MAX_CONCURRENT_QUERIES)
+
+    async def query_in_turn(job: JobRecord) -> JobState:
+        async with turns:
+            return await query_state(job, login_limit=login_limit)
+
+    return await asyncio.gather(*map(query_in_turn, records))
 
 
 async def query_state(
@@ -428,7 +447,6 @@ async def stop(
             return [f"{error}; what is left there is not known"]
         return [f"process {pid} ({name}) is still there" for pid, name in processes]
 
-    raise_fd_limit(len(hosts))
     leftovers = await asyncio.gather(*map(describe_leftovers, hosts))
 
     was_already_gone = was_request_delivered and answer is None
@@ -517,7 +535,6 @@ class _LogCollector:
             await self._start_new_readers()
 
     async def _start_new_readers(self) -> None:
-        raise_fd_limit(len(self._job.hosts))
         for source in await read_records(self._choose_new_hosts_to_read):
             reader = aio.background(self._read_host_logs(source), source.name)
             self._readers.append(await self._exit_stack.enter_async_context(reader))

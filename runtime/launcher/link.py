@@ -11,11 +11,13 @@ import asyncio
 import os
 import re
 import signal
+from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from runtime.base import limits
 from runtime.control.failures import HOST_LOST, USAGE
-from runtime.errors import RuntimeFault
+from runtime.errors import RuntimeFault, join_names
 from runtime.launcher import ssh
 from runtime.plan.plan import Host
 from runtime.processes import spawn
@@ -35,12 +37,14 @@ _SRUN_NOISE_PATTERN = (
 """These lines of `srun` only repeat its exit code, or do not matter."""
 _TERMINAL_CONTROL_PATTERN = r"(\x1b\[[0-9;?]*[A-Za-z]|[\x00-\x1f\x7f-\x9f])+"
 """We show text from other hosts on our terminal, so it must not contain control sequences."""
+_MAX_SIMILAR_FAILURES = 8
 _EXIT_TIMEOUT_S = 2.0
 _STDERR_TIMEOUT_S = 0.5
 
 
 class HostsFailed(RuntimeFault):
-    """Some hosts cannot be used. The message has one line for each of the `failures`.
+    """Some hosts cannot be used. The message has a line for each of the `failures`, and
+    counts those that only repeat others.
 
     `code` is the exit code that the launcher should have.
     """
@@ -54,8 +58,19 @@ class HostsFailed(RuntimeFault):
 
     @classmethod
     def from_failures(cls, failures: Sequence[HostFailure]) -> HostsFailed:
-        """Create the error with one line for each failure."""
-        lines = [f"host {failure.host}: {failure.reason}" for failure in failures]
+        """Create the error with one line for each failure, but only a few that are alike."""
+        lines = []
+        hosts_by_kind = defaultdict(list)
+        for failure in failures:
+            # A reason may have the host's name, and its address.
+            kind = re.sub(r"\d+", "", failure.reason.replace(failure.host, ""))
+            hosts_by_kind[kind].append(failure.host)
+            if len(hosts_by_kind[kind]) <= _MAX_SIMILAR_FAILURES:
+                lines.append(f"host {failure.host}: {failure.reason}")
+        for hosts in hosts_by_kind.values():
+            left_out = hosts[_MAX_SIMILAR_FAILURES:]
+            if left_out:
+                lines.append(f"{join_names(left_out)}: the same as host {hosts[0]}")
         return cls("\n".join(lines), failures)
 
 
@@ -111,6 +126,7 @@ class AgentLink:
     @classmethod
     async def start_through(cls, host: Host, argv: Sequence[str]) -> AgentLink:
         """Start the command `argv`, and use its standard streams as the link. Raise `OSError`."""
+        limits.raise_open_file_limit()  # A process may have a link to each host.
         child_stdin, our_stdin = os.pipe()
         our_stdout, child_stdout = os.pipe()
         our_stderr, child_stderr = os.pipe()

@@ -96,7 +96,7 @@ class LaunchEvent(NamedTuple):
     - "started", "exited": the worker `name` has started, or has ended for the cause `text`
     - "stdout", "stderr": `data` has whole lines of the worker `name`, each with its prefix
     - "rows": `open_rows` has a worker's progress bars; only a launcher on a terminal gets these
-    - "restarting", "message": `text` is for the user
+    - "restarting", "message": `text` is for the user; `name` is the host, if an agent has sent it
     - "verdict": the job hangs, and `text` has the lines that say who is waited for
     """
 
@@ -329,7 +329,8 @@ class LaunchSession(aio.Service):
             case InvitedEvent() if not self._has_job_begun and not self._first_stop_request:
                 await self._on_invitation(event.endpoint)
             case StartedEvent():
-                self._started_workers.add(event.name)
+                if self._first_assignment.detached:
+                    self._started_workers.add(event.name)
                 self._detach_if_ready()
                 await self._listener(LaunchEvent("started", name=event.name))
             case ExitedEvent():
@@ -337,19 +338,22 @@ class LaunchSession(aio.Service):
                 await self._listener(exited)
             case OpenRowsEvent():
                 self._open_rows[agent.node][event.open_rows.stream] = event.open_rows
+                if not event.open_rows.rows:
+                    del self._open_rows[agent.node][event.open_rows.stream]
                 await self._listener(LaunchEvent("rows", open_rows=event.open_rows))
             case RestartingEvent():
                 self._restart_count += 1
                 text = report.describe_restart(event.restart)
                 await self._listener(LaunchEvent("restarting", text))
             case MessageEvent():
-                await self._show_message(event.text)
+                await self._listener(LaunchEvent("message", event.text, agent.name))
             case OwnVariablesEvent():
                 await self._report_own_variables(agent, event.names)
             case VerdictEvent():
                 await self._listener(LaunchEvent("verdict", event.box))
             case LogEvent():
-                await self._show_message(self._format_host_prefix(agent) + event.text.rstrip())
+                text = self._format_host_prefix(agent) + event.text.rstrip()
+                await self._listener(LaunchEvent("message", text, agent.name))
             case DrainingEvent():
                 self._is_draining = True
                 await self._show_message(event.text)
@@ -362,10 +366,9 @@ class LaunchSession(aio.Service):
     async def _finish_open_rows(self, agent: AgentState) -> None:
         """Turn the progress bars of an agent that is gone into lines, as nothing will end them."""
         for stream, open_rows in self._open_rows[agent.node].items():
-            rows = open_rows.rows
-            if rows:
-                await self._listener(LaunchEvent("rows", open_rows=OpenRows(stream, [])))
-                await self._listener(LaunchEvent(stream.name, data=b"\n".join(rows) + b"\n"))
+            lines = b"\n".join(open_rows.rows) + b"\n"
+            await self._listener(LaunchEvent("rows", open_rows=OpenRows(stream, [])))
+            await self._listener(LaunchEvent(stream.name, data=lines))
 
     async def _report_own_variables(self, agent: AgentState, names: list[str]) -> None:
         """Name the variables whose values differ on a host, but each for only one host."""

@@ -76,11 +76,9 @@ class DialSettings:
     env: tuple[tuple[str, str], ...] = ()
     """Variables that the interpreter must have at its start, so that workers can be forked."""
     timeout_s: float = 30.0
-    """After this time, each host has either answered or is reported as failed."""
+    """The time that each host has to answer, from the moment when it is dialled."""
     alive_interval_s: int = 5
     alive_count: int = 3
-    at_once: int = 32
-    """The largest number of hosts that are dialled at the same time."""
 
 
 # Commands

@@ -15,6 +15,7 @@ from dataclasses import replace
 from runtime.base import aio
 from runtime.base.logs import configure_logging
 from runtime.base.phrases import format_count, format_duration
+from runtime.errors import join_names
 from runtime.launcher.cause_first import CauseFirstQueue
 from runtime.launcher.console import Console
 from runtime.launcher.options import LaunchOptions
@@ -241,7 +242,7 @@ def _describe_detached_job(job: JobRecord) -> str:
     if len(job.hosts) > 1:
         log_location += " on each host"
     lines = [
-        f"runtime: job {job.job_id} runs on {', '.join(job.host_names)} by itself",
+        f"runtime: job {job.job_id} runs on {join_names(job.host_names)} by itself",
         f"  logs    {log_location}",
         f"  see it  {command} status {job.job_id}",
         f"          {command} logs -f {job.job_id}",

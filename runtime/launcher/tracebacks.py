@@ -1,8 +1,11 @@
-"""Shows a traceback in one piece, and only once if several workers print it.
+"""Shows a traceback in one piece and only once, and a warning only a few times.
 
 From a traceback's heading on, a worker's standard error is held back for a moment. If another
 worker has shown the same frames, only the lines that tell something new are shown, and a message
 names the workers. Other workers' output never waits, and the log files have everything.
+
+Warnings of workers and messages of agents are never held back. Once the screen has enough that
+differ only in their numbers, further ones are left out, and the same message names who sent them.
 """
 
 from __future__ import annotations
@@ -23,12 +26,13 @@ _HOLD_S = 0.3
 _MAX_HOLD_S = 2.0
 _MAX_HELD_LINES = 2000
 _NOTICE_DELAY_S = 2.0
-"""How long further copies of a traceback are waited for, before their workers are named."""
+"""How long further copies are waited for, before their senders are named."""
 _MAX_AGE_S = 60.0
-"""A traceback is shown again if it has not occurred for so long."""
+"""A traceback is shown again if it has not occurred for so long, and a warning after so long."""
 _MAX_REMEMBERED_TRACEBACKS = 64
+_MAX_REMEMBERED_WARNINGS = 1024
 _MAX_SIMILAR_LINES = 8
-"""How many lines that differ only in their numbers are shown from the copies of a traceback."""
+"""How many lines that differ only in their numbers are shown of a traceback or a warning."""
 _MAX_OTHER_MESSAGE_LINES = 32
 """How many lines of other error messages are shown from the copies of a traceback."""
 _MAX_NAME_RANGES = 8
@@ -39,6 +43,9 @@ _HEADING = re.compile(
 )
 _HEADING_WORDS = (b"Traceback (most", b'  File "')
 """Every heading contains one of these, which are much faster to look for."""
+_WARNING = re.compile(rb"Warning\b|\bwarning\b|\bWARNING\b|\[W\d| error runtime\.")
+"""Python's warnings, loggers, torch's C++ code, and the errors that this package logs."""
+_WARNING_WORDS = (b"Warning", b"warning", b"WARNING", b"[W", b" error runtime.")
 _END_OF_EXCEPTION_GROUP = re.compile(rb" +\+-{30,}")
 _TORCH_RANK_MARK = re.compile(rb"\[rank\d+\]: ")
 """torch.distributed puts this before each line of an uncaught error."""
@@ -117,21 +124,33 @@ class _ShownTraceback:
         return selected
 
 
+@dataclass
+class _ShownWarning:
+    """A warning or a message that is on the screen."""
+
+    first_seen_at: float
+    shown_copies: set[str] = field(default_factory=set)
+
+
 class TracebackFolder:
-    """Passes events on to `show`, with each traceback in one event and without its copies."""
+    """Passes events on to `show`, without the copies of tracebacks and warnings."""
 
     def __init__(self, show: Callable[[LaunchEvent], None]) -> None:
         self._show = show
         self._held_by_worker: dict[str, _HeldTraceback] = {}
         self._shown_by_signature: dict[bytes, _ShownTraceback] = {}
-        self._unnamed_workers: dict[str, list[str]] = {}
-        """For each worker whose traceback was shown, those whose copies the user is not told of."""
+        self._shown_warnings: dict[bytes, _ShownWarning] = {}
+        """By their text without its numbers, the oldest first."""
+        self._unnamed_senders: dict[str, list[str]] = {}
+        """The workers or hosts whose copies the user is not told of, by what they are copies of."""
         self._notice_timer: asyncio.TimerHandle | None = None
 
     def put(self, event: LaunchEvent) -> None:
         """Show an event now, unless it has a part of a traceback."""
         if event.kind == "stderr":
             self._put_error_output(event)
+            return
+        if event.kind == "message" and event.name and not self._admit_message(event):
             return
         held = self._held_by_worker.get(event.name)
         if event.kind == "restarting":
@@ -145,12 +164,13 @@ class TracebackFolder:
         """Show all that is held back, and name the workers whose copies were left out."""
         for worker in list(self._held_by_worker):
             self._release(worker)
-        self._name_workers_with_copies()
+        self._name_senders_of_copies()
 
     def _put_error_output(self, event: LaunchEvent) -> None:
         """Show the lines that come before a heading, and hold back the others."""
         held = self._held_by_worker.get(event.name)
-        if held is None and not any(word in event.data for word in _HEADING_WORDS):
+        may_be_folded = any(word in event.data for word in _HEADING_WORDS + _WARNING_WORDS)
+        if held is None and not may_be_folded:
             self._show(event)
             return
 
@@ -158,7 +178,7 @@ class TracebackFolder:
         if held is None:
             headings = (index for index, line in enumerate(lines) if _HEADING.fullmatch(line.text))
             start = next(headings, len(lines))
-            self._show_lines(event.name, lines[:start])
+            self._show_lines(event.name, self._leave_out_warnings(event.name, lines[:start]))
             lines = lines[start:]
             if not lines:
                 return
@@ -199,26 +219,69 @@ class TracebackFolder:
             shown.workers.add(worker)
             shown.last_seen_at = loop.time()
             self._show_lines(worker, shown.select_new_lines(held))
-            self._unnamed_workers.setdefault(shown.first_worker, []).append(worker)
-            if self._notice_timer is None:
-                self._notice_timer = loop.call_later(
-                    _NOTICE_DELAY_S, self._name_workers_with_copies
-                )
+            self._name_sender_soon(worker, f"traceback as {shown.first_worker}")
 
         self._shown_by_signature[signature] = shown
         if len(self._shown_by_signature) > _MAX_REMEMBERED_TRACEBACKS:
             oldest_signature = next(iter(self._shown_by_signature))
             del self._shown_by_signature[oldest_signature]
 
-    def _name_workers_with_copies(self) -> None:
+    def _leave_out_warnings(self, worker: str, lines: list[_Line]) -> list[_Line]:
+        """Return the lines without the warnings that enough other workers have shown."""
+        selected = []
+        is_shown = True
+        for line in lines:
+            # The indented lines below a warning belong to it.
+            if not line.text.startswith(b" "):
+                # A worker that was shown may repeat itself, so a small job loses no line.
+                is_warning = _WARNING.search(line.text)
+                is_shown = not is_warning or self._admit(worker, line.text, copy=worker)
+            if is_shown:
+                selected.append(line)
+        return selected
+
+    def _admit_message(self, event: LaunchEvent) -> bool:
+        """Return whether to show an agent's message. It may send one for each of its workers."""
+        host = event.name
+        text = event.text.removeprefix(f"{host}: ").encode(errors="backslashreplace")
+        return self._admit(host, text, copy=f"{host} {event.text}")
+
+    def _admit(self, sender: str, text: bytes, copy: str) -> bool:
+        """Return whether to show a warning or message. If not, have its sender named.
+
+        Those with the same `copy` take only one of the places on the screen.
+        """
+        now = asyncio.get_running_loop().time()
+        without_numbers = _NUMBER.sub(b"0", text)
+        shown = self._shown_warnings.get(without_numbers)
+        if shown is None or now - shown.first_seen_at > _MAX_AGE_S:
+            shown = _ShownWarning(now)
+            self._shown_warnings[without_numbers] = shown
+        if len(self._shown_warnings) > _MAX_REMEMBERED_WARNINGS:
+            del self._shown_warnings[next(iter(self._shown_warnings))]
+
+        if len(shown.shown_copies) < _MAX_SIMILAR_LINES:
+            shown.shown_copies.add(copy)
+        if copy in shown.shown_copies:
+            return True
+        self._name_sender_soon(sender, "warnings as above")
+        return False
+
+    def _name_sender_soon(self, sender: str, original: str) -> None:
+        self._unnamed_senders.setdefault(original, []).append(sender)
+        if self._notice_timer is None:
+            loop = asyncio.get_running_loop()
+            self._notice_timer = loop.call_later(_NOTICE_DELAY_S, self._name_senders_of_copies)
+
+    def _name_senders_of_copies(self) -> None:
         if self._notice_timer is not None:
             self._notice_timer.cancel()
             self._notice_timer = None
-        for first_worker, workers in self._unnamed_workers.items():
-            names = fold_names(workers, _MAX_NAME_RANGES)
-            text = f"{names}: the same traceback as {first_worker}; the logs have each in full"
+        for original, senders in self._unnamed_senders.items():
+            names = fold_names(senders, _MAX_NAME_RANGES)
+            text = f"{names}: the same {original}; the logs have each in full"
             self._show(LaunchEvent("message", text))
-        self._unnamed_workers.clear()
+        self._unnamed_senders.clear()
 
     def _show_lines(self, worker: str, lines: list[_Line]) -> None:
         if lines:

@@ -21,7 +21,6 @@ import pickle
 import signal
 import sys
 import threading
-import time
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, NoReturn
@@ -29,8 +28,6 @@ from typing import Any, NamedTuple, NoReturn
 from runtime.base import program, pythons, syscalls
 from runtime.processes import exit_handlers, family, proctable, spawn, titles
 
-_REPARENTING_TIMEOUT_S = 10.0
-_REPARENTING_POLL_INTERVAL_S = 0.0005
 _PR_SET_PTRACER = 0x59616D61
 _VERSION_CHECK_CODE = (
     "import sys; sys.version_info < (3, 11) and "
@@ -121,32 +118,14 @@ def exit_quickly(code: int) -> NoReturn:
     exit_handlers.run_and_exit(code & 0xFF)
 
 
-def detach_from_zygote(agent_pid: int, streams: Sequence[int]) -> None:
-    """Make a forked worker independent of the zygote that has forked it: give it its own session
-    and standard streams, and the agent as its parent.
-    """
+def detach_from_zygote(streams: Sequence[int]) -> None:
+    """Give a forked worker its own session and standard streams."""
     os.setsid()
-    _wait_until_agent_is_parent(agent_pid)
     for target, fd in enumerate(streams):
         os.dup2(fd, target, inheritable=True)
     for fd in streams:
         if fd > 2:
             os.close(fd)
-
-
-def _wait_until_agent_is_parent(agent_pid: int) -> None:
-    """Wait until the agent has become this process's parent, and ask to be killed when it dies.
-    Exit if it has died already.
-    """
-    # The intermediate process exits at once, and then the agent, as subreaper, becomes our parent.
-    # Only from then on does the parent-death signal mean the agent's death.
-    deadline = time.monotonic() + _REPARENTING_TIMEOUT_S
-    while os.getppid() != agent_pid:
-        if proctable.is_gone(agent_pid) or time.monotonic() > deadline:
-            os._exit(1)
-        time.sleep(_REPARENTING_POLL_INTERVAL_S)
-    if not spawn.die_with_parent(agent_pid):
-        os._exit(1)
 
 
 def run_worker(spec: ChildSpec) -> int:

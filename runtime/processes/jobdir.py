@@ -16,6 +16,10 @@ MAX_SOCKET_PATH_BYTES = 107
 
 _MAX_FILE_NAME_LENGTH = 24
 _ABANDONED_AFTER_S = 600.0
+_WORKER_FILE_SUFFIXES = ("", ".u", ".watch", ".step", ".pulse", ".stack", ".stop")
+"""The files of a worker process are named by its address and one of these: its three sockets, its
+progress file, its pulse, its stacks and its stop note.
+"""
 
 
 def choose_job_dir(token: str, env: Mapping[str, str]) -> str:
@@ -90,6 +94,13 @@ def locate_stop_note(address: str) -> str:
     worker will be killed, and the job's exit code (0 if there is none yet).
     """
     return address.removeprefix("ipc://") + ".stop"
+
+
+def remove_worker_files(address: str) -> None:
+    """Remove the files of the process that has listened at `address`, and has exited."""
+    for suffix in _WORKER_FILE_SUFFIXES:
+        with suppress(OSError):
+            os.unlink(address.removeprefix("ipc://") + suffix)
 
 
 def make_job_dir(path: str) -> None:

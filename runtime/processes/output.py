@@ -88,7 +88,9 @@ class Capture:
         self.pid = 0
         self._terminal_size = settings.terminal_size
         self._copiers: dict[StreamName, StreamCopier] = {}
+        """This is empty again once both pipes are closed."""
         self._readers: set[asyncio.Task[None]] = set()
+        self._last_lines: list[str] = []
 
     @property
     def output_at(self) -> float | None:
@@ -107,6 +109,8 @@ class Capture:
 
     def list_last_lines(self) -> list[str]:
         """Return the last lines of standard error or, if that is empty, of standard output."""
+        if not self._copiers:
+            return self._last_lines
         stderr_lines = self._copiers["stderr"].list_last_lines()
         return stderr_lines or self._copiers["stdout"].list_last_lines()
 
@@ -124,6 +128,7 @@ class Capture:
         for name in self._copiers:
             task = service.spawn(self._copy_stream(name), f"{source.role}-{source.rank} {name}")
             self._readers.add(task)
+            task.add_done_callback(self._forget_reader)
 
     def resize(self, terminal_size: TerminalSize) -> None:
         """Pass the size of the launcher's terminal on to the worker."""
@@ -158,6 +163,17 @@ class Capture:
         if self.folder:
             file = self._open_log_file(f"{self.folder}/{name}.log")
         await self._copiers[name].run(file)
+
+    def _forget_reader(self, reader: asyncio.Task[None]) -> None:
+        """Keep only the last lines once both streams have ended."""
+        self._readers.discard(reader)
+        if self._readers:
+            return
+        self._last_lines = self.list_last_lines()
+        # These references form cycles, which an agent's garbage collector would find only rarely.
+        for copier in self._copiers.values():
+            copier.other_stream = None
+        self._copiers = {}
 
     def _compute_pty_size(self) -> TerminalSize:
         """Return the room that the prefix leaves for the worker's text."""

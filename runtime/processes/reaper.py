@@ -16,7 +16,7 @@ import signal
 from collections.abc import Callable
 from typing import NamedTuple
 
-from runtime.base import syscalls
+from runtime.base import limits, syscalls
 from runtime.processes import spawn, titles, zygote
 
 
@@ -43,6 +43,7 @@ def fork_agent() -> zygote.StartedZygote:
     """
     titles.set_name("runtime-reaper")
     spawn.fill_standard_streams()
+    limits.raise_open_file_limit()  # The agent, its zygotes and its workers inherit it.
     plan_fd = syscalls.memfd_create("cleanup-plan")
     # The launching program may have ignored SIGCHLD, and then no child could be waited for.
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)

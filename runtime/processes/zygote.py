@@ -272,10 +272,13 @@ class _ZygoteServer:
         for fd in set(fds) - {spec_fd, *streams, begin_fd}:
             os.close(fd)
         self._control_socket.close()
-        child.detach_from_zygote(self._agent_pid, streams)
+        child.detach_from_zygote(streams)
         if not os.read(begin_fd, 1):
             os._exit(1)  # The agent has not learnt our pid, and repeats its request.
         os.close(begin_fd)
+        # The intermediate process has exited by now, so the agent, as subreaper, is our parent.
+        if not spawn.die_with_parent(self._agent_pid):
+            os._exit(1)
         return child.read_spec(spec_fd)._replace(preload=())
 
     def _send_answer(self, answer: PreloadAnswer | ForkAnswer) -> None:

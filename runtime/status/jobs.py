@@ -67,6 +67,11 @@ def list_known() -> tuple[list[JobRecord], list[str]]:
     return records, problems
 
 
+def count_known() -> int:
+    """Count the folders of jobs, without opening any of them."""
+    return sum(len(glob("*", root_dir=os.path.join(home, "jobs"))) for home in list_homes())
+
+
 def find_matching(id_or_name: str | None) -> list[JobRecord]:
     """Return the jobs that the user may mean, the newest first. None matches every job.
 

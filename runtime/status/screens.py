@@ -1,18 +1,19 @@
 """Formats what `peer-runtime status` and `list` show, as text for a terminal and as JSON data.
 
-Tables use the width of the terminal. What does not fit is cut off in the widest column. Nothing
-here does I/O or reads a clock: callers pass `now`, in seconds since the epoch.
+Tables use the width of the terminal. What does not fit is cut off in the widest column. In a long
+table, the hosts or workers that are alike share a row. Nothing here does I/O or reads a clock:
+callers pass `now`, in seconds since the epoch.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import chain
 from math import isfinite
 from sys import maxsize
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from runtime.base.columns import clip, count_columns, sanitize, wrap
 from runtime.base.extended_tuple import ExtendedTuple
@@ -28,6 +29,8 @@ from runtime.status.records import (
     MissingJob,
     WorkerStatus,
 )
+
+T = TypeVar("T")
 
 _RED = 31
 _GREEN = 32
@@ -49,6 +52,8 @@ _LABEL_WIDTH = 11
 _MIN_COLUMN_WIDTH = 8
 _COLUMN_GAP = "  "
 _MAX_BOX_WIDTH = 120
+_MAX_HOST_ROWS = 16
+_MAX_WORKER_ROWS = 32
 _JOB_COLUMN_TITLES = ("job", "name", "stage", "started", "hosts", "code", "command")
 _HOST_COLUMN_TITLES = ("host", "agent", "heartbeat", "gpus", "")
 
@@ -89,7 +94,7 @@ def format_status(status: JobStatus, now: float, width: int = 80, *, colour: boo
         "restarts": _format_optional_int(status.restarts or None),
     }
     if not status.roles:
-        details["hosts"] = ", ".join(host.host for host in status.hosts)
+        details["hosts"] = join_names([host.host for host in status.hosts])
     details["logs"] = status.log_dir
     if len(status.hosts) > 1:
         details["logs"] += " on each host"
@@ -103,10 +108,9 @@ def format_status(status: JobStatus, now: float, width: int = 80, *, colour: boo
             label = ""
 
     if status.roles:
-        is_only_host = len(status.hosts) == 1
-        host_rows = [_build_host_row(host, is_only_host) for host in status.hosts]
-        lines += ["", *format_table(_HOST_COLUMN_TITLES, host_rows, width)]
-        lines += _format_worker_tables(chain.from_iterable(status.roles.values()), width, colour)
+        workers = list(chain.from_iterable(status.roles.values()))
+        lines += _format_host_table(status.hosts, width)
+        lines += _format_worker_tables(workers, width, colour)
     return "\n".join(lines) + "\n"
 
 
@@ -209,30 +213,72 @@ def _format_headline(status: JobStatus, now: float, colour: bool) -> str:
     return f"{headline} for {duration}"
 
 
-def _build_host_row(host: HostStatus, is_only_host: bool) -> tuple[str, ...]:
-    """Return one host's row of the status table, in the order of `_HOST_COLUMN_TITLES`."""
+def _group_into_rows(
+    items: Sequence[T], get_kind: Callable[[T], Hashable], max_rows: int
+) -> list[list[T]]:
+    """Return a row for each item or, if those are too many, for each kind of item."""
+    if len(items) <= max_rows:
+        return [[item] for item in items]
+    items_by_kind = defaultdict(list)
+    for item in items:
+        items_by_kind[get_kind(item)].append(item)
+    return list(items_by_kind.values())
+
+
+def _describe_hidden_rows(rows: Sequence[Sequence[object]]) -> list[str]:
+    if not rows:
+        return []
+    return [f"… {sum(map(len, rows))} more, which `status --json` lists"]
+
+
+def _format_host_table(hosts: Sequence[HostStatus], width: int) -> list[str]:
+    """Return an empty line, and the table of the hosts."""
+    groups = _group_into_rows(hosts, _get_host_kind, _MAX_HOST_ROWS)
+    rows = [_build_host_row(group, len(hosts) == 1) for group in groups[:_MAX_HOST_ROWS]]
+    table = format_table(_HOST_COLUMN_TITLES, rows, width)
+    return ["", *table, *_describe_hidden_rows(groups[_MAX_HOST_ROWS:])]
+
+
+def _get_host_kind(host: HostStatus) -> Hashable:
+    return _list_duties(host), worker_table.drop_numbers(host.problem), len(host.gpus)
+
+
+def _list_duties(host: HostStatus) -> str:
     duties = {
         "master": host.master,
         "voter": host.voter and not host.master,
         "spare": host.spare,
         "witness": host.witness,
     }
-    remark = host.problem
+    return ", ".join(duty for duty, has_duty in duties.items() if has_duty)
+
+
+def _build_host_row(hosts: Sequence[HostStatus], is_only_host: bool) -> tuple[str, ...]:
+    """Return the row of hosts that are alike, in the order of `_HOST_COLUMN_TITLES`."""
+    first = hosts[0]
+    names = join_names([host.host for host in hosts], worker_table.MAX_NAMES)
+    pid = _format_optional_int(first.pid) if len(hosts) == 1 else ""
+    heartbeat = worker_table.format_span([host.last_heartbeat_s for host in hosts], "{:.0f}".format)
+    if heartbeat:
+        heartbeat += " s ago"
+    gpus = worker_table.summarize_gpus([gpu for host in hosts for gpu in host.gpus])
+    remark = first.problem
     if not remark and not is_only_host:
-        remark = ", ".join(duty for duty, has_duty in duties.items() if has_duty)
-    heartbeat = ""
-    if host.last_heartbeat_s is not None:
-        heartbeat = f"{host.last_heartbeat_s:.0f} s ago"
-    gpus = worker_table.summarize_gpus(host.gpus)
-    return host.host, _format_optional_int(host.pid), heartbeat, gpus, remark
+        remark = _list_duties(first)
+    return names, pid, heartbeat, gpus, remark
 
 
-def _format_worker_tables(workers: Iterable[WorkerStatus], width: int, colour: bool) -> list[str]:
+def _format_worker_tables(workers: Sequence[WorkerStatus], width: int, colour: bool) -> list[str]:
     """Return one table of the workers or, if that is too wide, one each for processes and progress.
 
     An empty line comes before each table.
     """
-    cells = [worker_table.format_worker_cells(worker) for worker in workers]
+    groups = _group_into_rows(workers, worker_table.get_kind, _MAX_WORKER_ROWS)
+    if len(groups) > _MAX_WORKER_ROWS:
+        # Workers that are in trouble must not be among those that are left out.
+        groups.sort(key=lambda group: group[0].state in ("running", "exited"))
+    hidden = _describe_hidden_rows(groups[_MAX_WORKER_ROWS:])
+    cells = [worker_table.format_worker_cells(group) for group in groups[:_MAX_WORKER_ROWS]]
 
     def format_columns(titles: Sequence[str], table_width: int, colour: bool) -> list[str]:
         rows = [[row[title] for title in titles] for row in cells]
@@ -241,9 +287,9 @@ def _format_worker_tables(workers: Iterable[WorkerStatus], width: int, colour: b
     full_width = max(map(count_columns, format_columns(worker_table.ALL_TITLES, maxsize, False)))
     has_progress = any(row[title] for row in cells for title in worker_table.PROGRESS_TITLES[1:])
     if full_width <= width or not has_progress:
-        return format_columns(worker_table.ALL_TITLES, width, colour)
+        return format_columns(worker_table.ALL_TITLES, width, colour) + hidden
     process_lines = format_columns(worker_table.PROCESS_TITLES, width, colour)
-    return process_lines + format_columns(worker_table.PROGRESS_TITLES, width, False)
+    return process_lines + format_columns(worker_table.PROGRESS_TITLES, width, False) + hidden
 
 
 def _build_job_row(entry: ListedJob, now: float) -> tuple[str, ...]:

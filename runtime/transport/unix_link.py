@@ -105,12 +105,12 @@ class UnixHub:
                 link.dirty = False
                 link.flush()
 
-    def reject(self, link: UnixLink, error: WireError) -> None:
+    def reject(self, link: UnixLink, error: WireError, level: int = logging.WARNING) -> None:
         """End a link because of what its peer has sent. Each reason is logged once."""
         self.rejected[error.reason] += 1
         if self.rejected[error.reason] == 1:
             text = "%s: dropped the connection of %s: %s (others like it are only counted)"
-            logger.warning(text, self.peer, link.peer or "a stranger", error)
+            logger.log(level, text, self.peer, link.peer or "a process of this host", error)
         link.send_link_message(frames.BYE, str(error))
         link.end(describe_rejection(error))
 

@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 import errno
 import functools
+import logging
 import os
 import socket
 from collections.abc import Sequence
@@ -183,7 +184,8 @@ class UnixTransport:
             return
         timeout_s = self._settings.connect_s
         no_hello = WireError("no hello", f"within {timeout_s:g} s")
-        link.start_timeout(timeout_s, functools.partial(hub.reject, link, no_hello))
+        # On a busy host the job's own processes are that late, so this is worth no warning.
+        link.start_timeout(timeout_s, functools.partial(hub.reject, link, no_hello, logging.INFO))
 
     def _on_link_message(self, link: UnixLink, batch: frames.RecordBatch) -> None:
         """Handle a link's HELLO or its BYE. Raises `WireError` for any other message."""

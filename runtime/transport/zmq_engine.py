@@ -74,14 +74,14 @@ class ZmqHub:
             return None
         return self._pool.reserve(sizes, broadcast=True)
 
-    def count_rejected(self, sender: str, error: WireError) -> None:
+    def count_rejected(self, sender: str, error: WireError, level: int = logging.WARNING) -> None:
         """Count a connection that was rejected, and log each reason at most once a minute."""
         self.rejected[error.reason] += 1
         now = asyncio.get_running_loop().time()
         if now >= self._next_log_at.get(error.reason, now):
             self._next_log_at[error.reason] = now + _REJECTION_LOG_INTERVAL_S
             text = "%s: dropped the connection of %s: %s (%d like it so far; logged once a minute)"
-            logger.warning(text, self.peer, sender, error, self.rejected[error.reason])
+            logger.log(level, text, self.peer, sender, error, self.rejected[error.reason])
 
     def count_refused_key(self, ip_address: str) -> None:
         """Count a client whose key is not allowed."""
@@ -97,7 +97,8 @@ class ZmqHub:
             self._refused_key_count -= 1
         else:
             error = WireError("no handshake", "it did not, or could not, say who it is")
-            self.count_rejected(f"a stranger who came to {endpoint}", error)
+            # On a busy host, the job's own processes are late for their handshake and dial again.
+            self.count_rejected(f"somebody who came to {endpoint}", error, logging.INFO)
 
 
 class SocketEngine(ABC):

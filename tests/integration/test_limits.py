@@ -39,3 +39,14 @@ def test_a_job_passes_data_and_saves_with_256_descriptors(shell):
 def test_a_request_that_meets_a_limit_fails_and_names_it(launch):
     job = launch("-n", "3", "--max-restarts", "0", PROGRAMS / "exhausted.py", "checkpoints")
     assert job.wait(280) == 0, job.describe()
+
+
+def test_a_job_raises_its_soft_limit_and_keeps_no_files_of_ended_processes(shell):
+    launch = "python -B -m runtime.launch -n 6 --max-restarts 2"
+    shell(f"ulimit -Sn 40; {launch} {PROGRAMS / 'restarted.py'}", timeout=280)
+
+
+def test_a_job_that_does_not_fit_the_hard_limit_names_it(shell):
+    output = shell("ulimit -n 64; python -B -m runtime.launch -n 20 --no-python true 2>&1 || true")
+    assert "Too many open files: raise the hard limit of `ulimit -n`" in output
+    assert "output is missing" not in output

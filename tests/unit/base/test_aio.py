@@ -149,6 +149,7 @@ async def test_a_graceful_end_that_takes_too_long_is_cut(caplog: pytest.LogCaptu
         async def _on_close(self) -> None:
             await asyncio.sleep(100)
 
+    caplog.set_level("INFO", "runtime")
     service = Slow(close_timeout=2)
     await service.start()
     before = asyncio.get_running_loop().time()

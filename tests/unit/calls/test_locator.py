@@ -277,3 +277,15 @@ async def test_whenever_the_caller_cancels_nothing_is_left(after: float) -> None
         await asyncio.sleep(1)
         assert a.statistics().outstanding == b.statistics().running == b.statistics().queued == 0
         assert await a.call("b-0", "echo", (1,)) == 1
+
+
+async def test_a_caller_keeps_no_route_to_an_actor_that_has_ended() -> None:
+    async with world(a=1, b=5) as job:
+        a = await job.start("a-0")
+        for rank in range(5):
+            callee = await job.start(f"b-{rank}", echo=echo)
+            assert await a.call(f"b-{rank}", "echo", (rank,)) == rank
+            job.directory.stopped(f"b-{rank}", "exit 0", for_good=True)
+            a.mark_dead(callee.peer, "exit 0")
+        await settle()
+        assert a.caller.routes.list_all() == []

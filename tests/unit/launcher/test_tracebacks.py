@@ -154,3 +154,43 @@ async def test_a_traceback_is_shown_again_when_it_is_news():
     console.print(2, make_traceback())
     console.folder.flush()
     assert (console.count("Traceback"), console.count("the same")) == (4, 0)
+
+
+WARNINGS = {
+    "python": "/lib/a.py:12: UserWarning: rank {rank} is slow\n  warnings.warn(text)\n",
+    "ours": "12:03:44.{rank} warning runtime.worker.node: node w-{rank} is slow\n",
+    "torch": "[rank{rank}]:[W1229 12:03:44.{rank} Group.cpp:7] rank {rank} is slow\n",
+}
+
+
+@pytest.mark.parametrize("text", WARNINGS.values(), ids=WARNINGS)
+async def test_a_warning_of_384_ranks_is_shown_for_eight(text):
+    console = PlayedConsole()
+    for rank in range(384):
+        console.print(rank, text.format(rank=rank) + "learning goes on\n")
+    await asyncio.sleep(3)
+    assert (console.count("is slow"), console.count("learning goes on")) == (8, 384)
+    assert len(console.lines) == 8 * text.count("\n") + 384 + 1
+    assert console.lines[-1].startswith("w-[8-383]: the same warnings as above")
+
+
+async def test_a_warning_that_is_new_or_repeated_by_the_same_worker_is_shown():
+    console = PlayedConsole()
+    for step in range(20):
+        for rank in range(20):
+            console.print(rank, f"WARNING: a spike at step {step}\n")
+    console.print(19, "WARNING: the disk is full\n")
+    assert (console.count("[w 0]"), console.count("[w 19]")) == (20, 1)
+    await asyncio.sleep(61)
+    console.print(19, "WARNING: a spike at step 99\n")
+    assert console.count("[w 19]") == 2
+
+
+@pytest.mark.parametrize("host_count", [1, 100])
+async def test_agents_show_eight_messages_that_are_alike(host_count):
+    console = PlayedConsole()
+    for rank in range(100):
+        host = f"h{rank % host_count}"
+        console.folder.put(LaunchEvent("message", f"{host}: w-{rank} is killed", host))
+    await asyncio.sleep(3)
+    assert (console.count("is killed"), len(console.lines)) == (8, 9)

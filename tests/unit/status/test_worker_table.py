@@ -101,3 +101,45 @@ SLOW_RANKS = [SlowRank("t-5", "h2", 0.94, 0.11), SlowRank("t-6", "h2", 0.9, 0.1)
 )
 def test_a_verdict_becomes_one_line(verdict, line):
     assert overview._describe_verdict(verdict) == line
+
+
+def make_large_status(host_count):
+    """Return the status of a healthy job with eight workers on each host."""
+    small = make_status(waits_on=(), wait_s=None)
+    (worker,) = small.roles["trainer"]
+    hosts = [small.hosts[0]._replace(host=f"h{n}", master=n == 0) for n in range(host_count)]
+    workers = [
+        worker._replace(name=f"trainer-{rank}", host=f"h{rank // 8}", step=1200 + rank % 2)
+        for rank in range(8 * host_count)
+    ]
+    return small._replace(hosts=tuple(hosts), roles={"trainer": workers})
+
+
+@pytest.mark.parametrize("host_count", [20, 1000])
+def test_a_large_job_has_a_row_for_each_kind_of_host_and_of_worker(host_count):
+    status = make_large_status(host_count)
+    workers = status.roles["trainer"]
+    workers[9] = workers[9]._replace(state="failed", cause="SIGKILL")
+    workers[20] = workers[20]._replace(metrics={"loss": float("nan")})
+    lines = screens.format_status(status, 0.0, 300).splitlines()
+
+    _, _, _, _, master, hosts, _, _, healthy, failed, diverged = lines
+    assert (master.split()[0], master.split()[-1]) == ("h0", "master")
+    assert hosts.startswith(f"h1, h2 and {host_count - 3} more")
+    assert healthy.startswith(f"trainer-[0-8,10-19] and {8 * host_count - 21} more")
+    assert "1200..1201" in healthy
+    assert (failed.split()[:4], failed.split()[-1]) == (
+        ["trainer-9", "h1", "48240", "failed"],
+        "SIGKILL",
+    )
+    assert (diverged.split()[0], diverged.split()[-1]) == ("trainer-20", "loss=nan")
+
+
+def test_of_too_many_kinds_of_workers_those_in_trouble_are_shown():
+    status = make_large_status(20)
+    workers = status.roles["trainer"]
+    workers[:] = [worker._replace(waits_on=(worker.name,)) for worker in workers]
+    workers[-1] = workers[-1]._replace(state="failed")
+    lines = screens.format_status(status, 0.0, 300).splitlines()
+    assert lines[-33].startswith("trainer-159")
+    assert lines[-1] == "… 128 more, which `status --json` lists"

@@ -103,9 +103,11 @@ def locate_stop_note(address: str) -> str:
 
 def remove_worker_files(address: str) -> None:
     """Remove the files of the process that has listened at `address`, and has exited."""
+    path = address.removeprefix("ipc://")
     for suffix in _WORKER_FILE_SUFFIXES:
         with suppress(OSError):
-            os.unlink(address.removeprefix("ipc://") + suffix)
+            os.unlink(path + suffix)
+    shutil.rmtree(f"{path}.py", ignore_errors=True)  # The watchers of a program's Pythons.
 
 
 def make_job_dir(path: str) -> None:

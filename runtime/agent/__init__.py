@@ -32,6 +32,7 @@ The workers of this host:
 What the workers are doing:
     inspector.py            samples this host's workers, which `inspected.py` declares
     worker_looks.py         looks at one worker; `child_looks.py` looks at its children
+    connection_looks.py     finds out which servers the workers are connected to
     watcher_client.py       asks a worker's watcher
     outside_stacks.py       reads stacks with py-spy; `signal_stacks.py` gets them by a signal
     job_looks.py            asks the inspectors of all hosts, with `look_messages.py`

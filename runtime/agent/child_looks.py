@@ -97,7 +97,10 @@ async def _look_at_child(
     process_state, kernel_function = read_process_state(pid)
     # One look does not tell whether a thread keeps the GIL, or only has it at this moment.
     stacks = tuple(dataclasses.replace(stack, holds_gil=False) for stack in stacks)
-    return ChildLook(pid, child.name, process_state, cpu_percent, stacks, problem, kernel_function)
+    io_bytes = proctable.count_io_bytes(pid)
+    return ChildLook(
+        pid, child.name, process_state, cpu_percent, stacks, problem, kernel_function, io_bytes
+    )
 
 
 async def _measure_cpu_percent(pid: int) -> float:

@@ -2,9 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
 from runtime.plan.worker_spec import WorkerSpec
+
+
+@dataclass
+class ServerHealth:
+    """The findings of a server's health checks, which its `ServerWatch` keeps up to date."""
+
+    address: tuple[str, int] | None = None
+    """The IP address and the port, once the server is ready."""
+    unanswered_since: float | None = None
+    """When the first check began that the server has not answered, by the monotonic clock."""
 
 
 class InspectedWorker(NamedTuple):
@@ -15,6 +26,7 @@ class InspectedWorker(NamedTuple):
     started_at: float
     output_at: float | None = None
     """When the worker has last printed something, if it has and its output comes to this agent."""
+    server: ServerHealth | None = None
 
 
 class WorkerOwner(Protocol):

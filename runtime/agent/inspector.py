@@ -19,8 +19,9 @@ from msgspec.structs import replace
 
 from runtime.agent import look_messages, watcher_client
 from runtime.agent.child_looks import look_at_children
+from runtime.agent.connection_looks import look_at_connections
 from runtime.agent.exits import read_wall_clock
-from runtime.agent.inspected import InspectedWorker, WorkerOwner
+from runtime.agent.inspected import InspectedWorker, ServerHealth, WorkerOwner
 from runtime.agent.outside_stacks import OutsideStackReader, read_process_state
 from runtime.agent.worker_looks import look_at_worker, look_through_watcher
 from runtime.base import aio
@@ -93,9 +94,16 @@ class HostInspector(aio.Service):
 
         workers = [worker for worker, _ in sampled]
         look_at_them = partial(look_at_children, workers, self._stack_reader)
-        looks, children_by_pid = await asyncio.gather(
-            worker_looks, self._run_once("look at the children", workers, look_at_them)
+        look_at_sockets = partial(look_at_connections, workers)
+        looks, children_by_pid, connections_by_pid = await asyncio.gather(
+            worker_looks,
+            self._run_once("look at the children", workers, look_at_them),
+            self._run_once("look at the connections", workers, look_at_sockets),
         )
+        if connections_by_pid:
+            looks = [
+                replace(look, connections=connections_by_pid[look.activity.pid]) for look in looks
+            ]
         if children_by_pid is None:
             return [replace(look, are_children_missing=True) for look in looks]
         return [replace(look, children=tuple(children_by_pid[look.activity.pid])) for look in looks]
@@ -156,7 +164,8 @@ class HostInspector(aio.Service):
             work = partial(look_at_worker, worker, activity, self._stack_reader)
             look = await self._run_once("look", [worker], work)
         if look is not None:
-            return look
+            # The count comes last, since a watcher reads source files for its first answer.
+            return replace(look, io_bytes=proctable.count_io_bytes(worker.pid))
         process_state, _ = read_process_state(worker.pid)
         return WorkerLook(activity, process_state, stack_problem="its agent has had an error")
 
@@ -217,11 +226,14 @@ class HostInspector(aio.Service):
 
 def _take_sample(worker: InspectedWorker) -> Sample:
     stats = proctable.read_process(worker.pid)
+    server = worker.server or ServerHealth()
     return Sample(
         step=read_progress(worker.spec).get("step"),
         pulse=read_pulse(worker.spec),
         cpu_s=stats.cpu_s if stats else 0.0,
         memory_bytes=stats.memory_bytes if stats else 0,
         output_at=worker.output_at,
+        server_address=server.address,
+        unanswered_since=server.unanswered_since,
         at=time.monotonic(),
     )

@@ -22,11 +22,12 @@ from runtime.base.wait_records import OpenWait, complete_waits
 from runtime.calls.directory import PeerAddress
 from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
-from runtime.control.membership.messages import GetMembershipStatus, MembershipStatus
+from runtime.control.membership.messages import GetMembershipStatus, GetRoleStates, MembershipStatus
 from runtime.control.membership.records import JobNode
 from runtime.control.messages import ListWaits
 from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import HostArrivals, JobLook, WorkerActivity, WorkerLook
+from runtime.diagnosis.role_state import RoleState
 from runtime.errors import RuntimeFault
 
 logger = logging.getLogger(__name__)
@@ -90,8 +91,8 @@ class JobInspector:
         for number, names in names_by_node.items():
             request = look_messages.LookAtWorkers(names, children, watchers_only)
             looks.append(self._look_at_host(job.nodes[number], request))
-        waits, host_looks = await asyncio.gather(
-            self._fetch_waits_at_master(), asyncio.gather(*looks)
+        waits, roles, host_looks = await asyncio.gather(
+            self._fetch_waits_at_master(), self._fetch_roles(), asyncio.gather(*looks)
         )
 
         ended = [actor.name for actor in members if actor.state in ("exited", "failed")]
@@ -107,7 +108,7 @@ class JobInspector:
         in_job_order = [looks_by_name[each.name] for each in members if each.name in looks_by_name]
         # A worker that has left the job may still have a process, which can hang as it exits.
         exited = [name for name in ended if name not in looks_by_name]
-        return JobLook(in_job_order, silent_hosts, exited)
+        return JobLook(in_job_order, silent_hosts, exited, roles)
 
     async def fetch_arrivals(self) -> dict[str, HostArrivals]:
         """Return when the workers have entered their recent collectives, by the name of the host.
@@ -149,6 +150,15 @@ class JobInspector:
         except RuntimeFault as error:
             logger.info("the master does not list its waits: %s", error)
             return {}
+
+    async def _fetch_roles(self) -> dict[str, RoleState]:
+        """Return the state of each role, or nothing if the master does not answer."""
+        try:
+            states = await self._control.ask(GetRoleStates(), _MASTER_TIMEOUT_S, quiet=True)
+        except RuntimeFault as error:
+            logger.info("the master does not describe the roles: %s", error)
+            return {}
+        return states.roles
 
     async def _look_at_host(self, node: JobNode, request: look_messages.LookAtWorkers) -> JobLook:
         packed = await self._ask_agent(node, request)

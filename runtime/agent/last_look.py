@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Sequence
 
 from runtime.agent.job_looks import JobInspector
 from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import JobLook
-from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.stalls import StallTracker
 from runtime.diagnosis.verdicts import Verdict
 from runtime.diagnosis.wait_graph import list_waits
@@ -26,16 +25,10 @@ _LEAD_S = 3.5
 
 
 class LastLook:
-    """The verdict on a job whose time is running out. The job's end never waits for it.
+    """The verdict on a job whose time is running out. The job's end never waits for it."""
 
-    `get_roles` returns the newest state of the job's roles.
-    """
-
-    def __init__(
-        self, inspector: JobInspector, get_roles: Callable[[], Mapping[str, RoleState]]
-    ) -> None:
+    def __init__(self, inspector: JobInspector) -> None:
         self._inspector = inspector
-        self._get_roles = get_roles
         self.verdict: Verdict | None = None
         """What the looks so far show, or None before the first."""
 
@@ -48,8 +41,7 @@ class LastLook:
             for _ in range(LOOK_COUNT):
                 next_look_at = clock() + LOOK_INTERVAL_S
                 looks.append(await self._inspector.look())
-                roles = self._get_roles()
-                self.verdict = await asyncio.to_thread(_judge_resting_roles, looks, roles)
+                self.verdict = await asyncio.to_thread(_judge_resting_roles, looks)
                 await asyncio.sleep(next_look_at - clock())
         except RuntimeFault as error:
             logger.info("the last look is left out: %s", error)
@@ -57,10 +49,10 @@ class LastLook:
             logger.exception("the last look has failed")
 
 
-def _judge_resting_roles(looks: Sequence[JobLook], roles: Mapping[str, RoleState]) -> Verdict:
+def _judge_resting_roles(looks: Sequence[JobLook]) -> Verdict:
     """Judge the roles that rest for unusually long, even if that is less than a minute."""
     look = looks[-1]
     tracker = StallTracker(timeout_s=None, min_limit_s=_LEAD_S)
-    tracker.update([worker.activity for worker in look.workers], roles, now=0.0)
+    tracker.update([worker.activity for worker in look.workers], look.roles, now=0.0)
     tracker.excuse_waiting_roles(tracker.list_resting_roles(), list_waits(look), look.exited)
     return judge(looks, tracker.list_resting_roles())

@@ -3,8 +3,8 @@
 Every agent has a monitor, and only the master's acts. The agents keep the ages and the gaps of
 their own workers' progress, so a new master goes on where the last one has stopped.
 
-The decisions are pure, and lie in `diagnosis/`: `stalls.py` says which roles stand still,
-`judging.py` who they wait for, `stall_notices.py` what to show, and `hang_actions.py` whom to kill.
+The decisions are pure, and lie in `diagnosis/`: `stalls.py` says what stands still,
+`conclusions.py` why, `stall_notices.py` what to show, and `hang_actions.py` whom to kill.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from runtime.control.membership.messages import FailHungJob, GetRoleStates, Repo
 from runtime.control.membership.records import Hang
 from runtime.control.state_machine import ControlRequest
 from runtime.diagnosis import hang_actions, screens
+from runtime.diagnosis.conclusions import conclude
 from runtime.diagnosis.escaping import escape_for_terminal
-from runtime.diagnosis.judging import judge
 from runtime.diagnosis.looks import JobLook, WorkerActivity
 from runtime.diagnosis.pauses import mention_pause
 from runtime.diagnosis.server_waits import mention_starting_servers
 from runtime.diagnosis.slow_ranks import describe_slow_rank
-from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest, soften
+from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest
 from runtime.diagnosis.stalls import Stall, StallTracker
 from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
 from runtime.diagnosis.wait_graph import list_waits
@@ -61,6 +61,7 @@ _VERDICT_TIMEOUT_S = 7.5
 """How long the master's agent may take for a verdict that a command has asked for."""
 
 _NOTHING_STANDS_STILL = Verdict("none", summary="nothing stands still")
+_NOT_WATCHED = Verdict("none", summary="hangs are not watched for")
 
 
 class MonitorOutlets(NamedTuple):
@@ -115,9 +116,11 @@ class HangMonitor(aio.Service):
         self._tracker = StallTracker(self._policy.timeout_s or None)
         self._job = RoleStates(is_running=False, roles={}, timeout_in_s=None)
         self._standstill: Standstill | None = None
-        self._standing_verdict = _NOTHING_STANDS_STILL
+        self._standing_verdict: Verdict | None = None
+        self._activities: Sequence[WorkerActivity] = ()
+        """The activity of all workers at the last check."""
         self._killed_processes: set[tuple[str, int]] = set()
-        self._last_look = LastLook(inspector, lambda: self._job.roles)
+        self._last_look = LastLook(inspector)
         self._last_look_task: asyncio.Task[None] | None = None
         self._slow_rank_finder = SlowRankFinder(
             inspector, lambda: session.is_master, self._handle_slow_rank
@@ -138,7 +141,12 @@ class HangMonitor(aio.Service):
     @property
     def latest(self) -> Verdict:
         """Return the verdict that stands, without a look. Only the master's agent has one."""
-        return self._add_slow_ranks(self._standing_verdict)
+        if self._policy.is_off:
+            return _NOT_WATCHED
+        verdict = self._standing_verdict
+        if verdict is None:
+            verdict = mention_pause(_NOTHING_STANDS_STILL, self._activities, self._job.roles)
+        return self._complete(verdict)
 
     async def judge_now(self) -> Verdict:
         """Look at the job, and return a verdict. Raise `RuntimeFault` if the master is silent."""
@@ -146,8 +154,11 @@ class HangMonitor(aio.Service):
         if self._job.server_waits:
             self._tracker.pause(self._clock())
         diagnosis = await self._diagnose()
-        verdict = self._add_slow_ranks(diagnosis.verdict)
-        return mention_starting_servers(verdict, self._job.server_waits)
+        return self._complete(diagnosis.verdict)
+
+    def _complete(self, verdict: Verdict) -> Verdict:
+        """Add to a verdict what no look shows."""
+        return mention_starting_servers(self._add_slow_ranks(verdict), self._job.server_waits)
 
     async def fetch_verdict(self, *, fresh: bool) -> Verdict:
         """Return the `latest` verdict of the master's agent or, with `fresh`, a new one."""
@@ -212,6 +223,7 @@ class HangMonitor(aio.Service):
         """
         self._job = await self._ask_master(GetRoleStates())
         if not self._job.is_running:
+            self._activities = ()
             return _MIN_CHECK_INTERVAL_S
         self._schedule_last_look()
         # Nobody can see who waits for a starting server over HTTP, so no role is judged meanwhile.
@@ -220,6 +232,7 @@ class HangMonitor(aio.Service):
             return _MIN_CHECK_INTERVAL_S
 
         activities = await self.inspector.fetch_activity()
+        self._activities = activities
         self._tracker.update(activities, self._job.roles, self._clock())
         stalls = select_loudest(self._tracker.list_stalls())
         await self._end_standstill_if_over(activities, stalls)
@@ -246,11 +259,7 @@ class HangMonitor(aio.Service):
 
         stalls = select_loudest(stalls)
         # With hundreds of workers this takes too long for the event loop.
-        verdict = await asyncio.to_thread(judge, looks, [stall.role for stall in stalls])
-        if stalls:
-            verdict = soften(verdict, stalls)
-        elif self._job.is_running:
-            verdict = await asyncio.to_thread(mention_pause, verdict, looks[-1], self._job.roles)
+        verdict = await asyncio.to_thread(conclude, looks, stalls)
         if self._job.pending:
             # What waits for room has no process, so no look shows why others wait for it.
             verdict = replace(verdict, notes=[self._job.pending, *verdict.notes])
@@ -278,7 +287,7 @@ class HangMonitor(aio.Service):
         standstill = self._standstill
         if standstill is None or standstill.goes_on_in(stalls, self._clock()):
             return
-        self._standing_verdict = _NOTHING_STANDS_STILL
+        self._standing_verdict = None
         length_s = standstill.measure_length(activities, self._clock())
         if length_s is None and not standstill.is_outdated(activities):
             return  # It is only excused for now, and must not be announced a second time.
@@ -305,7 +314,7 @@ class HangMonitor(aio.Service):
         notice = self._standstill.record(verdict, stalls, workers.values(), self._clock())
         if not self._standstill.has_shown_anything:
             return
-        self._standing_verdict = verdict
+        self._standing_verdict = None if verdict.verdict == "none" else verdict
 
         is_certain = verdict.verdict in DEADLOCK_KINDS
         is_over_limit = stalls[0].announcement == "box" and verdict.verdict != "none"
@@ -314,7 +323,7 @@ class HangMonitor(aio.Service):
         if self._policy.action == "report" or not may_act:
             await self._ask_master(ReportHang(describe_hang(verdict, workers)))
             if notice is not None:
-                self._show(verdict, notice, self._describe_how_to_go_on())
+                self._show(verdict, notice, self._describe_how_to_go_on() if notice.is_box else "")
         elif self._policy.action == "fail":
             next_step = f"the job is stopped, with exit code {TIMED_OUT} (--on-hang fail)"
             self._show_with_next_step(verdict, next_step)
@@ -340,7 +349,7 @@ class HangMonitor(aio.Service):
         await asyncio.gather(*kills)
         self._killed_processes = processes
         self._standstill = None
-        self._standing_verdict = _NOTHING_STANDS_STILL
+        self._standing_verdict = None
         self._tracker.pause(self._clock())  # The other roles need time to recover.
 
     def _describe_how_to_go_on(self) -> str:
@@ -354,7 +363,7 @@ class HangMonitor(aio.Service):
 
     def _show_with_next_step(self, verdict: Verdict, next_step: str) -> None:
         """Show a verdict in any case, since something is about to be done because of it."""
-        is_box = verdict.verdict not in ("none", "busy", "slow")
+        is_box = verdict.verdict not in ("none", "busy", "slow", "stall")
         self._show(verdict, Notice(is_box, f"{verdict.summary}; {next_step}"), next_step)
 
     def _show(self, verdict: Verdict, notice: Notice, next_step: str) -> None:
@@ -362,9 +371,12 @@ class HangMonitor(aio.Service):
         summary = hang_actions.summarize_in_one_line(verdict)
         verdict = self._add_slow_ranks(verdict)
         self._outlets.event_log.append(JobEvent("verdict", summary, verdict=verdict))
-        if notice.is_box:
-            box = screens.format_verdict(verdict, self._title, next_step)
-            self._outlets.send_event(VerdictEvent(f"{box}\n"))
+        has_facts = verdict.verdict == "stall" or (
+            verdict.verdict == "busy" and verdict.also_standing
+        )
+        if notice.is_box or has_facts:
+            text = screens.format_verdict(verdict, self._title, next_step)
+            self._outlets.send_event(VerdictEvent(f"{text}\n"))
         else:
             self._show_line(notice.line)
 

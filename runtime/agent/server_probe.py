@@ -18,9 +18,9 @@ _STATUS_LINE_PATTERN = rb"HTTP/\d(?:\.\d)? (\d{3})\b"
 _REST_OF_ANSWER_TIMEOUT_S = 0.5
 _READ_SIZE_BYTES = 1 << 16
 
-Health = Literal["healthy", "failing", "unclear"]
+Health = Literal["healthy", "failing", "silent", "unclear"]
 """A server is "failing" if it refuses connections or reports an error of its own. A server that
-does not answer in time may only be busy, so that is "unclear".
+does not answer in time is "silent", and may only be busy.
 """
 
 
@@ -58,7 +58,7 @@ async def probe_server(target: ProbeTarget, timeout_s: float) -> ProbeResult:
         async with asyncio.timeout(timeout_s):
             health, problem = await _ask_server(target)
     except TimeoutError:
-        health = "unclear"
+        health = "silent"
         problem = f"no answer within {timeout_s:g} s"
     except OSError as error:
         # Other errors may be this agent's own, such as a lack of descriptors.

@@ -1,16 +1,19 @@
 """Give the servers of this host their ports, and watch their health from start to end.
 
 A starting server is probed until it is ready, and the master learns of each change. From then on it
-is probed now and then, and killed if it keeps failing, so that its restart policy applies.
+is probed now and then, and killed if it keeps failing, so that its restart policy applies. One
+that gives no answer may only be busy, so that is left to the verdict on hangs.
 """
 
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from runtime.agent.inspected import ServerHealth
 from runtime.agent.server_probe import ProbeTarget, probe_server
 from runtime.base.phrases import format_duration
 from runtime.control.client import Ask
@@ -109,6 +112,7 @@ class ServerWatch:
         self._outlets = outlets
         self._timing = timing
         self._last_problem = ""
+        self.health = ServerHealth()
 
     async def run(self) -> None:
         """Report when the server is ready. Kill it if that takes too long, or if it fails later."""
@@ -121,6 +125,7 @@ class ServerWatch:
             return
 
         self._outlets.on_ready()
+        self.health.address = (self._target.ip, self._target.port)
         await self._outlets.ask(ReportServerState(self._peer, self._target.url, is_ready=True))
         problem = await self._wait_until_failing()
         self._outlets.kill(f"its health check failed {_FAILED_PROBES_BEFORE_KILL} times", problem)
@@ -154,7 +159,11 @@ class ServerWatch:
         failure_count = 0
         while True:
             await asyncio.sleep(self._timing.ready_interval_s)
+            if self.health.unanswered_since is None:
+                self.health.unanswered_since = time.monotonic()
             result = await probe_server(self._target, self._timing.timeout_s)
+            if result.health != "silent":
+                self.health.unanswered_since = None
             if result.health == "healthy":
                 failure_count = 0
             elif result.health == "failing":

@@ -13,6 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from runtime.agent.exits import is_exiting
+from runtime.agent.inspected import ServerHealth
 from runtime.control.failures import Death
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes import proctable, spawn
@@ -48,6 +49,7 @@ class SupervisedProcess:
     """True once the process has been asked to stop, or has been killed."""
     health_watch: asyncio.Task[None] | None = None
     """The task that probes the process, if it is a server."""
+    server_health: ServerHealth | None = None
     stopped_at: float | None = None
     """The monotonic time at which the master's stop reached it, unless it was exiting by then."""
 

@@ -217,7 +217,11 @@ class Supervisor(aio.Service):
         """Return the worker processes that run on this host, for the inspector."""
         return [
             InspectedWorker(
-                each.spec, each.exit_watcher.pid, each.started_at, each.capture.output_at
+                each.spec,
+                each.exit_watcher.pid,
+                each.started_at,
+                each.capture.output_at,
+                each.server_health,
             )
             for each in self._processes.values()
         ]
@@ -308,10 +312,12 @@ class Supervisor(aio.Service):
             logger.info("%s runs as process %d", name, pid)
             # The ranks of an elastic role form one server, at which only rank 0 listens.
             if role_spec.is_server and (role_spec.kind == "simple" or spec.info.rank == 0):
-                process.health_watch = self._watch_server(spec)
+                watch = self._make_server_watch(spec)
+                process.server_health = watch.health
+                process.health_watch = self.spawn(watch.run(), f"health of {name}")
 
-    def _watch_server(self, spec: WorkerSpec) -> asyncio.Task[None]:
-        """Begin to probe a server that has just been started."""
+    def _make_server_watch(self, spec: WorkerSpec) -> ServerWatch:
+        """Make the watch that probes a server which has just been started."""
         name = spec.info.name
         outlets = ServerOutlets(
             ask=self._ask_control_plane,
@@ -319,7 +325,7 @@ class Supervisor(aio.Service):
             kill=partial(self.kill_with_cause, name, spec.incarnation),
             on_ready=partial(self._server_ports.mark_ready, name),
         )
-        return self.spawn(ServerWatch(spec, outlets, ProbeTiming()).run(), f"health of {name}")
+        return ServerWatch(spec, outlets, ProbeTiming())
 
     # -- stopping ---------------------------------------------------------------------------------
 

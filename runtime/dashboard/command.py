@@ -52,6 +52,7 @@ class LaunchDashboard:
         return f"dashboard at {self._dashboard.url}"
 
     def close(self) -> None:
-        """Stop serving the page."""
+        """Stop serving the page, once it has shown the job's outcome."""
         if self._dashboard is not None:
+            self._dashboard.wait_until_outcome_is_read()
             self._dashboard.close()

@@ -11,24 +11,32 @@ from typing import Any
 from runtime.base.phrases import fold_names
 from runtime.base.wait_records import QueueLevel
 from runtime.diagnosis.slow_ranks import describe_slow_rank
+from runtime.diagnosis.stall_notices import describe_state
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.records import JobStatus, WorkerStatus
 from runtime.status.report import SIGNAL_EXIT_CODES
 
 _ENDED_STAGES = ("finished", "failed", "lost")
 _MAX_NAME_RANGES = 6
+_MAX_STANDING_NOTES = 3
 _MIN_SHOWN_WAIT_S = 5.0
 """Shorter waits are a part of every step. Showing them would make a healthy job flicker."""
 _TITLE_AND_TONE_BY_VERDICT = {
     "busy": ("Busy", "warn"),
     "slow": ("Slow", "warn"),
+    "stall": ("Standing still", "warn"),
     "hang": ("Hang", "bad"),
     "mismatch": ("Mismatch", "bad"),
     "deadlock": ("Deadlock", "bad"),
     "failed": ("Failed", "bad"),
 }
 _TONE_BY_STAGE = {"running": "good", "finished": "good", "failed": "bad", "lost": "bad"}
-_CULPRIT_CONDITION_BY_VERDICT = {"busy": "busy", "slow": "slow", "failed": "failed"}
+_CULPRIT_CONDITION_BY_VERDICT = {
+    "busy": "busy",
+    "stall": "standing",
+    "slow": "slow",
+    "failed": "failed",
+}
 
 
 @dataclass(frozen=True)
@@ -97,6 +105,8 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
         title, tone = "Stopped", "plain"
 
     notes = list(verdict.notes)
+    for worker in verdict.also_standing[:_MAX_STANDING_NOTES]:
+        notes.append(f"{worker.worker} stands still, too ({describe_state(worker)})")
     slow_rank_notes = map(describe_slow_rank, verdict.slow_ranks)
     notes += [note for note in slow_rank_notes if note != verdict.summary]
     if status.reason and status.reason not in notes and not snapshot.has_ended:

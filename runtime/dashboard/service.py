@@ -7,6 +7,9 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
+import threading
+import time
 from collections.abc import Callable, Mapping
 from concurrent.futures import CancelledError
 from datetime import UTC, datetime
@@ -28,6 +31,8 @@ from runtime.status.records import JobRecord
 from runtime.status.screens import to_json_data
 
 _SHUTDOWN_POLL_S = 0.1
+_OPEN_PAGE_S = 5.0
+"""A page that is open asks for the overview at least this often."""
 _LINKS_PER_HOST = 4
 """Events, curves and a log may be read from a host at once, beside a launcher's own link."""
 
@@ -43,6 +48,8 @@ class Dashboard:
         self._job_id = job.job_id
         self._reader = JobReader(job)
         self._logins = LoginPool()
+        self._page_read_at = -math.inf
+        self._outcome_read = threading.Event()
         self._server = PageServer(port, token, self._fetch_document)
         self._loop_thread = LoopThread(self._keep_logins(), "runtime-dashboard")
         start_daemon("runtime-dashboard-http", lambda: self._server.serve_forever(_SHUTDOWN_POLL_S))
@@ -51,6 +58,12 @@ class Dashboard:
     def url(self) -> str:
         """Return the address of the page, which contains the token."""
         return self._server.url
+
+    def wait_until_outcome_is_read(self) -> None:
+        """Give a page that is open a moment to learn how the job has ended."""
+        is_page_open = time.monotonic() - self._page_read_at < _OPEN_PAGE_S
+        if is_page_open and self._outcome_read.wait(_OPEN_PAGE_S):
+            time.sleep(_SHUTDOWN_POLL_S)  # The answer is still on its way.
 
     def close(self) -> None:
         """Stop serving, and log out of the job's hosts."""
@@ -79,6 +92,9 @@ class Dashboard:
         match path:
             case "/overview.json":
                 snapshot = await reader.snapshot.read()
+                self._page_read_at = time.monotonic()
+                if snapshot.value is not None and snapshot.value.has_ended:
+                    self._outcome_read.set()
                 answered_at = datetime.now(UTC).timestamp() - snapshot.age_s
                 return encode_answer(snapshot, lambda value: build_overview(value, answered_at))
             case "/events.json":

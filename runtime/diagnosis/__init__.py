@@ -23,7 +23,8 @@ Begin with `looks.py` and `verdicts.py`, which declare the two.
 The monitor (`agent/monitor.py`) asks for verdicts by itself, and leaves its decisions to:
 
     role_state      what the control plane knows about a role
-    stalls          which roles stand still, and which only wait for others that make progress
+    stalls          which roles and workers stand still, and which only wait for others that move
+    conclusions     whether what the judge has found may be called a hang
     stall_notices   what the user is told in the course of one standstill
     pauses          what `why` says of a role that rests, but has not reached its limit
     hang_actions    whom `--on-hang restart` kills

@@ -23,6 +23,9 @@ _SUSPENSION_S = 3 * SAMPLE_INTERVAL_S
 _STALE_PULSE_S = 2.5
 """A watcher that has missed its pulse for this long cannot run."""
 
+_SILENT_SERVER_S = 5.0
+"""A server that has left its health checks without an answer for this long is *silent*."""
+
 _REMEMBERED_SUSPENSIONS = 64
 _REMEMBERED_GAPS = 64
 
@@ -44,11 +47,44 @@ class Sample:
     memory_bytes: int = 0
     output_at: float | None = None
     """When the worker has last printed something."""
+    server_address: tuple[str, int] | None = None
+    unanswered_since: float | None = None
+    """When the first health check began that this server has not answered."""
 
 
 def is_pulse_stale(pulse_age_s: float | None) -> bool:
     """Return whether a worker has a watcher, and Python has not let it run for some seconds."""
     return pulse_age_s is not None and pulse_age_s > _STALE_PULSE_S
+
+
+def is_silent_server(worker: WorkerActivity) -> bool:
+    """Return whether a worker is a server that has stopped answering its health checks."""
+    return worker.unanswered_s >= _SILENT_SERVER_S
+
+
+def measure_idle_time(worker: WorkerActivity) -> float:
+    """Return how long ago a worker has made progress, or else has started."""
+    return worker.age_s if worker.idle_s is None else worker.idle_s
+
+
+def has_work_of_its_own(worker: WorkerActivity) -> bool:
+    """Return whether a worker is expected to get on when nobody calls it."""
+    if worker.step is not None or worker.items_moved:
+        return True
+    return not worker.calls_served and worker.serving_s is None and worker.server_address is None
+
+
+def measure_own_standstill(worker: WorkerActivity) -> float:
+    """Return for how long a worker's own work or its oldest call has stood still.
+
+    The progress of its role does not count, and nor do the other calls that it serves.
+    """
+    if worker.server_address is not None:
+        return worker.unanswered_s
+    still_s = measure_idle_time(worker) if worker.work_idle_s is None else worker.work_idle_s
+    if has_work_of_its_own(worker):
+        return still_s
+    return min(still_s, worker.serving_s or 0.0)
 
 
 class AwakeClock:
@@ -108,6 +144,7 @@ class ActivityTracker:
         self._unasked_at = started_at
         """When the worker was last seen with no call to answer, and waiting for nothing."""
         self._progress_at: float | None = None
+        self._worked_at = started_at
         self._progress_count = 0
         self._gaps: deque[float] = deque(maxlen=_REMEMBERED_GAPS)
         self._longest_gap_s = 0.0
@@ -132,6 +169,12 @@ class ActivityTracker:
         elif _has_phase_ended(old_pulse, pulse):
             self._progress_at = sample.at
 
+        # A thread that prefetches or logs may move items while the steps have stopped.
+        has_collective = pulse.collectives_done != old_pulse.collectives_done
+        has_got_on = has_new_step or has_collective or (has_worked and self._step is None)
+        if has_got_on or _has_phase_ended(old_pulse, pulse):
+            self._worked_at = sample.at
+
         if pulse.serving_s is None and not pulse.is_waiting:
             self._unasked_at = sample.at
         self._update_cpu_percent(sample)
@@ -150,6 +193,7 @@ class ActivityTracker:
             step_age_s=self._measure_age(self._step_at),
             step_time_s=self._estimate_step_time(),
             idle_s=self._measure_age(self._progress_at),
+            work_idle_s=self._measure_age(self._worked_at),
             usual_gap_s=median(self._gaps) if self._gaps else 0.0,
             longest_gap_s=self._longest_gap_s,
             pulse_age_s=pulse_age_s,
@@ -167,6 +211,8 @@ class ActivityTracker:
             calls_served=self._pulse.calls_served,
             items_moved=self._pulse.items_moved,
             held_bytes=self._pulse.held_bytes,
+            server_address=self._latest.server_address,
+            unanswered_s=self._measure_age(self._latest.unanswered_since) or 0.0,
         )
 
     def _measure_age(self, since: float | None) -> float | None:

@@ -9,7 +9,7 @@ from math import prod
 
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.observations import ObservedWorker
-from runtime.diagnosis.worker_state import Collective, ProcessGroupState
+from runtime.diagnosis.worker_state import DEFAULT_GROUP, Collective, ProcessGroupState
 from runtime.job import format_actor_name
 
 # In other operations, such as all_to_all, gather and scatter, the ranks' inputs may differ.
@@ -142,6 +142,17 @@ class ProcessGroups:
             attendance.unclear += self._frozen_workers
         world.attendances[key] = attendance
         return attendance
+
+    def list_world(self, member: ObservedWorker) -> list[ObservedWorker]:
+        """Return all ranks of a worker's default group, or nothing if some are not known."""
+        if not member.answers or not member.state.groups:
+            return []
+        group = max(member.state.groups, key=lambda group: len(group.members))
+        workers_by_rank = self._get_world(member, group).workers_by_rank
+        is_complete = group.description == DEFAULT_GROUP and len(workers_by_rank) == len(
+            group.members
+        )
+        return list(workers_by_rank.values()) if is_complete else []
 
     def _get_world(self, worker: ObservedWorker, group: ProcessGroupState) -> _World:
         role = worker.activity.role if group.world in self._ambiguous_worlds else ""

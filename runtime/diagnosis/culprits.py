@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from runtime.base.phrases import format_duration
 from runtime.diagnosis import stack_clues
+from runtime.diagnosis.activity import is_silent_server, measure_own_standstill
 from runtime.diagnosis.looks import ChildLook, WorkerLook
 from runtime.diagnosis.observations import EXITED, ObservedWorker
 from runtime.diagnosis.stack_clues import Frames
@@ -14,6 +15,10 @@ from runtime.diagnosis.worker_state import StackFrame
 # Answering the looks costs a sleeping worker a few percent of a core.
 _COMPUTING_CPU_PERCENT = 20.0
 _IDLE_CPU_PERCENT = 5.0
+_WORKING_IO_BYTES_PER_S = 50_000
+"""Heartbeats, logs and the polling of a lock move less than this."""
+_MAX_FRAMES_OF_AWAITED = 3
+_MAX_OTHER_FRAMES = 3
 _RECENT_OUTPUT_S = 30.0
 _OWN_WARNING_AFTER_S = 10.0
 """This package prints a warning in a worker when a wait or a call there has lasted so long."""
@@ -30,8 +35,12 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
     activity = worker.activity
     if worker.is_halted or _is_phase_overdue(worker):
         return ""
-    if activity.phase:
+    if activity.phase and activity.phase_timeout_s is not None:
         return f"is in the phase '{activity.phase}'"
+    if stack_clues.is_in_debugger(strand.frames):
+        return "is in the debugger"
+    if worker.io_bytes_per_s >= _WORKING_IO_BYTES_PER_S and not worker.collectives:
+        return "reads or writes"
     if strand.is_communicating or strand.own_waits or worker.collectives:
         # NCCL and gloo may spin while they wait, and a long wait prints a warning.
         return ""
@@ -39,16 +48,20 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
         return "its stack changes"
     if worker.is_frozen:
         return ""
+    if activity.server_address is not None and not is_silent_server(activity):
+        return "answers its health check"
     if worker.has_made_progress:
         if strand.call is not None and strand.call.seconds >= worker.observed_s:
             # A callee's progress, output and CPU time may all come from its other calls.
             return ""
-        if strand.is_serving or not worker.has_only_served_calls:
+        # Another thread may serve calls or move items while a script's steps have stopped.
+        has_got_on = measure_own_standstill(activity) < stalled_s / 2
+        if strand.is_serving or (has_got_on and not worker.has_only_served_calls):
             return "makes progress"
 
-    if _is_printing(worker, stalled_s):
+    if _is_printing(worker, stalled_s) and not _may_be_heartbeat_that_prints(strand):
         return "prints"
-    if _is_computing(worker):
+    if _is_computing(worker) and not _is_waiting_for_gpu(strand):
         return "computes"
     child = _find_stuck_child(strand)
     is_child_stuck = child is not None and child.cpu_percent < _COMPUTING_CPU_PERCENT
@@ -61,13 +74,16 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
     """Describe a strand's process and line. `remark` is added to what was seen."""
     worker = strand.worker
     activity = worker.activity
-    frames = stack_clues.list_user_frames(strand.frames)
-    if strand.own_stack is not None and strand.own_stack is not strand.stack:
-        frames += stack_clues.list_user_frames(strand.own_stack.frames)
+    frames: tuple[StackFrame, ...] = ()
+    for stack in strand.chain:
+        # A screen has room for few frames, and the line that waits must be among them.
+        frames = stack_clues.list_user_frames(stack.frames)[:_MAX_FRAMES_OF_AWAITED] + frames
+    if len(strand.chain) == 1:
+        frames = stack_clues.list_user_frames(strand.frames)
     details = _list_details(strand)
     child = _find_stuck_child(strand)
     if child is not None:
-        frames = _list_child_frames(child) + frames
+        frames = _list_child_frames(child)[:_MAX_FRAMES_OF_AWAITED] + frames
         details.append(f"waits for its child {child.name} (pid {child.pid}, {child.process_state})")
 
     culprit = Culprit(
@@ -76,6 +92,7 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
         pid=activity.pid or None,
         state=_describe_process(worker),
         detail=", ".join(filter(None, [*details, remark])),
+        other_frames=_list_other_frames(strand),
     )
     culprit.set_frames(frames)
     return culprit
@@ -98,6 +115,14 @@ def explain_missing_lines(strand: Strand) -> str:
             if child.stack_problem:
                 return f"the children of {strand.worker.name} have no stacks: {child.stack_problem}"
     return ""
+
+
+def _list_other_frames(strand: Strand) -> tuple[StackFrame, ...]:
+    """Return where a few other threads and tasks stand. One may hold what the strand waits for."""
+    stacks = sorted(strand.other_stacks, key=lambda stack: stack_clues.is_heartbeat(stack.frames))
+    frames = dict.fromkeys(stack_clues.list_user_frames(stack.frames)[0] for stack in stacks)
+    own_frame = stack_clues.find_user_frame(strand.frames)
+    return tuple(frame for frame in frames if frame != own_frame)[:_MAX_OTHER_FRAMES]
 
 
 def _describe_process(worker: ObservedWorker) -> str:
@@ -130,6 +155,13 @@ def _list_details(strand: Strand) -> list[str]:
         details.append("runs none of your code")
     elif len(lines) > 1 and len(set(lines)) == 1 and lines[0] is not None:
         details.append(f"same line in {len(lines)} looks")
+    elif strand.stack is not None and strand.frames and not any(lines):
+        details.append(f"{strand.stack.name} is at {stack_clues.format_place(strand.frames[0])}")
+    if _is_computing(worker) and _is_waiting_for_gpu(strand):
+        details.append("may be waiting for its GPU")
+    if is_silent_server(activity):
+        silence = format_duration(activity.unanswered_s)
+        details.append(f"has not answered its health check for {silence}")
     if _is_phase_overdue(worker):
         limit = format_duration(activity.phase_timeout_s or 0)
         details.append(f"the phase '{activity.phase}' is over its limit of {limit}")
@@ -151,6 +183,21 @@ def _is_printing(worker: ObservedWorker, stalled_s: float) -> bool:
     ages += [call.seconds for call in worker.state.served_calls]
     warning_ages = [age - _OWN_WARNING_AFTER_S for age in ages]
     return all(abs(age - output_age_s) > _OWN_WARNING_TOLERANCE_S for age in warning_ages)
+
+
+def _has_stood_at_one_line(strand: Strand) -> bool:
+    stacks = trace_frames(strand)
+    return len(stacks) > 1 and all(frames == stacks[0] for frames in stacks)
+
+
+def _may_be_heartbeat_that_prints(strand: Strand) -> bool:
+    has_heartbeat = any(stack_clues.is_heartbeat(stack.frames) for stack in strand.other_stacks)
+    return has_heartbeat and _has_stood_at_one_line(strand)
+
+
+def _is_waiting_for_gpu(strand: Strand) -> bool:
+    """Return whether a strand's CPU time may be that of CUDA, which spins while it waits."""
+    return strand.worker.state.has_started_cuda and _has_stood_at_one_line(strand)
 
 
 def _is_computing(worker: ObservedWorker) -> bool:

@@ -20,7 +20,9 @@ def guess_culprits(strands: Sequence[Strand]) -> list[Strand]:
     ]
     # A rank that has exited may just have finished its work. A stopped one is a better guess.
     frozen_and_present = [strand for strand in frozen if not strand.worker.has_exited]
-    candidates = frozen_and_present or frozen or not_waiting or strands
+    at_work = [strand for strand in not_waiting if not strand.worker.has_exited]
+    at_work = [strand for strand in at_work if not strand.is_idle]
+    candidates = frozen_and_present or at_work or frozen or not_waiting or strands
 
     strands_by_place = defaultdict(list)
     for strand in candidates:

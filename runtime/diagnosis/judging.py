@@ -4,11 +4,13 @@ The waits are followed from the roles that stand still to where they end. What i
 decides, in this order:
 
     ranks in one collective with different operations or inputs    mismatch
+    a send or a receive that no rank can complete                  mismatch
     strands that wait for each other in a circle                   deadlock
     strands that wait for nobody, and show no sign of work         hang
     only strands that show a sign of work                          busy
 
-Where no wait leads to anybody, the stacks of the stalled roles are compared.
+Where no wait leads to anybody, the stacks of the stalled roles are compared. `conclusions.py`
+then decides whether a hang may be called one.
 """
 
 from __future__ import annotations
@@ -18,6 +20,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from runtime.base.phrases import fold_names, format_duration
 from runtime.diagnosis import stack_clues
+from runtime.diagnosis.activity import has_work_of_its_own, measure_own_standstill
 from runtime.diagnosis.collectives import Attendance, describe_input
 from runtime.diagnosis.culprits import (
     describe_culprit,
@@ -30,26 +33,30 @@ from runtime.diagnosis.guessing import guess_culprits, list_minority
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.observations import ObservedWorker, observe_workers
 from runtime.diagnosis.strands import Strand
-from runtime.diagnosis.verdicts import Verdict, VerdictKind, WorkerWait
+from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict, VerdictKind, WorkerWait
 from runtime.diagnosis.wait_graph import WaitGraph, list_waits
 
 _MAX_NAME_RANGES = 4
 _DIFFERENT_COLLECTIVES = "deadlock, the ranks are in different collectives"
-_GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
+GUESS_NOTE = "this is a guess from comparing the stacks, since no recorded wait leads there"
 _NOBODY_IS_LATE_NOTE = (
     "all ranks have entered the collective, so no rank is late: suspect the network or a GPU, "
     "and run nvidia-smi and ncclras on the hosts"
 )
 
 
-def judge(looks: Sequence[JobLook], stalled_roles: Collection[str]) -> Verdict:
-    """Say whom the `stalled_roles` are waiting for. `looks` has one or more, the oldest first.
+def judge(
+    looks: Sequence[JobLook], stalled_roles: Collection[str], stalled_workers: Collection[str] = ()
+) -> Verdict:
+    """Say whom the stalled roles, and the single `stalled_workers` of others, are waiting for.
 
-    Without stalled roles the verdict is "none", and lists the present waits and queues.
+    `looks` has one or more, the oldest first. If nothing has stalled, the verdict is "none", and
+    lists the present waits and queues.
     """
     graph = WaitGraph(observe_workers(looks))
     roles = sorted(role for role in stalled_roles if role in graph.workers_by_role)
-    verdict = _StalledJob(graph, roles).judge() if roles else None
+    singles = [graph.workers[name] for name in stalled_workers if name in graph.workers]
+    verdict = _StalledJob(graph, roles, singles).judge() if roles or singles else None
     if verdict is None:
         verdict = Verdict("none", waits=list_waits(looks[-1]), summary="nothing stands still")
     verdict.queues = list(graph.queues.values())
@@ -57,19 +64,21 @@ def judge(looks: Sequence[JobLook], stalled_roles: Collection[str]) -> Verdict:
 
 
 class _StalledJob:
-    """The waits that begin in the roles that stand still."""
+    """The waits that begin in the roles and the single workers that stand still."""
 
-    def __init__(self, graph: WaitGraph, roles: list[str]) -> None:
+    def __init__(self, graph: WaitGraph, roles: list[str], singles: list[ObservedWorker]) -> None:
         self._graph = graph
         self._roles = roles
+        self._singles = singles
         self._stalled_workers = [worker for role in roles for worker in graph.workers_by_role[role]]
+        self._stalled_workers += singles
         outside_edges = [
             edge for worker in self._stalled_workers for edge in graph.make_outside_edges(worker)
         ]
         called_strands = [strand for edge in outside_edges for strand in edge.blockers.strands]
-        main_strands = [graph.get_strand(worker) for worker in self._stalled_workers]
+        self._stalled_strands = [self._get_stalled_strand(each) for each in self._stalled_workers]
         self._called_from_outside = set(called_strands)
-        self._first_strands = main_strands + called_strands
+        self._first_strands = self._stalled_strands + called_strands
         self._edges_by_strand = graph.follow(self._first_strands)
 
         self._edges = list(outside_edges)
@@ -88,11 +97,19 @@ class _StalledJob:
         )
         self._seconds = self._measure_stall()
 
+    def _get_stalled_strand(self, worker: ObservedWorker) -> Strand:
+        """Return the worker's main strand, or its oldest call if it does nothing but serve."""
+        if worker.running_calls and not has_work_of_its_own(worker.activity):
+            return self._graph.get_strand(worker, worker.running_calls[0])
+        return self._graph.get_strand(worker)
+
     def judge(self) -> Verdict | None:
         """Return the verdict, or None if the stalled roles merely have nothing to do."""
         for attendance in self._attendances:
             if len(attendance.list_sides()) > 1:
                 return self._report_mismatch(attendance)
+        if ranks := self._find_ranks_with_unmatched_transfer():
+            return self._report_unmatched_transfer(ranks)
 
         busy = [
             strand
@@ -122,6 +139,25 @@ class _StalledJob:
         if busy:
             return self._report_busy(busy)
         return self._judge_by_stacks()
+
+    def _find_ranks_with_unmatched_transfer(self) -> list[Strand]:
+        """Return the ranks of a world in which all wait, and no send can meet a receive."""
+        checked: set[ObservedWorker] = set()
+        for strand in filter(_is_in_transfer, self._edges_by_strand):
+            if strand.worker in checked:
+                continue
+            world = self._graph.groups.list_world(strand.worker)
+            checked.update(world)
+            ranks = [self._get_stalled_strand(worker) for worker in world]
+            if not all(_is_in_transfer(rank) or _is_blocked_in_collective(rank) for rank in ranks):
+                continue
+            # A handle does not tell its direction. Two ends may be in a long transfer.
+            directions = [
+                stack_clues.find_transfer(rank.frames) for rank in filter(_is_in_transfer, ranks)
+            ]
+            if len(directions) == 1 or set(directions) in ({"send"}, {"recv"}):
+                return ranks
+        return []
 
     def _waits_for_somebody(self, strand: Strand) -> bool:
         return any(edge.blockers.strands for edge in self._edges_by_strand[strand])
@@ -155,8 +191,7 @@ class _StalledJob:
         """Judge roles in which no wait leads to another worker."""
         if self._attendances:
             return self._report_hang([], is_guess=False)
-        strands = [self._graph.get_strand(worker) for worker in self._stalled_workers]
-        strands = [strand for strand in strands if not strand.is_idle]
+        strands = [strand for strand in self._stalled_strands if not strand.is_idle]
         if not any(strand.is_communicating or strand.own_waits for strand in strands):
             strands = [strand for strand in strands if not strand.worker.has_exited]
         if not strands:
@@ -197,7 +232,7 @@ class _StalledJob:
         verdict = self._make_verdict("hang", summary, strands)
         verdict.is_guess = is_guess
         if is_guess:
-            verdict.notes.insert(0, _GUESS_NOTE)
+            verdict.notes.insert(0, GUESS_NOTE)
         else:
             verdict.notes += self._explain_dead_ends(strands)
         verdict.notes += list(filter(None, map(explain_missing_lines, strands)))[:1]
@@ -234,6 +269,15 @@ class _StalledJob:
         _move_to_front(verdict.waits, [worker for side in sides for worker in side])
         if len(minority) == len(attendance.inside):
             verdict.notes.append("no side has the most ranks, so all of them are named")
+        return verdict
+
+    def _report_unmatched_transfer(self, ranks: list[Strand]) -> Verdict:
+        """Name the ranks that have gone on to a collective without their part of a transfer."""
+        gone_on = [rank for rank in ranks if not _is_in_transfer(rank)]
+        named = _sort_by_rank(gone_on or ranks)
+        summary = "deadlock, the ranks' sends and receives do not match"
+        verdict = self._make_verdict("mismatch", summary, named)
+        _move_to_front(verdict.waits, [strand.worker for strand in named])
         return verdict
 
     def _report_deadlock(self, circle: list[Strand]) -> Verdict:
@@ -274,7 +318,11 @@ class _StalledJob:
         if frame is not None:
             summary += f", now at {stack_clues.format_place(frame)}"
         waiter_count = len({edge.wait.worker for edge in self._edges} - names)
-        if waiter_count:
+        request = next((edge.wait for edge in self._edges if edge.wait.kind == "request"), None)
+        if request is not None and request.frame is not None:
+            asking_place = stack_clues.format_place(request.frame)
+            summary += f"; {request.worker} waits for an answer at {asking_place}"
+        elif waiter_count:
             summary += "; 1 waits" if waiter_count == 1 else f"; {waiter_count} wait"
         return self._make_verdict("busy", summary, strands)
 
@@ -296,14 +344,36 @@ class _StalledJob:
             culprits=list(culprits.values()),
             waits=[edge.wait for edge in waits.values()],
             summary=summary,
-            roles=self._roles,
+            roles=sorted({worker.activity.role for worker in self._stalled_workers}),
             seconds=self._seconds,
             notes=notes[:1],
+            also_standing=[] if kind in DEADLOCK_KINDS else self._list_also_standing(culprits),
         )
 
+    def _list_also_standing(self, named: Collection[ObservedWorker]) -> list[Culprit]:
+        """Describe the other workers that have stood still for long, and wait for nobody.
+
+        A wait that is only polled leaves no record, so the cause may be among them.
+        """
+        stalled = set(self._stalled_workers)
+        standing = []
+        for worker in self._graph.workers.values():
+            activity = worker.activity
+            has_had_work = activity.idle_s is not None or activity.serving_s or worker in stalled
+            is_still = has_had_work and measure_own_standstill(activity) >= self._seconds / 2
+            if worker in named or worker.has_exited or not is_still:
+                continue
+            strand = self._get_stalled_strand(worker)
+            is_waiting = strand.own_waits or strand.is_communicating or worker.collectives
+            if is_waiting or self._edges_by_strand.get(strand) or strand.is_idle:
+                continue
+            if not find_sign_of_work(strand, self._seconds):
+                standing.append(describe_culprit(strand))
+        return standing
+
     def _measure_stall(self) -> float:
-        """Return how long the stalled roles have made no progress."""
-        idle_times = []
+        """Return how long the stalled roles and workers have made no progress."""
+        idle_times = [measure_own_standstill(worker.activity) for worker in self._singles]
         for role in self._roles:
             times = [worker.activity.idle_s for worker in self._graph.workers_by_role[role]]
             known_times = [seconds for seconds in times if seconds is not None]
@@ -313,6 +383,19 @@ class _StalledJob:
         wait_times = [edge.wait.seconds for edge in self._edges if edge.wait.seconds > 0]
         ages = [worker.activity.age_s for worker in self._stalled_workers]
         return max(idle_times or wait_times or ages)
+
+
+def _is_in_transfer(strand: Strand) -> bool:
+    """Return whether a rank is in a send or a receive, which torch does not record for gloo."""
+    if not strand.is_communicating or strand.worker.collectives:
+        return False
+    frames = strand.frames
+    return bool(stack_clues.find_transfer(frames)) or stack_clues.is_waiting_for_handle(frames)
+
+
+def _is_blocked_in_collective(strand: Strand) -> bool:
+    is_blocked = strand.is_communicating or stack_clues.is_in_backward(strand.frames)
+    return is_blocked and bool(strand.worker.collectives)
 
 
 def _get_line(strand: Strand) -> tuple[str, int] | None:

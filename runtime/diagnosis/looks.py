@@ -7,6 +7,7 @@ from typing import Literal
 from msgspec import field
 
 from runtime.base.messages import Payload
+from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.worker_state import Arrivals, ThreadStack, WorkerState
 
 ProcessState = Literal["running", "asleep", "stopped", "in the kernel", "gone"]
@@ -34,6 +35,11 @@ class WorkerActivity(Payload):
     """How long a step usually takes."""
     idle_s: float | None = None
     """How long ago the worker has made progress. It is None before the first progress."""
+    work_idle_s: float | None = None
+    """How long ago the worker has started, or got on with its own work. None means `idle_s`.
+
+    Served calls do not count here, and nor do the queue items of a worker that reports steps.
+    """
     usual_gap_s: float = 0.0
     """The usual time between two signs of progress."""
     longest_gap_s: float = 0.0
@@ -65,6 +71,10 @@ class WorkerActivity(Payload):
     """How long ago the oldest unanswered call arrived, or None if there is no such call."""
     held_bytes: int = 0
     """The size of the values that the worker holds for futures."""
+    server_address: tuple[str, int] | None = None
+    """The IP address and the port, if the worker is a server that has become ready."""
+    unanswered_s: float = 0.0
+    """For how long that server has left its health checks without an answer."""
 
 
 class ChildLook(Payload):
@@ -79,6 +89,8 @@ class ChildLook(Payload):
     """Why there are no stacks."""
     kernel_function: str = ""
     """Where the process sleeps in the kernel (its "wchan"), if it is stopped or in the kernel."""
+    io_bytes: int = 0
+    """How many bytes the process has read and written since its start."""
 
 
 class WorkerLook(Payload):
@@ -97,6 +109,10 @@ class WorkerLook(Payload):
     children: tuple[ChildLook, ...] = ()
     are_children_missing: bool = False
     """Whether the children were asked for, but could not be listed in time."""
+    io_bytes: int = 0
+    """How many bytes the process has read and written since its start."""
+    connections: tuple[tuple[str, int], ...] = ()
+    """The other ends of its TCP connections. They come with the children, in jobs with servers."""
 
 
 class JobLook(Payload):
@@ -107,6 +123,8 @@ class JobLook(Payload):
     """The names of the workers on each host whose agent has not answered."""
     exited: list[str] = field(default_factory=list)
     """The names of the workers that have ended, and are not being started again."""
+    roles: dict[str, RoleState] = field(default_factory=dict)
+    """The state of each role, or nothing if the master has not told it."""
 
 
 class HostArrivals(Payload):

@@ -110,6 +110,22 @@ class ObservedWorker:
         return max((look.children for look in reversed(self.looks)), key=count_known)
 
     @cached_property
+    def connections(self) -> set[tuple[str, int]]:
+        """Return the other ends of the worker's TCP connections in any look."""
+        return {address for look in self.looks for address in look.connections}
+
+    @cached_property
+    def io_bytes_per_s(self) -> float:
+        """Return how fast the worker and its children have read and written during the looks."""
+        counts_by_pid = defaultdict(list)
+        for look in self.looks:
+            counts_by_pid[look.activity.pid].append(look.io_bytes)
+            for child in look.children:
+                counts_by_pid[child.pid].append(child.io_bytes)
+        moved_bytes = sum(max(counts[-1] - counts[0], 0) for counts in counts_by_pid.values())
+        return moved_bytes / self.observed_s if self.observed_s > 0 else 0.0
+
+    @cached_property
     def waits(self) -> list[OpenWait]:
         """Return the waits for this package that every answer shows."""
         if not self.answers:

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from msgspec.structs import replace
 
 from runtime.base.phrases import format_duration
-from runtime.diagnosis.looks import JobLook, WorkerActivity
+from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.stalls import StallTracker
 from runtime.diagnosis.verdicts import Verdict
@@ -19,17 +19,22 @@ _MIN_PAUSE_S = 5.0
 _STACK_NOTE = "`peer-runtime stack` shows which line each worker is executing"
 
 
-def mention_pause(verdict: Verdict, look: JobLook, roles: Mapping[str, RoleState]) -> Verdict:
-    """Return the verdict "none" with a summary that names a phase or a pause, if there is one."""
-    workers = [worker.activity for worker in look.workers]
+def mention_pause(
+    verdict: Verdict, workers: Sequence[WorkerActivity], roles: Mapping[str, RoleState]
+) -> Verdict:
+    """Return the verdict "none" with a summary that names a phase or a pause, if there is one.
+
+    This needs no look, so the page can say it too.
+    """
     tracker = StallTracker(timeout_s=_MIN_PAUSE_S)
     tracker.update(workers, roles, now=0.0)
+    resting_roles = tracker.list_resting_roles()
     if any(worker.idle_s is not None and worker.idle_s < _MIN_PAUSE_S for worker in workers):
-        # A role that waits for workers which make progress does not pause.
-        tracker.excuse_waiting_roles(tracker.list_resting_roles(), verdict.waits, look.exited)
+        # A role that waits while others make progress probably waits for them.
+        waiting_roles = {worker.role for worker in workers if worker.is_waiting}
+        resting_roles = [role for role in resting_roles if role not in waiting_roles]
 
     in_phases = [worker for worker in workers if worker.phase and worker.phase_s >= _MIN_PAUSE_S]
-    resting_roles = tracker.list_resting_roles()
     if in_phases:
         longest = max(in_phases, key=lambda worker: worker.phase_s)
         duration = format_duration(longest.phase_s)

@@ -22,6 +22,7 @@ from runtime.diagnosis.worker_state import StackFrame
 
 WIDTH = 100
 MAX_LINES = 24
+_MAX_LINES_OF_FACTS = 14
 _MAX_LABEL_WIDTH = 28
 _MAX_LINES_PER_ROW = 2
 _MAX_NAME_RANGES = 4
@@ -30,7 +31,7 @@ _MAX_FRAMES = 4
 _MAX_NOTES = 3
 _MAX_SLOW_RANKS = 2
 _MAX_QUEUES = 3
-_CULPRIT_LABELS = {"busy": "busy", "failed": "failed", "slow": "slow"}
+_CULPRIT_LABELS = {"busy": "busy", "failed": "failed", "slow": "slow", "stall": "standing"}
 
 
 class _ScreenRow(NamedTuple):
@@ -42,16 +43,17 @@ class _ScreenRow(NamedTuple):
 
 
 def format_verdict(verdict: Verdict, title: str, next_step: str = "") -> str:
-    """Return the box for a job that stands still, or one line if it is only busy or slow.
+    """Return the box for a job that hangs, or else a line with the facts below it, if it has any.
 
     `title` names the job, as in "job 3f2a (sft)". `next_step` says what happens to it now.
     The text does not end with a line break.
     """
     headline = f"{title}: {verdict.summary}"
-    if verdict.verdict in ("none", "busy", "slow"):
+    last_rows = _list_also_standing_rows(verdict)
+    if verdict.verdict in ("none", "busy", "slow") and not last_rows:
         return _fit_line(headline, 2 * WIDTH)
 
-    last_rows = _list_remark_rows(verdict)
+    last_rows += _list_remark_rows(verdict)
     if next_step:
         last_rows.append(_ScreenRow("next", next_step))
     if verdict.verdict in DEADLOCK_KINDS:
@@ -63,6 +65,9 @@ def format_verdict(verdict: Verdict, title: str, next_step: str = "") -> str:
             row._replace(label="waiting", text=f"{row.label} {row.text}")
             for row in _list_wait_rows(verdict.waits)
         ]
+    if verdict.verdict in ("busy", "stall"):
+        facts = _fit_rows(first_rows, wait_rows, last_rows, _MAX_LINES_OF_FACTS)
+        return "\n".join([_fit_line(headline, 2 * WIDTH), *facts])
     top = f"══ {_fit_line(headline, WIDTH - 6)} ══"
     top += "═" * (WIDTH - count_columns(top))
     body = _fit_rows(first_rows, wait_rows, last_rows, MAX_LINES - 2)
@@ -82,6 +87,7 @@ def format_why(verdict: Verdict, job_name: str) -> str:
     last_rows = []
     if verdict.verdict not in (*DEADLOCK_KINDS, "slow"):
         last_rows += _list_culprit_rows(verdict)
+        last_rows += _list_also_standing_rows(verdict)
     if verdict.verdict in ("none", "slow"):
         last_rows += _list_queue_rows(verdict)
     last_rows += _list_remark_rows(verdict)
@@ -94,22 +100,33 @@ def format_why(verdict: Verdict, job_name: str) -> str:
 
 
 def _list_culprit_rows(verdict: Verdict) -> list[_ScreenRow]:
-    """Return the state and the frames of each group of culprits that are alike."""
+    label = _CULPRIT_LABELS.get(verdict.verdict, "waited for" if verdict.waits else "stuck")
+    if verdict.is_guess and verdict.verdict != "stall":
+        label = "probably"
+    return _list_worker_rows(verdict.culprits, label, _MAX_FRAMES)
+
+
+def _list_also_standing_rows(verdict: Verdict) -> list[_ScreenRow]:
+    return _list_worker_rows(verdict.also_standing, "standing", max_frames=1)
+
+
+def _list_worker_rows(workers: Sequence[Culprit], label: str, max_frames: int) -> list[_ScreenRow]:
+    """Return the state and the frames of each group of workers that are alike."""
     culprits_by_place = defaultdict(list)
-    for culprit in verdict.culprits:
+    for culprit in workers:
         # The folders are left out, since they may differ from host to host.
         file_name = posixpath.basename(culprit.file or "")
         culprits_by_place[culprit.state, file_name, culprit.function, culprit.line].append(culprit)
     groups = list(culprits_by_place.values())
 
-    label = _CULPRIT_LABELS.get(verdict.verdict, "waited for" if verdict.waits else "stuck")
-    if verdict.is_guess:
-        label = "probably"
-    frame_limit = _MAX_FRAMES if len(groups) == 1 else 1
+    frame_limit = max_frames if len(groups) == 1 else 1
     rows = []
     for group in groups[:_MAX_CULPRIT_GROUPS]:
         rows.append(_ScreenRow(label, _describe_culprits(group)))
         rows += [_ScreenRow("", line, 1) for line in _list_frame_lines(group[0])[:frame_limit]]
+        if group[0].other_frames and frame_limit > 1:
+            places = ", ".join(map(_format_frame, group[0].other_frames))
+            rows.append(_ScreenRow("", f"its other threads and tasks: {places}"))
     others = [culprit.worker for group in groups[_MAX_CULPRIT_GROUPS:] for culprit in group]
     if others:
         rows.append(_ScreenRow(label, f"at other lines: {fold_names(others, _MAX_NAME_RANGES)}", 1))

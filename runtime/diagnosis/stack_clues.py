@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
 from itertools import takewhile
 
@@ -24,6 +25,17 @@ _CHILD_PROCESS_PATHS = (
     "/subprocess.py",
     "/concurrent/futures/",
 )
+_NETWORK_PATHS = (
+    "/socket.py",
+    "/ssl.py",
+    "/asyncio/streams.py",
+    "/httpcore/",
+    "/aiohttp/",
+    "/grpc/",
+    "/zmq/",
+)
+_TRANSFER_FUNCTIONS = ("send", "recv", "send_object_list", "recv_object_list")
+_TIMED_REST_PATTERN = r"sleep\(|\.wait\([^)]"
 # Other libraries have a folder "runtime" too, such as DeepSpeed.
 _OWN_PATHS = ("/runtime/base/", "/runtime/api/", "/runtime/calls/", "/runtime/worker/")
 # Torch wraps its functions in decorators and dispatchers, which add a few frames.
@@ -63,6 +75,8 @@ def find_torch_function(frames: Frames) -> str:
     """Return the function that a thread in `torch.distributed` or in a backward pass is in."""
     if is_in_backward(frames):
         return "backward"
+    if is_waiting_for_handle(frames):
+        return "wait"
     return frames[0].function
 
 
@@ -71,9 +85,26 @@ def is_in_torch_distributed(frames: Frames) -> bool:
     return _is_in_library(frames[:_WRAPPER_DEPTH], _TORCH_DISTRIBUTED_PATHS)
 
 
+def is_waiting_for_handle(frames: Frames) -> bool:
+    """Return whether the user's code is in a `wait()` of C code, as for the handle of `irecv`."""
+    return bool(frames) and ".wait()" in frames[0].code and "await " not in frames[0].code
+
+
+def find_transfer(frames: Frames) -> str:
+    """Return "send" or "recv" if the thread is in such a function of torch's, or else ""."""
+    if is_in_torch_distributed(frames) and frames[0].function in _TRANSFER_FUNCTIONS:
+        return frames[0].function.partition("_")[0]
+    return ""
+
+
 def is_in_backward(frames: Frames) -> bool:
     """Return whether the thread is in a backward pass, at whose end DDP waits for other ranks."""
     return _is_in_library(frames[:1], ["/torch/autograd/"])
+
+
+def is_in_debugger(frames: Frames) -> bool:
+    """Return whether the thread is at the prompt of pdb, or of a debugger that is built on it."""
+    return _is_in_function(frames, "/pdb.py", "interaction")
 
 
 def is_blocked(frames: Frames) -> bool:
@@ -91,16 +122,83 @@ def is_waiting_for_child(frames: Frames) -> bool:
     return is_blocked(frames) and _is_in_library(frames, _CHILD_PROCESS_PATHS)
 
 
-def is_waiting_for_thread(frames: Frames) -> bool:
-    """Return whether the thread waits for the end of another thread, or for a result from it."""
+def is_joining_thread(frames: Frames) -> bool:
+    """Return whether the thread waits for the end of another thread."""
+    return _is_in_function(frames, "/threading.py", "join")
+
+
+def is_exiting(frames: Frames) -> bool:
+    """Return whether the program has ended, and the thread joins threads or runs exit handlers."""
+    return _is_in_function(frames, "/runtime/worker/finalization.py", "finish_program")
+
+
+def is_joining_threads_at_exit(frames: Frames) -> bool:
+    """Return whether the program has ended, and waits for its threads that are no daemons."""
+    is_in_threading = _is_in_library(frames[:1], ["/threading.py"])
+    return is_in_threading and _is_in_function(
+        frames[:_WRAPPER_DEPTH], "/threading.py", "_shutdown"
+    )
+
+
+def is_waiting_for_executor(frames: Frames) -> bool:
+    """Return whether the thread or task waits for a result of `concurrent.futures`."""
+    if _is_in_library(frames[:_WRAPPER_DEPTH], ["/concurrent/futures/", "/asyncio/threads.py"]):
+        return True
+    return bool(frames) and "run_in_executor(" in frames[0].code
+
+
+def is_executor_thread(frames: Frames) -> bool:
+    """Return whether the thread belongs to a `ThreadPoolExecutor`."""
+    return any(frame.file.endswith("/concurrent/futures/thread.py") for frame in frames)
+
+
+def is_waiting_for_local_queue(frames: Frames) -> bool:
+    """Return whether the thread waits at a queue that only other threads of its process use."""
     if _is_in_library(frames, ["/multiprocessing/", "/torch/utils/data/"]):
         return False
-    if _is_in_library(frames[:_WRAPPER_DEPTH], ["/concurrent/futures/", "/queue.py"]):
+    return _is_in_library(frames[:_WRAPPER_DEPTH], ["/queue.py"])
+
+
+def is_waiting_for_any_task(frames: Frames) -> bool:
+    """Return whether the task is in `as_completed` or `Queue.join`, which hide their tasks."""
+    if _is_in_function(frames, "/asyncio/queues.py", "join"):
+        return True
+    return _is_in_function(frames, "/asyncio/tasks.py", "_wait_for_one")
+
+
+def is_waiting_for_turn(frames: Frames) -> bool:
+    """Return whether the thread or task waits at a local queue, lock or semaphore."""
+    if _is_in_library(frames, ["/queue.py", "/asyncio/queues.py"]):
         return True
     return any(
-        frame.function == "join" and frame.file.endswith("/threading.py")
-        for frame in frames[:_WRAPPER_DEPTH]
+        _is_in_function(frames, path, "acquire") for path in ("/asyncio/locks.py", "/threading.py")
     )
+
+
+def is_awaiting_outside_of_job(frames: Frames) -> bool:
+    """Return whether the task sleeps, or awaits a lock, an event or a socket of its own."""
+    if _is_in_function(frames[:1], "/asyncio/tasks.py", "sleep"):
+        return True
+    return _is_in_library(frames[:1], ["/asyncio/locks.py", *_NETWORK_PATHS])
+
+
+def is_heartbeat(frames: Frames) -> bool:
+    """Return whether a thread or task rests in its outermost function, as a heartbeat does."""
+    user_frame = find_user_frame(frames)
+    if user_frame is None or not re.search(_TIMED_REST_PATTERN, user_frame.code):
+        return False
+    callers = frames[frames.index(user_frame) + 1 :]
+    return all(caller.file.endswith("/threading.py") for caller in callers)
+
+
+def is_waiting_for_network(frames: Frames) -> bool:
+    """Return whether the thread or task waits at a socket, as for the answer to a request."""
+    return _is_in_library(frames, _NETWORK_PATHS) or (bool(frames) and ".recv" in frames[0].code)
+
+
+def is_listening(frames: Frames) -> bool:
+    """Return whether the thread only waits for events, and leaves the work to tasks or threads."""
+    return is_in_idle_event_loop(frames) or _is_in_library(frames[:2], ["/socketserver.py"])
 
 
 def is_in_idle_event_loop(frames: Frames) -> bool:
@@ -142,6 +240,12 @@ def find_lasting_function(stacks: Sequence[Frames]) -> str | None:
         if not frames_at_depth[0].function.startswith("<"):
             function = frames_at_depth[0].function
     return function
+
+
+def _is_in_function(frames: Frames, path: str, function: str) -> bool:
+    """Return whether a library's function was entered since the user's code last ran."""
+    library_frames = takewhile(lambda frame: not frame.is_user, frames)
+    return any(frame.function == function and path in frame.file for frame in library_frames)
 
 
 def _is_in_library(frames: Frames, paths: Sequence[str]) -> bool:

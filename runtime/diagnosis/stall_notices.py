@@ -1,6 +1,7 @@
 """Decide what the user is told in the course of one standstill, and when to look at it again.
 
-The box comes once. Anything less certain than a hang gets one line, and so does a new culprit.
+The box comes once. A stall gets its facts once for each place, a busy worker gets one line, and so
+does a new culprit after the box.
 """
 
 from __future__ import annotations
@@ -9,9 +10,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import PurePosixPath
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
-from runtime.base.phrases import fold_names, format_duration
+from runtime.base.phrases import fold_names
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.stalls import Announcement, Stall
 from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
@@ -20,9 +19,14 @@ _MIN_LOOK_INTERVAL_S = 2.0
 _MAX_LOOK_INTERVAL_S = 600.0
 _NAME_LIMIT = 4
 
+_Subject = tuple[str, bool]
+"""The role of a stall, and whether only some of its workers stand still."""
+_Place = tuple[str, str | None, int | None]
+"""A worker, and the file and the line at which it stands. One that works has neither."""
+
 
 class Notice(NamedTuple):
-    """What to show of a verdict: its box, or else `line`."""
+    """What to show of a verdict: its box, or else `line` with the facts below it."""
 
     is_box: bool
     line: str = ""
@@ -32,32 +36,12 @@ def select_loudest(stalls: Sequence[Stall]) -> list[Stall]:
     """Return the stalls that a verdict is about. Roles that are not judged yet are left out if
     there are others.
     """
-    announcements: tuple[Announcement, ...] = ("box", "line", "nothing")
+    announcements: tuple[Announcement, ...] = ("box", "facts", "facts if lasting", "nothing")
     for announcement in announcements:
         selected = [stall for stall in stalls if stall.announcement == announcement]
         if selected:
             return selected
     return []
-
-
-def soften(verdict: Verdict, stalls: Sequence[Stall]) -> Verdict:
-    """Turn a hang into "busy" if its roles may be starting, setting up, or in a phase.
-
-    `stalls` come from `select_loudest`. A deadlock stays what it is, since it never ends.
-    """
-    if stalls[0].announcement == "box" or verdict.verdict not in ("hang", "busy"):
-        return verdict
-    stall = max(stalls, key=lambda stall: stall.seconds)
-    duration = format_duration(stall.seconds)
-    if stall.phase:
-        summary = f"{stall.role} has been in the phase '{stall.phase}' for {duration}"
-    elif stall.lacks_only_steps:
-        summary = f"{stall.role} has reported no new step for {duration}"
-    elif stall.has_begun:
-        summary = f"{stall.role} has made no progress for {duration}"
-    else:
-        summary = f"{stall.role} has shown no first step, collective or call in {duration}"
-    return replace(verdict, verdict="busy", summary=f"{summary}; {describe_who_waits(verdict)}")
 
 
 def describe_who_waits(verdict: Verdict) -> str:
@@ -75,6 +59,8 @@ def describe_who_waits(verdict: Verdict) -> str:
     if any(describe_state(culprit) != state for culprit in verdict.culprits):
         state = f"{first.worker}: {state}"
     culprits = f"{fold_names(culprit_names, _NAME_LIMIT)} ({state})"
+    if verdict.is_guess and verdict.verdict == "stall":
+        return f"see {culprits}"
     if verdict.is_guess:
         return f"the cause is probably {culprits}"
     if not waiting:
@@ -100,13 +86,13 @@ class Standstill:
         self._noticed_at = now
         self._judged_at = now
         self._next_look_at = now
-        self._judged_stalls: set[tuple[str, Announcement]] = set()
+        self._judged_stalls: set[tuple[_Subject, Announcement]] = set()
         self._workers: dict[str, WorkerActivity] = {}
         """The workers of the stalled roles, and the culprits, as of the last verdict."""
-        self._roles: set[str] = set()
+        self._subjects: set[_Subject] = set()
         self._named_culprits: set[frozenset[str]] = set()
-        self._suspected_places: set[tuple[str, str | None, int | None]] | None = None
-        """Where the culprits of the last verdict stood, if that verdict was a hang."""
+        self._shown_places: set[_Place] = set()
+        self._last_places: set[_Place] = set()
 
     def needs_look(self, stalls: Sequence[Stall], now: float) -> bool:
         """Return whether it is time for new looks, or other roles have stalled since the last."""
@@ -123,58 +109,70 @@ class Standstill:
         culprits = frozenset(culprit.worker for culprit in verdict.culprits)
         self._judged_at = now
         self._judged_stalls |= _identify(stalls)
-        self._roles = {stall.role for stall in stalls}
+        self._subjects = set(map(_get_subject, stalls))
+        roles = {stall.role for stall in stalls if not stall.workers}
+        names = culprits.union(*(stall.workers for stall in stalls))
         self._workers = {
             worker.name: worker
             for worker in activities
-            if worker.role in self._roles or worker.name in culprits
+            if worker.role in roles or worker.name in names
         }
 
-        notice = self._choose_notice(verdict, stalls[0].announcement, culprits)
+        places = _list_places(verdict)
+        notice = self._choose_notice(verdict, stalls[0].announcement, culprits, places)
         if notice is not None:
             self._named_culprits.add(culprits)
+            self._shown_places |= places
             self.has_shown_anything = True
             self.has_shown_box |= notice.is_box
-
-        # The longer a standstill lasts, the less likely is a new look to show something new.
-        lasted_s = now - self._noticed_at
-        interval_s = lasted_s / 2
-        if not self.has_shown_box and stalls[0].announcement == "box":
-            # A busy worker may come to hang, and two looks must agree on that.
-            interval_s = max(stalls[0].limit_s / 3, lasted_s / 10)
-        interval_s = min(max(interval_s, _MIN_LOOK_INTERVAL_S), _MAX_LOOK_INTERVAL_S)
-        self._next_look_at = now + interval_s
+        self._last_places = places
+        self._next_look_at = now + self._choose_look_interval(stalls[0], now)
         return notice
 
-    def _choose_notice(
-        self, verdict: Verdict, announcement: Announcement, culprits: frozenset[str]
-    ) -> Notice | None:
-        earlier_places = self._suspected_places
-        self._suspected_places = None
-        if verdict.verdict == "hang":
-            self._suspected_places = {
-                (culprit.worker, culprit.file, culprit.line) for culprit in verdict.culprits
-            }
+    def _choose_look_interval(self, stall: Stall, now: float) -> float:
+        # The longer a standstill lasts, the less likely is a new look to show something new.
+        lasted_s = now - self._noticed_at
+        if self.has_shown_box or stall.announcement == "nothing":
+            interval_s = lasted_s / 2
+        elif self._last_places <= self._shown_places:
+            interval_s = max(stall.limit_s / 3, lasted_s / 10)  # A busy worker may come to hang.
+        else:
+            interval_s = max(stall.limit_s / 6, lasted_s / 10)  # A second verdict has to agree.
+        return min(max(interval_s, _MIN_LOOK_INTERVAL_S), _MAX_LOOK_INTERVAL_S)
 
-        is_deadlock = verdict.verdict in DEADLOCK_KINDS
-        if verdict.verdict == "none" or (announcement == "nothing" and not is_deadlock):
+    def _choose_notice(
+        self,
+        verdict: Verdict,
+        announcement: Announcement,
+        culprits: frozenset[str],
+        places: set[_Place],
+    ) -> Notice | None:
+        if verdict.verdict == "none":
             return None
-        if not self.has_shown_box and verdict.verdict != "busy":
+        if not self.has_shown_box and verdict.verdict not in ("busy", "stall"):
             # A worker that was seen at work may only be pausing between two pieces of it.
             was_seen_busy = culprits in self._named_culprits
-            if is_deadlock or not was_seen_busy or earlier_places == self._suspected_places:
+            is_confirmed = places == self._last_places
+            if verdict.verdict in DEADLOCK_KINDS or not was_seen_busy or is_confirmed:
                 return Notice(is_box=True)
-        if not self.has_shown_anything:
+
+        has_new_culprits = bool(culprits) and culprits not in self._named_culprits
+        if self.has_shown_box or verdict.verdict == "hang":
+            line = f"now {describe_who_waits(verdict)}"
+            return Notice(is_box=False, line=line) if has_new_culprits else None
+
+        is_news = has_new_culprits or not self.has_shown_anything
+        lasting_places = places & self._last_places
+        if (is_news and announcement != "facts if lasting") or lasting_places - self._shown_places:
             return Notice(is_box=False, line=verdict.summary)
-        if culprits and culprits not in self._named_culprits:
-            return Notice(is_box=False, line=f"now {describe_who_waits(verdict)}")
         return None
 
     def goes_on_in(self, stalls: Sequence[Stall], now: float) -> bool:
         """Return whether one of the roles of the last verdict has stood still ever since."""
         since_verdict_s = now - self._judged_at
         return any(
-            stall.role in self._roles and stall.seconds >= since_verdict_s for stall in stalls
+            _get_subject(stall) in self._subjects and stall.seconds >= since_verdict_s
+            for stall in stalls
         )
 
     def measure_length(self, activities: Iterable[WorkerActivity], now: float) -> float | None:
@@ -214,5 +212,19 @@ class Standstill:
         return max(1.0, (now - self._noticed_at) / 60)
 
 
-def _identify(stalls: Sequence[Stall]) -> set[tuple[str, Announcement]]:
-    return {(stall.role, stall.announcement) for stall in stalls}
+def _get_subject(stall: Stall) -> _Subject:
+    return stall.role, bool(stall.workers)
+
+
+def _identify(stalls: Sequence[Stall]) -> set[tuple[_Subject, Announcement]]:
+    return {(_get_subject(stall), stall.announcement) for stall in stalls}
+
+
+def _list_places(verdict: Verdict) -> set[_Place]:
+    """Return where the workers are that a verdict is about."""
+    places = {(each.worker, each.file, each.line) for each in verdict.also_standing}
+    if verdict.verdict == "busy":
+        return places | {(culprit.worker, None, None) for culprit in verdict.culprits}
+    if verdict.verdict != "none" and not verdict.culprits:
+        return places | {(wait.worker, None, None) for wait in verdict.waits}
+    return places | {(each.worker, each.file, each.line) for each in verdict.culprits}

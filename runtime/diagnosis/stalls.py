@@ -1,8 +1,8 @@
-"""Decide from the workers' activity which roles stand still, and when to ask again.
+"""Decide from the workers' activity what stands still, and when to ask again.
 
-A role *stalls* when it has made no progress for its *limit* although it has work to do: it reports
-steps, or one of its workers waits, or it has a call to answer. A role that only waits for workers
-which make progress is *excused*, for as long as those workers are within their own limit.
+A role *stalls* when it has made no progress for its *limit*. So does a single worker, or its oldest
+call, while the rest of its role goes on. Whoever only waits for workers which make progress is
+*excused*, for as long as those workers are within their own limit.
 
 The caller passes the time in, as a reading of its monotonic clock.
 """
@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from runtime.diagnosis.activity import is_pulse_stale
+from runtime.diagnosis.activity import is_pulse_stale, measure_idle_time, measure_own_standstill
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.verdicts import WorkerWait
@@ -25,19 +25,25 @@ _USUAL_GAP_FACTOR = 10
 _LONGEST_GAP_FACTOR = 2
 
 QUIET_LIMIT_S = 600.0
-"""After this long without progress, the user is told even about a role that is not judged."""
+"""After this long, a standstill is called a hang even if the user has chosen no limit."""
 
 _SET_UP_PROGRESS_COUNT = 10
 """A role without steps may still be setting up until it has made progress this often."""
 
-Announcement = Literal["box", "line", "nothing"]
-"""What the user gets to see of a stall, unless it turns out to be a deadlock or a mismatch."""
+Announcement = Literal["box", "facts", "facts if lasting", "nothing"]
+"""How much is said of a stall for which there is no proof, from the loudest to the quietest.
+
+    box                it is called a hang, unless something works; `--on-hang` acts
+    facts              the screen says who stands where, or who works
+    facts if lasting   the same once two verdicts agree, since such a pause is often normal
+    nothing            the user has said that it may take this long
+"""
 
 _Situation = Literal["starting", "setting up", "working", "in a phase", "overdue"]
 
 
 class Stall(NamedTuple):
-    """A role that has made no progress for too long."""
+    """A role, or a part of it, that has made no progress for too long."""
 
     role: str
     seconds: float
@@ -46,9 +52,9 @@ class Stall(NamedTuple):
     phase: str = ""
     """The phase that the role is in, or whose timeout is over."""
     has_begun: bool = True
-    """False if the role has made no progress at all."""
-    lacks_only_steps: bool = False
-    """Whether the steps have stopped while calls, items or awaited workers go on."""
+    """False if there has been no progress at all."""
+    workers: tuple[str, ...] = ()
+    """The workers that stand still, if that is not the whole role."""
 
 
 @dataclass(frozen=True)
@@ -73,13 +79,6 @@ class _Excuse(NamedTuple):
     awaited: frozenset[str] = frozenset()
 
 
-class _CollectiveCount(NamedTuple):
-    """How many collectives a role has completed, and since when it has done none."""
-
-    total: int
-    since: float
-
-
 class StallTracker:
     """Follows the roles of one job.
 
@@ -92,6 +91,7 @@ class StallTracker:
         self._timeout_s = timeout_s
         self._now = 0.0
         self._workers: dict[str, WorkerActivity] = {}
+        self._workers_by_role: dict[str, list[WorkerActivity]] = {}
         self._roles: Mapping[str, RoleState] = {}
         self._clocks: dict[str, _RoleClock] = {}
         """The clock of each role that runs, and has not returned."""
@@ -100,7 +100,7 @@ class StallTracker:
         self._serving_roles: set[str] = set()
         """The roles that only answer calls, and so may rest between them."""
         self._excuses: dict[str, _Excuse] = {}
-        self._collective_counts: dict[str, _CollectiveCount] = {}
+        self._workers_excused_until: dict[str, float] = {}
         self._paused_at = -math.inf
         self._job_still_s = 0.0
         """How long ago any worker has started or made progress."""
@@ -112,18 +112,18 @@ class StallTracker:
         self._now = now
         self._roles = roles
         self._workers = {worker.name: worker for worker in activities if worker.role in roles}
-        workers_by_role: dict[str, list[WorkerActivity]] = defaultdict(list)
+        self._workers_by_role = defaultdict(list)
         for worker in self._workers.values():
-            workers_by_role[worker.role].append(worker)
+            self._workers_by_role[worker.role].append(worker)
         self._roles_with_steps = {
             worker.role for worker in self._workers.values() if worker.step is not None
         }
-        self._job_still_s = min(map(_measure_idle_time, self._workers.values()), default=0.0)
+        self._job_still_s = min(map(measure_idle_time, self._workers.values()), default=0.0)
 
         self._serving_roles = set()
         self._limits = {}
         self._clocks = {}
-        for name, workers in workers_by_role.items():
+        for name, workers in self._workers_by_role.items():
             role = roles[name]
             if role.only_serves or (not role.is_driver and any(map(_has_been_called, workers))):
                 self._serving_roles.add(name)
@@ -131,7 +131,6 @@ class StallTracker:
             working = [worker for worker in workers if worker.name not in role.returned]
             if working and not role.is_restarting:
                 self._clocks[name] = self._read_clock(name, working)
-            self._count_collectives(name, workers)
 
         # An excuse ends with the role's next progress.
         self._excuses = {
@@ -139,24 +138,29 @@ class StallTracker:
             for name, excuse in self._excuses.items()
             if name in self._clocks and self._clocks[name].still_s >= now - excuse.given_at
         }
+        self._workers_excused_until = {
+            name: until for name, until in self._workers_excused_until.items() if until > now
+        }
 
     def pause(self, now: float) -> None:
         """Count the standstill of every role from `now`, since what came before is explained."""
         self._paused_at = now
 
     def list_stalls(self) -> list[Stall]:
-        """Return the roles that stand still, as far as they are not excused."""
+        """Return the roles and the workers that stand still, as far as they are not excused."""
+        job_still_s = min(self._job_still_s, self._now - self._paused_at)
+        is_job_still = job_still_s >= max(self._limits.values(), default=0.0)
         stalls = []
         for name, clock in self._clocks.items():
-            announcement = self._choose_announcement(name, clock)
+            announcement = self._choose_announcement(name, clock, is_job_still)
             if announcement is not None:
                 has_begun = clock.situation != "starting"
                 stall = Stall(
                     name, clock.still_s, clock.limit_s, announcement, clock.phase, has_begun
                 )
                 stalls.append(stall)
-            elif (stall_of_steps := self._find_stall_of_steps(name, clock)) is not None:
-                stalls.append(stall_of_steps)
+            elif workers := self._list_still_workers(name):
+                stalls.append(_make_stall_of_workers(workers, clock.limit_s))
         return stalls
 
     def list_resting_roles(self) -> list[str]:
@@ -219,76 +223,64 @@ class StallTracker:
         left_s = clock.limit_s - still_s
         if clock.situation == "overdue":
             return left_s
-        if clock.situation == "in a phase":
-            return QUIET_LIMIT_S - still_s
         return max(left_s, self._measure_excuse(name))
 
     def _measure_excuse(self, name: str) -> float:
         excuse = self._excuses.get(name)
         return -math.inf if excuse is None else excuse.until - self._now
 
-    def _choose_announcement(self, name: str, clock: _RoleClock) -> Announcement | None:
+    def _choose_announcement(
+        self, name: str, clock: _RoleClock, is_job_still: bool
+    ) -> Announcement | None:
         """Return what to show of a role's standstill, or None if the role has not stalled."""
-        is_long = clock.still_s >= QUIET_LIMIT_S
+        is_long = min(clock.still_s, self._now - self._paused_at) >= QUIET_LIMIT_S
         if clock.has_work and self._measure_time_left(name, clock) <= 0:
-            match clock.situation:
-                case "working" | "overdue":
-                    return "box"
-                case "setting up":
-                    return "box" if is_long else "line"
-                case "starting" | "in a phase":
-                    return "line" if is_long else "nothing"
+            if clock.situation == "overdue":
+                return "box"
+            if clock.situation in ("working", "setting up"):
+                # Only the user knows how long a pause may be.
+                return "box" if self._timeout_s or is_long else "facts"
+        else:
+            # No excuse explains why nothing at all happens in a job.
+            is_watched = any(each.pulse_age_s is not None for each in self._workers_by_role[name])
+            if not (is_job_still and is_watched and (clock.has_work or self._drives(name))):
+                return None
 
-        # No excuse explains why nothing at all happens in a job.
-        job_still_s = min(self._job_still_s, self._now - self._paused_at)
-        is_job_quiet = job_still_s >= max(QUIET_LIMIT_S, *self._limits.values())
-        may_rest = not self._drives(name) or clock.situation == "in a phase"
-        is_expected_to_move = clock.has_work or not may_rest
-        if is_job_quiet and is_long and is_expected_to_move and self._is_watched(name):
-            return "line"
-        return None
+        if is_long:
+            return "facts"
+        return "facts if lasting" if clock.phase_left_s == math.inf else "nothing"
 
     def _drives(self, name: str) -> bool:
         """Return whether a role runs a program of its own, for whose end the job waits."""
         return self._roles[name].is_driver and name not in self._serving_roles
 
-    def _is_watched(self, name: str) -> bool:
-        """Return whether a role's progress can be seen, unlike that of a `--no-python` program."""
-        return any(
-            worker.role == name and worker.pulse_age_s is not None
-            for worker in self._workers.values()
-        )
+    # -- single workers and calls -----------------------------------------------------------------
 
-    # -- steps that stop while other progress goes on ---------------------------------------------
+    def _list_still_workers(self, name: str) -> list[WorkerActivity]:
+        """Return the workers of a role that are past their limit, whatever the others do."""
+        role = self._roles[name]
+        has_role_begun = self._clocks[name].situation != "starting"
+        still_workers = []
+        for worker in self._workers_by_role[name]:
+            if worker.name in role.returned or worker.name in self._workers_excused_until:
+                continue
+            if worker.serving_s is not None or worker.server_address is not None:
+                has_work = True
+            elif name in self._serving_roles:
+                has_work = not role.only_serves and bool(worker.step or worker.items_moved)
+            else:
+                has_work = has_role_begun
+            still_s = min(measure_own_standstill(worker), self._now - self._paused_at)
+            if has_work and still_s >= self._choose_own_limit(worker):
+                still_workers.append(worker)
+        return still_workers
 
-    def _count_collectives(self, name: str, workers: Sequence[WorkerActivity]) -> None:
-        """Note the time if a role has completed a collective, or is excused by a phase."""
-        total = sum(worker.collectives_done for worker in workers)
-        count = self._collective_counts.get(name)
-        if count is None or count.total != total or any(worker.phase for worker in workers):
-            self._collective_counts[name] = _CollectiveCount(total, self._now)
+    def _choose_own_limit(self, worker: WorkerActivity) -> float:
+        """Return the limit of a worker, which may be slower by habit than the rest of its role."""
+        step_limit_s = _USUAL_GAP_FACTOR * (worker.step_time_s or 0.0)
+        return max(self._timeout_s or max(self._min_limit_s, _learn_limit([worker])), step_limit_s)
 
-    def _find_stall_of_steps(self, name: str, clock: _RoleClock) -> Stall | None:
-        """Return the stall of a driver that has long done no step, whatever else has moved.
-
-        A health check or a thread that sends logs is progress, and would hide a hang for ever. It
-        cannot be told from real work, so this stall gets only a line.
-        """
-        if not self._drives(name) or clock.situation != "working":
-            return None
-        workers = [worker for worker in self._workers.values() if worker.role == name]
-        step_times = [worker.step_time_s for worker in workers if worker.step_time_s is not None]
-        step_ages = [worker.step_age_s for worker in workers if worker.step_age_s is not None]
-        if not step_times or not step_ages:
-            return None
-        since = max(self._collective_counts[name].since, self._paused_at)
-        still_s = min(self._now - since, *step_ages)
-        limit_s = max(QUIET_LIMIT_S, clock.limit_s, _USUAL_GAP_FACTOR * max(step_times))
-        if still_s < limit_s:
-            return None
-        return Stall(name, still_s, limit_s, "line", lacks_only_steps=True)
-
-    # -- waiting for others -----------------------------------------------------------------------
+    # -- excuses ----------------------------------------------------------------------------------
 
     def excuse_waiting_roles(
         self, roles: Iterable[str], waits: Sequence[WorkerWait], unavailable: Collection[str]
@@ -306,6 +298,11 @@ class StallTracker:
         for name in roles:
             clock = self._clocks[name]
             time_left = self._compute_time_left_by_worker(name, waits_by_worker, unavailable)
+            for worker in self._list_still_workers(name):
+                own_left_s = self._measure_waits(waits_by_worker.get(worker.name, ()), time_left)
+                if own_left_s > 0:
+                    self._workers_excused_until[worker.name] = self._now + own_left_s
+
             workers = self._list_workers_that_hold_up_role(name, waits_by_worker)
             left_s = min(
                 (self._measure_waits(waits_by_worker[each], time_left) for each in workers),
@@ -334,7 +331,7 @@ class StallTracker:
     ) -> list[str]:
         """Return the workers of a role that must all be excused before the role is."""
         role = self._roles[name]
-        workers = [worker for worker in self._workers.values() if worker.role == name]
+        workers = self._workers_by_role[name]
         if name in self._serving_roles:
             return [worker.name for worker in workers if _measure_serving_time(worker) > 0]
         names = [worker.name for worker in workers if worker.name not in role.returned]
@@ -378,12 +375,13 @@ class StallTracker:
         clock = self._clocks.get(worker.role)
         if role.is_restarting:
             return limit_s
-        if clock is not None and clock.situation == "in a phase":
+        # The ranks of a role that is in a phase must not excuse each other's deadlock.
+        if clock is not None and clock.situation == "in a phase" and worker.role != waiting_role:
             return min(limit_s, clock.phase_left_s)
         if self._is_starting(worker, waiting_role) and not waits_for_others:
             return limit_s
 
-        still_s = _measure_idle_time(worker)
+        still_s = measure_idle_time(worker)
         serving_s = _measure_serving_time(worker)
         if worker.role in self._serving_roles and serving_s > 0:
             still_s = min(still_s, serving_s)
@@ -399,7 +397,7 @@ class StallTracker:
         if worker.incarnation > 0 or worker.age_s <= waiting_clock.still_s:
             return True
         # A worker that has been there while the others have done many steps has had time to load.
-        waiting = [other for other in self._workers.values() if other.role == waiting_role]
+        waiting = self._workers_by_role[waiting_role]
         clock = self._clocks.get(worker.role)
         is_role_starting = clock is not None and clock.situation == "starting"
         return is_role_starting and all(map(_may_be_setting_up, waiting))
@@ -417,6 +415,18 @@ class StallTracker:
                 candidates.append(self._limits[role] - wait.seconds)
             left_by_wait[key] = max(candidates)
         return min(left_by_wait.values(), default=0.0)
+
+
+def _make_stall_of_workers(workers: Sequence[WorkerActivity], limit_s: float) -> Stall:
+    has_silent_server = any(worker.server_address is not None for worker in workers)
+    return Stall(
+        role=workers[0].role,
+        seconds=max(map(measure_own_standstill, workers)),
+        limit_s=limit_s,
+        announcement="facts" if has_silent_server else "facts if lasting",
+        has_begun=any(worker.idle_s is not None or worker.serving_s for worker in workers),
+        workers=tuple(worker.name for worker in workers),
+    )
 
 
 def _learn_limit(workers: Sequence[WorkerActivity]) -> float:
@@ -440,7 +450,7 @@ def _read_phase_clock(
         return _RoleClock("in a phase", still_s, limit_s, True, first_due.phase, left_s)
 
     assert first_due.phase_timeout_s is not None
-    still_s = min(_measure_idle_time(first_due), first_due.phase_s)
+    still_s = min(measure_idle_time(first_due), first_due.phase_s)
     limit_s = min(limit_s, first_due.phase_timeout_s)
     return _RoleClock("overdue", still_s, limit_s, True, first_due.phase)
 
@@ -449,11 +459,6 @@ def _measure_phase_time_left(worker: WorkerActivity) -> float:
     if worker.phase_timeout_s is None:
         return math.inf
     return worker.phase_timeout_s - worker.phase_s
-
-
-def _measure_idle_time(worker: WorkerActivity) -> float:
-    """Return how long ago a worker has made progress, or else has started."""
-    return worker.age_s if worker.idle_s is None else worker.idle_s
 
 
 def _measure_serving_time(worker: WorkerActivity) -> float:

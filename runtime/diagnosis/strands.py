@@ -36,24 +36,25 @@ class Strand:
         return _choose_stack(self.worker, _list_user_stacks(self.worker)) or main_stack
 
     @cached_property
-    def stack(self) -> ThreadStack | None:
-        """Return the stack that shows where the strand stands.
+    def chain(self) -> list[ThreadStack]:
+        """Return `own_stack`, the thread or task of the worker that it waits for, and so on."""
+        chain: list[ThreadStack] = []
+        stack = self.own_stack
+        while stack is not None:
+            chain.append(stack)
+            stack = _choose_stack(self.worker, _list_awaited_stacks(self.worker, chain))
+        return chain
 
-        That is `own_stack`, unless this only waits for another thread or task of the worker.
-        """
-        own_stack = self.own_stack
-        if own_stack is None or stack_clues.is_blocked_in_this_package(own_stack.frames):
-            return own_stack
-        others = [stack for stack in _list_user_stacks(self.worker) if stack is not own_stack]
-        if stack_clues.is_in_idle_event_loop(own_stack.frames):
-            tasks = [stack for stack in others if stack.is_task]
-            return _choose_stack(self.worker, tasks) or own_stack
-        if stack_clues.is_waiting_for_thread(own_stack.frames):
-            threads = [stack for stack in others if not stack.is_task and not stack.is_main]
-            # If the other threads are at different lines, any of them may be the awaited one.
-            if len({stack_clues.find_user_frame(stack.frames) for stack in threads}) == 1:
-                return threads[0]
-        return own_stack
+    @property
+    def stack(self) -> ThreadStack | None:
+        """Return the stack that shows where the strand stands, which is the end of its chain."""
+        return self.chain[-1] if self.chain else None
+
+    @cached_property
+    def other_stacks(self) -> list[ThreadStack]:
+        """Return the worker's other threads and tasks that run the user's code."""
+        stacks = _list_user_stacks(self.worker)
+        return [stack for stack in stacks if not stack.is_main and stack not in self.chain]
 
     @property
     def frames(self) -> Frames:
@@ -74,6 +75,8 @@ class Strand:
         """Return whether the worker is well, and runs none of the user's code."""
         if not self.worker.answers or self.worker.state.served_calls:
             return False
+        if any(stack_clues.is_exiting(stack.frames) for stack in self.chain):
+            return False
         return stack_clues.find_user_frame(self.frames) is None
 
     @property
@@ -82,6 +85,8 @@ class Strand:
         if self.worker.is_halted:
             return False
         if stack_clues.is_in_torch_distributed(self.frames):
+            return True
+        if self.worker.state.groups and stack_clues.is_waiting_for_handle(self.frames):
             return True
         # With a recorder, a backward pass that waits would show as an open collective.
         return not self.worker.has_recorder and stack_clues.is_in_backward(self.frames)
@@ -93,7 +98,7 @@ class Strand:
 
     def _list_own_waits(self) -> list[OpenWait]:
         waits = self.worker.waits
-        threads = {stack.thread for stack in (self.own_stack, self.stack) if stack}
+        threads = {stack.thread for stack in self.chain}
         if self.call is not None:
             threads.add(self.call.thread)
         blocking_waits = [wait for wait in waits if wait.thread and wait.thread in threads]
@@ -102,6 +107,8 @@ class Strand:
 
         task_waits = [wait for wait in waits if not wait.thread]
         is_in_package = stack_clues.is_blocked_in_this_package(self.frames)
+        if not is_in_package and stack_clues.is_awaiting_outside_of_job(self.frames):
+            return []  # The waits are those of other tasks.
         if self.call is not None:
             handler_waits = [wait for wait in task_waits if wait.serving == self.call.method]
             if handler_waits and (is_in_package or not self.call.thread):
@@ -133,6 +140,8 @@ def _is_local_work(wait: OpenWait) -> bool:
 
 def _is_only_serving(worker: ObservedWorker, main_stack: ThreadStack) -> bool:
     """Return whether the main thread leaves the user's work to other threads and tasks."""
+    if stack_clues.is_exiting(main_stack.frames) and not worker.running_calls:
+        return False
     if stack_clues.find_user_frame(main_stack.frames) is None:
         return True
     if not worker.running_calls or not stack_clues.is_blocked_in_this_package(main_stack.frames):
@@ -168,13 +177,55 @@ def _list_user_stacks(worker: ObservedWorker) -> list[ThreadStack]:
     return [stack for stack in worker.state.stacks if stack_clues.runs_user_code(stack)]
 
 
-def _choose_stack(worker: ObservedWorker, stacks: list[ThreadStack]) -> ThreadStack | None:
-    """Return the stack that is most likely stuck: the steadiest, and of those the deepest."""
+def _list_awaited_stacks(worker: ObservedWorker, chain: list[ThreadStack]) -> list[ThreadStack]:
+    """Return the threads or tasks of which the last stack of `chain` waits for one."""
+    waiter = chain[-1]
+    frames = waiter.frames
+    if stack_clues.is_blocked_in_this_package(frames):
+        return []
+    others = [stack for stack in worker.state.stacks if not stack.is_main and stack not in chain]
+    if stack_clues.is_joining_threads_at_exit(frames):
+        return [stack for stack in others if not stack.is_task and not stack.is_daemon]
 
-    def rate(stack: ThreadStack) -> tuple[int, bool, int]:
-        equal_count = sum(earlier.frames == stack.frames for earlier in worker.trace_stack(stack))
-        # A line that gathers other tasks says less than the lines of those tasks.
-        is_gathering = any(word in stack.frames[0].code for word in ("gather(", "TaskGroup("))
-        return equal_count, not is_gathering, len(stack_clues.list_user_frames(stack.frames))
+    others = [stack for stack in others if stack_clues.runs_user_code(stack)]
+    tasks = [stack for stack in others if stack.is_task]
+    threads = [stack for stack in others if not stack.is_task]
+    if waiter.awaited_tasks:
+        return [task for task in tasks if task.name in waiter.awaited_tasks]
+    if stack_clues.is_waiting_for_any_task(frames):
+        return tasks
+    if stack_clues.is_joining_thread(frames):
+        return threads
+
+    working = [stack for stack in threads if not stack_clues.is_heartbeat(stack.frames)]
+    if stack_clues.is_listening(frames):
+        return tasks or working
+    if stack_clues.is_waiting_for_executor(frames):
+        pool = [stack for stack in threads if stack_clues.is_executor_thread(stack.frames)]
+        if pool or waiter.is_task:
+            return pool
+        if tasks:
+            return tasks  # The future is that of `run_coroutine_threadsafe`.
+    elif not stack_clues.is_waiting_for_local_queue(frames):
+        return []
+    # If the other threads are at different lines, any of them may be the awaited one.
+    lines = {stack_clues.find_user_frame(stack.frames) for stack in working}
+    return working if len(lines) == 1 else []
+
+
+def _choose_stack(worker: ObservedWorker, stacks: list[ThreadStack]) -> ThreadStack | None:
+    """Return the stack that is most likely stuck by itself."""
+    awaited_tasks = {name for stack in stacks for name in stack.awaited_tasks}
+
+    def rate(stack: ThreadStack) -> tuple[int, ...]:
+        # Each of these counts for more than all that follow it.
+        return (
+            sum(earlier.frames == stack.frames for earlier in worker.trace_stack(stack)),
+            stack.name in awaited_tasks,
+            not stack_clues.is_heartbeat(stack.frames),
+            not stack_clues.is_waiting_for_turn(stack.frames),
+            not stack.is_daemon,
+            len(stack_clues.list_user_frames(stack.frames)),
+        )
 
     return max(stacks, key=rate, default=None)

@@ -13,7 +13,8 @@ from runtime.base.messages import Payload
 from runtime.base.wait_records import QueueLevel
 from runtime.diagnosis.worker_state import StackFrame
 
-VerdictKind = Literal["none", "busy", "slow", "hang", "mismatch", "deadlock", "failed"]
+VerdictKind = Literal["none", "busy", "slow", "stall", "hang", "mismatch", "deadlock", "failed"]
+"""A "stall" looks like a hang, but may as well be a pause. Its culprits are not called guilty."""
 
 DEADLOCK_KINDS = ("mismatch", "deadlock")
 """The verdicts in which workers wait for each other, so that waiting longer cannot help."""
@@ -35,6 +36,9 @@ class Culprit(Payload, omit_defaults=False):
     """What else was seen, such as "no CPU, same line in 3 looks"."""
     frames: tuple[StackFrame, ...] = ()
     """The frames of the user's own code, with the innermost first."""
+
+    other_frames: tuple[StackFrame, ...] = ()
+    """Where the worker's other threads and tasks stand in the user's code."""
 
     def set_frames(self, frames: tuple[StackFrame, ...]) -> None:
         """Set the frames, and take the file, the line and the function from the innermost one."""
@@ -91,3 +95,5 @@ class Verdict(Payload, omit_defaults=False):
     """Further sentences for the user, such as why torch's flight recorder was not used."""
     slow_ranks: list[SlowRank] = field(default_factory=list)
     queues: list[QueueLevel] = field(default_factory=list)
+    also_standing: list[Culprit] = field(default_factory=list)
+    """Further workers that show no sign of work, although no known wait leads to them."""

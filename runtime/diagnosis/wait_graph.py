@@ -9,6 +9,7 @@ from functools import cached_property
 
 from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
 from runtime.diagnosis import stack_clues
+from runtime.diagnosis.activity import is_silent_server, measure_own_standstill
 from runtime.diagnosis.collectives import Attendance, ProcessGroups
 from runtime.diagnosis.guessing import guess_culprits
 from runtime.diagnosis.looks import JobLook
@@ -75,7 +76,12 @@ class WaitGraph:
         self.workers_by_role: dict[str, list[ObservedWorker]] = defaultdict(list)
         for worker in workers.values():
             self.workers_by_role[worker.activity.role].append(worker)
-        self._groups = ProcessGroups(workers)
+        self.groups = ProcessGroups(workers)
+        self._servers = {
+            worker.activity.server_address: worker
+            for worker in workers.values()
+            if worker.activity.server_address is not None
+        }
         self._strands: dict[tuple[str, int, str], Strand] = {}
         self._shared_blockers: dict[object, Blockers] = {}
 
@@ -135,14 +141,53 @@ class WaitGraph:
         if strand.is_communicating:
             return [self._guess_edge(strand)]
         edges = [self._make_wait_edge(strand, wait) for wait in strand.possible_waits]
+        edges = [edge for edge in edges if edge.blockers.strands]
+        if not edges and self._servers:
+            edges = self._make_request_edges(strand)
         for edge in edges:
             edge.is_certain = False
-        return [edge for edge in edges if edge.blockers.strands]
+        return edges
+
+    def _make_request_edges(self, strand: Strand) -> list[WaitEdge]:
+        """Return the wait for a server's answer, if the strand seems to have one."""
+        worker = strand.worker
+        still_s = strand.call.seconds if strand.call else measure_own_standstill(worker.activity)
+        blockers = self._find_asked_servers(strand)
+        if not blockers.strands and worker.activity.server_address is None:
+            # A client that tries again and again has no lasting connection.
+            may_retry = not worker.is_frozen and not strand.is_idle
+            if may_retry and self._longest_silence_s >= still_s / 2:
+                blockers = self._silent_servers
+        if not blockers.strands:
+            return []
+        frame = stack_clues.find_user_frame(strand.frames)
+        wait = WorkerWait(worker.name, "request", "an answer", blockers.names, still_s, frame)
+        return [WaitEdge(wait, blockers)]
+
+    def _find_asked_servers(self, strand: Strand) -> Blockers:
+        """Return the servers whose answer a strand that stands at a socket may be waiting for."""
+        if not stack_clues.is_waiting_for_network(strand.frames):
+            return Blockers([])
+        workers = [self._servers.get(address) for address in sorted(strand.worker.connections)]
+        servers = [self.get_strand(each) for each in workers if each and each is not strand.worker]
+        # A client may keep connections open that it does not use now.
+        silent = [server for server in servers if is_silent_server(server.worker.activity)]
+        handling = [server for server in servers if not stack_clues.is_listening(server.frames)]
+        return Blockers(silent or handling or servers)
+
+    @cached_property
+    def _silent_servers(self) -> Blockers:
+        silent = [server for server in self._servers.values() if is_silent_server(server.activity)]
+        return Blockers([self.get_strand(server) for server in silent], is_guess=True)
+
+    @cached_property
+    def _longest_silence_s(self) -> float:
+        return max(server.activity.unanswered_s for server in self._servers.values())
 
     def _make_collective_edge(
         self, strand: Strand, group: ProcessGroupState, collective: Collective
     ) -> WaitEdge:
-        attendance = self._groups.check_attendance(strand.worker, group, collective.number)
+        attendance = self.groups.check_attendance(strand.worker, group, collective.number)
         if attendance not in self._shared_blockers:
             strands = [self.get_strand(worker) for worker in attendance.list_awaited()]
             self._shared_blockers[attendance] = Blockers(strands, is_guess=not attendance.missing)
@@ -166,7 +211,8 @@ class WaitGraph:
         role = strand.worker.activity.role
         key = ("guess", role)
         if key not in self._shared_blockers:
-            peers = [self.get_strand(peer) for peer in self.workers_by_role[role]]
+            workers = self.groups.list_world(strand.worker) or self.workers_by_role[role]
+            peers = [self.get_strand(peer) for peer in workers]
             outsiders = [
                 peer for peer in peers if not peer.is_communicating and not peer.worker.collectives
             ]

@@ -15,6 +15,8 @@ T = TypeVar("T")
 
 _KEPT_FRAMES_AT_EACH_END = 100
 
+DEFAULT_GROUP = "the default group"
+
 SOME_COLLECTIVE = "a collective"
 """What a pulse says that a rank in a collective waits for. Only a look tells which one it is."""
 
@@ -71,6 +73,9 @@ class ThreadStack:
     is_task: bool = False
     holds_gil: bool = False
     """True only if the thread is known to hold the GIL."""
+    is_daemon: bool = False
+    awaited_tasks: tuple[str, ...] = ()
+    """The names of the stacks for whose tasks this task waits, as in a `gather`."""
 
 
 @dataclass(frozen=True)
@@ -125,6 +130,7 @@ class WorkerState:
     groups: tuple[ProcessGroupState, ...] = ()
     recorder_problem: str = ""
     """Why `groups` is missing or incomplete although the worker uses `torch.distributed`."""
+    has_started_cuda: bool = False
 
 
 @dataclass(frozen=True)

@@ -180,6 +180,19 @@ def read_kernel_function(pid: int) -> str:
     return "" if name == "0" else name
 
 
+def count_io_bytes(pid: int) -> int:
+    """Return how many bytes a process has read and written, or 0 if the kernel does not tell.
+
+    The kernel leaves out mapped files, and what a socket's `send` and `recv` move.
+    """
+    total = 0
+    for line in _read_text(f"/proc/{pid}/io").splitlines():
+        key, _, value = line.partition(":")
+        if key in ("rchar", "wchar"):
+            total += int(value)
+    return total
+
+
 def would_handle_signal(pid: int, thread_id: int, number: int) -> bool:
     """Return whether a thread would run a handler for a signal that is sent to it now.
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
 
 from runtime.base.messages import decode
+from runtime.base.user_code import is_user_file
 from runtime.control.failures import HOST_LOST, Death
 from runtime.diagnosis.verdicts import DEADLOCK_KINDS, Culprit, Verdict
 from runtime.diagnosis.worker_state import StackFrame
@@ -16,7 +18,10 @@ from runtime.status.event_log import JobEvent
 from runtime.status.records import EndedJob, MissingJob
 from runtime.status.report import Outcome, describe_cause
 
-_STALL_VERDICTS = ("busy", "hang", *DEADLOCK_KINDS)
+_STALL_VERDICTS = ("busy", "stall", "hang", *DEADLOCK_KINDS)
+_REMOTE_PATTERN = r"\(raised in (\S+)\)\n\nRemote traceback:\n"
+"""Where `RemoteError` puts the raiser and its traceback into its text."""
+_FRAME_PATTERN = r'File "(.+)", line (\d+), in (.+)(?:\n    (.+))?'
 
 
 def explain_end(end: EndedJob | MissingJob, events: Sequence[JobEvent]) -> Verdict:
@@ -69,6 +74,8 @@ def _explain_failure(outcome: Outcome, stall: Verdict | None) -> Verdict:
     first = outcome.failures[0]
     culprit = _blame_failure(first)
     verdict = Verdict("failed", [culprit], summary=outcome.summary, roles=[first.role])
+    if raiser := _find_remote_raiser(first):
+        verdict.culprits.insert(0, raiser)
     if outcome.detail:
         verdict.notes.append(outcome.detail)
     if stall is None:
@@ -102,6 +109,23 @@ def _blame_failure(failure: Death) -> Culprit:
     with suppress(WireError):
         culprit.set_frames(decode(failure.error.get("frames", ()), tuple[StackFrame, ...]))
     return culprit
+
+
+def _find_remote_raiser(failure: Death) -> Culprit | None:
+    """Return the worker in which a `RemoteError` began, if one has ended the failed worker."""
+    # An error that has passed through several workers has a part for each, and the last is the
+    # first raiser's.
+    *earlier_parts, remote_traceback = re.split(_REMOTE_PATTERN, failure.error.get("message", ""))
+    frames = tuple(
+        StackFrame(file, int(line), function, code, is_user=True)
+        for file, line, function, code in re.findall(_FRAME_PATTERN, remote_traceback)
+        if is_user_file(file)
+    )
+    if not earlier_parts or not frames:
+        return None
+    raiser = Culprit(earlier_parts[-1], "", None, "raised the error")
+    raiser.set_frames(frames[::-1])
+    return raiser
 
 
 def _name_end_state(failure: Death) -> str:

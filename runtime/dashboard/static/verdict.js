@@ -33,7 +33,7 @@ function buildFindings([culprits, notes]) {
 }
 
 function buildCulprit(culprit) {
-  const facts = [`on ${culprit.host}`, culprit.pid && `pid ${culprit.pid}`];
+  const facts = [culprit.host && `on ${culprit.host}`, culprit.pid && `pid ${culprit.pid}`];
   const who = makeBox("p", "", [
     makeWorkerLink(culprit.worker),
     makeText("span", "", [culprit.state, culprit.detail].filter(Boolean).join(", ")),

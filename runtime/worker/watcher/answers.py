@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from runtime.base import held_values, waits
+from runtime.base.imports import get_imported
 from runtime.diagnosis.worker_state import SOME_COLLECTIVE, Arrivals, WorkerState
 from runtime.status.pulse import PulseCounters
 from runtime.worker.watcher.flight_recorder import FlightRecorder
@@ -41,6 +42,7 @@ class AnswerBuilder:
             queues=tuple(waits.list_queue_levels()),
             groups=groups,
             recorder_problem=recorder_problem,
+            has_started_cuda=_has_started_cuda(),
         )
 
     def list_arrivals(self) -> list[Arrivals]:
@@ -66,3 +68,8 @@ class AnswerBuilder:
             serving_s=max((call.seconds for call in waits.list_served_calls()), default=None),
             held_bytes=held_values.count_bytes(),
         )
+
+
+def _has_started_cuda() -> bool:
+    cuda = get_imported("torch.cuda")
+    return cuda is not None and bool(cuda.is_initialized())

@@ -27,7 +27,13 @@ from typing import Any, NamedTuple
 from runtime.base import torch_versions
 from runtime.base.imports import get_imported
 from runtime.base.private_names import Feature
-from runtime.diagnosis.worker_state import Arrivals, Collective, ProcessGroupState, StackFrame
+from runtime.diagnosis.worker_state import (
+    DEFAULT_GROUP,
+    Arrivals,
+    Collective,
+    ProcessGroupState,
+    StackFrame,
+)
 from runtime.worker.watcher.frames import Location
 
 _CHANGED_API_ERRORS = (AttributeError, LookupError, TypeError, ValueError, RuntimeError)
@@ -570,7 +576,7 @@ def _count_begun(backend: Any) -> int:
 
 def _describe_group(group: Any) -> str:
     if group.group_desc == "default_pg":
-        return "the default group"
+        return DEFAULT_GROUP
     if group.group_desc in ("", "undefined"):
         return f"group {group.group_name:.20}"  # The name may be a long hash.
     return f"group {group.group_desc}"

@@ -9,6 +9,7 @@ import sys
 import threading
 from collections.abc import Collection, Sequence
 from contextlib import suppress
+from types import FrameType
 from typing import Any
 
 from runtime.base import user_code
@@ -57,26 +58,24 @@ class StackReader:
             for thread, locations in frames.locate_threads().items()
             if thread == main_thread or thread in working_threads or self._is_shown(locations)
         }
-        task_names_by_locations = self._group_equal_tasks()
-        self._load_user_files([*locations_by_thread.values(), *task_names_by_locations])
+        tasks_by_locations = self._group_equal_tasks()
+        self._load_user_files([*locations_by_thread.values(), *tasks_by_locations])
 
-        names = {thread.ident: thread.name for thread in threading.enumerate()}
+        threads = threading.enumerate()
+        names = {thread.ident: thread.name for thread in threads}
+        joined_at_exit = {thread.ident for thread in threads if not thread.daemon}
         stacks = [
             ThreadStack(
                 name=names.get(thread, "a native thread"),
                 frames=self._describe_frames(locations),
                 thread=thread,
                 is_main=thread == main_thread,
+                is_daemon=thread not in joined_at_exit,
             )
             for thread, locations in locations_by_thread.items()
         ]
         stacks.sort(key=lambda stack: (not stack.is_main, stack.name))
-        for locations, task_names in task_names_by_locations.items():
-            name = min(task_names)
-            if len(task_names) > 1:
-                name += f" and {len(task_names) - 1} more"
-            stacks.append(ThreadStack(name, self._describe_frames(locations), is_task=True))
-        return tuple(stacks)
+        return (*stacks, *self._describe_tasks(tasks_by_locations))
 
     def find_user_frame(self, locations: Sequence[Location]) -> StackFrame | None:
         """Return the first of `locations` that is in the user's code, if there is one."""
@@ -108,19 +107,41 @@ class StackReader:
         file, _, function = locations[0]
         return not (file.endswith(_WAITING_FILES) or function in _WAITING_FUNCTIONS)
 
-    def _group_equal_tasks(self) -> dict[tuple[Location, ...], list[str]]:
-        """Return the names of the program's suspended tasks by their stacks, rare stacks first."""
-        names_by_locations: dict[tuple[Location, ...], list[str]] = {}
+    def _group_equal_tasks(self) -> dict[tuple[Location, ...], list[Any]]:
+        """Return the program's suspended tasks by their stacks, with rare stacks first."""
+        tasks_by_locations: dict[tuple[Location, ...], list[Any]] = {}
         for task in _list_pending_tasks()[:_MAX_TASKS_READ]:
-            locations = _locate_awaits(task.get_coro())
-            names_by_locations.setdefault(locations, []).append(task.get_name())
+            locations = tuple(map(frames.locate_frame, _list_awaiting_frames(task)))
+            tasks_by_locations.setdefault(locations, []).append(task)
         groups = [
-            (locations, names)
-            for locations, names in names_by_locations.items()
+            (locations, tasks)
+            for locations, tasks in tasks_by_locations.items()
             if self._runs_program_code(locations)
         ]
         groups.sort(key=lambda group: (len(group[1]), group[0]))
         return dict(groups[:_MAX_TASK_STACKS])
+
+    def _describe_tasks(self, groups: dict[tuple[Location, ...], list[Any]]) -> list[ThreadStack]:
+        """Return one stack for each group of equal tasks."""
+        stack_names = {}
+        for tasks in groups.values():
+            name = min(task.get_name() for task in tasks)
+            if len(tasks) > 1:
+                name += f" and {len(tasks) - 1} more"
+            stack_names.update(dict.fromkeys(tasks, name))
+
+        stacks = []
+        for locations, tasks in groups.items():
+            awaited = [future for task in tasks for future in _list_awaited_futures(task)]
+            awaited_names = {stack_names[future] for future in awaited if future in stack_names}
+            stack = ThreadStack(
+                name=stack_names[tasks[0]],
+                frames=self._describe_frames(locations),
+                is_task=True,
+                awaited_tasks=tuple(sorted(awaited_names)),
+            )
+            stacks.append(stack)
+        return stacks
 
     def _load_user_files(self, stacks: Sequence[Sequence[Location]]) -> None:
         files = {file for locations in stacks for file, _, _ in locations}
@@ -166,20 +187,34 @@ def _find_running_loops() -> set[Any]:
     return loops
 
 
-def _locate_awaits(coroutine: Any) -> tuple[Location, ...]:
-    """Return where a suspended coroutine and those that it awaits are, with the innermost first.
+def _list_awaiting_frames(task: Any) -> list[FrameType]:
+    """Return the frames of a suspended task's coroutines, with the innermost first.
 
-    A running one gives nothing, since it is in the stack of its thread.
+    A running task gives none, since it is in the stack of its thread.
     """
-    if getattr(coroutine, "cr_running", False):
-        return ()
-    locations = []
-    awaitable = coroutine
+    awaitable = task.get_coro()
+    if getattr(awaitable, "cr_running", False):
+        return []
+    awaiting_frames = []
     while awaitable is not None:
         frame, awaitable = _get_frame_and_awaited(awaitable)
         if frame is not None:
-            locations.append(frames.locate_frame(frame))
-    return tuple(reversed(locations))
+            awaiting_frames.append(frame)
+    return awaiting_frames[::-1]
+
+
+def _list_awaited_futures(task: Any) -> list[Any]:
+    """Return the futures and tasks that a task awaits, as far as asyncio's private names tell."""
+    awaited = getattr(task, "_fut_waiter", None)
+    futures = [awaited, *getattr(awaited, "_children", ())]  # A `gather` has children.
+    for frame in _list_awaiting_frames(task)[:1]:
+        # These wait for a plain future, and keep the tasks in their variables.
+        if frame.f_code.co_filename.endswith(("/asyncio/tasks.py", "/asyncio/taskgroups.py")):
+            variables = frame.f_locals
+            futures.append(variables.get("fut"))  # `wait_for`
+            futures += variables.get("fs", ())  # `wait`
+            futures += getattr(variables.get("self"), "_tasks", ())  # `TaskGroup`
+    return futures
 
 
 def _get_frame_and_awaited(awaitable: Any) -> tuple[Any, Any]:

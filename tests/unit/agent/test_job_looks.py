@@ -15,7 +15,12 @@ from runtime.agent.job_looks import JobInspector
 from runtime.base.messages import decode, encode
 from runtime.base.wait_records import OpenWait
 from runtime.calls.endpoint import Endpoint
-from runtime.control.membership.messages import ActorStatus, MembershipStatus
+from runtime.control.membership.messages import (
+    ActorStatus,
+    GetRoleStates,
+    MembershipStatus,
+    RoleStates,
+)
 from runtime.control.membership.records import ActorState, JobNode
 from runtime.control.messages import ListWaits
 from runtime.diagnosis.look_packing import pack_look
@@ -72,6 +77,8 @@ class Master:
     async def ask(self, request: object, timeout: float, *, quiet: bool) -> object:
         if isinstance(request, ListWaits):
             return {"w-0": [OpenWait("barrier", "epoch", on=("w-4",))]}
+        if isinstance(request, GetRoleStates):
+            return RoleStates(is_running=True, roles={}, timeout_in_s=None)
         return self._status
 
 

@@ -63,7 +63,7 @@ async def test_a_silent_server_may_be_busy_and_a_closed_port_is_a_failure():
         refused = await probe_server(target, 60)
         assert refused == ("failing", f"{target.url}/health: connection refused")
         listener.listen()
-        assert (await probe_server(target, 0.01)).health == "unclear"
+        assert (await probe_server(target, 0.01)).health == "silent"
         assert (await probe_server(target._replace(ready="tcp"), 60)).health == "healthy"
     assert ProbeTarget("::1", 80, "tcp").url == "tcp://[::1]:80"
 

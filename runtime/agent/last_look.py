@@ -7,7 +7,7 @@ import logging
 from collections.abc import Sequence
 
 from runtime.agent.job_looks import JobInspector
-from runtime.diagnosis.judging import judge
+from runtime.diagnosis.conclusions import conclude
 from runtime.diagnosis.looks import JobLook
 from runtime.diagnosis.stalls import StallTracker
 from runtime.diagnosis.verdicts import Verdict
@@ -54,5 +54,6 @@ def _judge_resting_roles(looks: Sequence[JobLook]) -> Verdict:
     look = looks[-1]
     tracker = StallTracker(timeout_s=None, min_limit_s=_LEAD_S)
     tracker.update([worker.activity for worker in look.workers], look.roles, now=0.0)
-    tracker.excuse_waiting_roles(tracker.list_resting_roles(), list_waits(look), look.exited)
-    return judge(looks, tracker.list_resting_roles())
+    resting_roles = [rest.role for rest in tracker.list_resting_roles()]
+    tracker.excuse_waiting_roles(resting_roles, list_waits(look), look.exited)
+    return conclude(looks, tracker.list_resting_roles())

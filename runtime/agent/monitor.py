@@ -35,7 +35,7 @@ from runtime.diagnosis.conclusions import conclude
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.diagnosis.looks import JobLook, WorkerActivity
 from runtime.diagnosis.pauses import mention_pause
-from runtime.diagnosis.server_waits import mention_starting_servers
+from runtime.diagnosis.server_waits import list_stalls_of_servers, mention_starting_servers
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stall_notices import Notice, Standstill, select_loudest
 from runtime.diagnosis.stalls import Stall, StallTracker
@@ -151,8 +151,6 @@ class HangMonitor(aio.Service):
     async def judge_now(self) -> Verdict:
         """Look at the job, and return a verdict. Raise `RuntimeFault` if the master is silent."""
         self._job = await self._ask_master(GetRoleStates())
-        if self._job.server_waits:
-            self._tracker.pause(self._clock())
         diagnosis = await self._diagnose()
         return self._complete(diagnosis.verdict)
 
@@ -226,23 +224,34 @@ class HangMonitor(aio.Service):
             self._activities = ()
             return _MIN_CHECK_INTERVAL_S
         self._schedule_last_look()
-        # Nobody can see who waits for a starting server over HTTP, so no role is judged meanwhile.
-        if self._outlets.is_screen_suspended() or self._job.server_waits:
+        if self._outlets.is_screen_suspended():
             self._tracker.pause(self._clock())
             return _MIN_CHECK_INTERVAL_S
 
         activities = await self.inspector.fetch_activity()
         self._activities = activities
         self._tracker.update(activities, self._job.roles, self._clock())
-        stalls = select_loudest(self._tracker.list_stalls())
+        stalls = select_loudest(self._list_stalls())
         await self._end_standstill_if_over(activities, stalls)
         if stalls and (not self._standstill or self._standstill.needs_look(stalls, self._clock())):
             await self._follow_diagnosis(await self._diagnose())
 
+        if self._job.server_waits:
+            return _MIN_CHECK_INTERVAL_S
         delay_s = self._tracker.compute_delay(self._clock())
         if self._standstill is not None:
             return min(delay_s, self._standstill.compute_poll_interval(self._clock()))
         return delay_s
+
+    def _list_stalls(self) -> list[Stall]:
+        """Return what stands still. While servers start, only they are judged."""
+        if not self._job.is_running:
+            return []
+        if self._job.server_waits:
+            # Nobody can see who waits for a server that does not listen yet.
+            self._tracker.pause(self._clock())
+            return list_stalls_of_servers(self._job.server_waits)
+        return self._tracker.list_stalls()
 
     async def _diagnose(self) -> _Diagnosis:
         """Look at the job up to three times, for as long as some role stands still."""
@@ -253,7 +262,7 @@ class HangMonitor(aio.Service):
             await asyncio.sleep(started_at + number * LOOK_INTERVAL_S - self._clock())
             # The first look often only shows that a role waits for one that makes progress.
             looks.append(await self._look(children=number > 0))
-            stalls = self._tracker.list_stalls() if self._job.is_running else []
+            stalls = self._list_stalls()
             if not stalls or self._clock() - started_at > _MAX_LOOKING_S:
                 break
 

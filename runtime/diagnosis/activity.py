@@ -62,9 +62,20 @@ def is_silent_server(worker: WorkerActivity) -> bool:
     return worker.unanswered_s >= _SILENT_SERVER_S
 
 
+def is_phase_overdue(worker: WorkerActivity) -> bool:
+    """Return whether a worker is in a phase whose timeout is over."""
+    timeout_s = worker.phase_timeout_s
+    return bool(worker.phase) and timeout_s is not None and worker.phase_s > timeout_s
+
+
 def measure_idle_time(worker: WorkerActivity) -> float:
     """Return how long ago a worker has made progress, or else has started."""
     return worker.age_s if worker.idle_s is None else worker.idle_s
+
+
+def measure_work_idle_time(worker: WorkerActivity) -> float:
+    """Return how long ago a worker has got on with its own work, or else has started."""
+    return measure_idle_time(worker) if worker.work_idle_s is None else worker.work_idle_s
 
 
 def has_work_of_its_own(worker: WorkerActivity) -> bool:
@@ -81,7 +92,7 @@ def measure_own_standstill(worker: WorkerActivity) -> float:
     """
     if worker.server_address is not None:
         return worker.unanswered_s
-    still_s = measure_idle_time(worker) if worker.work_idle_s is None else worker.work_idle_s
+    still_s = measure_work_idle_time(worker)
     if has_work_of_its_own(worker):
         return still_s
     return min(still_s, worker.serving_s or 0.0)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from runtime.base.phrases import format_duration
 from runtime.diagnosis import stack_clues
-from runtime.diagnosis.activity import is_silent_server, measure_own_standstill
+from runtime.diagnosis.activity import is_phase_overdue, is_silent_server, measure_own_standstill
 from runtime.diagnosis.looks import ChildLook, WorkerLook
 from runtime.diagnosis.observations import EXITED, ObservedWorker
 from runtime.diagnosis.stack_clues import Frames
@@ -33,7 +33,7 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
     """
     worker = strand.worker
     activity = worker.activity
-    if worker.is_halted or _is_phase_overdue(worker):
+    if worker.is_halted or is_phase_overdue(activity):
         return ""
     if activity.phase and activity.phase_timeout_s is not None:
         return f"is in the phase '{activity.phase}'"
@@ -55,7 +55,7 @@ def find_sign_of_work(strand: Strand, stalled_s: float) -> str:
             # A callee's progress, output and CPU time may all come from its other calls.
             return ""
         # Another thread may serve calls or move items while a script's steps have stopped.
-        has_got_on = measure_own_standstill(activity) < stalled_s / 2
+        has_got_on = measure_own_standstill(activity) < max(stalled_s / 2, worker.observed_s)
         if strand.is_serving or (has_got_on and not worker.has_only_served_calls):
             return "makes progress"
 
@@ -162,16 +162,10 @@ def _list_details(strand: Strand) -> list[str]:
     if is_silent_server(activity):
         silence = format_duration(activity.unanswered_s)
         details.append(f"has not answered its health check for {silence}")
-    if _is_phase_overdue(worker):
+    if is_phase_overdue(activity):
         limit = format_duration(activity.phase_timeout_s or 0)
         details.append(f"the phase '{activity.phase}' is over its limit of {limit}")
     return details
-
-
-def _is_phase_overdue(worker: ObservedWorker) -> bool:
-    activity = worker.activity
-    timeout_s = activity.phase_timeout_s
-    return bool(activity.phase) and timeout_s is not None and activity.phase_s > timeout_s
 
 
 def _is_printing(worker: ObservedWorker, stalled_s: float) -> bool:

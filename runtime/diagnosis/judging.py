@@ -151,6 +151,10 @@ class _StalledJob:
             ranks = [self._get_stalled_strand(worker) for worker in world]
             if not all(_is_in_transfer(rank) or _is_blocked_in_collective(rank) for rank in ranks):
                 continue
+            if any(
+                find_sign_of_work(rank, self._seconds) for rank in filter(_is_in_transfer, ranks)
+            ):
+                continue
             # A handle does not tell its direction. Two ends may be in a long transfer.
             directions = [
                 stack_clues.find_transfer(rank.frames) for rank in filter(_is_in_transfer, ranks)
@@ -356,12 +360,15 @@ class _StalledJob:
         A wait that is only polled leaves no record, so the cause may be among them.
         """
         stalled = set(self._stalled_workers)
+        # A worker that has never shown progress is of interest only if an unknown one is awaited.
+        is_unknown_awaited = any(not edge.blockers.strands for edge in self._edges)
         standing = []
         for worker in self._graph.workers.values():
             activity = worker.activity
             has_had_work = activity.idle_s is not None or activity.serving_s or worker in stalled
-            is_still = has_had_work and measure_own_standstill(activity) >= self._seconds / 2
-            if worker in named or worker.has_exited or not is_still:
+            if worker in named or worker.has_exited or not (has_had_work or is_unknown_awaited):
+                continue
+            if measure_own_standstill(activity) < self._seconds / 2:
                 continue
             strand = self._get_stalled_strand(worker)
             is_waiting = strand.own_waits or strand.is_communicating or worker.collectives

@@ -32,7 +32,7 @@ def mention_pause(
     if any(worker.idle_s is not None and worker.idle_s < _MIN_PAUSE_S for worker in workers):
         # A role that waits while others make progress probably waits for them.
         waiting_roles = {worker.role for worker in workers if worker.is_waiting}
-        resting_roles = [role for role in resting_roles if role not in waiting_roles]
+        resting_roles = [rest for rest in resting_roles if rest.role not in waiting_roles]
 
     in_phases = [worker for worker in workers if worker.phase and worker.phase_s >= _MIN_PAUSE_S]
     if in_phases:
@@ -40,17 +40,8 @@ def mention_pause(
         duration = format_duration(longest.phase_s)
         pause = f"{longest.name} has been in the phase '{longest.phase}' for {duration}"
     elif resting_roles:
-        role = resting_roles[0]
-        pause = _describe_rest(role, [worker for worker in workers if worker.role == role])
+        pause = resting_roles[0].describe()
     else:
         return verdict
     summary = f"no hang so far; {pause}"
     return replace(verdict, summary=summary, notes=[_STACK_NOTE, *verdict.notes])
-
-
-def _describe_rest(role: str, workers: Sequence[WorkerActivity]) -> str:
-    idle_times = [worker.idle_s for worker in workers if worker.idle_s is not None]
-    if idle_times:
-        return f"{role} has made no progress for {format_duration(min(idle_times))}"
-    duration = format_duration(min(worker.age_s for worker in workers))
-    return f"{role} has shown no first step, collective or call in {duration}"

@@ -1,4 +1,4 @@
-"""Add to a verdict that servers are starting, and which workers are held back for them."""
+"""Say which servers are starting, who is held back for them, and which take too long."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from runtime.base.phrases import fold_names
 from runtime.base.wait_records import OpenWait
+from runtime.diagnosis.stalls import MIN_LEARNED_LIMIT_S, Stall
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
 
 _MAX_NAME_RANGES = 4
@@ -25,6 +26,19 @@ def mention_starting_servers(verdict: Verdict, server_waits: Mapping[str, OpenWa
     if verdict.verdict == "none":
         summary = f"no hang so far; {describe_starting_servers(server_waits)}"
     return replace(verdict, summary=summary, waits=[*waits, *verdict.waits])
+
+
+def list_stalls_of_servers(server_waits: Mapping[str, OpenWait]) -> list[Stall]:
+    """Return a stall for each role with a server that has been starting for long."""
+    seconds_by_role = {
+        name.rpartition("-")[0]: wait.seconds
+        for name, wait in server_waits.items()
+        if not wait.on and wait.seconds >= MIN_LEARNED_LIMIT_S
+    }
+    return [
+        Stall(role, seconds, MIN_LEARNED_LIMIT_S, "facts if lasting", has_begun=False)
+        for role, seconds in seconds_by_role.items()
+    ]
 
 
 def describe_starting_servers(server_waits: Mapping[str, OpenWait]) -> str:

@@ -15,7 +15,13 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
-from runtime.diagnosis.activity import is_pulse_stale, measure_idle_time, measure_own_standstill
+from runtime.base.phrases import fold_names, format_duration
+from runtime.diagnosis.activity import (
+    is_pulse_stale,
+    measure_idle_time,
+    measure_own_standstill,
+    measure_work_idle_time,
+)
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.role_state import RoleState
 from runtime.diagnosis.verdicts import WorkerWait
@@ -23,6 +29,7 @@ from runtime.diagnosis.verdicts import WorkerWait
 MIN_LEARNED_LIMIT_S = 60.0
 _USUAL_GAP_FACTOR = 10
 _LONGEST_GAP_FACTOR = 2
+_MAX_NAME_RANGES = 4
 
 QUIET_LIMIT_S = 600.0
 """After this long, a standstill is called a hang even if the user has chosen no limit."""
@@ -39,7 +46,7 @@ Announcement = Literal["box", "facts", "facts if lasting", "nothing"]
     nothing            the user has said that it may take this long
 """
 
-_Situation = Literal["starting", "setting up", "working", "in a phase", "overdue"]
+_Situation = Literal["starting", "working", "in a phase", "overdue"]
 
 
 class Stall(NamedTuple):
@@ -55,6 +62,19 @@ class Stall(NamedTuple):
     """False if there has been no progress at all."""
     workers: tuple[str, ...] = ()
     """The workers that stand still, if that is not the whole role."""
+
+    def describe(self) -> str:
+        """Say what has stood still, and for how long."""
+        who = fold_names(self.workers, _MAX_NAME_RANGES) or self.role
+        verb = "have" if len(self.workers) > 1 else "has"
+        duration = format_duration(self.seconds)
+        if self.phase:
+            return f"{who} {verb} been in the phase '{self.phase}' for {duration}"
+        if self.workers:
+            return f"{who} {verb} been at the same work for {duration}"
+        if self.has_begun:
+            return f"{who} has made no progress for {duration}"
+        return f"{who} has shown no first step, collective or call in {duration}"
 
 
 @dataclass(frozen=True)
@@ -148,22 +168,18 @@ class StallTracker:
 
     def list_stalls(self) -> list[Stall]:
         """Return the roles and the workers that stand still, as far as they are not excused."""
-        job_still_s = min(self._job_still_s, self._now - self._paused_at)
+        job_still_s = min(self._measure_job_standstill(), self._now - self._paused_at)
         is_job_still = job_still_s >= max(self._limits.values(), default=0.0)
         stalls = []
         for name, clock in self._clocks.items():
             announcement = self._choose_announcement(name, clock, is_job_still)
             if announcement is not None:
-                has_begun = clock.situation != "starting"
-                stall = Stall(
-                    name, clock.still_s, clock.limit_s, announcement, clock.phase, has_begun
-                )
-                stalls.append(stall)
+                stalls.append(_make_stall_of_role(name, clock, announcement))
             elif workers := self._list_still_workers(name):
                 stalls.append(_make_stall_of_workers(workers, clock.limit_s))
         return stalls
 
-    def list_resting_roles(self) -> list[str]:
+    def list_resting_roles(self) -> list[Stall]:
         """Return the roles that are past their limit and not excused, in whatever situation.
 
         This is for the last look at a job, which is to say where the workers are in any case.
@@ -177,7 +193,7 @@ class StallTracker:
             if self._drives(name):
                 has_work = has_work or is_job_still or is_job_starting
             if is_past_limit and has_work and self._measure_excuse(name) <= 0:
-                resting.append(name)
+                resting.append(_make_stall_of_role(name, clock, "box"))
         return resting
 
     def get_pid(self, name: str) -> int | None:
@@ -210,11 +226,7 @@ class StallTracker:
         elif any((worker.serving_s or 0.0) >= limit_s for worker in workers):
             has_work = True
 
-        situation: _Situation = "working"
-        if not idle_times:
-            situation = "starting"
-        elif self._timeout_s is None and all(map(_may_be_setting_up, workers)):
-            situation = "setting up"
+        situation: _Situation = "working" if idle_times else "starting"
         return _RoleClock(situation, still_s, limit_s, has_work)
 
     def _measure_time_left(self, name: str, clock: _RoleClock) -> float:
@@ -237,18 +249,29 @@ class StallTracker:
         if clock.has_work and self._measure_time_left(name, clock) <= 0:
             if clock.situation == "overdue":
                 return "box"
-            if clock.situation in ("working", "setting up"):
+            if clock.situation == "working":
                 # Only the user knows how long a pause may be.
                 return "box" if self._timeout_s or is_long else "facts"
         else:
             # No excuse explains why nothing at all happens in a job.
-            is_watched = any(each.pulse_age_s is not None for each in self._workers_by_role[name])
-            if not (is_job_still and is_watched and (clock.has_work or self._drives(name))):
+            workers = self._workers_by_role[name]
+            is_watched = any(worker.pulse_age_s is not None for worker in workers)
+            is_server = name in self._serving_roles or any(each.server_address for each in workers)
+            may_rest = is_server and not clock.has_work
+            if not is_job_still or not is_watched or may_rest or clock.still_s < clock.limit_s:
                 return None
 
-        if is_long:
-            return "facts"
-        return "facts if lasting" if clock.phase_left_s == math.inf else "nothing"
+        if clock.phase_left_s < math.inf:
+            return "nothing"
+        return "facts" if is_long else "facts if lasting"
+
+    def _measure_job_standstill(self) -> float:
+        """Return for how long nothing has happened in the job, apart from polling."""
+        workers = self._workers.values()
+        if any(worker.serving_s is not None for worker in workers):
+            return self._job_still_s
+        # Calls that are answered at once may only ask whether something has happened.
+        return min(map(measure_work_idle_time, workers), default=0.0)
 
     def _drives(self, name: str) -> bool:
         """Return whether a role runs a program of its own, for whose end the job waits."""
@@ -263,6 +286,8 @@ class StallTracker:
         still_workers = []
         for worker in self._workers_by_role[name]:
             if worker.name in role.returned or worker.name in self._workers_excused_until:
+                continue
+            if worker.phase and worker.phase_s < self._limits[name]:
                 continue
             if worker.serving_s is not None or worker.server_address is not None:
                 has_work = True
@@ -415,6 +440,11 @@ class StallTracker:
                 candidates.append(self._limits[role] - wait.seconds)
             left_by_wait[key] = max(candidates)
         return min(left_by_wait.values(), default=0.0)
+
+
+def _make_stall_of_role(name: str, clock: _RoleClock, announcement: Announcement) -> Stall:
+    has_begun = clock.situation != "starting"
+    return Stall(name, clock.still_s, clock.limit_s, announcement, clock.phase, has_begun)
 
 
 def _make_stall_of_workers(workers: Sequence[WorkerActivity], limit_s: float) -> Stall:

@@ -247,7 +247,7 @@ class JobStatus(ExtendedTuple, _JobStatusTuple):
     is when that stage began, in seconds since the epoch, or 0 if that is not known.
 
     Two attributes are no items of the tuple. While the job runs, `verdict` is "none", "busy",
-    "slow", "hang", "mismatch" or "deadlock", and `verdict_line` says the same in words.
+    "slow", "stall", "hang", "mismatch" or "deadlock", and `verdict_line` says the same in words.
     """
 
     verdict: str = "none"

@@ -105,10 +105,13 @@ def is_blamed_rightly(fault, victim, culprits):
     return culprits == [victim]
 
 
-def list_mistakes(fault, victim, verdict, screen):
+def list_mistakes(fault, victim, verdict, screen, has_limit):
     """Return what is wrong with a verdict, and with its text on the screen."""
     mistakes = []
-    if verdict["verdict"] != fault.verdict:
+    kind = fault.verdict
+    if kind == "hang" and not has_limit and not fault.stops_process:
+        kind = "stall"  # There is no proof.
+    if verdict["verdict"] != kind:
         mistakes.append(f"the verdict is {verdict['verdict']}")
 
     culprits = {culprit["worker"]: culprit for culprit in verdict["culprits"]}
@@ -135,6 +138,7 @@ class InjectedJob:
         self._folder = folder
         self._hosts = hosts
         self._screen_file = folder / "screen.txt"
+        self._has_limit = limit_s is not None
         self._order_count = 0
         folder.mkdir()
         (folder / "job.toml").write_text(_JOB_FILE)
@@ -186,7 +190,8 @@ class InjectedJob:
 
         if not fault.is_final:
             self._send_signal(process, signal.SIGCONT if fault.stops_process else RELEASE_SIGNAL)
-        return Result(fault, victim, seconds, list_mistakes(fault, victim, verdict, screen), screen)
+        mistakes = list_mistakes(fault, victim, verdict, screen, self._has_limit)
+        return Result(fault, victim, seconds, mistakes, screen)
 
     def stop(self):
         """End the job, and wait for its launcher."""

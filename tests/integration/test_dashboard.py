@@ -152,10 +152,11 @@ def test_a_hung_job_is_explained_and_can_still_be_read_after_its_end(
     check_hung_job(browser)
     check_documents(url)
 
-    # The launcher's page ends with the job, and then says that it is stale.
+    # The launcher's page shows the outcome, and then says that its server has ended.
     (job.cwd / "enough").touch()
     assert job.wait() == 3, job.describe()
     job.assert_nothing_left()
+    browser.wait_for_text("#verdict h2", "Failed")
     browser.wait_for_text("#stale", "The dashboard's server does not answer")
     assert browser.read("#stale")[0].startswith("This is the state of ")
     browser.open("about:blank")

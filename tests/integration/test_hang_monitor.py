@@ -150,5 +150,5 @@ def test_a_healthy_job_is_left_alone(launch, write, tmp_path):
     job.signal(signal.SIGCONT)
     (tmp_path / "enough").touch()
     assert job.wait() == 0, job.describe()
-    assert "progress" not in job.err
-    assert "has been" not in job.err
+    assert "══" not in job.err
+    assert "no progress" not in job.err

@@ -59,6 +59,7 @@ class SimulatedWorker:
     groups: dict[str, ProcessGroupState] = field(default_factory=dict)
     children: list[ChildLook] = field(default_factory=list)
     recorder_problem: str = ""
+    has_started_cuda: bool = False
     process_state: ProcessState = "asleep"
     stack_source: StackSource = "watcher"
     activity: dict[str, Any] = field(default_factory=dict)
@@ -132,6 +133,7 @@ class SimulatedWorker:
                 queues=tuple(self.queues),
                 groups=() if self.recorder_problem else tuple(self.groups.values()),
                 recorder_problem=self.recorder_problem,
+                has_started_cuda=self.has_started_cuda,
             )
         host = f"h{self.rank // 8}"
         fields = activity | self.activity

@@ -377,13 +377,21 @@ def test_a_main_thread_that_waits_for_a_thread_or_task_gives_that_line(
         ({"output_age_s": 2.0}, "busy"),
         ({"output_age_s": 61.0}, "hang"),
         ({"idle_s": 0.3}, "busy"),
-        ({"phase": "evaluation", "phase_s": 60.0}, "busy"),
+        ({"phase": "evaluation", "phase_s": 60.0, "phase_timeout_s": 90.0}, "busy"),
         ({"phase": "evaluation", "phase_s": 60.0, "phase_timeout_s": 30.0}, "hang"),
     ],
 )
 def test_signs_of_work(activity: dict[str, Any], kind: str) -> None:
     trainers = make_waiting_trainers(3, late=0)
     trainers[0].activity = activity
+    assert outline(judge_trainers(trainers)) == (kind, {"trainer-0": 88})
+
+
+@pytest.mark.parametrize(("has_started_cuda", "kind"), [(False, "busy"), (True, "hang")])
+def test_spinning_at_one_line_is_no_work_with_cuda(has_started_cuda: bool, kind: str) -> None:
+    trainers = make_waiting_trainers(2, late=0)
+    trainers[0].activity["cpu_percent"] = 100.0
+    trainers[0].has_started_cuda = has_started_cuda
     assert outline(judge_trainers(trainers)) == (kind, {"trainer-0": 88})
 
 
@@ -466,6 +474,34 @@ def test_a_rank_in_an_unrecorded_receive_is_no_culprit_beside_a_stuck_one() -> N
     trainers[1].join((0, 1, 2, 3)).run("main", 35, receiving)
     verdict = judge_trainers(trainers)
     assert (outline(verdict), verdict.is_guess) == (("hang", {"trainer-0": 88}), False)
+
+
+@pytest.mark.parametrize(
+    ("functions", "kind"),
+    [(["recv", "recv"], "mismatch"), (["send", "send"], "mismatch"), (["send", "recv"], "hang")],
+)
+def test_transfers_are_a_mismatch_only_if_no_two_can_meet(functions: list[str], kind: str) -> None:
+    trainers = make_trainers(2)
+    for trainer, function in zip(trainers, functions, strict=True):
+        trainer.run("main", 35, in_library("torch/distributed/distributed_c10d.py", function))
+    assert judge_trainers(trainers).verdict == kind
+
+
+def test_a_client_without_a_connection_is_guessed_to_wait_for_a_silent_server() -> None:
+    trainer = make_role("trainer", 1)[0].run("retry", 12)
+    engine = make_role("engine", 1)[0].run("generate", 70)
+    engine.activity = {"idle_s": None, "server_address": ("10.0.0.1", 80), "unanswered_s": 50.0}
+    verdict = judge_trainers([trainer, engine])
+    assert (outline(verdict), verdict.is_guess) == (("hang", {"engine-0": 70}), True)
+    engine.activity["unanswered_s"] = 0.0
+    assert outline(judge_trainers([trainer, engine])) == ("hang", {"trainer-0": 12})
+
+
+def test_a_worker_to_which_no_wait_leads_is_listed_as_standing() -> None:
+    producer = make_role("producer", 1)[0].run("generate", 20)
+    verdict = judge_trainers([*make_waiting_trainers(2, late=0), producer])
+    assert outline(verdict) == ("hang", {"trainer-0": 88})
+    assert [(each.worker, each.line) for each in verdict.also_standing] == [("producer-0", 20)]
 
 
 def test_ranks_that_wait_for_a_key_lead_to_the_one_that_does_not() -> None:

@@ -33,5 +33,5 @@ def test_a_pause_is_named_and_blames_nobody(activity: dict[str, Any], summary: s
         trainer.activity |= activity
     (look,) = take_looks([*trainers, *make_role("idle-server", 1)], count=1)
     roles = {"trainer": RoleState(), "idle-server": RoleState(only_serves=True, is_driver=False)}
-    verdict = mention_pause(judge([look], []), look, roles)
+    verdict = mention_pause(judge([look], []), [each.activity for each in look.workers], roles)
     assert (verdict.verdict, verdict.culprits, verdict.summary) == ("none", [], summary)

@@ -77,7 +77,7 @@ def test_equal_lines_of_different_files_get_rows_of_their_own() -> None:
 
 def test_a_busy_job_gets_one_line() -> None:
     trainers = make_waiting_trainers(8, late=0)
-    trainers[0].activity = {"phase": "evaluation", "phase_s": 120.0}
+    trainers[0].activity = {"phase": "evaluation", "phase_s": 120.0, "phase_timeout_s": 900.0}
     line = format_verdict(judge(take_looks(trainers), ["trainer"]), "job 7", "it runs on")
     assert line == (
         "job 7: trainer-0 has been in the phase 'evaluation' for 2 min 0 s, now at train.py:88; "

@@ -8,7 +8,6 @@ from runtime.diagnosis.stall_notices import (
     Standstill,
     describe_who_waits,
     select_loudest,
-    soften,
 )
 from runtime.diagnosis.stalls import Stall
 from runtime.diagnosis.verdicts import Culprit, Verdict, VerdictKind, WorkerWait
@@ -50,28 +49,20 @@ def test_a_busy_worker_hangs_only_when_two_verdicts_find_it_at_one_line() -> Non
     assert notices == [Notice(False, "a busy job"), None, None, None, None, BOX]
 
 
-def test_a_role_that_is_starting_is_only_reported_for_a_deadlock() -> None:
-    stalls = [Stall("trainer", 60, 60, "nothing", has_begun=False)]
-    hang = soften(make_verdict("hang"), stalls)
-    deadlock = soften(make_verdict("deadlock"), stalls)
-    assert tell(hang, deadlock, stalls=stalls) == [None, BOX]
+def test_the_facts_come_once_for_each_place_at_which_two_verdicts_find_a_worker() -> None:
+    here = make_verdict("stall")
+    there = make_verdict("stall", line=90)
+    facts = Notice(False, "a stall job")
+    stalls = [Stall("trainer", 60, 60, "facts")]
+    assert tell(here, here, there, there, here, stalls=stalls) == [facts, None, None, facts, None]
+    stalls = [Stall("trainer", 60, 60, "facts if lasting")]
+    assert tell(here, there, there, there, stalls=stalls) == [None, None, facts, None]
+    assert tell(make_verdict("deadlock"), stalls=stalls) == [BOX]
 
 
-def test_a_long_phase_gets_a_plain_line_unless_another_role_hangs() -> None:
-    phase = Stall("trainer", 600, 60, "line", phase="saving")
-    verdict = soften(make_verdict("hang"), [phase])
-    assert (verdict.verdict, verdict.summary) == (
-        "busy",
-        "trainer has been in the phase 'saving' for 10 min 0 s; "
-        "trainer-0 waits for trainer-1 (asleep, data.py:88 in load)",
-    )
+def test_a_verdict_is_about_the_loudest_stalls() -> None:
+    phase = Stall("trainer", 600, 60, "facts", phase="saving")
     assert select_loudest([phase, *STALLS]) == STALLS
-
-
-def test_a_trainer_that_only_serves_calls_is_said_to_lack_steps() -> None:
-    stall = Stall("trainer", 600, 600, "line", lacks_only_steps=True)
-    verdict = soften(make_verdict("hang"), [stall])
-    assert verdict.summary.startswith("trainer has reported no new step for 10 min")
 
 
 def test_a_hung_job_that_was_suspended_is_not_moving_again() -> None:

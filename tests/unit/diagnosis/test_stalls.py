@@ -13,6 +13,7 @@ from runtime.diagnosis.stalls import StallTracker
 from runtime.diagnosis.verdicts import WorkerWait
 
 SERVER = RoleState(only_serves=True)
+LASTING = "facts if lasting"
 
 
 def make_worker(name: str, idle_s: float | None, **fields: Any) -> WorkerActivity:
@@ -58,22 +59,52 @@ def test_a_role_stalls_at_its_limit_and_is_checked_just_then(
     gaps = {"step": 3, "usual_gap_s": usual_gap_s, "longest_gap_s": longest_gap_s}
     assert job.check(make_worker("trainer-0", limit_s - 2, **gaps)) == {}
     assert job.tracker.compute_delay(now=0.5) == 1.5
-    assert job.check(make_worker("trainer-0", limit_s, **gaps)) == {"trainer": "box"}
+    assert job.check(make_worker("trainer-0", limit_s, **gaps)) == {
+        "trainer": "box" if timeout_s else "facts"
+    }
 
 
-def test_a_role_moves_while_any_of_its_workers_does() -> None:
-    stuck = make_worker("rollout-0", 500, is_waiting=True)
-    assert WatchedJob().check(stuck, make_worker("rollout-1", 1)) == {}
+def test_without_a_chosen_limit_a_standstill_is_called_a_hang_after_ten_minutes() -> None:
+    assert WatchedJob().check(make_worker("trainer-0", 599, step=3)) == {"trainer": "facts"}
+    assert WatchedJob().check(make_worker("trainer-0", 600, step=3)) == {"trainer": "box"}
 
 
-def test_a_role_without_steps_stalls_only_if_one_of_its_workers_has_waited_for_long() -> None:
-    job = WatchedJob()
+def test_a_worker_stalls_by_itself_unless_it_waits_for_one_that_moves() -> None:
+    job = WatchedJob(timeout_s=60)
+    workers = [make_worker("rollout-0", 500, is_waiting=True), make_worker("rollout-1", 1)]
+    assert job.check(*workers) == {"rollout": LASTING}
+    assert job.tracker.list_stalls()[0].workers == ("rollout-0",)
+    assert job.check(*workers, waits=[make_wait("rollout-0", "rollout-1")]) == {}
+
+
+def test_a_call_stalls_by_itself_unless_its_worker_gets_on_with_work_of_its_own() -> None:
+    polled = make_worker("agent-0", 1, calls_served=9, serving_s=70, work_idle_s=900)
+    assert WatchedJob(agent=SERVER).check(polled) == {"agent": LASTING}
+    assert WatchedJob(agent=SERVER).check(replace(polled, work_idle_s=1)) == {}
+
+
+def test_a_driver_that_only_polls_stalls() -> None:
+    buffer = make_worker("buffer-0", 1, calls_served=9, work_idle_s=900)
+    driver = make_worker("driver-0", None)
+    assert WatchedJob(buffer=SERVER).check(driver, buffer) == {"driver": LASTING}
+    assert WatchedJob(buffer=SERVER).check(driver, replace(buffer, serving_s=1)) == {}
+
+
+def test_a_server_stalls_when_it_has_not_answered_for_the_limit() -> None:
+    job = WatchedJob(engine=RoleState(is_driver=False))
+    engine = make_worker("engine-0", None, server_address=("10.0.0.1", 80), unanswered_s=59)
+    assert job.check(engine) == {}
+    assert job.check(replace(engine, unanswered_s=60)) == {"engine": "facts"}
+
+
+def test_a_role_without_steps_hangs_only_if_one_of_its_workers_has_waited_for_long() -> None:
+    job = WatchedJob(timeout_s=60)
     late = make_worker("trainer-1", 100)
-    assert job.check(make_worker("trainer-0", 100), late) == {}
+    assert job.check(make_worker("trainer-0", 100), late) == {"trainer": LASTING}
 
     waiting = make_worker("trainer-0", 100, is_waiting=True)
     young_wait = make_wait("trainer-0", "trainer-1", kind="collective", seconds=10)
-    assert job.check(waiting, late, waits=[young_wait]) == {}
+    assert job.check(waiting, late, waits=[young_wait]) == {"trainer": LASTING}
     assert job.tracker.compute_delay(job.now) == 50
 
     job.now = 50
@@ -82,7 +113,7 @@ def test_a_role_without_steps_stalls_only_if_one_of_its_workers_has_waited_for_l
 
 
 def test_a_server_is_judged_by_the_age_of_its_open_call() -> None:
-    job = WatchedJob(reward=SERVER)
+    job = WatchedJob(timeout_s=60, reward=SERVER)
     assert job.check(make_worker("reward-0", 5000, step=3, is_waiting=True)) == {}
     assert job.check(make_worker("reward-0", 5000, serving_s=59)) == {}
     assert job.check(make_worker("reward-0", 5000, serving_s=60), waits=[]) == {"reward": "box"}
@@ -93,27 +124,17 @@ def test_a_server_is_judged_by_the_age_of_its_open_call() -> None:
 def test_a_role_that_is_no_driver_counts_as_a_server_once_it_has_been_called() -> None:
     job = WatchedJob(rollout=RoleState(is_driver=False))
     assert job.check(make_worker("rollout-0", 5000, step=3)) == {"rollout": "box"}
-    assert job.check(make_worker("rollout-0", 5000, step=3, calls_served=1)) == {}
-    assert job.check(make_worker("rollout-0", None)) == {}
+    assert job.check(make_worker("rollout-0", 5000, step=3, calls_served=1)) == {"rollout": LASTING}
+    assert job.check(make_worker("rollout-0", 5000, calls_served=1)) == {}
+    assert job.check(make_worker("rollout-0", None)) == {"rollout": LASTING}
 
 
-def test_before_the_first_progress_there_is_one_line_after_ten_minutes() -> None:
+def test_before_the_first_progress_there_are_only_facts() -> None:
     job = WatchedJob(timeout_s=5)
-    assert job.check(make_worker("trainer-0", None, age_s=599)) == {}
-    assert job.check(make_worker("trainer-0", None, age_s=600)) == {"trainer": "line"}
+    assert job.check(make_worker("trainer-0", None, age_s=4)) == {}
+    assert job.check(make_worker("trainer-0", None, age_s=5)) == {"trainer": LASTING}
+    assert job.check(make_worker("trainer-0", None, age_s=600)) == {"trainer": "facts"}
     assert job.check(make_worker("trainer-0", None, age_s=600, pulse_age_s=None)) == {}
-    # Waits are looked at earlier, since they may be a deadlock.
-    waiting = make_worker("trainer-0", None, age_s=6, is_waiting=True)
-    assert job.check(waiting) == {"trainer": "nothing"}
-
-
-@pytest.mark.parametrize("step", [None, 0])
-def test_the_collectives_of_a_set_up_do_not_start_the_learned_limit(step) -> None:
-    setting_up = make_worker("trainer-0", 100, is_waiting=True, progress_count=3, step=step)
-    assert WatchedJob().check(setting_up) == {"trainer": "line"}
-    assert WatchedJob().check(replace(setting_up, idle_s=600)) == {"trainer": "box"}
-    assert WatchedJob().check(replace(setting_up, step=1)) == {"trainer": "box"}
-    assert WatchedJob(timeout_s=90).check(setting_up) == {"trainer": "box"}
 
 
 def test_a_phase_of_one_rank_covers_its_role_until_its_timeout() -> None:
@@ -127,9 +148,11 @@ def test_a_phase_of_one_rank_covers_its_role_until_its_timeout() -> None:
             waits=[make_wait("trainer-1", "trainer-0", kind="collective")],
         )
 
-    assert check(599, None) == {}
-    assert check(600, None) == {"trainer": "line"}
-    assert check(290, 300) == {}
+    assert check(59, None) == {}
+    assert check(60, None) == {"trainer": LASTING}
+    assert check(600, None) == {"trainer": "facts"}
+    assert check(700, 900) == {"trainer": "nothing"}
+    assert check(290, 300) == {"trainer": "nothing"}
     assert job.tracker.compute_delay(job.now) == 10
     assert check(300, 300) == {"trainer": "box"}
     assert check(5, 5) == {"trainer": "box"}
@@ -142,7 +165,7 @@ def test_roles_that_restart_or_have_returned_are_not_judged() -> None:
 
 
 def test_a_pause_lets_every_role_begin_anew() -> None:
-    job = WatchedJob()
+    job = WatchedJob(timeout_s=60)
     job.tracker.pause(0)
     job.now = 59
     assert job.check(make_worker("trainer-0", 5000, step=3)) == {}
@@ -171,13 +194,14 @@ TRAINER_WAITS = [
 )
 def test_a_role_may_wait_for_a_worker_that(rollout) -> None:
     stuck = make_worker("rollout-1", 300)
-    assert WatchedJob().check(*TRAINERS, rollout, stuck, waits=TRAINER_WAITS) == {}
+    stalled = WatchedJob().check(*TRAINERS, rollout, stuck, waits=TRAINER_WAITS)
+    assert stalled.get("trainer") in (None, LASTING)
 
 
 def test_a_role_may_not_wait_for_workers_that_stand_still_or_have_ended() -> None:
     stuck = make_worker("rollout-1", 300)
     stalled = WatchedJob().check(*TRAINERS, stuck, waits=TRAINER_WAITS, exited=("rollout-0",))
-    assert stalled == {"trainer": "box"}
+    assert stalled["trainer"] == "facts"
 
 
 def test_an_excuse_ends_when_the_awaited_worker_reaches_its_own_limit() -> None:
@@ -187,7 +211,7 @@ def test_an_excuse_ends_when_the_awaited_worker_reaches_its_own_limit() -> None:
     assert job.tracker.compute_delay(job.now) == 50
     job.now = 50
     trainer = replace(TRAINERS[0], idle_s=150)
-    assert job.check(trainer, make_worker("rollout-0", 60), waits=waits) == {"trainer": "box"}
+    assert job.check(trainer, make_worker("rollout-0", 60), waits=waits)["trainer"] == "facts"
 
 
 def test_a_role_gets_time_for_its_step_after_a_long_wait() -> None:
@@ -197,7 +221,9 @@ def test_a_role_gets_time_for_its_step_after_a_long_wait() -> None:
     job.now = 60
     assert job.check(make_worker("trainer-0", 160, step=3), rollout, waits=[]) == {}
     job.now = 120
-    assert job.check(make_worker("trainer-0", 220, step=3), rollout, waits=[]) == {"trainer": "box"}
+    assert job.check(make_worker("trainer-0", 220, step=3), rollout, waits=[]) == {
+        "trainer": "facts"
+    }
 
 
 def test_a_driver_that_only_waits_for_a_moving_role_is_rarely_looked_at() -> None:
@@ -212,34 +238,16 @@ def test_a_driver_that_only_waits_for_a_moving_role_is_rarely_looked_at() -> Non
 def test_the_members_of_a_circle_do_not_excuse_each_other() -> None:
     workers = [make_worker(name, None, age_s=70, is_waiting=True) for name in ("a-0", "b-0")]
     waits = [make_wait("a-0", "b-0"), make_wait("b-0", "a-0")]
-    assert WatchedJob().check(*workers, waits=waits) == {"a": "nothing", "b": "nothing"}
+    assert WatchedJob().check(*workers, waits=waits) == {"a": LASTING, "b": LASTING}
 
 
-def test_a_wait_for_an_attached_program_gets_a_line_when_nothing_moves_for_ten_minutes() -> None:
+def test_a_wait_for_an_attached_program_gets_only_facts() -> None:
     waits = [make_wait("trainer-0", "driver-0", kind="queue get")]
-    assert WatchedJob().check(TRAINERS[0], waits=waits) == {}
-    assert WatchedJob().check(replace(TRAINERS[0], idle_s=600), waits=waits) == {"trainer": "line"}
+    assert WatchedJob().check(TRAINERS[0], waits=waits) == {"trainer": LASTING}
+    assert WatchedJob().check(replace(TRAINERS[0], idle_s=600), waits=waits) == {"trainer": "facts"}
 
 
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({}, {"trainer": "line"}),
-        ({"collectives_done": 1}, {}),
-        ({"phase": "evaluation"}, {}),
-        ({"step_time_s": 100}, {}),
-    ],
-    ids=["stuck", "evaluates with collectives", "was in a phase", "has long steps"],
-)
-def test_calls_that_a_trainer_serves_do_not_hide_for_ever_that_its_steps_have_stopped(
-    changes, expected
-) -> None:
-    job = WatchedJob(timeout_s=5)
-    trainer = make_worker("trainer-0", 1, step=20, step_age_s=0, step_time_s=2)
-    assert job.check(trainer) == {}
-
-    job.now = 599
-    trainer = replace(trainer, step_age_s=599, **changes)
-    assert job.check(trainer) == {}
-    job.now = 600
-    assert job.check(replace(trainer, step_age_s=600, phase="")) == expected
+def test_calls_that_a_trainer_serves_do_not_hide_that_its_steps_have_stopped() -> None:
+    trainer = make_worker("trainer-0", 1, step=20, work_idle_s=100, step_time_s=2, calls_served=9)
+    assert WatchedJob().check(trainer) == {"trainer": LASTING}
+    assert WatchedJob().check(replace(trainer, step_time_s=20)) == {}

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from runtime.base import strict_json
 from runtime.control.failures import Death
 from runtime.diagnosis.verdicts import Culprit, Verdict, WorkerWait
+from runtime.errors import RemoteError
 from runtime.status.event_log import JobEvent
 from runtime.status.explaining import explain_end
 from runtime.status.non_finite import fold_non_finite_events
@@ -71,6 +72,15 @@ def test_a_worker_that_was_killed_for_hanging_is_blamed_with_the_line_of_its_han
     assert (culprit.state, culprit.line, culprit.function) == ("hung", 88, "load_batch")
     [without_log] = explain(outcome).culprits
     assert (without_log.file, without_log.line) == ("/run/data.py", 88)
+
+
+def test_after_a_remote_error_the_line_that_raised_comes_first() -> None:
+    traceback = 'Traceback:\n  File "/run/grade.py", line 7, in score\n    1 / 0\n'
+    error = RemoteError("ZeroDivisionError", "by zero", traceback, "peer", "reward", 1)
+    caller = Death("t-0", "t", 0, "h1", 7, error={"type": "RemoteError", "message": str(error)})
+    raiser, failed = explain(Outcome(1, "failed", failures=(caller,))).culprits
+    assert (raiser.worker, raiser.line, raiser.frames[0].code) == ("reward-1", 7, "1 / 0")
+    assert failed.worker == "t-0"
 
 
 def test_a_lost_job_is_explained_by_its_events() -> None:

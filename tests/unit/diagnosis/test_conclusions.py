@@ -1,0 +1,52 @@
+"""How much is said of what the judge has found."""
+
+from __future__ import annotations
+
+import pytest
+
+from runtime.diagnosis.conclusions import conclude
+from runtime.diagnosis.screens import format_verdict
+from runtime.diagnosis.stalls import Announcement, Stall
+from tests.support.simulated_looks import make_role, make_waiting_trainers, take_looks
+
+
+@pytest.mark.parametrize(
+    ("announcement", "kind"),
+    [("box", "hang"), ("facts", "stall"), ("facts if lasting", "stall"), ("nothing", "none")],
+)
+def test_only_proof_needs_no_patience(announcement: Announcement, kind: str) -> None:
+    stalls = [Stall("trainer", 60, 60, announcement)]
+    trainers = make_waiting_trainers(3, late=1)
+    assert conclude(take_looks(trainers), stalls).verdict == kind
+    trainers[1].enter("barrier")
+    assert conclude(take_looks(trainers), stalls).verdict == "mismatch"
+    trainers[1].stop()
+    assert conclude(take_looks(trainers), stalls).verdict == "hang"
+
+
+def test_the_facts_have_the_lines_and_no_box() -> None:
+    looks = take_looks(make_waiting_trainers(2, late=1))
+    screen = format_verdict(conclude(looks, [Stall("trainer", 50, 50, "facts")]), "job 7")
+    assert screen.splitlines()[:3] == [
+        "job 7: trainer has made no progress for 50 s, which may be a pause",
+        "standing  trainer-1 on h0, pid 1001: asleep, no CPU, same line in 3 looks",
+        "          train.py:88 in load_batch    code_of_line(88)",
+    ]
+    assert "══" not in screen
+
+
+def test_a_worker_in_a_phase_is_not_said_to_hang_and_its_work_is_not_mentioned() -> None:
+    trainers = make_waiting_trainers(2, late=1)
+    trainers[1].activity = {"phase": "saving", "phase_s": 60.0}
+    assert conclude(take_looks(trainers), [Stall("trainer", 60, 60, "box")]).verdict == "stall"
+    trainers[1].activity["cpu_percent"] = 100.0
+    stall = Stall("trainer", 60, 60, "facts if lasting", phase="saving")
+    assert conclude(take_looks(trainers), [stall]).verdict == "none"
+
+
+def test_a_script_that_never_shows_progress_is_left_alone_while_it_works() -> None:
+    script = make_role("script", 1)[0].run("main", 5)
+    stalls = [Stall("script", 60, 60, "facts if lasting", has_begun=False)]
+    assert conclude(take_looks([script]), stalls).verdict == "stall"
+    script.activity["cpu_percent"] = 100.0
+    assert conclude(take_looks([script]), stalls).verdict == "none"

@@ -149,17 +149,14 @@ class _StalledJob:
             world = self._graph.groups.list_world(strand.worker)
             checked.update(world)
             ranks = [self._get_stalled_strand(worker) for worker in world]
-            if not all(_is_in_transfer(rank) or _is_blocked_in_collective(rank) for rank in ranks):
-                continue
-            if any(
-                find_sign_of_work(rank, self._seconds) for rank in filter(_is_in_transfer, ranks)
-            ):
+            transferring = list(filter(_is_in_transfer, ranks))
+            in_collectives = list(filter(_is_blocked_in_collective, ranks))
+            is_any_free = len(transferring) + len(in_collectives) < len(ranks)
+            if is_any_free or any(find_sign_of_work(rank, self._seconds) for rank in transferring):
                 continue
             # A handle does not tell its direction. Two ends may be in a long transfer.
-            directions = [
-                stack_clues.find_transfer(rank.frames) for rank in filter(_is_in_transfer, ranks)
-            ]
-            if len(directions) == 1 or set(directions) in ({"send"}, {"recv"}):
+            directions = {stack_clues.find_transfer(rank.frames) for rank in transferring}
+            if len(transferring) == 1 or directions in ({"send"}, {"recv"}):
                 return ranks
         return []
 

@@ -122,6 +122,8 @@ class StallTracker:
         self._excuses: dict[str, _Excuse] = {}
         self._workers_excused_until: dict[str, float] = {}
         self._paused_at = -math.inf
+        self._had_open_call = False
+        self._open_call_seen_at = -math.inf
         self._job_still_s = 0.0
         """How long ago any worker has started or made progress."""
 
@@ -139,6 +141,11 @@ class StallTracker:
             worker.role for worker in self._workers.values() if worker.step is not None
         }
         self._job_still_s = min(map(measure_idle_time, self._workers.values()), default=0.0)
+        # One update may catch even the shortest call by chance.
+        has_open_call = any(worker.serving_s is not None for worker in self._workers.values())
+        if has_open_call and self._had_open_call:
+            self._open_call_seen_at = now
+        self._had_open_call = has_open_call
 
         self._serving_roles = set()
         self._limits = {}
@@ -260,6 +267,7 @@ class StallTracker:
             may_rest = is_server and not clock.has_work
             if not is_job_still or not is_watched or may_rest or clock.still_s < clock.limit_s:
                 return None
+            is_long = is_long and self._job_still_s >= QUIET_LIMIT_S
 
         if clock.phase_left_s < math.inf:
             return "nothing"
@@ -267,11 +275,9 @@ class StallTracker:
 
     def _measure_job_standstill(self) -> float:
         """Return for how long nothing has happened in the job, apart from polling."""
-        workers = self._workers.values()
-        if any(worker.serving_s is not None for worker in workers):
-            return self._job_still_s
         # Calls that are answered at once may only ask whether something has happened.
-        return min(map(measure_work_idle_time, workers), default=0.0)
+        work_idle_s = min(map(measure_work_idle_time, self._workers.values()), default=0.0)
+        return max(self._job_still_s, min(work_idle_s, self._now - self._open_call_seen_at))
 
     def _drives(self, name: str) -> bool:
         """Return whether a role runs a program of its own, for whose end the job waits."""
@@ -281,6 +287,8 @@ class StallTracker:
 
     def _list_still_workers(self, name: str) -> list[WorkerActivity]:
         """Return the workers of a role that are past their limit, whatever the others do."""
+        if self._measure_excuse(name) > 0:
+            return []
         role = self._roles[name]
         has_role_begun = self._clocks[name].situation != "starting"
         still_workers = []

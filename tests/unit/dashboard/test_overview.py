@@ -53,8 +53,12 @@ def test_a_guess_is_called_one_once() -> None:
     workers = [SimulatedWorker("a", rank).run("main", 20 if rank else 10) for rank in range(3)]
     verdict = judge(take_looks(workers), ["a"])
     status = JobStatus("running", None, 0, {"a": [make_worker("a", 0)]})
-    (note,) = build_overview(JobSnapshot(status, verdict), 0)["headline"]["notes"]
-    assert "this is a guess" in note
+    guess, *others = build_overview(JobSnapshot(status, verdict), 0)["headline"]["notes"]
+    assert "this is a guess" in guess
+    assert [note.partition(" (")[0] for note in others] == [
+        "a-1 stands still, too",
+        "a-2 stands still, too",
+    ]
 
 
 def test_a_worker_that_waits_outside_the_verdict_is_not_shown_as_running() -> None:

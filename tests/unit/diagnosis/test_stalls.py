@@ -86,8 +86,10 @@ def test_a_call_stalls_by_itself_unless_its_worker_gets_on_with_work_of_its_own(
 def test_a_driver_that_only_polls_stalls() -> None:
     buffer = make_worker("buffer-0", 1, calls_served=9, work_idle_s=900)
     driver = make_worker("driver-0", None)
-    assert WatchedJob(buffer=SERVER).check(driver, buffer) == {"driver": LASTING}
-    assert WatchedJob(buffer=SERVER).check(driver, replace(buffer, serving_s=1)) == {}
+    job = WatchedJob(buffer=SERVER)
+    assert job.check(driver, buffer) == {"driver": LASTING}
+    job.check(driver, replace(buffer, serving_s=1))
+    assert job.check(driver, replace(buffer, serving_s=1)) == {}
 
 
 def test_a_server_stalls_when_it_has_not_answered_for_the_limit() -> None:
@@ -126,7 +128,7 @@ def test_a_role_that_is_no_driver_counts_as_a_server_once_it_has_been_called() -
     assert job.check(make_worker("rollout-0", 5000, step=3)) == {"rollout": "box"}
     assert job.check(make_worker("rollout-0", 5000, step=3, calls_served=1)) == {"rollout": LASTING}
     assert job.check(make_worker("rollout-0", 5000, calls_served=1)) == {}
-    assert job.check(make_worker("rollout-0", None)) == {"rollout": LASTING}
+    assert job.check(make_worker("rollout-0", None, age_s=70)) == {"rollout": LASTING}
 
 
 def test_before_the_first_progress_there_are_only_facts() -> None:

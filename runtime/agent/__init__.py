@@ -31,6 +31,7 @@ The workers of this host:
 
 What the workers are doing:
     inspector.py            samples this host's workers, which `inspected.py` declares
+    wrapped_pythons.py      finds the Python behind a worker's shell script
     worker_looks.py         looks at one worker; `child_looks.py` looks at its children
     connection_looks.py     finds out which servers the workers are connected to
     watcher_client.py       asks a worker's watcher

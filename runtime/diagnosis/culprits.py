@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from runtime.base.phrases import format_duration
 from runtime.diagnosis import stack_clues
 from runtime.diagnosis.activity import is_phase_overdue, is_silent_server, measure_own_standstill
@@ -96,6 +98,16 @@ def describe_culprit(strand: Strand, remark: str = "") -> Culprit:
     )
     culprit.set_frames(frames)
     return culprit
+
+
+def describe_errors(strands: Iterable[Strand]) -> list[str]:
+    """Return notes on the first two exceptions that these strands are stuck with."""
+    names_by_error: dict[str, list[str]] = {}
+    for strand in strands:
+        for stack in (strand.own_stack, strand.stack):
+            if stack is not None and stack.error:
+                names_by_error.setdefault(stack.error, []).append(strand.worker.name)
+    return [f"{names[0]} {error}" for error, names in names_by_error.items()][:2]
 
 
 def trace_frames(strand: Strand) -> list[Frames]:

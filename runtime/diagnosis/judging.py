@@ -24,6 +24,7 @@ from runtime.diagnosis.activity import has_work_of_its_own, measure_own_standsti
 from runtime.diagnosis.collectives import Attendance, describe_input
 from runtime.diagnosis.culprits import (
     describe_culprit,
+    describe_errors,
     explain_missing_lines,
     find_sign_of_work,
     trace_frames,
@@ -347,7 +348,7 @@ class _StalledJob:
             summary=summary,
             roles=sorted({worker.activity.role for worker in self._stalled_workers}),
             seconds=self._seconds,
-            notes=notes[:1],
+            notes=[*describe_errors([*strands, *self._edges_by_strand]), *notes[:1]],
             also_standing=[] if kind in DEADLOCK_KINDS else self._list_also_standing(culprits),
         )
 

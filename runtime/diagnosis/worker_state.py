@@ -76,6 +76,8 @@ class ThreadStack:
     is_daemon: bool = False
     awaited_tasks: tuple[str, ...] = ()
     """The names of the stacks for whose tasks this task waits, as in a `gather`."""
+    error: str = ""
+    """A phrase such as "is handling KeyError: 'x', raised at train.py:12", if there is an error."""
 
 
 @dataclass(frozen=True)

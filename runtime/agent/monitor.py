@@ -233,7 +233,8 @@ class HangMonitor(aio.Service):
         self._tracker.update(activities, self._job.roles, self._clock())
         stalls = select_loudest(self._list_stalls())
         await self._end_standstill_if_over(activities, stalls)
-        if stalls and (not self._standstill or self._standstill.needs_look(stalls, self._clock())):
+        is_due = not self._standstill or self._standstill.needs_look(stalls, self._clock())
+        if is_due and any(map(self._tracker.is_worth_a_look, stalls)):
             await self._follow_diagnosis(await self._diagnose())
 
         if self._job.server_waits:

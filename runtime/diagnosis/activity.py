@@ -17,6 +17,9 @@ from runtime.diagnosis.worker_state import Pulse
 
 SAMPLE_INTERVAL_S = 1.0
 
+IDLE_CPU_PERCENT = 5.0
+"""A worker that uses less than this of a core does not compute."""
+
 _SUSPENSION_S = 3 * SAMPLE_INTERVAL_S
 """An agent that has taken no sample for this long was suspended, or could not run."""
 

@@ -6,7 +6,12 @@ from collections.abc import Iterable
 
 from runtime.base.phrases import format_duration
 from runtime.diagnosis import stack_clues
-from runtime.diagnosis.activity import is_phase_overdue, is_silent_server, measure_own_standstill
+from runtime.diagnosis.activity import (
+    IDLE_CPU_PERCENT,
+    is_phase_overdue,
+    is_silent_server,
+    measure_own_standstill,
+)
 from runtime.diagnosis.looks import ChildLook, WorkerLook
 from runtime.diagnosis.observations import EXITED, ObservedWorker
 from runtime.diagnosis.stack_clues import Frames
@@ -16,7 +21,6 @@ from runtime.diagnosis.worker_state import StackFrame
 
 # Answering the looks costs a sleeping worker a few percent of a core.
 _COMPUTING_CPU_PERCENT = 20.0
-_IDLE_CPU_PERCENT = 5.0
 _WORKING_IO_BYTES_PER_S = 50_000
 """Heartbeats, logs and the polling of a lock move less than this."""
 _MAX_FRAMES_OF_AWAITED = 3
@@ -157,7 +161,7 @@ def _list_details(strand: Strand) -> list[str]:
     details = []
     if look.process_state == "in the kernel" and look.kernel_function:
         details.append(f"at {look.kernel_function}")
-    if activity.cpu_percent < _IDLE_CPU_PERCENT:
+    if activity.cpu_percent < IDLE_CPU_PERCENT:
         details.append("no CPU")
     else:
         details.append(f"{activity.cpu_percent:.0f} % CPU")
@@ -211,7 +215,7 @@ def _is_computing(worker: ObservedWorker) -> bool:
     # On a crowded host, a process that computes gets only a small share of a core.
     is_always_running = all(look.process_state == "running" for look in worker.looks)
     if is_always_running and len(worker.looks) > 1:
-        return lowest_percent >= _IDLE_CPU_PERCENT
+        return lowest_percent >= IDLE_CPU_PERCENT
     return lowest_percent >= _COMPUTING_CPU_PERCENT
 
 

@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 
 from runtime.base.phrases import fold_names, format_duration
 from runtime.diagnosis.activity import (
+    IDLE_CPU_PERCENT,
     is_pulse_stale,
     measure_idle_time,
     measure_own_standstill,
@@ -185,6 +186,20 @@ class StallTracker:
             elif workers := self._list_still_workers(name):
                 stalls.append(_make_stall_of_workers(workers, clock.limit_s))
         return stalls
+
+    def is_worth_a_look(self, stall: Stall) -> bool:
+        """Return False for a role that has never shown progress, and evidently computes.
+
+        A look would find nothing to say, and would slow down the imports of a starting job.
+        """
+        if stall.has_begun or stall.announcement != "facts if lasting":
+            return True
+        return not all(
+            worker.cpu_percent >= IDLE_CPU_PERCENT
+            and not worker.is_waiting
+            and (worker.pulse_age_s or 0.0) < stall.limit_s
+            for worker in self._workers_by_role.get(stall.role, ())
+        )
 
     def list_resting_roles(self) -> list[Stall]:
         """Return the roles that are past their limit and not excused, in whatever situation.

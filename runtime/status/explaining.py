@@ -19,8 +19,8 @@ from runtime.status.records import EndedJob, MissingJob
 from runtime.status.report import Outcome, describe_cause
 
 _STALL_VERDICTS = ("busy", "stall", "hang", *DEADLOCK_KINDS)
-_REMOTE_PATTERN = r"\(raised in (\S+)\)\n\nRemote traceback:\n"
-"""Where `RemoteError` puts the raiser and its traceback into its text."""
+_RAISER_PATTERN = r"(?:\(raised in|\(\) failed in) (\S+)(?:\)\n\nRemote traceback:| on \S+ \(pid)"
+"""How `RemoteError` and Ray's `RayTaskError` name the raiser, before they give its traceback."""
 _FRAME_PATTERN = r'File "(.+)", line (\d+), in (.+)(?:\n    (.+))?'
 
 
@@ -116,7 +116,9 @@ def _find_remote_raiser(failure: Death) -> Culprit | None:
     """Return the worker in which a `RemoteError` began, if one has ended the failed worker."""
     # An error that has passed through several workers has a part for each, and the last is the
     # first raiser's.
-    *earlier_parts, remote_traceback = re.split(_REMOTE_PATTERN, failure.error.get("message", ""))
+    *earlier_parts, last_part = re.split(_RAISER_PATTERN, failure.error.get("message", ""))
+    # An error that the first one has led to may have been raised in another worker.
+    remote_traceback, *_ = re.split(r"\n\n(?:During handling|The above exception)", last_part)
     frames = tuple(
         StackFrame(file, int(line), function, code, is_user=True)
         for file, line, function, code in re.findall(_FRAME_PATTERN, remote_traceback)

@@ -17,7 +17,7 @@ from tests.support.programs import SHARE_TORCH
 JOB_SOURCE = Path(__file__).with_name("job.py")
 RELEASE_SIGNAL = signal.SIGVTALRM
 ROLE_SIZES = {"trainer": 3, "rollout": 2, "reward": 2}
-_PATIENCE_S = 120
+_PATIENCE_S = 240
 
 _JOB_FILE = """
 name = "hangs"

@@ -139,6 +139,17 @@ def test_before_the_first_progress_there_are_only_facts() -> None:
     assert job.check(make_worker("trainer-0", None, age_s=600, pulse_age_s=None)) == {}
 
 
+@pytest.mark.parametrize(
+    ("activity", "is_worth_a_look"),
+    [({}, True), ({"cpu_percent": 90}, False), ({"cpu_percent": 90, "pulse_age_s": 60}, True)],
+)
+def test_a_script_that_computes_is_not_looked_at(activity, is_worth_a_look) -> None:
+    job = WatchedJob()
+    job.check(make_worker("script-0", None, age_s=70, **activity))
+    (stall,) = job.tracker.list_stalls()
+    assert job.tracker.is_worth_a_look(stall) == is_worth_a_look
+
+
 def test_a_phase_of_one_rank_covers_its_role_until_its_timeout() -> None:
     job = WatchedJob()
 

@@ -74,10 +74,19 @@ def test_a_worker_that_was_killed_for_hanging_is_blamed_with_the_line_of_its_han
     assert (without_log.file, without_log.line) == ("/run/data.py", 88)
 
 
-def test_after_a_remote_error_the_line_that_raised_comes_first() -> None:
-    traceback = 'Traceback:\n  File "/run/grade.py", line 7, in score\n    1 / 0\n'
-    error = RemoteError("ZeroDivisionError", "by zero", traceback, "peer", "reward", 1)
-    caller = Death("t-0", "t", 0, "h1", 7, error={"type": "RemoteError", "message": str(error)})
+TRACEBACK = 'Traceback:\n  File "/run/grade.py", line 7, in score\n    1 / 0\n'
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        str(RemoteError("ZeroDivisionError", "by zero", TRACEBACK, "peer", "reward", 1)),
+        f"f() failed in a-0 on h1 (pid 5): g() failed in reward-1 on h1 (pid 6): ...\n{TRACEBACK}",
+    ],
+    ids=["RemoteError", "RayTaskError"],
+)
+def test_after_a_remote_error_the_line_that_raised_comes_first(message: str) -> None:
+    caller = Death("t-0", "t", 0, "h1", 7, error={"type": "RemoteError", "message": message})
     raiser, failed = explain(Outcome(1, "failed", failures=(caller,))).culprits
     assert (raiser.worker, raiser.line, raiser.frames[0].code) == ("reward-1", 7, "1 / 0")
     assert failed.worker == "t-0"

@@ -26,7 +26,7 @@ The monitor (`agent/monitor.py`) asks for verdicts by itself, and leaves its dec
     stalls          which roles and workers stand still, and which only wait for others that move
     conclusions     whether what the judge has found may be called a hang
     stall_notices   what the user is told in the course of one standstill
-    pauses          what `why` says of a role that rests, but has not reached its limit
+    pauses          what `why` and the page say of a role that rests, but has not reached its limit
     hang_actions    whom `--on-hang restart` kills
 
 A job that is only slow is judged from the times at which its ranks enter their collectives:

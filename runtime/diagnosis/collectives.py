@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import prod
 
@@ -143,7 +143,7 @@ class ProcessGroups:
         world.attendances[key] = attendance
         return attendance
 
-    def list_world(self, member: ObservedWorker) -> list[ObservedWorker]:
+    def list_world(self, member: ObservedWorker) -> Collection[ObservedWorker]:
         """Return all ranks of a worker's default group, or nothing if some are not known."""
         if not member.answers or not member.state.groups:
             return []
@@ -152,7 +152,7 @@ class ProcessGroups:
         is_complete = group.description == DEFAULT_GROUP and len(workers_by_rank) == len(
             group.members
         )
-        return list(workers_by_rank.values()) if is_complete else []
+        return workers_by_rank.values() if is_complete else []
 
     def _get_world(self, worker: ObservedWorker, group: ProcessGroupState) -> _World:
         role = worker.activity.role if group.world in self._ambiguous_worlds else ""

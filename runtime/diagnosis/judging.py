@@ -316,9 +316,10 @@ class _StalledJob:
         verb = "has" if len(names) == 1 else "have"
         who = fold_names(names, _MAX_NAME_RANGES)
         summary = f"{who} {verb} been {place} for {format_duration(seconds)}"
-        frame = stack_clues.find_user_frame(strands[0].frames)
-        if frame is not None:
-            summary += f", now at {stack_clues.format_place(frame)}"
+        # These begin with the line of a child process, if the strand waits for one.
+        frames = describe_culprit(strands[0]).frames
+        if frames:
+            summary += f", now at {stack_clues.format_place(frames[0])}"
         waiter_count = len({edge.wait.worker for edge in self._edges} - names)
         request = next((edge.wait for edge in self._edges if edge.wait.kind == "request"), None)
         if request is not None and request.frame is not None:

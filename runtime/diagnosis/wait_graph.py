@@ -209,9 +209,9 @@ class WaitGraph:
         Torch does not record gloo's `send` and `recv`, and its recorder may be missing altogether.
         """
         role = strand.worker.activity.role
-        key = ("guess", role)
+        workers = self.groups.list_world(strand.worker) or self.workers_by_role[role]
+        key = ("guess", next(iter(workers)), len(workers))
         if key not in self._shared_blockers:
-            workers = self.groups.list_world(strand.worker) or self.workers_by_role[role]
             peers = [self.get_strand(peer) for peer in workers]
             outsiders = [
                 peer for peer in peers if not peer.is_communicating and not peer.worker.collectives

@@ -177,9 +177,12 @@ class StallTracker:
     def list_stalls(self) -> list[Stall]:
         """Return the roles and the workers that stand still, as far as they are not excused."""
         job_still_s = min(self._measure_job_standstill(), self._now - self._paused_at)
-        is_job_still = job_still_s >= max(self._limits.values(), default=0.0)
+        # A role that is slow by habit explains the wait of others only while it has work.
+        limits = [clock.limit_s for clock in self._clocks.values() if clock.has_work]
+        longest_limit_s = max(limits, default=0.0)
         stalls = []
         for name, clock in self._clocks.items():
+            is_job_still = job_still_s >= max(longest_limit_s, clock.limit_s)
             announcement = self._choose_announcement(name, clock, is_job_still)
             if announcement is not None:
                 stalls.append(_make_stall_of_role(name, clock, announcement))

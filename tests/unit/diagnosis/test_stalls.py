@@ -84,7 +84,7 @@ def test_a_call_stalls_by_itself_unless_its_worker_gets_on_with_work_of_its_own(
 
 
 def test_a_driver_that_only_polls_stalls() -> None:
-    buffer = make_worker("buffer-0", 1, calls_served=9, work_idle_s=900)
+    buffer = make_worker("buffer-0", 1, calls_served=9, work_idle_s=70, usual_gap_s=30)
     driver = make_worker("driver-0", None)
     job = WatchedJob(buffer=SERVER)
     assert job.check(driver, buffer) == {"driver": LASTING}

@@ -1,0 +1,65 @@
+"""Give the one answer that the screen, `why` and the page show, and say no more than is known.
+
+A long download and a dead socket look alike from outside. So what the judge takes for a hang is
+only a "stall", unless there is proof, or the time that the user allows is over.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from runtime.diagnosis.activity import is_phase_overdue
+from runtime.diagnosis.judging import GUESS_NOTE, judge
+from runtime.diagnosis.looks import JobLook, WorkerActivity
+from runtime.diagnosis.observations import EXITED, HOST_IS_SILENT
+from runtime.diagnosis.pauses import mention_pause
+from runtime.diagnosis.stalls import Stall
+from runtime.diagnosis.verdicts import Verdict
+
+_HALTED_STATES = ("stopped", EXITED, HOST_IS_SILENT)
+
+
+def conclude(looks: Sequence[JobLook], stalls: Sequence[Stall]) -> Verdict:
+    """Return the verdict on `stalls`, which come from `select_loudest` and may be none."""
+    roles = [stall.role for stall in stalls if not stall.workers]
+    verdict = judge(looks, roles, [name for stall in stalls for name in stall.workers])
+    workers = [worker.activity for worker in looks[-1].workers]
+    is_in_phase = _are_culprits_in_phases(verdict, workers)
+
+    is_only_suspected = verdict.verdict == "hang" and not _is_proven(verdict)
+    if is_only_suspected and (is_in_phase or stalls[0].announcement != "box"):
+        verdict = _reduce_to_facts(verdict, max(stalls, key=lambda stall: stall.seconds))
+    if verdict.verdict in ("busy", "stall") and _is_expected(verdict, stalls, is_in_phase):
+        verdict = judge(looks, ())
+    if verdict.verdict == "none":
+        return mention_pause(verdict, workers, looks[-1].roles)
+    return verdict
+
+
+def _are_culprits_in_phases(verdict: Verdict, workers: Sequence[WorkerActivity]) -> bool:
+    in_phases = {worker.name for worker in workers if worker.phase and not is_phase_overdue(worker)}
+    return bool(verdict.culprits) and all(each.worker in in_phases for each in verdict.culprits)
+
+
+def _is_expected(verdict: Verdict, stalls: Sequence[Stall], is_in_phase: bool) -> bool:
+    """Return whether a pause is so normal that not even its facts are worth mentioning."""
+    if stalls[0].announcement == "nothing":
+        return True
+    if stalls[0].announcement != "facts if lasting" or verdict.verdict != "busy":
+        return False
+    # Many programs work for hours, and never show a step, a collective or a call.
+    has_begun = any(stall.has_begun for stall in stalls)
+    return is_in_phase or not (has_begun or verdict.waits or verdict.also_standing)
+
+
+def _is_proven(hang: Verdict) -> bool:
+    """Return whether the waits certainly end at a process that cannot go on by itself."""
+    return not hang.is_guess and any(culprit.state in _HALTED_STATES for culprit in hang.culprits)
+
+
+def _reduce_to_facts(hang: Verdict, stall: Stall) -> Verdict:
+    summary = f"{stall.describe()}, which may be a pause"
+    notes = [note for note in hang.notes if note != GUESS_NOTE]
+    return replace(hang, verdict="stall", summary=summary, notes=notes)

@@ -184,7 +184,7 @@ def _format_job_id_and_name(outcome: Outcome) -> str:
 
 def _format_first_failure(failure: Death, width: int) -> list[str]:
     """Return the lines with a failure's place, cause, traceback and last output."""
-    place = f"{failure.name} on {failure.host}"
+    place = f"{failure.role} rank {failure.rank} on {failure.host}"
     if failure.pid:
         place += f", pid {failure.pid}"
     if failure.at:

@@ -80,7 +80,7 @@ sys.exit"""
     assert " failed " in away.run("runtime", "list").stdout
     asked = away.run("runtime", "status")
     assert asked.returncode == 0, asked.stderr
-    for words in ("failed", "default-1 on host3", "\n  hot\n", "logs       /tmp/logs/"):
+    for words in ("failed", "default rank 1 on host3", "\n  hot\n", "logs       /tmp/logs/"):
         assert words in asked.stdout
     assert json.loads(away.run("runtime", "list", "--json").stdout)[0]["exit_code"] == 1
     lines = sorted(away.run("runtime", "logs", "--stdout", "-n", "1").stdout.splitlines())

@@ -108,7 +108,7 @@ def test_a_worker_that_dies_on_another_host_is_named_with_all_that_is_known_ther
 ) -> None:
     job = start(ON_GO + what)
     (tmp_path / "go").touch()
-    ends(job, code, "first trainer-3 on host2", *words)
+    ends(job, code, "first trainer rank 3 on host2", *words)
 
 
 def test_a_worker_that_the_kernel_kills_for_memory_is_said_to_be(
@@ -117,7 +117,7 @@ def test_a_worker_that_the_kernel_kills_for_memory_is_said_to_be(
     hosts.memory("host2", "600M")
     job = start(ON_GO + "held = [os.urandom(1 << 16) * 1024 for _ in range(32)]")
     (tmp_path / "go").touch()
-    ends(job, 137, "first trainer-3 on host2", "out of memory", within=60.0)
+    ends(job, 137, "first trainer rank 3 on host2", "out of memory", within=60.0)
 
 
 def test_a_killed_agent_and_what_its_workers_forgot_are_gone(start: Start) -> None:
@@ -125,7 +125,7 @@ def test_a_killed_agent_and_what_its_workers_forgot_are_gone(start: Start) -> No
     job.wait_until(lambda: job.out.count("ready") == 6, "daemons")
     _guard, agent = sorted(job.pids("host2", AGENT))
     os.kill(agent, signal.SIGKILL)
-    ends(job, 69, "trainer-2 on host2", "its agent was killed by SIGKILL")
+    ends(job, 69, "trainer rank 2 on host2", "its agent was killed by SIGKILL")
 
 
 def test_a_second_ctrl_c_kills_on_all_hosts_at_once(start: Start) -> None:
@@ -150,10 +150,10 @@ def test_a_killed_launcher_leaves_nothing_on_any_host(start: Start, launcher: st
 @pytest.mark.parametrize(
     ("fault", "host", "launcher", "words"),
     [
-        ("power", "host2", "host1", "trainer-2 on host2"),
-        ("power", "host1", "host4", "trainer-0 on host1"),
-        ("freeze", "host2", "host1", "trainer-2 on host2"),
-        ("cable", "host2", "host1", "trainer-2 on host2"),
+        ("power", "host2", "host1", "trainer rank 2 on host2"),
+        ("power", "host1", "host4", "trainer rank 0 on host1"),
+        ("freeze", "host2", "host1", "trainer rank 2 on host2"),
+        ("cable", "host2", "host1", "trainer rank 2 on host2"),
     ],
     ids=["power", "power of the first", "freeze", "cable"],
 )
@@ -192,7 +192,7 @@ def test_a_killed_ssh_is_its_host_lost(start: Start, end: str) -> None:
         os.kill(client, signal.SIGKILL)
     else:
         job.kill("host2", SESSION)
-    ends(job, 69, "trainer-2 on host2", "its connection")
+    ends(job, 69, "trainer rank 2 on host2", "its connection")
 
 
 TALKING = WRITE_PID + (

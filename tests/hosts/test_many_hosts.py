@@ -77,7 +77,7 @@ def test_one_of_many_hosts_that_loses_power_is_the_one_that_is_named(
         began = time.monotonic()
         assert job.wait(60) == 69, job.describe()
         assert time.monotonic() - began < HEARTBEAT_S + 10
-        assert "first trainer-4 on host5 cause" in job.box
+        assert "first trainer rank 4 on host5 cause" in job.box
         job.assert_nothing_left(10)
     finally:
         job.close()

@@ -188,7 +188,7 @@ def test_the_code_of_a_rank_that_fails_on_another_node_comes_through(
     script = write("fails.py", "import os, sys\nsys.exit(7 * int(os.environ['RANK']))\n")
     done = hosts.exec("host1", *on_host1("salloc", "-Q", "-N2", script=script), check=False)
     assert done.returncode == 7, done.stderr
-    assert "default-1 on host2" in done.stderr
+    assert "default rank 1 on host2" in done.stderr
 
 
 def test_a_job_is_submitted_and_scancel_ends_it_cleanly(

@@ -241,7 +241,7 @@ def test_a_failure_ends_what_the_program_waits_for_and_is_raised_once(program):
         with raises(KeyError), runtime.start(SERVICE):
             raise KeyError
     """)
-    assert "s-1 on localhost" in job.err
+    assert "s rank 1 on localhost" in job.err
 
 
 def test_a_restart_gives_new_processes_and_uses_up_nothing(program):

@@ -177,7 +177,7 @@ def test_the_box_has_the_last_lines_of_a_worker_of_another_host(write: Write, st
     )
     job = start(write("train.py", body))
     assert job.wait() == 7
-    assert "trainer-4 on h3" in box(job)
+    assert "trainer rank 4 on h3" in box(job)
     assert "the last thing it said" in box(job)
     assert str(job.logs) in box(job)
     assert json.loads((job.logs / "latest" / "outcome.json").read_text())["code"] == 7
@@ -191,7 +191,7 @@ def test_a_killed_agent_is_its_host_lost_and_named(write: Write, start: Start) -
     killed = time.monotonic()
     assert job.wait(20) == 69
     assert time.monotonic() - killed < 12
-    assert "trainer-2 on h2" in box(job)
+    assert "trainer rank 2 on h2" in box(job)
     assert "its agent was killed by SIGKILL" in box(job)
     job.assert_nothing_left()
 
@@ -203,7 +203,7 @@ def test_the_loss_of_the_master_is_told_by_the_next_one(write: Write, start: Sta
     killed = time.monotonic()
     assert job.wait(20) == 69
     assert time.monotonic() - killed < 12
-    assert "trainer-0 on h1" in " ".join(box(job).split())
+    assert "trainer rank 0 on h1" in " ".join(box(job).split())
     job.assert_nothing_left()
 
 
@@ -215,7 +215,7 @@ def test_a_frozen_host_is_named_in_time(write: Write, start: Start) -> None:
         os.kill(pid, signal.SIGSTOP)
     stopped = time.monotonic()
     assert job.wait(20) == 69
-    assert "trainer-4 on h3" in box(job)
+    assert "trainer rank 4 on h3" in box(job)
     assert re.search("host unreachable|no sign of life for 2 s", box(job))
     assert time.monotonic() - stopped < TIMEOUT_S + 2
     job.assert_nothing_left()
@@ -234,7 +234,7 @@ def test_a_first_agent_that_hangs_keeps_neither_the_others_nor_the_launcher(
         timeout=TIMEOUT_S + 5,
     )
     assert job.wait(20) == 69
-    words = "trainer-0 on h1"
+    words = "trainer rank 0 on h1"
     assert words in " ".join(box(job).split())
     job.assert_nothing_left()
 

@@ -66,7 +66,7 @@ def test_an_ended_job_is_remembered(tmp_path: Path, capsys: pytest.CaptureFixtur
     assert main(["status", "train"]) == 0
     shown = capsys.readouterr().out
     assert "job j1 (train): failed 0 s ago\n" in shown
-    assert "first      t-1 on h, pid 7\n" in shown, "the box of the launcher"
+    assert "first      t rank 1 on h, pid 7\n" in shown, "the box of the launcher"
     assert "exit code  137\n" in shown
     assert main(["status", "--watch", "--json"]) == 0, "there is nothing to wait for"
     assert json.loads(capsys.readouterr().out)["exit_code"] == 137
@@ -191,7 +191,7 @@ def test_the_files_of_format_1_are_read(capsys: pytest.CaptureFixture[str]) -> N
     assert jobs.read("j1").hosts[0].machine == "node1"
     assert main(["status", "j1"]) == 0
     out = capsys.readouterr().out
-    for words in ("default-0 on localhost", "ValueError: boom", "exit code  1"):
+    for words in ("default rank 0 on localhost", "ValueError: boom", "exit code  1"):
         assert words in out
 
 

@@ -250,7 +250,7 @@ async def test_a_link_that_ends_is_told_to_the_first_agent_with_its_reason() -> 
         )
         job.ends_with(69, failure(pid=0, code=69, cause=lost["cause"], at=0.0, host="h2"))
     assert job.code == 69
-    assert "trainer-1 on h2" in job.box
+    assert "trainer rank 1 on h2" in job.box
 
 
 async def test_an_agent_that_is_cut_off_is_told_to_the_first_one() -> None:

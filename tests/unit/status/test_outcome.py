@@ -39,7 +39,7 @@ def test_the_first_failure_gives_the_code_and_the_others_a_line() -> None:
     assert outcome.code == 137
     assert [(f.code, f.signal) for f in outcome.failures] == [(0, 9), (3, 0)]
     box = format_failure_box(outcome)
-    assert "trainer-0 on" in box
+    assert "trainer rank 0" in box
     assert "trainer-1 on here: exit code 3" in box
 
 
@@ -84,7 +84,7 @@ def test_a_worker_of_a_lost_host_says_so_and_no_time() -> None:
     assert outcome.code == 69
     assert outcome.failures[0].evidence == ""
     box = format_failure_box(outcome)
-    assert "trainer-1 on h2\n" in box
+    assert "trainer rank 1 on h2\n" in box
     assert "host unreachable (30 s)" in box
 
 

@@ -73,7 +73,7 @@ def test_the_box_tells_the_first_failure_in_full_and_what_followed_in_one_line_e
     )
     assert format_failure_box(outcome, 72) == (
         "══ job j1 (sft) failed after 1 restart ═════════════════════════════════\n"
-        "first      trainer-1 on node1, pid 4242, at 12:03:44.000\n"
+        "first      trainer rank 1 on node1, pid 4242, at 12:03:44.000\n"
         "cause      ValueError: the loss is nan\n"
         "traceback\n"
         "  Traceback (most recent call last):\n"
@@ -161,7 +161,7 @@ def test_other_facts_of_the_end_are_told() -> None:
 def test_restarted_attempts_are_counted() -> None:
     failure = replace(KILLED, incarnation=2, log_dir="")
     text = body(Outcome(1, "failed", "j", failures=(failure,), log_dir="/logs/j"))
-    assert "first      trainer-0 on node1, pid 4241, at 12:03:45.000, attempt 2" in text
+    assert "first      trainer rank 0 on node1, pid 4241, at 12:03:45.000, attempt 2" in text
     assert "logs       /logs/j" in text
 
 

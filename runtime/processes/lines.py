@@ -183,7 +183,7 @@ def _shorten_crash_dump(lines: list[str]) -> list[str]:
     above = [line for line in lines[:dump_start] if not line.startswith(_NATIVE_FRAME_PREFIX)]
 
     threads: list[list[str]] = []
-    below = []
+    below: list[str] = []
     for line in lines[dump_start:]:
         if line.startswith(_UNSHOWN_DUMP_PREFIXES):
             continue

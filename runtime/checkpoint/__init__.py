@@ -13,7 +13,8 @@ Begin with `manager.py`, which has the public class. `docs/checkpoint-format.md`
                        process stores it as blobs, and manifests commits the step
     saves in progress  background_saves (of this process), earlier_saves (of dead trainers),
                        identity (which rank this process is)
-    a saved step       index reads its nodes, coverage assembles chunks, and saved shows both
+    a saved step       index reads its nodes, summaries says which ranks hold which chunks,
+                       coverage assembles those, and saved shows it all
     restoring it       restoring walks the state, with objects, optimizers and positions. filling
                        plans its tensors: sources chooses their chunks, conversion and aliases
                        check them, reading copies them, and devices brings them to GPUs.

@@ -21,7 +21,7 @@ from runtime.errors import CheckpointCorrupt
 from runtime.storage.store import Store
 from runtime.transport.memory import allocate
 
-FORMAT = 3
+FORMAT = 4
 """The format in which states are saved (`docs/checkpoint-format.md`)."""
 
 BLOCK_BYTES = 1 << 20
@@ -34,12 +34,18 @@ _MAX_CORES_FOR_SERIAL_READS = 2
 
 T = TypeVar("T")
 
-CHECKSUMS: dict[int, Callable[[memoryview], bytes]] = {
-    2: lambda block: sha256(block).digest(),
+
+def _compute_fast_digest(block: memoryview) -> bytes:
     # XXH3 is as fast as memory, where SHA-256 is slower than a disk. Equal digests make ranks write
     # a blob only once, so 64 bits would be too few. The zeros keep the table's size of format 2,
     # on which programs rely that read the files without this package.
-    3: lambda block: xxh3_128_digest(block) + bytes(16),
+    return xxh3_128_digest(block) + bytes(16)
+
+
+CHECKSUMS: dict[int, Callable[[memoryview], bytes]] = {
+    2: lambda block: sha256(block).digest(),
+    3: _compute_fast_digest,
+    4: _compute_fast_digest,
 }
 """The function that computes the digest of a block, for each format that can be read."""
 
@@ -52,6 +58,11 @@ def compute_stored_size(size: int) -> int:
 def _compute_data_size(stored: int) -> int:
     """Return the size of a stored blob without the table of block digests at its end."""
     return stored - _divide_rounding_up(stored, BLOCK_BYTES + _DIGEST_BYTES) * _DIGEST_BYTES
+
+
+def make_room_for_table(data: bytes) -> memoryview:
+    """Return a copy of `data` that `seal` can turn into a stored blob."""
+    return memoryview(bytearray(data.ljust(compute_stored_size(len(data)))))
 
 
 def seal(stored: memoryview) -> str:
@@ -93,9 +104,13 @@ class BlobReader:
 
     def read_whole(self, blob: str) -> bytes:
         """Read and check all data of a blob."""
-        data = allocate(self.get_size(blob))
-        self._read_blocks(blob, 0, data)
-        return bytes(data)
+        # The data and the table are read together, since each read is a request to S3.
+        size = self.get_size(blob)
+        stored = allocate(compute_stored_size(size))
+        self._read_unchecked(blob, 0, stored)
+        self._check_table(blob, stored[size:])
+        self._check_blocks(blob, 0, stored[:size], stored[size:])
+        return bytes(stored[:size])
 
     def fetch(self, ranges: Iterable[BlobRange]) -> None:
         """Read and check the ranges, and call their callbacks on this thread, in their order.
@@ -140,8 +155,11 @@ class BlobReader:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""
         table = self._load_block_digests(blob)
         self._read_unchecked(blob, start, into)
-        for offset in range(0, len(into), BLOCK_BYTES):
-            block = into[offset : offset + BLOCK_BYTES]
+        self._check_blocks(blob, start, into, table)
+
+    def _check_blocks(self, blob: str, start: int, blocks: memoryview, table: memoryview) -> None:
+        for offset in range(0, len(blocks), BLOCK_BYTES):
+            block = blocks[offset : offset + BLOCK_BYTES]
             entry = (start + offset) // BLOCK_BYTES * _DIGEST_BYTES
             if self._checksum(block) != table[entry : entry + _DIGEST_BYTES]:
                 raise self._make_damage_error(blob, start + offset, start + offset + len(block))
@@ -153,10 +171,14 @@ class BlobReader:
             end = compute_stored_size(start)
             table = allocate(end - start)
             self._read_unchecked(blob, start, table)
-            if sha256(table).hexdigest() != blob:
-                raise self._make_damage_error(blob, start, end)
+            self._check_table(blob, table)
             self._digest_tables[blob] = table
         return self._digest_tables[blob]
+
+    def _check_table(self, blob: str, table: memoryview) -> None:
+        if sha256(table).hexdigest() != blob:
+            start = self.get_size(blob)
+            raise self._make_damage_error(blob, start, start + len(table))
 
     def _read_unchecked(self, blob: str, start: int, into: memoryview) -> None:
         """Fill `into` from a stored blob, from byte `start` on, without checking the bytes."""

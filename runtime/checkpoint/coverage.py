@@ -4,75 +4,64 @@ A chunk is a box of a tensor that lies in one run of bytes. Chunks at the same p
 to one tensor: pipeline stages and groups of experts use the same names for different ones. So
 chunks are assembled only within one mesh, and only once: where several ranks hold the same chunk,
 each is part of another copy of the tensor.
+
+Nothing here depends on a tensor's name or bytes, so one result serves all that are cut alike.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from itertools import chain
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from runtime.base.geometry import Box, Flaw, find_flaws
-from runtime.checkpoint.index import Leaf, Path, format_path
+from runtime.checkpoint.index import Path, format_path
 
 
-class TensorChunk(NamedTuple):
-    """A saved rectangular part of a tensor.
+class Sharding(NamedTuple):
+    """All that must be equal for chunks to be parts of one tensor."""
 
-    It is stored row by row in the blob with the id `blob`, from byte `at` on.
-    """
-
-    box: Box
-    blob: str
-    at: int
-
-
-class Holding(NamedTuple):
-    """The chunks of one tensor that one rank has saved. `blobs` maps blob names to ids."""
-
-    rank: int
-    leaf: Leaf
-    blobs: Mapping[str, str]
-
-    def list_chunks(self) -> tuple[TensorChunk, ...]:
-        """Return the chunks that the rank holds."""
-        chunks = []
-        for entry in self.leaf["chunks"]:
-            box = Box(tuple(entry["offset"]), tuple(entry["shape"]))
-            chunks.append(TensorChunk(box, self.blobs[entry["blob"]], entry["at"]))
-        return tuple(chunks)
-
-
-class SavedTensor(NamedTuple):
-    """One copy of a tensor, and the ranks whose chunks make it up."""
-
-    path: Path
     dtype: str
     shape: tuple[int, ...]
     mesh: str | None
     """The label of a DTensor's mesh. Plain tensors have none, nor has anything in format 2."""
+    split: tuple[int | None, ...]
+
+
+class Holding(NamedTuple):
+    """The chunks of a tensor that each of `ranks` has saved, with the same bytes as `source`."""
+
+    sharding: Sharding
+    boxes: tuple[Box, ...]
+    source: int
+    ranks: Sequence[int]
+
+
+class ChunkReference(NamedTuple):
+    """A chunk whose place is in the index of the rank `source`, as that tensor's chunk `number`."""
+
+    box: Box
+    source: int
+    number: int
+
+
+class TensorCopy(NamedTuple):
+    """One copy of a tensor, and the ranks whose chunks make it up."""
+
+    dtype: str
+    shape: tuple[int, ...]
+    mesh: str | None
     ranks: tuple[int, ...]
-    chunks: tuple[TensorChunk, ...]
-
-    @property
-    def is_sharded(self) -> bool:
-        """Return whether this was a DTensor or came in chunks, and not a rank's plain tensor."""
-        return self.mesh is not None or any(chunk.box.shape != self.shape for chunk in self.chunks)
-
-    @property
-    def storage_key(self) -> tuple[Any, ...]:
-        """Return a key that is equal for tensors which are stored once, such as tied weights."""
-        return self.dtype, self.shape, self.chunks
+    chunks: tuple[ChunkReference, ...]
 
     def find_flaw(self) -> Flaw | None:
         """Return an element that no chunk covers, else one that several cover, else None."""
         return _find_gap_or_overlap(self.shape, tuple(chunk.box for chunk in self.chunks))
 
-    def describe(self, flaw: Flaw) -> str:
-        """Describe a gap or an overlap in this tensor for the user."""
-        subject = f"{format_path(self.path)} of shape {list(self.shape)}"
+    def describe(self, path: Path, flaw: Flaw) -> str:
+        """Describe a gap or an overlap in the tensor at `path` for the user."""
+        subject = f"{format_path(path)} of shape {list(self.shape)}"
         if flaw.times:
             return f"the shards of {subject} overlap at element {list(flaw.element)}"
         return (
@@ -80,66 +69,68 @@ class SavedTensor(NamedTuple):
             f"{list(flaw.element)}. Every rank of a DTensor's mesh must save it, under the same key"
         )
 
+    def select_chunks(self, boxes: Sequence[Box]) -> tuple[ChunkReference, ...]:
+        """Return the chunks that reach into any of `boxes`."""
+        return tuple(chunk for chunk in self.chunks if any(map(chunk.box.intersect, boxes)))
 
-def assemble(path: Path, holdings: Iterable[Holding]) -> list[SavedTensor]:
-    """Combine the chunks that the ranks have saved at `path` into copies of the tensor.
+
+def assemble(holdings: Iterable[Holding]) -> list[TensorCopy]:
+    """Combine the chunks that the ranks have saved at one path into copies of the tensor.
 
     The copies are sorted by their lowest rank.
     """
-    groups = defaultdict[Any, list[Holding]](list)
+    by_sharding = defaultdict[Sharding, list[Holding]](list)
     for holding in holdings:
-        leaf = holding.leaf
-        dtype_and_shape = (leaf["dtype"], *leaf["shape"])
-        sharding = (leaf.get("mesh"), tuple(leaf.get("split", ())))
-        groups[dtype_and_shape, sharding].append(holding)
+        by_sharding[holding.sharding].append(holding)
 
     copies = []
-    for group in groups.values():
-        copies += _assemble_tensor_copies(path, group)
+    for sharding, group in by_sharding.items():
+        copies += _assemble_tensor_copies(sharding, group)
     return sorted(copies, key=lambda copy: copy.ranks[0])
 
 
-def find_fault(holdings: Mapping[Path, list[Holding]]) -> str | None:
-    """Describe a tensor of a step that cannot be assembled, or return None if all can."""
-    for path, path_holdings in holdings.items():
-        for copy in assemble(path, path_holdings):
-            flaw = copy.find_flaw()
-            # Without a mesh, shards that overlap may be those of different stages.
-            if flaw is not None and (flaw.times == 0 or copy.mesh is not None):
-                return copy.describe(flaw)
+def find_flawed_copy(holdings: Iterable[Holding]) -> tuple[TensorCopy, Flaw] | None:
+    """Return a copy that cannot be assembled, with its flaw, or None if all can."""
+    for copy in assemble(holdings):
+        flaw = copy.find_flaw()
+        # Without a mesh, shards that overlap may be those of different stages.
+        if flaw is not None and (flaw.times == 0 or copy.mesh is not None):
+            return copy, flaw
     return None
 
 
-@lru_cache(maxsize=64)  # most tensors of a model are cut in the same few ways
+@lru_cache(maxsize=64)  # replicas, and an optimizer's states, are cut in the same few ways
 def _find_gap_or_overlap(shape: tuple[int, ...], boxes: tuple[Box, ...]) -> Flaw | None:
     return min(find_flaws(Box.whole(shape), boxes), key=lambda flaw: flaw.times, default=None)
 
 
-def _assemble_tensor_copies(path: Path, group: list[Holding]) -> list[SavedTensor]:
-    """Combine the ranks' chunks of one dtype, shape and mesh into copies of the tensor."""
-    leaf = group[0].leaf
-    shape = tuple(leaf["shape"])
+def _assemble_tensor_copies(sharding: Sharding, group: list[Holding]) -> list[TensorCopy]:
+    """Combine the ranks' chunks of one sharding into copies of the tensor."""
+    holding_by_rank = {rank: holding for holding in group for rank in holding.ranks}
 
-    def make_copy(shards: list[tuple[int, tuple[TensorChunk, ...]]]) -> SavedTensor:
-        ranks = tuple(sorted(rank for rank, _ in shards))
-        chunks = tuple(sorted(chain.from_iterable(rank_chunks for _, rank_chunks in shards)))
-        return SavedTensor(path, leaf["dtype"], shape, leaf.get("mesh"), ranks, chunks)
+    def make_copy(ranks: list[int]) -> TensorCopy:
+        chunks = []
+        for rank in ranks:
+            holding = holding_by_rank[rank]
+            for number, box in enumerate(holding.boxes):
+                chunks.append(ChunkReference(box, holding.source, number))
+        dtype, shape, mesh, _ = sharding
+        return TensorCopy(dtype, shape, mesh, tuple(sorted(ranks)), tuple(sorted(chunks)))
 
     # Group the ranks by the boxes that they hold.
-    holders = defaultdict[tuple[Box, ...], list[tuple[int, tuple[TensorChunk, ...]]]](list)
-    for holding in group:
-        chunks = holding.list_chunks()
-        holders[tuple(chunk.box for chunk in chunks)].append((holding.rank, chunks))
+    holders = defaultdict[tuple[Box, ...], list[int]](list)
+    for rank in sorted(holding_by_rank):
+        holders[holding_by_rank[rank].boxes].append(rank)
 
     empty = holders.pop((), [])
     if not holders:
         return [make_copy(empty)]
     # Each rank that holds the whole tensor has a copy of its own.
-    copies = [make_copy([shard]) for shard in holders.pop((Box.whole(shape),), [])]
+    copies = [make_copy([rank]) for rank in holders.pop((Box.whole(sharding.shape),), [])]
 
     # In a mesh, the n-th holders of all shards differ only in the coordinates that shard.
     copy_count = max(map(len, holders.values()), default=0)
     for number in range(copy_count):
-        shards = [replicas[number % len(replicas)] for replicas in holders.values()]
-        copies.append(make_copy(shards))
+        ranks = [replicas[number % len(replicas)] for replicas in holders.values()]
+        copies.append(make_copy(ranks))
     return copies

@@ -41,7 +41,7 @@ from torch.futures import Future
 from runtime.base.geometry import Box
 from runtime.base.local_shards import LocalShard, is_sharded
 from runtime.checkpoint import lone_shards, manifests
-from runtime.checkpoint.blobs import compute_stored_size, seal
+from runtime.checkpoint.blobs import make_room_for_table, seal
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.devices import LiveValue
 from runtime.checkpoint.index import DICTS, INDEX, Path, open_node
@@ -138,7 +138,6 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
             blobs = {
                 name: memory[offset : offset + size]
                 for name, (offset, size) in snapshot.blobs.items()
-                if not name.endswith(INDEX)
             }
             written = self._write_part(rank, blobs)
         result = WriteResult(MetadataIndex(""), snapshot.size, (snapshot.tree, written))
@@ -163,9 +162,8 @@ class DcpWriter(_NoCheckpointId, StorageWriter):
         paths = metadata.planner_data or {name: (name,) for name in nodes}
         tree = _build_index_from_paths({paths[name]: nodes[name] for name in paths})
         index = json.dumps(tree).encode()
-        with_space_for_table = bytearray(index.ljust(compute_stored_size(len(index))))
         # The index has a file of its own, as if one more rank had written it.
-        written |= self._write_part(len(results), {INDEX: memoryview(with_space_for_table)})
+        written |= self._write_part(len(results), {INDEX: make_room_for_table(index)})
 
         manifest = {
             "step": self._step,

@@ -12,14 +12,13 @@ import torch
 from runtime.base.tensor_names import PEFT_PREFIX, PLAIN_FLOATS, name_dtype
 from runtime.checkpoint import safetensors_files
 from runtime.checkpoint.catalog import Catalog
-from runtime.checkpoint.coverage import SavedTensor
 from runtime.checkpoint.devices import LiveValue
 from runtime.checkpoint.index import DICTS, Path, format_path, open_node, walk
 from runtime.checkpoint.output import replace_atomically
 from runtime.checkpoint.reading import read_whole
 from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.safetensors_files import LazyTensor
-from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.saved import SavedStep, SavedTensor
 from runtime.errors import CheckpointError, MisuseError, join_names
 
 log = logging.getLogger(__name__)

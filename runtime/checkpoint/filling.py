@@ -16,12 +16,11 @@ from runtime.base.tensor_names import get_dtype
 from runtime.checkpoint import aliases, optimizers
 from runtime.checkpoint.blobs import BlobRange
 from runtime.checkpoint.conversion import Conversion
-from runtime.checkpoint.coverage import TensorChunk
 from runtime.checkpoint.devices import DeviceMemory, LiveValue, can_be_filled
 from runtime.checkpoint.index import Leaf, MisfitError, Path, format_path
 from runtime.checkpoint.optimizers import ParameterTarget
 from runtime.checkpoint.reading import list_shard_ranges
-from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.saved import SavedStep, TensorChunk
 from runtime.checkpoint.sources import ChunkChooser
 from runtime.checkpoint.tensors import shard_of
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import pathlib
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib import import_module
 from typing import Any
 
@@ -33,7 +33,6 @@ ARRAYS = ("array", "scalar", "bytes")
 """The kinds of nodes that are read as arrays of numpy."""
 SCALARS = frozenset((int, float, bool, str, type(None)))
 """The types whose values stand for themselves in an index."""
-_CONTAINER_KINDS = (*DICTS, "list", "tuple", "deque")
 
 _TEXT_PARSERS_BY_KIND: dict[str, Callable[[str], Any]] = {
     "base64": base64.b64decode,
@@ -126,14 +125,32 @@ def is_flat_list(node: Any) -> bool:
     return isinstance(node, list) and SCALARS.issuperset(map(type, node))
 
 
-def walk(node: Any, path: Path = ()) -> Iterator[tuple[Path, dict[str, Any]]]:
+def decode_path(keys: Iterable[Any]) -> Path:
+    """Decode a path whose keys are nodes."""
+    return tuple(map(decode_key, keys))
+
+
+def walk(node: Any) -> Iterator[tuple[Path, dict[str, Any]]]:
     """Yield the nodes that are JSON objects with their paths, each before its children."""
-    if is_flat_list(node):
-        return
+    for keys, found in walk_encoded(node):
+        yield decode_path(keys), found
+
+
+def walk_encoded(
+    node: Any, keys: tuple[Any, ...] = ()
+) -> Iterator[tuple[tuple[Any, ...], dict[str, Any]]]:
+    """Walk like `walk`, but leave the keys of each path as nodes, which JSON can hold."""
+    children: Iterable[Any] = ()
     if isinstance(node, dict):
-        yield path, node
-    kind, content = open_node(node)
-    if kind in _CONTAINER_KINDS:
-        for key, item in content.items():
-            if type(item) not in SCALARS:
-                yield from walk(item, (*path, key))
+        yield keys, node
+        kind, content = next(iter(node.items()))
+        if kind in DICTS:
+            children = content
+        elif kind in ("tuple", "deque") and not is_flat_list(content):
+            children = enumerate(content)
+    elif isinstance(node, list) and not is_flat_list(node):
+        children = enumerate(node)
+
+    for key, item in children:
+        if type(item) not in SCALARS:
+            yield from walk_encoded(item, (*keys, key))

@@ -9,7 +9,7 @@ A checkpoint of bytes is one file for each rank (`docs/checkpoint-format.md`):
 
 A checkpoint of a state is a folder of parts and a manifest:
 
-    checkpoint-<step>.<token>.parts/rank<k>.bin
+    checkpoint-<step>.<token>.parts/rank<k>.bin   the last of several has the step's summary
     checkpoint-<step>.manifest.json
 
 `role_folders.py` adds `.role` and `role=<role>/`. All other names belong to the user.

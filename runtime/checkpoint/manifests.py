@@ -15,15 +15,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import cache, partial
 from hashlib import sha256
-from typing import Any
+from typing import Any, NamedTuple
 
 from runtime.base.serial import map_on_threads
 from runtime.checkpoint import retention
-from runtime.checkpoint.blobs import CHECKSUMS, FORMAT
+from runtime.checkpoint.blobs import CHECKSUMS, FORMAT, make_room_for_table, seal
 from runtime.checkpoint.layout import MANIFEST_NAME, PARTS_FOLDER_NAME, name_manifest, name_part
 from runtime.checkpoint.saved import SavedStep
 from runtime.errors import CheckpointCorrupt, CheckpointError
-from runtime.storage.store import Store, map_small_reads
+from runtime.storage.store import Store, map_small_reads, put
 
 log = logging.getLogger(__name__)
 
@@ -77,8 +77,16 @@ def compute_part_sizes(manifest: Mapping[str, Any]) -> Counter[str]:
     return sizes
 
 
-def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -> int:
-    """Commit a step by writing its manifest, and return how many old steps have expired.
+class CommittedStep(NamedTuple):
+    """The result of a commit."""
+
+    size: int
+    """The bytes in all of the step's parts."""
+    expired_count: int
+
+
+def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -> CommittedStep:
+    """Commit a step by writing its summary and its manifest, and remove the expired steps.
 
     The ranks' parts must be durable already. An earlier step of the same number is replaced. After
     a `CheckpointError` there is no new manifest; after an `OSError` that is not known.
@@ -91,9 +99,11 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
     if len(manifest["ranks"]) > 1:
         # This comes first, or a part on another host's disk would be reported as damaged.
         _check_parts(store, manifest)
-        fault = SavedStep(store, manifest).find_fault()
+        saved = SavedStep(store, manifest)
+        fault = saved.find_fault()
         if fault is not None:
             raise CheckpointError(fault, step)
+        manifest = _store_summary(store, manifest, saved.summary_text)
     _publish_manifest(store, manifest)
     generations[step] = generation
 
@@ -112,7 +122,20 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
             for expired_step in expired:
                 store.remove(name_manifest(expired_step))
     remove_orphaned_parts(store, lambda other: other in (step, *expired))
-    return len(expired)
+    return CommittedStep(compute_part_sizes(manifest).total(), len(expired))
+
+
+def _store_summary(store: Store, manifest: Mapping[str, Any], summary: bytes) -> dict[str, Any]:
+    """Write a step's summary as the part of one more rank, and return the manifest that names it.
+
+    It is not in the manifest itself, since only a restore in another layout needs to read it.
+    """
+    stored = make_room_for_table(summary)
+    blob = seal(stored)
+    rank = len(manifest["ranks"])
+    put(store.open_subfolder(manifest["folder"]), name_part(rank), [stored])
+    extents = {**manifest["blobs"], blob: [[rank, 0, len(stored)]]}
+    return {**manifest, "blobs": extents, "summary": blob}
 
 
 def _publish_manifest(store: Store, manifest: Mapping[str, Any]) -> None:

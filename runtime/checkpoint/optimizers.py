@@ -39,7 +39,7 @@ class ParameterTarget(NamedTuple):
     """The entries that must have the parameter's shape."""
     is_cast: bool
     """True if loading converts those entries to the parameter's dtype."""
-    find_ranks: Callable[[], set[int]] | None
+    find_ranks: Callable[[], frozenset[int]] | None
     """A function that finds the ranks which saved the same parameters, if names can tell."""
 
 
@@ -52,7 +52,7 @@ class SavedOptimizer(NamedTuple):
     """The keys of its `state`. `torch.distributed.checkpoint` has made text of them."""
     parameters: list[list[str | None]]
     """For each group, the names of its parameters in the saved state. Empty if none had one."""
-    find_ranks: Callable[[], set[int]]
+    find_ranks: Callable[[], frozenset[int]]
     """A function that finds the ranks which saved the same `parameters`."""
 
 

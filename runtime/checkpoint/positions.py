@@ -15,8 +15,8 @@ from runtime.checkpoint.index import Path, decode_inline_value, open_node, walk
 
 def is_position(node: dict[str, Any]) -> bool:
     """Return whether a node of an index is the saved read position of an ordered dataset."""
-    # The length spares large dicts from being decoded.
-    if "dict" not in node or len(node["dict"]) > 32:
+    # The length spares most dicts from being decoded.
+    if "dict" not in node or not len(POSITION_KEYS) <= len(node["dict"]) <= 32:
         return False
     _, entries = open_node(node)
     return POSITION_KEYS.issubset(entries) and bool(entries["mode"] == "ordered")

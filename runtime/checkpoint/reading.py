@@ -14,8 +14,7 @@ from runtime.base.geometry import Box
 from runtime.base.local_shards import LocalShard
 from runtime.checkpoint import blobs
 from runtime.checkpoint.blobs import BlobRange
-from runtime.checkpoint.coverage import SavedTensor, TensorChunk
-from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.saved import SavedStep, SavedTensor, TensorChunk
 
 PutValues = Callable[[Any, Any], object]
 """A function that takes a view of a shard and its saved values, valid only during the call."""

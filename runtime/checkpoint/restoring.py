@@ -313,7 +313,7 @@ class StateRestorer:
             groups=[open_node(group)[1] for group in content["param_groups"]],
             state_keys=list(open_node(content.get("state", []))[1]),
             parameters=parameters,
-            find_ranks=cache(lambda: self._step.find_optimizer_ranks(path, parameters)),
+            find_ranks=cache(lambda: self._step.summary.find_optimizer_ranks(path, parameters)),
         )
 
         names = defaultdict[Any, set[str]](set)

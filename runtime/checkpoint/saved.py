@@ -1,4 +1,8 @@
-"""Find out what the ranks have saved in one step. This imports neither torch nor numpy."""
+"""Find out what the ranks have saved in one step. This imports neither torch nor numpy.
+
+The step's summary answers each question about all ranks. A rank's index is read only to learn
+where its chunks lie.
+"""
 
 from __future__ import annotations
 
@@ -6,33 +10,63 @@ import json
 import logging
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import cached_property
 from hashlib import sha256
 from typing import Any, NamedTuple
 
 from runtime.base.geometry import Box
 from runtime.base.serial import map_on_threads
-from runtime.checkpoint import blobs, coverage, positions
+from runtime.checkpoint import blobs, coverage
 from runtime.checkpoint.blobs import BlobReader
-from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
-from runtime.checkpoint.index import INDEX, LOCATED, Leaf, Path, format_path, walk
-from runtime.errors import CheckpointError
+from runtime.checkpoint.coverage import ChunkReference, TensorCopy
+from runtime.checkpoint.index import INDEX, Leaf, Path, format_path, walk
+from runtime.checkpoint.summaries import (
+    GEOMETRIES,
+    NAMES,
+    Groups,
+    Summary,
+    SummaryMerger,
+    summarize_index,
+)
+from runtime.errors import CheckpointCorrupt, CheckpointError
 from runtime.storage.store import Store
 
 log = logging.getLogger(__name__)
 
-_INDEX_READER_THREADS = 8
+_READER_THREADS = 8
 
 
-class _IndexOutline(NamedTuple):
-    """The parts of one rank's index that other ranks need to know."""
+class TensorChunk(NamedTuple):
+    """A saved rectangular part of a tensor.
 
-    tensors: dict[Path, Leaf]
-    parameters: dict[Path, Any]
-    """The names of each optimizer's parameters."""
-    positions: dict[Path, Any]
-    """The nodes that are positions in datasets."""
+    It is stored row by row in the blob with the id `blob`, from byte `at` on.
+    """
+
+    box: Box
+    blob: str
+    at: int
+
+
+class SavedTensor(NamedTuple):
+    """A `TensorCopy` at one path, with the places of all its chunks."""
+
+    path: Path
+    dtype: str
+    shape: tuple[int, ...]
+    mesh: str | None
+    ranks: tuple[int, ...]
+    chunks: tuple[TensorChunk, ...]
+
+    @property
+    def is_sharded(self) -> bool:
+        """Return whether this was a DTensor or came in chunks, and not a rank's plain tensor."""
+        return self.mesh is not None or any(chunk.box.shape != self.shape for chunk in self.chunks)
+
+    @property
+    def storage_key(self) -> tuple[Any, ...]:
+        """Return a key that is equal for tensors which are stored once, such as tied weights."""
+        return self.dtype, self.shape, self.chunks
 
 
 class SavedStep:
@@ -44,44 +78,43 @@ class SavedStep:
         self.blobs = BlobReader(store, manifest)
         self.ranks: list[Mapping[str, str]] = manifest["ranks"]
         """For each rank that saved, the ids of its blobs by name."""
-        self._index_outlines: dict[str, _IndexOutline] = {}
+        self._summary_blob: str | None = manifest.get("summary")
+        self._leaves_by_index: dict[str, dict[Path, Leaf]] = {}
+        self._chunks_by_rank: dict[int, dict[Path, tuple[TensorChunk, ...]]] = {}
+        self._paths: dict[Path, Path] = {}
+        self._boxes: dict[Box, Box] = {}
+        """Many tensors repeat a box, as many indexes do a path. Each is kept only once."""
         self._chunk_digests: dict[tuple[str, int, int], bytes] = {}
         self._has_warned_of_offsets = False
 
+    # All ranks, by the summary
+
+    @cached_property
+    def summary_text(self) -> bytes:
+        """Return the summary that the commit has stored, or else make it."""
+        if self._summary_blob is not None:
+            return self.blobs.read_whole(self._summary_blob)
+        if all(GEOMETRIES in ids for ids in self.ranks):
+            return self._merge_summaries_of_ranks()
+        return self._summarize_indexes()
+
+    @cached_property
+    def summary(self) -> Summary:
+        """Return the parsed summary."""
+        return Summary(self.summary_text)
+
     def find_fault(self) -> str | None:
-        """Describe a tensor whose chunks do not cover it exactly once, from the indexes alone."""
-        # Ranks with equal indexes hold the same boxes, so one of them stands for all.
-        one_of_each = {ids[INDEX]: rank for rank, ids in enumerate(self.ranks)}
-        return coverage.find_fault(self._collect_holdings(sorted(one_of_each.values())))
+        """Describe a tensor whose chunks do not cover it exactly once, or return None."""
+        return self.summary.find_fault()
 
-    def list_tensors(self, prefix: Path = ()) -> dict[Path, list[SavedTensor]]:
-        """Return the different tensors that the ranks have saved at each path below `prefix`.
+    def list_copies(
+        self, path: Path, groups: Groups, ranks: frozenset[int] | None = None
+    ) -> list[TensorCopy]:
+        """Return the copies that all ranks, or `ranks`, have saved of a tensor in `groups`.
 
-        Equal replicas count once. Raises `CheckpointError` for a tensor that is not covered.
+        Warns once, of `path`, if their chunks may have been saved with wrong offsets.
         """
-        by_path = {}
-        for path in self._holdings:
-            if path[: len(prefix)] != prefix:
-                continue
-            different: list[SavedTensor] = []
-            for copy in self.list_copies(path):
-                if any(self.are_equal(copy, known) for known in different):
-                    continue
-                flaw = copy.find_flaw()
-                if flaw is not None:
-                    message = f"step {self.number} in {self.path}: {copy.describe(flaw)}"
-                    raise CheckpointError(message, self.number)
-                different.append(copy)
-            by_path[path] = different
-        return by_path
-
-    def list_copies(self, path: Path, ranks: set[int] | None = None) -> list[SavedTensor]:
-        """Return the copies of the tensor at `path` that all ranks, or `ranks`, have saved.
-
-        Warns once if their chunks may have been saved with wrong offsets.
-        """
-        holdings = self._holdings.get(path, [])
-        if not self._has_warned_of_offsets and any(map(_may_be_misplaced, holdings)):
+        if not self._has_warned_of_offsets and self.summary.may_be_misplaced(groups):
             self._has_warned_of_offsets = True
             log.warning(
                 "step %d: the rows of %s are in a wrong order here, if an earlier version saved "
@@ -90,48 +123,43 @@ class SavedStep:
                 self.number,
                 format_path(path),
             )
-        if ranks is not None:
-            holdings = [holding for holding in holdings if holding.rank in ranks]
-        return coverage.assemble(path, holdings)
+        holdings = []
+        for holding in self.summary.list_holdings(groups):
+            wanted = [rank for rank in holding.ranks if ranks is None or rank in ranks]
+            if wanted:
+                holdings.append(holding._replace(ranks=wanted))
+        return coverage.assemble(holdings)
 
-    def are_equal(self, first: SavedTensor, second: SavedTensor, boxes: Iterable[Box] = ()) -> bool:
-        """Return whether two copies have the same chunks with the same bytes.
+    def list_tensors(self, prefix: Path = ()) -> dict[Path, list[SavedTensor]]:
+        """Return the different tensors that the ranks have saved at each path below `prefix`.
 
-        With `boxes`, only the chunks that reach into them count. Bytes are read only where the
-        copies lie in different blobs, and only up to the first chunk that differs.
+        Equal replicas count once. Raises `CheckpointError` for a tensor that is not covered.
         """
-        if (first.dtype, first.shape) != (second.dtype, second.shape):
-            return False
-        if first.chunks == second.chunks:
-            return True
-        boxes = list(boxes) or [Box.whole(first.shape)]
-        our_chunks = select_chunks(first.chunks, boxes)
-        their_chunks = select_chunks(second.chunks, boxes)
-        if [chunk.box for chunk in our_chunks] != [chunk.box for chunk in their_chunks]:
-            return False
-        return all(
-            our_chunk == their_chunk
-            or self._hash_chunk(our_chunk, first.dtype)
-            == self._hash_chunk(their_chunk, first.dtype)
-            for our_chunk, their_chunk in zip(our_chunks, their_chunks, strict=True)
-        )
-
-    def find_optimizer_ranks(self, path: Path, parameters: Any) -> set[int]:
-        """Return the ranks whose optimizer at `path` was saved for parameters of these names."""
-        return {
-            rank
-            for rank, outline in enumerate(self._all_outlines)
-            if outline.parameters.get(path) == parameters
-        }
+        groups_by_path = self.summary.map_all_paths()
+        copies_by_groups: dict[Groups, list[TensorCopy]] = {}
+        by_path = {}
+        for path in self._list_paths_in_saved_order():
+            if path[: len(prefix)] != prefix:
+                continue
+            groups = groups_by_path[path]
+            if groups not in copies_by_groups:
+                copies_by_groups[groups] = _drop_replicas(self.list_copies(path, groups))
+            by_path[path] = self._list_different_tensors(path, copies_by_groups[groups])
+        return by_path
 
     def find_ranks_with(self, paths: set[Path]) -> list[int]:
         """Return the ranks that have saved tensors at all of `paths`."""
-        outlines = enumerate(self._all_outlines)
-        return [rank for rank, outline in outlines if paths <= outline.tensors.keys()]
+        groups_by_path = self.summary.map_all_paths()
+        ranks = set(range(len(self.ranks)))
+        for groups in {groups_by_path.get(path, ()) for path in paths}:
+            ranks &= self.summary.list_ranks(groups)
+        return sorted(ranks)
 
     def list_positions(self, path: Path) -> list[Any]:
         """Return the nodes of all ranks that have saved a position in a dataset at `path`."""
-        return [each.positions[path] for each in self._all_outlines if path in each.positions]
+        return self.summary.list_positions(path)
+
+    # Single ranks, by their indexes
 
     def read_index(self, rank: int) -> Any:
         """Read one rank's index."""
@@ -143,46 +171,121 @@ class SavedStep:
 
     def read_leaves(self, rank: int) -> Mapping[Path, Leaf]:
         """Return the descriptions of one rank's tensors by their paths."""
-        self._read_index_outlines([rank])
-        return self._index_outlines[self.ranks[rank][INDEX]].tensors
+        index = self.ranks[rank][INDEX]
+        if index not in self._leaves_by_index:
+            self._leaves_by_index[index] = _find_leaves(self.read_index(rank))
+        return self._leaves_by_index[index]
 
-    @cached_property
-    def _all_outlines(self) -> list[_IndexOutline]:
-        self._read_index_outlines(range(len(self.ranks)))
-        return [self._index_outlines[ids[INDEX]] for ids in self.ranks]
+    def list_chunks(self, rank: int, leaf: Leaf) -> tuple[TensorChunk, ...]:
+        """Return the chunks of a leaf in the index of `rank`."""
+        chunks = []
+        for entry in leaf["chunks"]:
+            box = Box(tuple(entry["offset"]), tuple(entry["shape"]))
+            box = self._boxes.setdefault(box, box)
+            chunks.append(TensorChunk(box, self.ranks[rank][entry["blob"]], entry["at"]))
+        return tuple(chunks)
 
-    @cached_property
-    def _holdings(self) -> dict[Path, list[Holding]]:
-        return self._collect_holdings(range(len(self.ranks)))
+    def locate_chunks(
+        self, path: Path, references: Sequence[ChunkReference]
+    ) -> tuple[TensorChunk, ...]:
+        """Return where chunks of the tensor at `path` lie. This reads their sources' indexes."""
+        self._read_chunks_of_ranks({reference.source for reference in references})
+        located = []
+        for box, source, number in references:
+            chunks = self._chunks_by_rank[source].get(path, ())
+            if number >= len(chunks) or chunks[number].box != box:
+                raise CheckpointCorrupt(
+                    f"step {self.number} in {self.path}: its summary and the index of rank "
+                    f"{source} disagree on {format_path(path)}",
+                    self.number,
+                )
+            located.append(chunks[number])
+        return tuple(located)
 
-    def _collect_holdings(self, ranks: Iterable[int]) -> dict[Path, list[Holding]]:
-        ranks = list(ranks)
-        self._read_index_outlines(ranks)
-        holdings = defaultdict[Path, list[Holding]](list)
-        for rank in ranks:
-            ids = self.ranks[rank]
-            for path, leaf in self._index_outlines[ids[INDEX]].tensors.items():
-                holdings[path].append(Holding(rank, leaf, ids))
-        return dict(holdings)
+    def are_equal(
+        self, dtype: str, first: Sequence[TensorChunk], second: Sequence[TensorChunk]
+    ) -> bool:
+        """Return whether two lists of chunks have the same boxes with the same bytes.
 
-    def _read_index_outlines(self, ranks: Iterable[int]) -> None:
-        """Read the indexes of `ranks`, in parallel, unless they have been read before."""
-        unread = list({self.ranks[rank][INDEX] for rank in ranks} - self._index_outlines.keys())
-        if not unread:
-            return
-        texts = map_on_threads(
-            self.blobs.read_whole, unread, min(_INDEX_READER_THREADS, len(unread))
+        Bytes are read only where the chunks lie apart, and only up to the first that differs.
+        """
+        if [chunk.box for chunk in first] != [chunk.box for chunk in second]:
+            return False
+        return all(
+            ours == theirs or self._hash_chunk(ours, dtype) == self._hash_chunk(theirs, dtype)
+            for ours, theirs in zip(first, second, strict=True)
         )
-        for blob, text in zip(unread, texts, strict=True):
-            outline = _IndexOutline({}, {}, {})
-            for path, node in walk(json.loads(text)):
-                if "tensor" in node:
-                    outline.tensors[path] = node["tensor"]
-                elif "parameters" in node:
-                    outline.parameters[path] = node["parameters"]
-                elif positions.is_position(node):
-                    outline.positions[path] = node
-            self._index_outlines[blob] = outline
+
+    def _merge_summaries_of_ranks(self) -> bytes:
+        """Make the summary from the ranks' geometries and names."""
+        merger = SummaryMerger(self.ranks)
+        names = list(dict.fromkeys(ids[NAMES] for ids in self.ranks))
+        lines = map(merger.split_names, self._read_blobs(names))
+        lines_by_blob = dict(zip(names, lines, strict=True))
+
+        alike = self._group_ranks_by_blobs(GEOMETRIES, NAMES)
+        texts = self._read_blobs([self.ranks[ranks[0]][GEOMETRIES] for ranks in alike])
+        for ranks, geometries in zip(alike, texts, strict=True):
+            merger.add(ranks, geometries, lines_by_blob[self.ranks[ranks[0]][NAMES]])
+        return merger.finish()
+
+    def _summarize_indexes(self) -> bytes:
+        """Make the summary of a single rank, or of format 2 or 3, from one index at a time."""
+        merger = SummaryMerger(self.ranks)
+        alike = self._group_ranks_by_blobs(INDEX)
+        texts = self._read_blobs([self.ranks[ranks[0]][INDEX] for ranks in alike])
+        for ranks, index in zip(alike, texts, strict=True):
+            summarized = summarize_index(json.loads(index))
+            merger.add(ranks, summarized[GEOMETRIES], merger.split_names(summarized[NAMES]))
+        return merger.finish()
+
+    def _group_ranks_by_blobs(self, *names: str) -> list[list[int]]:
+        """Return the lists of ranks whose blobs of these names are equal."""
+        ranks_by_ids = defaultdict[tuple[str, ...], list[int]](list)
+        for rank, ids in enumerate(self.ranks):
+            ranks_by_ids[tuple(ids[name] for name in names)].append(rank)
+        return list(ranks_by_ids.values())
+
+    def _read_blobs(self, ids: list[str]) -> Iterator[bytes]:
+        """Yield the data of the blobs in their order, and read ahead on threads."""
+        if len(ids) <= 1:
+            return map(self.blobs.read_whole, ids)
+        return map_on_threads(self.blobs.read_whole, ids, min(_READER_THREADS, len(ids)))
+
+    def _read_chunks_of_ranks(self, ranks: Iterable[int]) -> None:
+        """Read the chunks of all tensors of `ranks`, unless they have been read before."""
+        unread = [rank for rank in ranks if rank not in self._chunks_by_rank]
+        texts = self._read_blobs([self.ranks[rank][INDEX] for rank in unread])
+        for rank, index in zip(unread, texts, strict=True):
+            chunks_by_path = {}
+            for path, leaf in _find_leaves(json.loads(index)).items():
+                chunks_by_path[self._paths.setdefault(path, path)] = self.list_chunks(rank, leaf)
+            self._chunks_by_rank[rank] = chunks_by_path
+
+    def _list_paths_in_saved_order(self) -> list[Path]:
+        """Return the paths of all tensors, in the order of the first ranks that have them."""
+        ranks = self.summary.list_first_ranks()
+        self._read_chunks_of_ranks(ranks)
+        return list(dict.fromkeys(path for rank in ranks for path in self._chunks_by_rank[rank]))
+
+    def _list_different_tensors(self, path: Path, copies: list[TensorCopy]) -> list[SavedTensor]:
+        """Locate the copies at `path`, and return those whose values differ from all before."""
+        different: list[SavedTensor] = []
+        for copy in copies:
+            chunks = self.locate_chunks(path, copy.chunks)
+            if any(
+                (known.dtype, known.shape) == (copy.dtype, copy.shape)
+                and self.are_equal(copy.dtype, chunks, known.chunks)
+                for known in different
+            ):
+                continue
+            flaw = copy.find_flaw()
+            if flaw is not None:
+                message = f"step {self.number} in {self.path}: {copy.describe(path, flaw)}"
+                raise CheckpointError(message, self.number)
+            tensor = SavedTensor(path, copy.dtype, copy.shape, copy.mesh, copy.ranks, chunks)
+            different.append(tensor)
+        return different
 
     def _hash_chunk(self, chunk: TensorChunk, dtype: str) -> bytes:
         """Return a digest of a chunk's bytes. They are read only once."""
@@ -195,18 +298,16 @@ class SavedStep:
         return self._chunk_digests[key]
 
 
-def select_chunks(chunks: Iterable[TensorChunk], boxes: list[Box]) -> list[TensorChunk]:
-    """Return the saved chunks of a tensor that overlap any of the regions in `boxes`."""
-    return [chunk for chunk in chunks if any(chunk.box.intersect(box) for box in boxes)]
+def _find_leaves(tree: Any) -> dict[Path, Leaf]:
+    return {path: node["tensor"] for path, node in walk(tree) if "tensor" in node}
 
 
-def _may_be_misplaced(holding: Holding) -> bool:
-    """Return whether an earlier version has saved this as interleaved, and as cut twice."""
-    leaf = holding.leaf
-    if len(leaf["chunks"]) < 2 or LOCATED in leaf:
-        return False
-    dims = [dim for dim in leaf.get("split", ()) if dim is not None]
-    return len(set(dims)) < len(dims)
+def _drop_replicas(copies: list[TensorCopy]) -> list[TensorCopy]:
+    """Keep the first of the copies that refer to the same chunks."""
+    firsts: dict[tuple[Any, ...], TensorCopy] = {}
+    for copy in copies:
+        firsts.setdefault((copy.dtype, copy.shape, copy.chunks), copy)
+    return list(firsts.values())
 
 
 def _get_element_size(dtype: str) -> int:

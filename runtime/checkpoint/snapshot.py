@@ -34,6 +34,7 @@ from runtime.base.tensor_names import name_dtype
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.blobs import compute_stored_size
 from runtime.checkpoint.index import INDEX, LOCATED, Path, format_path
+from runtime.checkpoint.summaries import summarize_index
 from runtime.checkpoint.tensors import list_parts, shard_of
 from runtime.errors import MisuseError
 
@@ -90,6 +91,7 @@ class Snapshot:
     """The layout of one rank's state in memory. Nothing is copied before `copy_into`.
 
     The constructor raises `MisuseError` for what cannot be saved. `prefix` begins each blob's name.
+    With one, the state is only a piece of what is saved, and the caller stores the index.
     """
 
     def __init__(self, state: Any, prefix: str = "") -> None:
@@ -115,8 +117,10 @@ class Snapshot:
         except RecursionError:
             raise MisuseError("the state contains itself, or is nested too deeply") from None
         self._record_optimizer_parameter_names()
-        index = json.dumps(self.tree, separators=(",", ":")).encode()
-        self._assign_blob_offset(prefix + INDEX, np.frombuffer(index, np.uint8))
+        if not prefix:
+            index = json.dumps(self.tree, separators=(",", ":")).encode()
+            for name, text in {**summarize_index(self.tree), INDEX: index}.items():
+                self._assign_blob_offset(name, np.frombuffer(text, np.uint8))
 
         # Now that their sizes are known, lay the blobs out one after the other.
         self.blobs: dict[str, tuple[int, int]] = {}

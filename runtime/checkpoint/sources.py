@@ -3,20 +3,93 @@
 With the layout that saved, a rank reads back what it wrote. With another one it needs chunks of
 other ranks, and takes them all from one copy of the tensor. If the ranks saved different tensors
 at that path, as pipeline stages do, it must be known which one is meant.
+
+All work that grows with the number of ranks is done once for the tensors that were saved alike.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import Any
+from functools import cached_property
+from typing import Any, NamedTuple
 
 from runtime.base.geometry import Box, find_flaws
 from runtime.base.local_shards import LocalShard
-from runtime.checkpoint.coverage import Holding, SavedTensor, TensorChunk
+from runtime.checkpoint.coverage import ChunkReference, TensorCopy
 from runtime.checkpoint.index import INDEX, LOCATED, Leaf, MisfitError, Path, format_path
 from runtime.checkpoint.namesakes import find_namesake
-from runtime.checkpoint.saved import SavedStep, select_chunks
+from runtime.checkpoint.saved import SavedStep, TensorChunk
+
+
+class _Selection(NamedTuple):
+    """The chunks of one copy that reach into a rank's shard."""
+
+    copy: TensorCopy
+    chunks: tuple[ChunkReference, ...]
+
+
+class _Candidates:
+    """The saved copies that could be a tensor. The first is the one from which it is filled."""
+
+    def __init__(self, copies: list[TensorCopy], world: int) -> None:
+        self.chosen = copies[0]
+        self.flaw = self.chosen.find_flaw()
+        self._copies = copies
+        self._world = world
+        self._selections: dict[tuple[Box, ...], list[_Selection]] = {}
+
+    def select(self, boxes: Sequence[Box]) -> list[_Selection]:
+        """Return the chosen copy's chunks within `boxes`, and then those that may differ.
+
+        Among these, the copies on other meshes come first. Replicas of one content count once.
+        """
+        key = tuple(boxes)
+        if key not in self._selections:
+            chosen = _Selection(self.chosen, self.chosen.select_chunks(boxes))
+            others: dict[tuple[Any, ...], _Selection] = {}
+            for copy in sorted(self._copies[1:], key=self._is_on_chosen_mesh):
+                other = _Selection(copy, copy.select_chunks(boxes))
+                if other.chunks != chosen.chunks:
+                    others.setdefault((self._is_on_chosen_mesh(copy), other.chunks), other)
+            self._selections[key] = [chosen, *others.values()]
+        return self._selections[key]
+
+    @cached_property
+    def split_dims(self) -> list[int]:
+        """Return the dimensions in which a chunk of the chosen copy is shorter than the tensor."""
+        dims = set()
+        for chunk in self.chosen.chunks:
+            for dim, length in enumerate(chunk.box.shape):
+                if length != self.chosen.shape[dim]:
+                    dims.add(dim)
+        return sorted(dims)
+
+    @cached_property
+    def have_pipeline_stages_moved(self) -> bool:
+        """Return whether a job that has shrunk must have given its ranks other stages.
+
+        All stages of a job have the same number of data-parallel replicas. If that would no longer
+        hold with each rank in the stage that it saved, some ranks are in another one now.
+        """
+        # By a stage's values, the meshes that saved them. In format 2 their ranks stand for them.
+        saved = defaultdict[Any, set[Any]](set)
+        remaining = defaultdict[Any, set[Any]](set)
+        for copy in self._copies:
+            replica = copy.mesh or copy.ranks
+            saved[copy.chunks].add(replica)
+            if max(copy.ranks) < self._world:
+                remaining[copy.chunks].add(replica)
+
+        saved_counts = {len(replicas) for replicas in saved.values()}
+        # Copies that all differ may be replicas that train apart, and a job can do with fewer.
+        if len(saved_counts) > 1 or saved_counts == {1}:
+            return False
+        remaining_counts = {len(remaining[stage]) for stage in saved}
+        return len(remaining_counts) > 1
+
+    def _is_on_chosen_mesh(self, copy: TensorCopy) -> bool:
+        return copy.mesh == self.chosen.mesh
 
 
 class ChunkChooser:
@@ -36,6 +109,7 @@ class ChunkChooser:
         """The leaves of all that this rank restores."""
         self._unsharded_blobs = defaultdict[str, list[Path]](list)
         """The names of the blobs from which plain tensors are read, each with their paths."""
+        self._candidates: dict[tuple[Any, ...], _Candidates] = {}
         self._warnings: dict[str, str] = {}
         """The first warning of each kind."""
 
@@ -44,7 +118,7 @@ class ChunkChooser:
         leaf: Leaf,
         path: Path,
         shard: LocalShard,
-        find_ranks: Callable[[], set[int]] | None = None,
+        find_ranks: Callable[[], frozenset[int]] | None = None,
         is_new: bool = False,
     ) -> Sequence[TensorChunk]:
         """Return chunks that cover `shard` exactly once. Raises `MisfitError`.
@@ -73,25 +147,25 @@ class ChunkChooser:
 
         # Otherwise all chunks come from one copy, which must be whole.
         ranks = find_ranks() if find_ranks else None
-        copies = self._list_candidate_copies(leaf, path, ranks)
-        chosen = copies[0]
-        flaw = chosen.find_flaw()
-        if flaw is not None:
-            raise MisfitError(chosen.describe(flaw))
+        candidates = self._find_candidates(leaf, path, ranks)
+        chosen = candidates.chosen
+        if candidates.flaw is not None:
+            raise MisfitError(chosen.describe(path, candidates.flaw))
+        selection, *others = candidates.select(boxes)
+        chunks = self._step.locate_chunks(path, selection.chunks)
 
         # On the same ranks, the mesh says which stage this is.
-        is_mesh_known = is_same_place and chosen.mesh is not None
-        other = self._find_differing_copy(chosen, copies, boxes, is_mesh_known)
+        if is_same_place and chosen.mesh is not None:
+            others = [other for other in others if other.copy.mesh == chosen.mesh]
+        other = self._find_differing_copy(path, chunks, others)
         if other is not None:
             if shard.mesh is None:
                 is_likely_own = is_new or (self._is_same_world_size and chosen.mesh is not None)
             else:
                 is_same_shard = is_same_mesh and [chunk.box for chunk in own_chunks] == boxes
-                is_likely_own = is_same_shard and not _have_pipeline_stages_moved(
-                    copies, self._world
-                )
-            self._refuse_or_warn_of_differing_copies(chosen, other, is_likely_own)
-        return select_chunks(chosen.chunks, boxes)
+                is_likely_own = is_same_shard and not candidates.have_pipeline_stages_moved
+            self._refuse_or_warn_of_differing_copies(path, chosen, other, is_likely_own)
+        return chunks
 
     def list_split_dims(self, leaf: Leaf, path: Path) -> list[int] | None:
         """Return the dimensions along which a tensor was sharded, or None if it was plain."""
@@ -102,13 +176,7 @@ class ChunkChooser:
         is_whole = len(chunks) == 1 and list(chunks[0].box.shape) == leaf["shape"]
         if not leaf["shape"] or (is_whole and 1 not in leaf["shape"]):
             return None
-        copy = self._list_candidate_copies(leaf, path, None)[0]
-        dims = set()
-        for chunk in copy.chunks:
-            for dim, length in enumerate(chunk.box.shape):
-                if length != copy.shape[dim]:
-                    dims.add(dim)
-        return sorted(dims) or None
+        return self._find_candidates(leaf, path, None).split_dims or None
 
     def was_interleaved(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
         """Return whether format 2 has stored this very shard as if it were one box.
@@ -120,7 +188,7 @@ class ChunkChooser:
         as_one_box = Box(tuple(shard.offset), tuple(shard.local.shape))
         if [chunk.box for chunk in self._list_own_chunks(leaf)] != [as_one_box]:
             return False
-        return self._list_candidate_copies(leaf, path, None)[0].find_flaw() is not None
+        return self._find_candidates(leaf, path, None).flaw is not None
 
     def was_misplaced(self, leaf: Leaf, path: Path, shard: LocalShard) -> bool:
         """Return whether an earlier version has stored this shard of FSDP2 as its literal tiles."""
@@ -149,7 +217,7 @@ class ChunkChooser:
         return list(self._warnings.values())
 
     def _refuse_or_warn_of_differing_copies(
-        self, chosen: SavedTensor, other: SavedTensor, is_likely_own: bool
+        self, path: Path, chosen: TensorCopy, other: TensorCopy, is_likely_own: bool
     ) -> None:
         """Raise because two saved copies of a tensor differ, and either could be meant.
 
@@ -157,7 +225,7 @@ class ChunkChooser:
         """
         difference = (
             f"ranks {chosen.ranks[0]} and {other.ranks[0]} saved different values as "
-            f"{format_path(chosen.path)}"
+            f"{format_path(path)}"
         )
         if chosen.mesh is not None and chosen.mesh == other.mesh:
             difference += ", though they are replicas"
@@ -220,61 +288,44 @@ class ChunkChooser:
 
         Small vectors and scalars, such as running means and random states, differ in most jobs.
         """
-        if len(self._restored[path]["shape"]) < 2:
-            return False
-        ranks = {0, self._index_rank, len(self._step.ranks) - 1}
-        copies = self._step.list_copies(path, ranks)
-        return any(not self._step.are_equal(copies[0], other) for other in copies[1:])
+        own = self._restored[path]
+        if len(own["shape"]) < 2 or path not in self._step.read_leaves(self._index_rank):
+            return False  # Arrays are restored too, but only tensors are listed for other ranks.
+        own_chunks = self._list_own_chunks(own)
+        for rank in (0, len(self._step.ranks) - 1):
+            leaf = self._step.read_leaves(rank).get(path)
+            if leaf is None:
+                continue
+            if (leaf["dtype"], leaf["shape"]) != (own["dtype"], own["shape"]):
+                return True
+            chunks = self._step.list_chunks(rank, leaf)
+            if not self._step.are_equal(own["dtype"], own_chunks, chunks):
+                return True
+        return False
 
     def _list_own_chunks(self, leaf: Leaf) -> tuple[TensorChunk, ...]:
-        return Holding(self._index_rank, leaf, self._step.ranks[self._index_rank]).list_chunks()
+        return self._step.list_chunks(self._index_rank, leaf)
 
-    def _list_candidate_copies(
-        self, leaf: Leaf, path: Path, ranks: set[int] | None
-    ) -> list[SavedTensor]:
+    def _find_candidates(self, leaf: Leaf, path: Path, ranks: frozenset[int] | None) -> _Candidates:
         """Return the saved copies that could be the tensor `leaf`, with this rank's own first."""
-        kind = (leaf["dtype"], tuple(leaf["shape"]))
-        copies = [
-            copy for copy in self._step.list_copies(path, ranks) if (copy.dtype, copy.shape) == kind
-        ]
-        return sorted(
-            copies,
-            key=lambda copy: (self._index_rank not in copy.ranks, copy.mesh != leaf.get("mesh")),
-        )
+        groups = self._step.summary.find_groups(path, leaf["dtype"], tuple(leaf["shape"]))
+        mesh = leaf.get("mesh")
+        key = (groups, ranks, mesh)
+        if key not in self._candidates:
+            copies = self._step.list_copies(path, groups, ranks)
+            copies.sort(key=lambda copy: (self._index_rank not in copy.ranks, copy.mesh != mesh))
+            self._candidates[key] = _Candidates(copies, self._world)
+        return self._candidates[key]
 
     def _find_differing_copy(
-        self, chosen: SavedTensor, copies: list[SavedTensor], boxes: list[Box], is_mesh_known: bool
-    ) -> SavedTensor | None:
-        """Return a saved copy whose values differ within `boxes`, preferably from another mesh."""
-        for copy in sorted(copies, key=lambda copy: copy.mesh == chosen.mesh):
-            if is_mesh_known and copy.mesh != chosen.mesh:
-                continue
-            if not self._step.are_equal(chosen, copy, boxes):
+        self, path: Path, chunks: Sequence[TensorChunk], others: list[_Selection]
+    ) -> TensorCopy | None:
+        """Return the first of `others` whose values are not those of `chunks`."""
+        for copy, references in others:
+            other_chunks = self._step.locate_chunks(path, references)
+            if not self._step.are_equal(copy.dtype, chunks, other_chunks):
                 return copy
         return None
-
-
-def _have_pipeline_stages_moved(copies: list[SavedTensor], world: int) -> bool:
-    """Return whether a job that has shrunk to `world` ranks must have given them other stages.
-
-    All stages of a job have the same number of data-parallel replicas. If that would no longer
-    hold with each rank in the stage that it saved, some ranks are in another one now.
-    """
-    # By a stage's values, the meshes that saved them. In format 2 their ranks stand for them.
-    saved = defaultdict[Any, set[Any]](set)
-    remaining = defaultdict[Any, set[Any]](set)
-    for copy in copies:
-        replica = copy.mesh or copy.ranks
-        saved[copy.storage_key].add(replica)
-        if max(copy.ranks) < world:
-            remaining[copy.storage_key].add(replica)
-
-    saved_counts = {len(replicas) for replicas in saved.values()}
-    # Copies that all differ may be replicas that train apart, and a job can do with fewer of them.
-    if len(saved_counts) > 1 or saved_counts == {1}:
-        return False
-    remaining_counts = {len(remaining[stage]) for stage in saved}
-    return len(remaining_counts) > 1
 
 
 def _is_covered(boxes: list[Box], chunks: Sequence[TensorChunk]) -> bool:

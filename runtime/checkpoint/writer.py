@@ -31,6 +31,7 @@ from runtime.checkpoint import manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.role_folders import open_role_folder
+from runtime.checkpoint.summaries import GEOMETRIES, NAMES
 from runtime.control.commits.messages import (
     BeginSave,
     GetSaveOutcome,
@@ -238,6 +239,8 @@ class PartWriter:
         bytes_by_id = {}
         offers = {}
         for name, (offset, size) in self._order.blobs.items():
+            if name in (GEOMETRIES, NAMES) and self._order.begin.world == 1:
+                continue  # The index of a single rank says it all.
             stored = self._memory[offset : offset + size]
             blob_id = seal(stored)
             bytes_by_id[blob_id] = stored
@@ -254,13 +257,13 @@ class PartWriter:
             "blobs": draft.blobs,
             "folder": self._folder,
         }
-        self._expired_count = manifests.commit(self._store, manifest, self._order.keep_last_n)
+        size, self._expired_count = manifests.commit(self._store, manifest, self._order.keep_last_n)
         committed = ReportCommitted(
             self._token,
             self._rank,
             path=self._store.path,
             name=self._order.trainer_name,
-            size=manifests.compute_part_sizes(manifest).total(),
+            size=size,
         )
         return self._ask_commits(committed)
 

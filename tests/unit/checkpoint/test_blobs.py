@@ -11,13 +11,13 @@ import torch
 
 from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager
 from runtime.checkpoint import blobs, manifests
-from runtime.checkpoint.blobs import BlobRange, BlobReader, compute_stored_size, seal
+from runtime.checkpoint.blobs import BlobRange, BlobReader, make_room_for_table, seal
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
 SAMPLES = Path(__file__).parent / "released" / "states"
 """Step 3 of two ranks, as each format's first version wrote it. Never write them anew."""
-FORMATS = [2, 3]
+FORMATS = [2, 3, 4]
 
 
 def train(steps):
@@ -68,11 +68,12 @@ def test_damage_to_a_stored_state_is_found(tmp_path, number):
         CheckpointManager(path).verify_sync(3)
 
 
-def test_new_steps_follow_one_of_format_2_and_retention_counts_both(tmp_path):
-    path = copy_sample(2, tmp_path)
+@pytest.mark.parametrize("number", [2, 3])
+def test_new_steps_follow_one_of_an_older_format_and_retention_counts_both(tmp_path, number):
+    path = copy_sample(number, tmp_path)
     manager = CheckpointManager(path)
     assert not save(path, "four", step=4, keep=2)
-    assert [manifests.read(FolderStore(path), step)["format"] for step in (3, 4)] == [2, 3]
+    assert [manifests.read(FolderStore(path), step)["format"] for step in (3, 4)] == [number, 4]
     assert manager.restore() == "four"
 
     # A lone rank falls back across the formats, too.
@@ -105,7 +106,7 @@ def data(monkeypatch, request):
 
 def store_blob(data, folder):
     """Store a blob in two extents. Return its reader and its id."""
-    stored = memoryview(bytearray(data.ljust(compute_stored_size(len(data)))))
+    stored = make_room_for_table(data)
     blob = seal(stored)
     (folder / "rank0.bin").write_bytes(stored[:1001])
     (folder / "rank1.bin").write_bytes(b"other" + stored[1001:])

@@ -2,18 +2,17 @@
 
 import pytest
 
-from runtime.checkpoint.coverage import Holding, assemble, find_fault
+from runtime.base.geometry import Box
+from runtime.checkpoint.coverage import Holding, Sharding, assemble, find_flawed_copy
 
 
 def hold(*shards):
     """Return the holdings of a vector of 8, from each rank's mesh and (offset, length) pairs."""
     holdings = []
     for rank, (mesh, *runs) in enumerate(shards):
-        chunks = [{"blob": "b", "at": 0, "offset": [at], "shape": [count]} for at, count in runs]
-        leaf = {"dtype": "float32", "shape": [8], "chunks": chunks}
-        if mesh is not None:
-            leaf |= {"mesh": mesh, "split": [0]}
-        holdings.append(Holding(rank, leaf, {"b": f"blob of {rank}"}))
+        sharding = Sharding("float32", (8,), mesh, split=() if mesh is None else (0,))
+        boxes = tuple(Box((offset,), (length,)) for offset, length in runs)
+        holdings.append(Holding(sharding, boxes, source=rank, ranks=[rank]))
     return holdings
 
 
@@ -36,8 +35,8 @@ def hold(*shards):
 )
 def test_each_copy_is_put_together_by_itself(shards, ranks):
     holdings = hold(*shards)
-    assert [copy.ranks for copy in assemble(("w",), holdings)] == ranks
-    assert find_fault({("w",): holdings}) is None
+    assert [copy.ranks for copy in assemble(holdings)] == ranks
+    assert find_flawed_copy(holdings) is None
 
 
 @pytest.mark.parametrize(
@@ -53,6 +52,7 @@ def test_each_copy_is_put_together_by_itself(shards, ranks):
     ],
 )
 def test_a_tensor_that_is_not_covered_once_is_named(shards, words):
-    fault = find_fault({("w",): hold(*shards)})
+    copy, flaw = find_flawed_copy(hold(*shards))
+    fault = copy.describe(("w",), flaw)
     assert "state['w']" in fault
     assert words in fault

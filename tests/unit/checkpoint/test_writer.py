@@ -214,7 +214,8 @@ def test_replicas_and_tied_weights_are_stored_once(tmp_path):
             for _ in range(4)
         ),
     )
-    assert [round(part.stat().st_size / 2**20, 1) for part in tmp_path.glob("*/*")] == [4.0] * 4
+    sizes = [round(part.stat().st_size / 2**20, 1) for part in sorted(tmp_path.glob("*/*"))]
+    assert sizes == [4.0, 4.0, 4.0, 4.0, 0.0]  # The last part is the summary.
 
 
 def test_every_flipped_byte_is_found(tmp_path, tiny):

@@ -298,6 +298,8 @@ class ChunkChooser:
                 continue
             if (leaf["dtype"], leaf["shape"]) != (own["dtype"], own["shape"]):
                 return True
+            if not leaf["chunks"] and "mesh" not in leaf:
+                continue  # This is an empty shard in format 2, of which this rank has all rows.
             chunks = self._step.list_chunks(rank, leaf)
             if not self._step.are_equal(own["dtype"], own_chunks, chunks):
                 return True

@@ -11,7 +11,7 @@ import numpy as np
 import pytest
 import torch
 
-from runtime import CheckpointCorrupt, CheckpointError, CheckpointManager
+from runtime import CheckpointCorrupt, CheckpointManager
 from runtime.base.geometry import Split, locate_shard
 from runtime.base.local_shards import LocalShard, label_ranks
 from runtime.base.position_keys import RANKS_DIFFERED

@@ -1,0 +1,117 @@
+"""Measure one commit and one rank's restores, with whichever version of the package is on the path.
+
+`python -m bench.scale_checkpoint_job RANKS TENSORS` prints the figures as JSON. The ranks are
+played: one process writes the real part of each in turn.
+"""
+
+from __future__ import annotations
+
+import gc
+import json
+import multiprocessing
+import os
+import resource
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import psutil
+import torch
+from torch.distributed.tensor import DTensor, Shard, init_device_mesh
+from torch.testing._internal.distributed.fake_pg import FakeStore
+
+from runtime.base.local_shards import LocalShard, label_ranks
+from runtime.checkpoint import CheckpointManager, manifests
+from runtime.checkpoint.blobs import seal
+from runtime.checkpoint.layout import name_part, name_parts_folder
+from runtime.checkpoint.snapshot import Snapshot
+from runtime.storage.folder import FolderStore
+
+WHOLE = (torch.arange(8192) % 251).to(torch.uint8)[:, None]
+RESTORING_RANK = 3
+
+Cost = dict[str, float]
+
+
+def write_parts(folder: str, world: int, names: list[str]) -> dict[str, Any]:
+    """Write each rank's part, and return the manifest that the last writer would commit."""
+    parts = Path(folder, name_parts_folder(1, "0123456789ab"))
+    parts.mkdir()
+    mesh = label_ranks(range(world))
+    ids_by_rank = []
+    extents = {}
+    for rank, rows in enumerate(WHOLE.chunk(world)):
+        # The tensors share their memory, which keeps the files small but not the indexes.
+        shard = LocalShard(rows, [rank * len(rows), 0], list(WHOLE.shape), mesh=mesh, split=[0])
+        snapshot = Snapshot({"model": dict.fromkeys(names, shard)})
+        memory = memoryview(bytearray(snapshot.size))
+        snapshot.copy_into(memory)
+        ids = {}
+        for name, (offset, size) in snapshot.blobs.items():
+            ids[name] = seal(memory[offset : offset + size])
+            extents[ids[name]] = [[rank, offset, size]]
+        ids_by_rank.append(ids)
+        (parts / name_part(rank)).write_bytes(memory)
+    return {"step": 1, "metadata": {}, "ranks": ids_by_rank, "blobs": extents, "folder": parts.name}
+
+
+def commit(folder: str, manifest: dict[str, Any]) -> Cost:
+    return measure_cost(lambda: manifests.commit(FolderStore(folder), manifest, 5))
+
+
+def restore(folder: str, world: int, names: list[str]) -> Cost:
+    """Restore DTensors as one rank of `world`, and check their values."""
+    os.environ.update(RANK=str(RESTORING_RANK), WORLD_SIZE=str(world))
+    gc.set_threshold(10_000)  # as in a worker
+    torch.distributed.init_process_group(
+        "fake", rank=RESTORING_RANK, world_size=world, store=FakeStore()
+    )
+    mesh = init_device_mesh("cpu", (world,))
+    rows = WHOLE.chunk(world)[RESTORING_RANK]
+    model = {
+        name: DTensor.from_local(
+            torch.zeros_like(rows), mesh, [Shard(0)], shape=WHOLE.shape, stride=(1, 1)
+        )
+        for name in names
+    }
+    cost = measure_cost(lambda: CheckpointManager(folder).restore({"model": model}))
+    assert all(tensor.to_local().equal(rows) for tensor in model.values())
+    return cost
+
+
+def measure_cost(work: Callable[[], object]) -> Cost:
+    """Return the CPU time of `work`, and how far it raises the memory of this process."""
+    gc.freeze()  # The objects of torch's import do not count.
+    bytes_before = psutil.Process().memory_info().rss
+    started_at = time.process_time()
+    work()
+    cpu_s = time.process_time() - started_at
+    peak_bytes = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * 1024
+    return {"CPU, s": cpu_s, "peak, MiB": max(0, peak_bytes - bytes_before) / 2**20}
+
+
+def call_in_fork(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call `function` in a new process, whose peak of memory is its own."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+        return pool.submit(function, *arguments).result()
+
+
+def main() -> None:
+    world, tensors = map(int, sys.argv[1:])
+    names = [f"model.layers.{n // 10}.mlp.proj{n % 10}.weight" for n in range(tensors)]
+    with tempfile.TemporaryDirectory(prefix="bench-") as folder:
+        manifest = call_in_fork(write_parts, folder, world, names)
+        costs = {
+            "commit": call_in_fork(commit, folder, manifest),
+            "restore on the same ranks": call_in_fork(restore, folder, world, names),
+            "restore on 8 ranks fewer": call_in_fork(restore, folder, world - 8, names),
+        }
+    print(json.dumps(costs))
+
+
+if __name__ == "__main__":
+    main()

@@ -1,7 +1,7 @@
 """Measure one commit and one rank's restores, with whichever version of the package is on the path.
 
 `python -m bench.scale_checkpoint_job RANKS TENSORS` prints the figures as JSON. The ranks are
-played: one process writes the real part of each in turn.
+played: their parts are real, but no job writes them.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -33,29 +34,38 @@ from runtime.storage.folder import FolderStore
 
 WHOLE = (torch.arange(8192) % 251).to(torch.uint8)[:, None]
 RESTORING_RANK = 3
+FORK = multiprocessing.get_context("fork")
 
 Cost = dict[str, float]
 
 
+def write_part(parts: Path, world: int, names: list[str], rank: int) -> dict[str, Any]:
+    """Write one rank's part, and return the id and the extent of each of its blobs by name."""
+    rows = WHOLE.chunk(world)[rank]
+    mesh = label_ranks(range(world))
+    # The tensors share their memory, which keeps the files small but not the indexes.
+    shard = LocalShard(rows, [rank * len(rows), 0], list(WHOLE.shape), mesh=mesh, split=[0])
+    snapshot = Snapshot({"model": dict.fromkeys(names, shard)})
+    memory = memoryview(bytearray(snapshot.size))
+    snapshot.copy_into(memory)
+    written = {}
+    for name, (offset, size) in snapshot.blobs.items():
+        written[name] = seal(memory[offset : offset + size]), [rank, offset, size]
+    (parts / name_part(rank)).write_bytes(memory)
+    return written
+
+
 def write_parts(folder: str, world: int, names: list[str]) -> dict[str, Any]:
-    """Write each rank's part, and return the manifest that the last writer would commit."""
+    """Write the parts of all ranks, and return the manifest that the last writer would commit."""
     parts = Path(folder, name_parts_folder(1, "0123456789ab"))
     parts.mkdir()
-    mesh = label_ranks(range(world))
     ids_by_rank = []
     extents = {}
-    for rank, rows in enumerate(WHOLE.chunk(world)):
-        # The tensors share their memory, which keeps the files small but not the indexes.
-        shard = LocalShard(rows, [rank * len(rows), 0], list(WHOLE.shape), mesh=mesh, split=[0])
-        snapshot = Snapshot({"model": dict.fromkeys(names, shard)})
-        memory = memoryview(bytearray(snapshot.size))
-        snapshot.copy_into(memory)
-        ids = {}
-        for name, (offset, size) in snapshot.blobs.items():
-            ids[name] = seal(memory[offset : offset + size])
-            extents[ids[name]] = [[rank, offset, size]]
-        ids_by_rank.append(ids)
-        (parts / name_part(rank)).write_bytes(memory)
+    with ProcessPoolExecutor(mp_context=FORK) as pool:
+        write = partial(write_part, parts, world, names)
+        for written in pool.map(write, range(world), chunksize=16):
+            ids_by_rank.append({name: blob for name, (blob, _) in written.items()})
+            extents |= {blob: [extent] for blob, extent in written.values()}
     return {"step": 1, "metadata": {}, "ranks": ids_by_rank, "blobs": extents, "folder": parts.name}
 
 
@@ -85,7 +95,6 @@ def restore(folder: str, world: int, names: list[str]) -> Cost:
 
 def measure_cost(work: Callable[[], object]) -> Cost:
     """Return the CPU time of `work`, and how far it raises the memory of this process."""
-    gc.freeze()  # The objects of torch's import do not count.
     bytes_before = psutil.Process().memory_info().rss
     started_at = time.process_time()
     work()
@@ -96,15 +105,16 @@ def measure_cost(work: Callable[[], object]) -> Cost:
 
 def call_in_fork(function: Callable[..., Any], *arguments: Any) -> Any:
     """Call `function` in a new process, whose peak of memory is its own."""
-    with ProcessPoolExecutor(1, multiprocessing.get_context("fork")) as pool:
+    with ProcessPoolExecutor(1, FORK) as pool:
         return pool.submit(function, *arguments).result()
 
 
 def main() -> None:
     world, tensors = map(int, sys.argv[1:])
+    gc.freeze()  # The objects of torch's import do not count.
     names = [f"model.layers.{n // 10}.mlp.proj{n % 10}.weight" for n in range(tensors)]
     with tempfile.TemporaryDirectory(prefix="bench-") as folder:
-        manifest = call_in_fork(write_parts, folder, world, names)
+        manifest = write_parts(folder, world, names)
         costs = {
             "commit": call_in_fork(commit, folder, manifest),
             "restore on the same ranks": call_in_fork(restore, folder, world, names),

@@ -167,7 +167,7 @@ class Summary:
 
     def list_ranks(self, groups: Iterable[int]) -> set[int]:
         """Return the ranks that have one of these groups."""
-        found = set()
+        found: set[int] = set()
         for number in groups:
             for *_, ranks in self._groups[number]["holdings"]:
                 found.update(ranks)
@@ -184,7 +184,7 @@ class Summary:
     def find_optimizer_ranks(self, path: Path, parameters: Any) -> frozenset[int]:
         """Return the ranks whose optimizer at `path` was saved for parameters of these names."""
         wanted = _digest(parameters)
-        found = set()
+        found: set[int] = set()
         for keys, digest, ranks in self._head["optimizers"]:
             if digest == wanted and decode_path(keys) == path:
                 found.update(ranks)
@@ -192,7 +192,7 @@ class Summary:
 
     def list_positions(self, path: Path) -> list[Any]:
         """Return the nodes of all ranks that have saved a position in a dataset at `path`."""
-        nodes_by_rank = {}
+        nodes_by_rank: dict[int, Any] = {}
         for keys, node, ranks in self._head["positions"]:
             if decode_path(keys) == path:
                 nodes_by_rank.update(dict.fromkeys(ranks, node))
@@ -242,7 +242,7 @@ def _describe_group(leaves: list[Leaf]) -> dict[str, Any]:
     first = leaves[0]
     boxes = [[chunk["offset"], chunk["shape"]] for chunk in first["chunks"]]
     starts = [chunk["at"] for leaf in leaves for chunk in leaf["chunks"]]
-    group = {
+    group: dict[str, Any] = {
         "dtype": first["dtype"],
         "shape": first["shape"],
         "mesh": first.get("mesh"),

@@ -25,11 +25,12 @@ import torch
 from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
-from runtime.base.local_shards import LocalShard, label_ranks
+from runtime.base.local_shards import LocalShard
 from runtime.checkpoint import CheckpointManager, manifests
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.snapshot import Snapshot
+from runtime.checkpoint.tensors import shard_of
 from runtime.storage.folder import FolderStore
 
 WHOLE = (torch.arange(8192) % 251).to(torch.uint8)[:, None]
@@ -39,10 +40,29 @@ FORK = multiprocessing.get_context("fork")
 Cost = dict[str, float]
 
 
-def write_part(parts: Path, world: int, names: list[str], rank: int) -> dict[str, Any]:
+def make_model(world: int, names: list[str]) -> dict[str, DTensor]:
+    """Make this process the restoring rank of `world`, and return its tensors, which are zero."""
+    os.environ.update(RANK=str(RESTORING_RANK), WORLD_SIZE=str(world))
+    torch.distributed.init_process_group(
+        "fake", rank=RESTORING_RANK, world_size=world, store=FakeStore()
+    )
+    mesh = init_device_mesh("cpu", (world,))
+    rows = WHOLE.chunk(world)[RESTORING_RANK]
+    return {
+        name: DTensor.from_local(
+            torch.zeros_like(rows), mesh, [Shard(0)], shape=WHOLE.shape, stride=(1, 1)
+        )
+        for name in names
+    }
+
+
+def find_mesh_label(world: int) -> str | None:
+    return shard_of(make_model(world, ["weight"])["weight"], ()).mesh
+
+
+def write_part(parts: Path, world: int, mesh: str, names: list[str], rank: int) -> dict[str, Any]:
     """Write one rank's part, and return the id and the extent of each of its blobs by name."""
     rows = WHOLE.chunk(world)[rank]
-    mesh = label_ranks(range(world))
     # The tensors share their memory, which keeps the files small but not the indexes.
     shard = LocalShard(rows, [rank * len(rows), 0], list(WHOLE.shape), mesh=mesh, split=[0])
     snapshot = Snapshot({"model": dict.fromkeys(names, shard)})
@@ -59,10 +79,11 @@ def write_parts(folder: str, world: int, names: list[str]) -> dict[str, Any]:
     """Write the parts of all ranks, and return the manifest that the last writer would commit."""
     parts = Path(folder, name_parts_folder(1, "0123456789ab"))
     parts.mkdir()
+    mesh = call_in_fork(find_mesh_label, world)
     ids_by_rank = []
     extents = {}
     with ProcessPoolExecutor(mp_context=FORK) as pool:
-        write = partial(write_part, parts, world, names)
+        write = partial(write_part, parts, world, mesh, names)
         for written in pool.map(write, range(world), chunksize=16):
             ids_by_rank.append({name: blob for name, (blob, _) in written.items()})
             extents |= {blob: [extent] for blob, extent in written.values()}
@@ -75,20 +96,10 @@ def commit(folder: str, manifest: dict[str, Any]) -> Cost:
 
 def restore(folder: str, world: int, names: list[str]) -> Cost:
     """Restore DTensors as one rank of `world`, and check their values."""
-    os.environ.update(RANK=str(RESTORING_RANK), WORLD_SIZE=str(world))
     gc.set_threshold(10_000)  # as in a worker
-    torch.distributed.init_process_group(
-        "fake", rank=RESTORING_RANK, world_size=world, store=FakeStore()
-    )
-    mesh = init_device_mesh("cpu", (world,))
-    rows = WHOLE.chunk(world)[RESTORING_RANK]
-    model = {
-        name: DTensor.from_local(
-            torch.zeros_like(rows), mesh, [Shard(0)], shape=WHOLE.shape, stride=(1, 1)
-        )
-        for name in names
-    }
+    model = make_model(world, names)
     cost = measure_cost(lambda: CheckpointManager(folder).restore({"model": model}))
+    rows = WHOLE.chunk(world)[RESTORING_RANK]
     assert all(tensor.to_local().equal(rows) for tensor in model.values())
     return cost
 

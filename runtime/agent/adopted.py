@@ -176,6 +176,7 @@ class AdoptedRanks(aio.Service):
         if self._ranks or self.ended.done():
             return
         assert desired.layout is not None
+        layout = desired.layout.unpack()
         workers: dict[str, DesiredWorker] = {}
         for role in desired.roles.values():
             workers |= {worker.name: worker for worker in role.workers}
@@ -183,7 +184,7 @@ class AdoptedRanks(aio.Service):
         for slot, (info, pid) in enumerate(zip(self._local_actors, self._pids, strict=True)):
             worker = workers[info.name]
             spec = make_basic_spec(
-                self._assignment, self._control, worker, self._all_actors, desired.layout
+                self._assignment, self._control, worker, self._all_actors, layout
             )
             if self._arena:
                 spec = replace(spec, arena=self._arena.make_spec(slot))

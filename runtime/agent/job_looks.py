@@ -24,7 +24,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.control.client import ControlClient
 from runtime.control.membership.messages import GetMembershipStatus, MembershipStatus
 from runtime.control.membership.records import JobNode
-from runtime.control.messages import ListWaits
+from runtime.control.messages import ListWaits, index_waits_by_worker
 from runtime.diagnosis.look_packing import unpack_look
 from runtime.diagnosis.looks import HostArrivals, JobLook, WorkerActivity, WorkerLook
 from runtime.errors import RuntimeFault
@@ -145,10 +145,11 @@ class JobInspector:
     async def _fetch_waits_at_master(self) -> Mapping[str, Sequence[OpenWait]]:
         """Return whom the workers wait for at the master, or nothing if it does not answer."""
         try:
-            return await self._control.ask(ListWaits(), _MASTER_TIMEOUT_S, quiet=True)
+            shared_waits = await self._control.ask(ListWaits(), _MASTER_TIMEOUT_S, quiet=True)
         except RuntimeFault as error:
             logger.info("the master does not list its waits: %s", error)
             return {}
+        return index_waits_by_worker(shared_waits)
 
     async def _look_at_host(self, node: JobNode, request: look_messages.LookAtWorkers) -> JobLook:
         packed = await self._ask_agent(node, request)

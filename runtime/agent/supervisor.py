@@ -183,7 +183,7 @@ class Supervisor(aio.Service):
         to_end = [worker for worker in changed if worker.desired != "run"]
         if to_start:
             assert desired.layout is not None
-            layout = desired.layout
+            layout = desired.layout.unpack()
             if role.hosts:
                 roles = layout.roles | {role_name: role.hosts}
                 layout = msgspec.structs.replace(layout, roles=roles)

@@ -100,7 +100,14 @@ def complete_waits(own: Iterable[OpenWait], at_master: Iterable[OpenWait]) -> tu
     Only the worker knows whether its code is held up, and in which thread. So a wait that only the
     master has, such as that of a checkpoint which is written in the background, is left out.
     """
-    workers_by_subject = {(wait.kind, wait.what): wait.on for wait in unite_workers(at_master)}
+    workers_by_subject: dict[tuple[WaitKind, str], tuple[str, ...]] = {}
+    for wait in at_master:
+        subject = (wait.kind, wait.what)
+        # Thousands of waiters may share one long tuple, which is not to be copied for each.
+        workers = wait.on
+        if subject in workers_by_subject:
+            workers = tuple(dict.fromkeys(workers_by_subject[subject] + workers))
+        workers_by_subject[subject] = workers
     return tuple(
         replace(wait, on=workers_by_subject.get((wait.kind, wait.what), wait.on)) for wait in own
     )

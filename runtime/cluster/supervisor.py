@@ -425,7 +425,7 @@ class GroupSupervisor:
                 self._release_master_port()
                 update = ask_sync(GetUpdate(since=self._membership_version_at_close))
                 # Without any grace, even idle workers are killed.
-                failures = self._describe_bad_exits(update, expects_kills=not grace_s)
+                failures = self._describe_bad_exits(update.unpack(), expects_kills=not grace_s)
             self._is_removed = True
         if not failures:
             return []

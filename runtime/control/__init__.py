@@ -18,6 +18,7 @@ The state machines:
 - `weights/`: which version of a model each replica has, and from where it fetches the next.
 
 `plane.py` imports and starts `shard_leases/` and `weights/` only at their first request.
+`packing.py` packs the large parts of answers that many processes get.
 
 The way of a request, from any process to its state machine:
 

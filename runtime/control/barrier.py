@@ -11,6 +11,7 @@ A barrier breaks when a member is gone for good. Then everybody who waits or com
 
 from __future__ import annotations
 
+from itertools import filterfalse
 from typing import Any, NamedTuple
 
 from runtime.base.messages import Payload, decode, encode
@@ -31,6 +32,7 @@ EVERYBODY = "*"
 """The scope of a barrier at which every actor of the job must arrive, whatever its role."""
 _LIVE_STATES = ("starting", "running")
 """The states in which a member has a process that can arrive."""
+_MAX_NAMED_MEMBERS = 20
 
 
 class BarrierPassed(Payload):
@@ -87,6 +89,10 @@ class Barrier(StateMachine):
         self._arrival_by_call: dict[CallId, tuple[_BarrierId, str]] = {}
         """The barrier and the actor of each waiting request."""
         self._completed_barrier_count = 0
+        self._reasons: dict[_BarrierId, WaitReason] = {}
+        """The explanation that all waiters of a barrier share. It is made at the first look after
+        a change.
+        """
 
     def handle(self, request: ArriveAtBarrier, call: CallId, now: float) -> list[Effect]:
         """Record a caller's arrival at a barrier, and release all callers if it is the last."""
@@ -107,13 +113,14 @@ class Barrier(StateMachine):
 
     def handle_event(self, event: MemberChanged, now: float) -> list[Effect]:
         """Record a member's new state, and release or fail the barriers that waited for it."""
+        self._reasons = {}
         previous = self._members.get(event.name)
         if previous is not None and previous.peer:
             has_ended = previous.peer != event.peer or event.state not in _LIVE_STATES
             if has_ended:
                 # The arrivals of an earlier process do not count for the next one.
-                self._actor_by_peer.pop(previous.peer, None)
                 self.handle_loss(previous.peer, "ended", now)
+                self._actor_by_peer.pop(previous.peer, None)
         if event.state == "removed":
             return self._remove_member(event)
         self._record_member(event)
@@ -128,7 +135,8 @@ class Barrier(StateMachine):
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Withdraw the arrivals of a lost process."""
-        calls = [call for call in self._arrival_by_call if call.client == peer]
+        actor = self._actor_by_peer.get(peer, "")
+        calls = [call for arrivals in self._arrivals.values() for call in arrivals.get(actor, ())]
         for call in calls:
             self._withdraw_arrival(call)
         return []
@@ -138,13 +146,19 @@ class Barrier(StateMachine):
         if call not in self._arrival_by_call:
             return None
         barrier, _ = self._arrival_by_call[call]
+        if barrier not in self._reasons:
+            self._reasons[barrier] = self._explain_barrier(barrier)
+        return self._reasons[barrier]
+
+    def _explain_barrier(self, barrier: _BarrierId) -> WaitReason:
         members = self._get_members_of_scope(barrier.scope)
         arrivals = self._arrivals[barrier]
-        missing = tuple(name for name in members if name not in arrivals)
-        descriptions = [_describe_member(members[name]) for name in missing]
+        missing = tuple(filterfalse(arrivals.__contains__, members))
+        descriptions = [_describe_member(members[name]) for name in missing[:_MAX_NAMED_MEMBERS]]
+        descriptions += missing[_MAX_NAMED_MEMBERS:]  # These are only counted.
         why = (
             f"{_describe_barrier(barrier)}: {len(arrivals)} of {len(members)} have arrived, "
-            f"waiting for {join_names(descriptions)}"
+            f"waiting for {join_names(descriptions, _MAX_NAMED_MEMBERS)}"
         )
         return WaitReason(why, ArriveAtBarrier(barrier.name).describe_wait(on=missing))
 
@@ -167,6 +181,7 @@ class Barrier(StateMachine):
 
         self._arrivals = {}
         self._arrival_by_call = {}
+        self._reasons = {}
         for barrier, arrivals in decode(state["arrived"], list[tuple[_BarrierId, _Arrivals]]):
             for actor, calls in arrivals.items():
                 for call in calls:
@@ -195,12 +210,14 @@ class Barrier(StateMachine):
         if call not in calls:
             calls.append(call)
         self._arrival_by_call[call] = (barrier, actor)
+        self._reasons.pop(barrier, None)
 
     def _withdraw_arrival(self, call: CallId) -> None:
         """Forget a waiting request. An actor with no request left no longer counts as arrived."""
         if call not in self._arrival_by_call:
             return
         barrier, actor = self._arrival_by_call.pop(call)
+        self._reasons.pop(barrier, None)
         arrivals = self._arrivals[barrier]
         arrivals[actor].remove(call)
         if not arrivals[actor]:
@@ -232,6 +249,7 @@ class Barrier(StateMachine):
 
     def _forget_barrier(self, barrier: _BarrierId) -> list[CallId]:
         """Forget a barrier, and return the requests that waited at it."""
+        self._reasons.pop(barrier, None)
         calls: list[CallId] = []
         for calls_of_actor in self._arrivals.pop(barrier).values():
             calls += calls_of_actor

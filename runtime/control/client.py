@@ -288,7 +288,7 @@ class ControlClient(Service):
         Nobody is told of a new temporary role, so `roles` has those only as of this call.
         """
         query = GetUpdate(self._membership_version, with_temporary_roles=with_temporary_roles)
-        update = await self.ask(query)
+        update = (await self.ask(query)).unpack()
         self._apply_membership_update(update)
         self.remember_roles(update.temporary_roles)
 
@@ -387,7 +387,7 @@ class ControlClient(Service):
                 await backoff.wait()
             else:
                 backoff.reset()
-                self._apply_membership_update(update)
+                self._apply_membership_update(update.unpack())
 
     def _apply_membership_update(self, update: MembershipUpdate) -> None:
         """Take over the new roles, and tell the endpoint which processes are fenced or dead."""

@@ -9,6 +9,7 @@ The runtime's own keys begin with "@". Nothing lists keys, so a program does not
 
 from __future__ import annotations
 
+import heapq
 from typing import Any
 
 from runtime.base.messages import AnswerT, Payload, decode, encode, get_tag
@@ -113,7 +114,10 @@ class KvStore(StateMachine):
     def __init__(self) -> None:
         self._entries: dict[str, _VersionedValue] = {}
         self._expires_at: dict[str, float] = {}
-        """Kept apart from the entries, because `get_deadline` is called after every log entry."""
+        self._expiries: list[tuple[float, str]] = []
+        """A heap of the times in `_expires_at` with their keys, since `get_deadline` is called
+        after every log entry. It may hold outdated pairs, but never at its top.
+        """
         self._last_version = 0
 
     def handle(self, request: KvRequest, call: CallId, now: float) -> list[Effect]:
@@ -132,15 +136,17 @@ class KvStore(StateMachine):
 
     def tick(self, now: float) -> list[Effect]:
         """Delete the keys that have expired."""
-        expired = [key for key, expires_at in self._expires_at.items() if expires_at <= now]
-        for key in expired:
+        expired = []
+        while self._expiries and self._expiries[0][0] <= now:
+            _, key = self._expiries[0]
+            expired.append(key)
             del self._entries[key]
-            del self._expires_at[key]
+            self._set_expiry(key, None)
         return [Changed(_make_key_topic(key)) for key in expired]
 
     def get_deadline(self) -> float | None:
         """Return the time at which the next key expires."""
-        return min(self._expires_at.values(), default=None)
+        return self._expiries[0][0] if self._expiries else None
 
     def dump(self) -> dict[str, Any]:
         """Return all keys as plain data."""
@@ -155,6 +161,7 @@ class KvStore(StateMachine):
         self._last_version = state["version"]
         self._entries = decode(state["entries"], dict[str, _VersionedValue])
         self._expires_at = dict(state["expires"])
+        self._rebuild_expiries()
 
     def _watch_key(self, request: WatchKey, call: CallId, now: float) -> list[Effect]:
         stored = self._read_key(request.key, now)
@@ -173,10 +180,7 @@ class KvStore(StateMachine):
         self._check_version(key, request.if_version, now)
         self._last_version += 1
         self._entries[key] = _VersionedValue(request.value, self._last_version)
-        if request.ttl_s is None:
-            self._expires_at.pop(key, None)
-        else:
-            self._expires_at[key] = now + request.ttl_s
+        self._set_expiry(key, None if request.ttl_s is None else now + request.ttl_s)
         return [Reply(call, PutAnswer(self._last_version)), Changed(_make_key_topic(key))]
 
     def _delete_key(self, request: DeleteKey, call: CallId, now: float) -> list[Effect]:
@@ -185,8 +189,27 @@ class KvStore(StateMachine):
         if self._read_key(key, now).version == 0:
             return [Reply(call, DeleteAnswer(deleted=False))]
         del self._entries[key]
-        self._expires_at.pop(key, None)
+        self._set_expiry(key, None)
         return [Reply(call, DeleteAnswer(deleted=True)), Changed(_make_key_topic(key))]
+
+    def _set_expiry(self, key: str, expires_at: float | None) -> None:
+        if expires_at is None:
+            self._expires_at.pop(key, None)
+        else:
+            self._expires_at[key] = expires_at
+            heapq.heappush(self._expiries, (expires_at, key))
+
+        # A key that is renewed often would fill the heap with outdated pairs.
+        if len(self._expiries) > 2 * len(self._expires_at):
+            self._rebuild_expiries()
+        while self._expiries:
+            first_time, first_key = self._expiries[0]
+            if self._expires_at.get(first_key) == first_time:
+                break
+            heapq.heappop(self._expiries)
+
+    def _rebuild_expiries(self) -> None:
+        self._expiries = sorted((expires_at, key) for key, expires_at in self._expires_at.items())
 
     def _read_key(self, key: str, now: float) -> StoredValue:
         """Return the value of a key. An expired key is absent even before a tick deletes it."""

@@ -8,7 +8,9 @@ only has to give every agent a new lease.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Hashable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, ClassVar, NamedTuple
 
 from runtime.base.messages import encode
@@ -26,6 +28,7 @@ from runtime.control.messages import (
     Heartbeats,
     ListWaits,
     MasterRequest,
+    SharedWait,
     WaitReport,
     Withdraw,
 )
@@ -33,6 +36,7 @@ from runtime.control.plane import ControlPlane
 from runtime.control.state_machine import (
     CallId,
     Changed,
+    ControlRequest,
     Effect,
     Emit,
     Event,
@@ -46,12 +50,14 @@ from runtime.control.state_machine import (
 )
 from runtime.errors import RuntimeFault
 
+_MAX_SHARED_ANSWERS = 64
+
 
 class _WaitingQuery(NamedTuple):
     """A query that its state machine has postponed."""
 
     state_machine: StateMachine
-    request: object
+    request: ControlRequest[Any]
     later: Later
     asked_at: float
 
@@ -75,6 +81,8 @@ class Master:
         """When each agent was last heard. The one that has been silent longest comes first."""
         self._progress_by_actor: dict[str, Any] = {}
         """The progress of each actor, as the heartbeats report it."""
+        self._shared_answers: dict[Hashable, Any] = {}
+        """The last answers that equal queries may get too, by their sharing keys. Oldest first."""
 
     def handle(self, command: Command, call: CallId, now: float) -> list[Effect]:
         """Answer a command from what the master knows, or else make it a log entry."""
@@ -141,22 +149,36 @@ class Master:
                 return effect.reason
         return query.later.reason
 
-    def list_waits(self) -> dict[str, list[OpenWait]]:
-        """Return what the user's code waits for here, by the name of the worker that waits."""
-        calls = self.plane.list_waiting_calls()
-        for client, queries in self._waiting_queries.items():
-            for number, query in queries.items():
-                # Most queries are the runtime's own long polls, which need not be asked again.
-                if query.later.awaited is not None:
-                    calls.append(CallId(client, number))
+    def list_waits(self) -> list[SharedWait]:
+        """Return what the user's code waits for here. Equal waits are listed once."""
+        shared_waits: dict[object, SharedWait] = {}
+        for waiter, wait in self._iter_waits():
+            # To compare the tuples of workers by their content would take ranks times ranks.
+            key = (wait.kind, wait.what, id(wait.on))
+            if key not in shared_waits:
+                shared_waits[key] = SharedWait(wait, [])
+            shared_waits[key].waiters.append(waiter)
+        return list(shared_waits.values())
 
-        waits_by_worker: dict[str, list[OpenWait]] = {}
-        for call in calls:
-            reason = self.explain_wait(call)
+    def _iter_waits(self) -> Iterator[tuple[str, OpenWait]]:
+        """Yield each wait of the user's code, with the name of the worker that waits."""
+        for call in self.plane.list_waiting_calls():
+            reason = self.plane.explain_wait(call)
             if reason is not None and reason.awaited is not None:
-                worker = reason.waiter or get_actor_name(call.client)
-                waits_by_worker.setdefault(worker, []).append(reason.awaited)
-        return waits_by_worker
+                yield reason.waiter or get_actor_name(call.client), reason.awaited
+
+        for topic, calls in self._queries_by_topic.items():
+            awaited_workers = None
+            for call in calls:
+                query = self._waiting_queries[call.client][call.id]
+                # Most queries are the runtime's own long polls, which need not be asked again.
+                reason = None if query.later.awaited is None else self.explain_wait(call)
+                if reason is None or reason.awaited is None:
+                    continue
+                if awaited_workers is None:
+                    awaited_workers = query.state_machine.list_awaited_workers(topic)
+                wait = replace(reason.awaited, on=reason.awaited.on or awaited_workers)
+                yield reason.waiter or get_actor_name(call.client), wait
 
     def take_over(self, last_contact_times: dict[str, float], now: float) -> None:
         """Start as the new master. Count each agent's silence from its time in
@@ -164,6 +186,7 @@ class Master:
         """
         self._waiting_queries = {}
         self._queries_by_topic = {}
+        self._shared_answers = {}
         leases = [(agent, last_contact_times.get(agent, now)) for agent in self.plane.agents]
         self._last_heartbeat_times = OrderedDict(sorted(leases, key=lambda lease: lease[1]))
 
@@ -196,7 +219,7 @@ class Master:
 
     def _answer_own_request(
         self, request: MasterRequest, call: CallId, now: float
-    ) -> HeartbeatAnswer | Heartbeats | dict[str, list[OpenWait]]:
+    ) -> HeartbeatAnswer | Heartbeats | list[SharedWait]:
         """Record a heartbeat, or report the heartbeats or the waits."""
         match request:
             case Heartbeat():
@@ -212,14 +235,20 @@ class Master:
                 return self.list_waits()
 
     def _run_query(
-        self, state_machine: StateMachine, request: object, call: CallId, now: float
+        self, state_machine: StateMachine, request: ControlRequest[Any], call: CallId, now: float
     ) -> list[Effect]:
         """Ask a state machine a query. Keep the query if it has no answer yet."""
         self._drop_waiting_query(call)
+        sharing_key = request.get_sharing_key()
+        if sharing_key in self._shared_answers:
+            return [Reply(call, self._shared_answers[sharing_key])]
         try:
             (effect,) = state_machine.handle(request, call, now)
             if isinstance(effect, Reply):
-                return [Reply(call, encode(effect.value))]
+                answer = encode(effect.value)
+                if sharing_key is not None:
+                    self._keep_shared_answer(sharing_key, answer)
+                return [Reply(call, answer)]
         except Exception as error:  # noqa: BLE001 - the error is the answer
             return [Fail(call, error)]
         if not isinstance(effect, Later):
@@ -228,6 +257,12 @@ class Master:
         self._waiting_queries.setdefault(call.client, {})[call.id] = query
         self._queries_by_topic.setdefault(effect.topic, {})[call] = None
         return []
+
+    def _keep_shared_answer(self, key: Hashable, answer: object) -> None:
+        self._shared_answers[key] = answer
+        if len(self._shared_answers) > _MAX_SHARED_ANSWERS:
+            oldest = next(iter(self._shared_answers))
+            del self._shared_answers[oldest]
 
     def _drop_waiting_query(self, call: CallId) -> bool:
         """Forget a waiting query. Return False if there is no such query."""

@@ -7,6 +7,7 @@ messages to compare their versions, so the form on the wire must not change.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import Any
 
 import msgspec
@@ -144,6 +145,22 @@ class Heartbeats(Payload):
     """For each actor, the progress that it reported last."""
 
 
+class SharedWait(Payload):
+    """One thing that some workers wait for at the master."""
+
+    wait: OpenWait
+    waiters: list[str]
+
+
+def index_waits_by_worker(shared_waits: Iterable[SharedWait]) -> dict[str, list[OpenWait]]:
+    """Return the answer to `ListWaits` by the name of the worker that waits."""
+    waits_by_worker: dict[str, list[OpenWait]] = {}
+    for shared in shared_waits:
+        for worker in shared.waiters:
+            waits_by_worker.setdefault(worker, []).append(shared.wait)
+    return waits_by_worker
+
+
 class _MasterRequest(ControlRequest[AnswerT]):
     """A request that the master answers by itself, without a state machine or a log entry."""
 
@@ -161,8 +178,8 @@ class GetHeartbeats(_MasterRequest[Heartbeats], tag="heard"):
     """Asks how long each agent has been silent, and how far each actor is."""
 
 
-class ListWaits(_MasterRequest[dict[str, list[OpenWait]]], tag="waits"):
-    """Asks what each worker waits for at the master, and on whom. The answer is by worker name.
+class ListWaits(_MasterRequest[list[SharedWait]], tag="waits"):
+    """Asks what the workers wait for at the master, and on whom.
 
     The master knows neither the threads that wait nor since when. `wait_records.complete_waits`
     joins the answer with what a worker says about itself.

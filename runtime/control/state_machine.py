@@ -12,7 +12,7 @@ query. It returns `Later`, and `master.py` asks again when the topic has `Change
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import Any, ClassVar, NamedTuple, Protocol, get_args
 
 import msgspec
@@ -38,6 +38,13 @@ class ControlRequest(Request[AnswerT]):
     """The name of the state machine that handles the request."""
     read_only: ClassVar[bool] = False
     """True for a query: it changes nothing, so it needs no log entry."""
+
+    def get_sharing_key(self) -> Hashable | None:
+        """Return what identifies a query that may get an earlier answer to an equal one.
+
+        Return None if the answer must be the newest.
+        """
+        return None
 
     def describe_wait(self, on: tuple[str, ...] = ()) -> OpenWait | None:
         """Describe the wait of the user's code for this request, as one `on` these workers.
@@ -173,8 +180,19 @@ class StateMachine:
         return None
 
     def explain_wait(self, call: CallId) -> WaitReason | None:
-        """Describe what a request waits for. Return None if it does not wait here."""
+        """Describe what a request waits for. Return None if it does not wait here.
+
+        Requests that wait for the same workers should get the very same tuple of them. The master
+        then lists those workers only once.
+        """
         return None
+
+    def list_awaited_workers(self, topic: str) -> tuple[str, ...]:
+        """Return the workers that hold up those queries of `topic` whose `Later` names none.
+
+        The master asks only when somebody looks, and then once for all those queries.
+        """
+        return ()
 
     def dump(self) -> dict[str, Any]:
         """Return the whole state, including waiting requests, as plain data."""

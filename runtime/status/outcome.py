@@ -58,7 +58,8 @@ def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death]
         summary = "failed"
         if base.restarts:
             summary += f" after {format_count(base.restarts, 'restart')}"
-        return replace(base, code=end.code, summary=summary, failures=failures, detail=end.reason)
+        base = replace(base, failures=failures, unlisted_failures=end.unlisted_failures)
+        return replace(base, code=end.code, summary=summary, detail=end.reason)
 
     outcome = replace(base, code=end.code, checkpoints=tuple(end.checkpoints))
     if end.has_hung:
@@ -97,6 +98,7 @@ def decode_outcome(stored: Mapping[str, Any]) -> Outcome:
     """Rebuild an outcome from its stored form, which this or an earlier version has written."""
     defaults_for_older_files = {
         "checkpoints": (),
+        "unlisted_failures": 0,
         # Before there was this field, only the text recorded the loss of the quorum.
         "quorum_lost": stored["detail"].startswith("QuorumLost"),
     }

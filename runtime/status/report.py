@@ -63,6 +63,8 @@ class Outcome:
     """Lines that say what each role of a stopped job has saved."""
     quorum_lost: bool = False
     """The job ended because too many of the control plane's voters were lost at once."""
+    unlisted_failures: int = 0
+    """How many later failures on other hosts are left out of `failures`. The master's has all."""
 
     @property
     def was_stopped(self) -> bool:
@@ -148,7 +150,7 @@ def format_failure_box(outcome: Outcome, width: int = 80, duration: str = "") ->
         log_dir = outcome.failures[0].log_dir or log_dir
     if log_dir:
         lines.append(_prefix_with_label("logs", sanitize(log_dir)))
-    lines += _format_later_failures(outcome.failures[1:], width)
+    lines += _format_later_failures(outcome.failures[1:], outcome.unlisted_failures, width)
 
     if duration:
         lines += _format_field("took", duration, width)
@@ -197,7 +199,7 @@ def _format_first_failure(failure: Death, width: int) -> list[str]:
     return lines + _format_block("last lines", _shorten_last_output_lines(last_lines))
 
 
-def _format_later_failures(failures: Sequence[Death], width: int) -> list[str]:
+def _format_later_failures(failures: Sequence[Death], unlisted: int, width: int) -> list[str]:
     """Return one clipped line for each failure. The logs have the rest."""
     if not failures:
         return []
@@ -207,8 +209,8 @@ def _format_later_failures(failures: Sequence[Death], width: int) -> list[str]:
         if failure.at:
             line += f" at {_format_time(failure.at)}"
         lines.append(line)
-    if len(failures) > MAX_LATER_FAILURES:
-        lines.append(f"… and {len(failures) - MAX_LATER_FAILURES} more")
+    if len(failures) + unlisted > MAX_LATER_FAILURES:
+        lines.append(f"… and {len(failures) + unlisted - MAX_LATER_FAILURES} more")
     return ["after it", *(clip(f"  {line}", width) for line in lines)]
 
 

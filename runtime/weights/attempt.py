@@ -25,6 +25,8 @@ from runtime.control.weights.messages import (
     UpdateOrder,
     WeightSource,
 )
+from runtime.control.weights.name_runs import shorten_names
+from runtime.control.weights.sender_lists import complete_group
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault, Timeout
 from runtime.weights.checksums import find_disagreement
 from runtime.weights.destinations import LoaderDestination, ModelDestination, TransferDestination
@@ -225,8 +227,9 @@ class UpdateAttempt:
             self._open_group_id = self._connections.find_open_group(
                 map(receipts.__getitem__, group_peers)
             )
+        runs = shorten_names(map(get_actor_name, group_peers))
         request = ReportPinned(
-            self._name, self._order.attempt, AttemptReport(), group_peers, self._open_group_id
+            self._name, self._order.attempt, AttemptReport(), runs, self._open_group_id
         )
 
         # The other ranks may write as soon as the master has this, even if its answer is lost.
@@ -237,7 +240,7 @@ class UpdateAttempt:
             self._state.held = held_before
             self._open_group_id = ""
             raise AttemptFailed(answer.report.reason, answer.report.outcome)
-        return answer.group
+        return complete_group(answer, self._order)
 
     def _choose_limit_for_other_ranks(self) -> float:
         """Return how long to wait at the master. A short timeout does not cut a slower rank off."""

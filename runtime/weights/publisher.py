@@ -24,6 +24,7 @@ from runtime.control.weights.messages import (
     WeightSource,
     WithdrawCopy,
 )
+from runtime.control.weights.name_runs import shorten_names
 from runtime.errors import Closed, MisuseError, RuntimeFault
 from runtime.weights.published_copy import PublishedCopy, cast_layout
 from runtime.weights.shards import LocalTensors
@@ -92,7 +93,8 @@ class Publisher:
             with suppress(Closed):
                 self._tell_master(WithdrawCopy(self._name))
             raise
-        return self._tell_master(AnnounceVersion(self._name, version, source, senders))
+        runs = shorten_names(senders)
+        return self._tell_master(AnnounceVersion(self._name, version, source, runs))
 
     def release(self) -> None:
         """Wait for the receivers that are reading the copy, and free it."""

@@ -13,6 +13,7 @@ from runtime.base.threads import start_daemon
 from runtime.calls.context import Context
 from runtime.calls.directory import CAUSE_LEFT, get_actor_name
 from runtime.control.weights.messages import CloseReceiver, Participant, UpdateOrder, WeightSource
+from runtime.control.weights.sender_lists import KnownSenders
 from runtime.weights.connections import SourceConnections
 from runtime.weights.destinations import WeightLoader
 from runtime.weights.kept_plans import KeptPlans
@@ -70,6 +71,7 @@ class ReceiverState:
     def __init__(self, context: Context, options: ReceiverOptions) -> None:
         self.context = context
         self.options = options
+        self.senders = KnownSenders()
         self.plans = KeptPlans()
         self.checks = ReceiverChecks(options.name)
         self.watches_loader = options.load is not None

@@ -23,6 +23,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.calls import peer_loop
 from runtime.calls.future import Future
 from runtime.control.client import ControlClient
+from runtime.control.packing import unpack
 from runtime.control.weights.messages import ReplicaDelivery, WaitForDelivery
 from runtime.errors import Closed, MisuseError, Timeout
 from runtime.job import ActorInfo, format_actor_name
@@ -305,7 +306,8 @@ class _PendingPublish:
             return None
         seconds_left = max(0.0, self.deadline - time.monotonic())
         timeout = None if seconds_left == math.inf else seconds_left
-        return self._build_report(await self.control.ask(self.request, timeout))
+        answer = await self.control.ask(self.request, timeout)
+        return self._build_report(unpack(answer, list[ReplicaDelivery]))
 
     def _build_report(self, replicas: list[ReplicaDelivery]) -> DeliveryReport:
         received: list[str] = []

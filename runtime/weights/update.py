@@ -67,6 +67,7 @@ class ReplicaUpdate:
                 self._state.checks.check_values_are_kept(self._state.options.weights, held.version)
                 return held.version
 
+            order = self._state.senders.complete_order(order)
             started_at = time.monotonic()
             report = UpdateAttempt(self._state, order, self._waiter).run()
             if report.outcome == "ok":
@@ -87,6 +88,7 @@ class ReplicaUpdate:
             stall_timeout_s=self._waiter.stall_timeout_s,
             failed_publication=self._failed_publication,
             on_behalf_of=self._state.options.on_behalf_of,
+            known_senders=self._state.senders.digest,
         )
         try:
             return self._waiter.ask_master(request, self._waiter.seconds_left)

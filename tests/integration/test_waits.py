@@ -7,7 +7,7 @@ import contextlib, fnmatch, pathlib, threading, time
 import runtime
 from runtime.base import waits
 from runtime.base.wait_records import complete_waits
-from runtime.control.messages import ListWaits
+from runtime.control.messages import ListWaits, index_waits_by_worker
 from runtime.control.public import ask_sync
 
 
@@ -24,7 +24,8 @@ def until_seen(name):
 
 def describe_main_threads_waits():
     own_name = runtime.current_worker().actor_info.name
-    own = complete_waits(waits.list_open_waits(), ask_sync(ListWaits()).get(own_name, []))
+    at_master = index_waits_by_worker(ask_sync(ListWaits()))
+    own = complete_waits(waits.list_open_waits(), at_master.get(own_name, []))
     main = threading.main_thread().ident
     return "; ".join(
         f"{wait.kind}: {wait.what} on {', '.join(wait.on) or 'nobody'}"

@@ -83,7 +83,7 @@ MUTANTS = {
     ),
     "one failure restarts all": (restart.handle_exit, '== "gang"', '!= ""'),
     "never is restarted": (restart.handle_exit, '== "never"', "is None"),
-    "a lost host is ignored": (host_loss.lose_host, "actor.node == number", "False"),
+    "a lost host is ignored": (host_loss.lose_host, "job.list_actors_on_node(role, number)", "()"),
     "a worker starts on a lost host": (
         restart._restart_actors_separately,
         "not job.is_unplaced(actor)",

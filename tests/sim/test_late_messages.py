@@ -13,10 +13,12 @@ from itertools import count, pairwise
 
 import pytest
 
+from runtime.base.messages import decode
 from runtime.calls.caller import Caller
 from runtime.calls.endpoint import Endpoint
 from runtime.calls.fence import Fence
 from runtime.control.membership import queries
+from runtime.control.membership.messages import PackedUpdate
 from runtime.control.membership.state import JobState
 from runtime.errors import RuntimeFault
 from tests.sim.mutants import mutated
@@ -86,7 +88,8 @@ class Schedule:
         return endpoint
 
     def _tell_losses(self, endpoint):
-        for peer in self._master.ask("news", since=0)["lost"]:
+        update = decode(self._master.ask("news", since=0), PackedUpdate)
+        for peer in update.unpack().lost:
             endpoint.fence(peer)
 
     async def _start_rollout(self, name):

@@ -18,10 +18,14 @@ import msgpack
 import pytest
 
 from runtime.base.messages import decode_answer, encode
+from runtime.calls.directory import get_actor_name
 from runtime.control.events import MemberChanged
+from runtime.control.packing import unpack
 from runtime.control.state_machine import CallId, Effect, Reply
 from runtime.control.weights import messages, orders, publications, sources
 from runtime.control.weights.messages import AttemptReport, Participant, UpdateOrder, WeightSource
+from runtime.control.weights.name_runs import shorten_names
+from runtime.control.weights.sender_lists import KnownSenders, complete_group
 from runtime.control.weights.state_machine import WeightUpdates
 
 NAME = "policy"
@@ -110,7 +114,8 @@ class World:
             me.copy = 0
             yield None
             source = self.hold(me, self.publishes[index])
-            yield messages.AnnounceVersion(NAME, me.content.version, source, self.senders)
+            runs = shorten_names(self.senders)
+            yield messages.AnnounceVersion(NAME, me.content.version, source, runs)
 
             choice = self.random.random()
             if choice < 0.3:
@@ -121,9 +126,10 @@ class World:
 
     def wait_for_delivery(self, source: WeightSource) -> Program:
         try:
-            outcomes = yield messages.WaitForDelivery(NAME, ("rollout",))
+            answer = yield messages.WaitForDelivery(NAME, ("rollout",))
         except Cancelled:
             return
+        outcomes = unpack(answer, list[messages.ReplicaDelivery])
         workers = [worker for outcome in outcomes for worker in outcome.workers]
         assert sorted(workers) == sorted(self.replica_by_worker)
         published = self.publish_by_copy[source.copy]
@@ -136,10 +142,12 @@ class World:
         replica = self.replica_by_worker[me.worker]
         # Every third replica has layouts of its own kind.
         layout = f"{replica.index(me.worker)}, {int(replica[0][-1]) % 3 == 2}"
+        known_senders = KnownSenders()
         while True:
             min_version = MIN_VERSION if self.random.random() < 0.05 else None
             request = messages.BeginUpdate(NAME, me.participant, replica, layout)
             request.min_version = min_version
+            request.known_senders = known_senders.digest
             if me.held:
                 request.held = me.held
                 request.held_version = me.content.version
@@ -151,7 +159,7 @@ class World:
                     assert me.content.version >= (min_version or 0)
                 else:
                     assert order.version >= (min_version or 0)
-                    yield from self.fetch(me, order)
+                    yield from self.fetch(me, known_senders.complete_order(order))
             except Cancelled:
                 attempt = 0 if order is None else order.attempt
                 yield messages.ConfirmUpdate(NAME, attempt, AttemptReport("retry", "given up"))
@@ -169,12 +177,13 @@ class World:
 
         me.copy = 0
         report = self.check_sources(order)
-        peers = tuple(source.participant.peer for source in order.sources)
+        runs = shorten_names(get_actor_name(source.participant.peer) for source in order.sources)
         open_group = self.open_groups.get(me.participant.peer, "")
-        transfer = yield messages.ReportPinned(NAME, order.attempt, report, peers, open_group)
+        transfer = yield messages.ReportPinned(NAME, order.attempt, report, runs, open_group)
         if transfer.report.outcome != "ok":
             return
-        group = transfer.group
+        group = complete_group(transfer, order)
+        assert all(source.participant in group.members for source in order.sources)
         assert me.participant in group.members
         assert self.members_by_group.setdefault(group.id, group.members) == group.members
         self.seen["reused group"] += group.id == open_group

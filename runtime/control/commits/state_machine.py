@@ -240,6 +240,14 @@ class Commits(StateMachine):
         saves = self._state.open_saves.values()
         return min((save.deadline for save in saves if len(save.agents) < save.world), default=None)
 
+    def list_awaited_workers(self, topic: str) -> tuple[str, ...]:
+        """Return the workers that keep the save of `topic` from its next stage."""
+        for token, save in self._state.open_saves.items():
+            if _make_save_topic(token) == topic:
+                ranks = save.list_awaited_ranks()
+                return tuple(format_actor_name(save.role, rank) for rank in ranks)
+        return ()
+
     def dump(self) -> dict[str, Any]:
         """Return the whole state as plain data."""
         state: dict[str, Any] = encode(self._state)
@@ -415,13 +423,14 @@ class Commits(StateMachine):
 
 
 def _wait_for_other_ranks(token: str, save: _StepSave, own_rank: int) -> Later:
-    """Postpone a query that an agent has sent for the writer of `own_rank`."""
-    other_ranks = [rank for rank in save.list_awaited_ranks() if rank != own_rank]
-    workers = tuple(format_actor_name(save.role, rank) for rank in other_ranks)
+    """Postpone a query that an agent has sent for the writer of `own_rank`.
+
+    The other ranks are named only if somebody looks, by `Commits.list_awaited_workers`.
+    """
     return Later(
         _make_save_topic(token),
         why=f"waiting for the other ranks to save step {save.step}",
-        awaited=describe_save_wait(save.step, on=workers),
+        awaited=describe_save_wait(save.step),
         waiter=format_actor_name(save.role, own_rank),
     )
 

@@ -10,7 +10,7 @@ Begin with `state_machine.py`, which takes the requests. A dead worker's restart
     the kinds of request  base_requests, accepted_requests
     what others are told  events
     the state             records (hosts, roles, actors), state (`JobState` and its single steps)
-    reading it            queries
+    reading it            queries, role_index (finds actors quickly), end_report (the failures)
     after each change     reconcile
     hosts and roles come  admission, added_roles, temporary_roles, reservations
     where they go         room (what is free), placement (of roles), strategies (of bundles)

@@ -210,6 +210,7 @@ def attach_program(job: JobState, request: AttachProgram, agent: str, attached_r
     job.fence(actor, "it has attached again", "failed")
     actor.node = job.find_node_of_agent(agent) or 0
     actor.host = request.host
+    job.forget_places(role)
     role.version = job.publish_membership_update()
     job.set_incarnation(actor, actor.incarnation + 1)
     return actor

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from runtime.control.events import ProcessLost
-from runtime.control.failures import HOST_LOST, Death
+from runtime.control.failures import HOST_LOST
 from runtime.control.membership import job_end, placement, reservations, restart
 from runtime.control.membership.messages import ReportExit
 from runtime.control.membership.records import Actor
@@ -28,8 +26,8 @@ def lose_host(job: JobState, number: int, cause: str, verb: str = "lost") -> Non
         job.mark_hosts_changed()
 
     reservations.give_up_lost_bundles(job, number)
-    for actor in job.iter_actors():
-        if actor.node == number:
+    for role in job.roles.values():
+        for actor in job.list_actors_on_node(role, number):
             _declare_actor_lost(job, actor, cause)
 
     # The loss of an actor may have just ended the job.
@@ -72,19 +70,8 @@ def stop_gangs_of_leaving_host(job: JobState, number: int, grace_s: float | None
     if job.stage != "running":
         return
     for role in job.roles.values():
-        runs_there = any(actor.node == number and actor.desired == "run" for actor in role.actors)
+        runs_there = any(actor.desired == "run" for actor in job.list_actors_on_node(role, number))
         if role.policy == "gang" and runs_there:
             restart.restart_role_without_failure(
                 job, role, f"host {job.nodes[number].name} leaves", grace_s
-            )
-
-
-def add_final_reports(job: JobState, reports: list[Death]) -> None:
-    """Add to the job's failures what only their host knows: the stderr tail and the log folder."""
-    reports_by_process = {(report.name, report.incarnation): report for report in reports}
-    for index, death in enumerate(job.failures):
-        report = reports_by_process.get((death.name, death.incarnation))
-        if report is not None:
-            job.failures[index] = replace(
-                death, last_lines=report.last_lines, log_dir=report.log_dir
             )

@@ -6,6 +6,7 @@ Those about temporary roles and reservations are in `temporary_role_messages.py`
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from typing import Any, Self
 
 from msgspec import field
@@ -22,6 +23,7 @@ from runtime.control.membership.records import (
     JobNode,
     Stage,
 )
+from runtime.control.packing import unpack
 from runtime.diagnosis.role_state import RoleState
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 
@@ -52,6 +54,29 @@ class MembershipUpdate(JobLayout):
     """If they were asked for, the hosts of all temporary roles."""
 
 
+class PackedLayout(Payload):
+    """A `JobLayout` as all agents get it. The packed part outlasts many versions."""
+
+    version: int
+    roles_and_lost: bytes
+
+    def unpack(self) -> JobLayout:
+        """Return the layout."""
+        roles, lost = unpack(self.roles_and_lost, tuple[dict[str, list[str]], list[str]])
+        return JobLayout(self.version, roles, lost)
+
+
+class PackedUpdate(Payload):
+    """A `MembershipUpdate` as all workers get it."""
+
+    version: int
+    update: bytes
+
+    def unpack(self) -> MembershipUpdate:
+        """Return the update."""
+        return unpack(self.update, MembershipUpdate)
+
+
 class JobEnd(Payload, omit_defaults=False):
     """How a job has ended."""
 
@@ -68,6 +93,8 @@ class JobEnd(Payload, omit_defaults=False):
     """For a job that was stopped, a sentence on the last checkpoint of each role."""
     has_hung: bool = False
     """Whether `--on-hang fail` has ended the job."""
+    unlisted_failures: int = 0
+    """How many failures on other hosts are left out of `others`."""
 
 
 class DesiredWorker(Payload):
@@ -118,13 +145,14 @@ class DesiredState(Payload):
 
     version: int
     roles: dict[str, DesiredRole]
-    layout: JobLayout | None
+    layout: PackedLayout | None
     """The hosts of all the job's actors. It is set only if a worker is to run on this host."""
     code: int | None
     """The job's exit code, once the job has finished or is being stopped from outside."""
     draining: bool
     """Whether the job is stopping, and only its drivers have been asked so far."""
     end: JobEnd | None
+    """Only the first host that is not lost gets all failures. `WaitForEnd` has them, too."""
 
 
 class AttachedIdentity(Payload):
@@ -432,12 +460,21 @@ class GetDesiredState(BaseMembershipQuery[DesiredState], tag="wanted"):
     since: int
 
 
-class GetUpdate(BaseMembershipQuery[MembershipUpdate], tag="news"):
+class GetUpdate(BaseMembershipQuery[PackedUpdate], tag="news"):
     """Ask what has changed since the version `since`. With `wait`, wait for a change."""
 
     since: int
     wait: bool = False
     with_temporary_roles: bool = False
+
+    def get_sharing_key(self) -> Hashable | None:
+        """Let the processes that poll go from version to version in the same steps.
+
+        Each step is then built once. One that is not the last does no harm: they ask again at once.
+        """
+        if self.wait and not self.with_temporary_roles:
+            return ("update", self.since)
+        return None
 
 
 class ResolveActor(BaseMembershipQuery[ActorAddress], tag="resolve"):

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import TypeVar, assert_never
 
-from runtime.control.failures import find_root_cause, sort_causes_first
 from runtime.control.membership import (
     hangs,
     last_saves,
@@ -20,6 +19,7 @@ from runtime.control.membership import (
     temporary_roles,
 )
 from runtime.control.membership.accepted_requests import MembershipQuery
+from runtime.control.membership.end_report import EndReport, add_final_reports
 from runtime.control.membership.messages import (
     ActorAddress,
     ActorStatus,
@@ -31,6 +31,8 @@ from runtime.control.membership.messages import (
     JobLayout,
     MembershipStatus,
     MembershipUpdate,
+    PackedLayout,
+    PackedUpdate,
     RoleStates,
 )
 from runtime.control.membership.records import Actor, Role
@@ -41,6 +43,7 @@ from runtime.control.membership.state import (
     make_actor_topic,
     make_node_topic,
 )
+from runtime.control.packing import pack
 from runtime.control.state_machine import Later
 from runtime.errors import MisuseError, PeerLostError, join_names
 from runtime.job import format_actor_name
@@ -111,14 +114,14 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
     for role in job.roles.values():
         if role.temporary is not None and all(map(_runs_as_desired, role.actors)):
             continue
-        actors = [actor for actor in role.actors if actor.node == node]
+        actors = job.list_actors_on_node(role, node)
         if any(actor.desired for actor in actors):
             roles[role.name] = _describe_desired_role(job, role, actors)
         if any(actor.desired == "run" for actor in actors):
             is_any_to_run = True
 
-    layout = describe_layout(job) if is_any_to_run else None
-    end = _build_job_end(job) if job.stage == "ended" else None
+    layout = _pack_layout(job) if is_any_to_run else None
+    end = _build_job_end_for_node(job, node) if job.stage == "ended" else None
     return DesiredState(version, roles, layout, job.code, job.draining is not None, end)
 
 
@@ -172,7 +175,14 @@ def describe_layout(job: JobState, since: int = -1) -> JobLayout:
     return JobLayout(job.version, hosts_by_role, lost)
 
 
-def _build_membership_update(job: JobState, query: messages.GetUpdate) -> MembershipUpdate | Later:
+def _pack_layout(job: JobState) -> PackedLayout:
+    if job.packed_layout is None:
+        layout = describe_layout(job)
+        job.packed_layout = pack((layout.roles, layout.lost))
+    return PackedLayout(job.version, job.packed_layout)
+
+
+def _build_membership_update(job: JobState, query: messages.GetUpdate) -> PackedUpdate | Later:
     """Return the changes of the layout, and the processes that have ended, since a version.
 
     Starts are left out. Every process listens, so they would make a job's start quadratic.
@@ -196,7 +206,7 @@ def _build_membership_update(job: JobState, query: messages.GetUpdate) -> Member
     if query.with_temporary_roles:
         for role in job.list_temporary_roles():
             update.temporary_roles[role.name] = temporary_roles.list_worker_hosts(role)
-    return update
+    return PackedUpdate(update.version, pack(update))
 
 
 def _resolve_actor(job: JobState, name: str) -> ActorAddress | Later:
@@ -333,7 +343,7 @@ def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
     awaits_agents = alone and sum(node.state == "up" for node in job.nodes) > 1
     if job.stage != "ended" or awaits_agents:
         return Later(STAGE_TOPIC, "waiting for the job's end")
-    end = _build_job_end(job)
+    end = add_final_reports(_build_job_end(job), job.final_reports)
     # The desired state has no checkpoints, since it is sent while they may still be being written.
     was_stopped = job.code not in (None, 0)
     if was_stopped:
@@ -341,18 +351,33 @@ def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
     return end
 
 
+def _build_job_end_for_node(job: JobState, number: int) -> JobEnd:
+    """Return how the job has ended, with those failures that the agent of a node needs."""
+    end = _build_job_end(job)
+    # A launcher that has no link to the master takes the outcome from the first host that it has.
+    if all(earlier in end.lost_hosts for earlier in range(number)):
+        return end
+    return _sort_failures(job).shorten_for_host(end, job.nodes[number].name)
+
+
+def _sort_failures(job: JobState) -> EndReport:
+    if job.end_report is None:
+        # Failures count only in a job that has neither finished nor been stopped from outside.
+        failures = []
+        if job.code is None:
+            failures = [death for death in job.failures if not death.recovered]
+        job.end_report = EndReport(failures, job.failures)
+    return job.end_report
+
+
 def _build_job_end(job: JobState) -> JobEnd:
     """Return the exit code of a job that has ended, and the failures that have led to its end."""
-    # Failures count only in a job that has neither finished nor been stopped from outside.
-    failures = []
-    if job.code is None:
-        failures = [death for death in job.failures if not death.recovered]
-    first = find_root_cause(failures, job.failures)
+    report = _sort_failures(job)
     return JobEnd(
-        code=job.code if first is None else first.exit_code,
+        code=job.code if report.first is None else report.first.exit_code,
         reason=job.reason,
-        first=first,
-        others=[death for death in sort_causes_first(failures) if death is not first],
+        first=report.first,
+        others=report.others,
         restarts=job.restarts,
         lost_hosts=[number for number, node in enumerate(job.nodes) if node.cause],
         has_hung=job.has_hung,

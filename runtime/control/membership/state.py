@@ -17,6 +17,7 @@ from runtime.calls.directory import get_actor_name
 from runtime.control.commits.events import RankExited
 from runtime.control.events import MayStillRun, MemberChanged, ProcessLost
 from runtime.control.failures import Death
+from runtime.control.membership.end_report import EndReport
 from runtime.control.membership.events import HostsChanged, UserNotice
 from runtime.control.membership.messages import AddRoles
 from runtime.control.membership.records import (
@@ -29,6 +30,7 @@ from runtime.control.membership.records import (
     Role,
     Stage,
 )
+from runtime.control.membership.role_index import RoleIndex
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
 from runtime.errors import Closed, MisuseError
 from runtime.job import format_actor_name
@@ -132,6 +134,8 @@ class JobState:
     last_saves: dict[str, LastSave] = field(default_factory=dict)
     """The last checkpoint of each role."""
     failures: list[Death] = field(default_factory=list)
+    final_reports: list[Death] = field(default_factory=list)
+    """The failures as their hosts have reported them after the job's end."""
     early_ends: list[str] = field(default_factory=list)
     """The workers that `early_ends.py` is going to name at `early_ends_deadline`."""
     early_ends_deadline: float | None = None
@@ -175,7 +179,22 @@ class JobState:
         self._changed_actors: dict[str, Actor] = {}
         self._have_hosts_changed = False
 
+        # These are derived from the fields when they are first needed, and are not copied either.
+        self._role_indexes: dict[str, RoleIndex] = {}
+        self.packed_layout: bytes | None = None
+        self.end_report: EndReport | None = None
+
     # -- reading ------------------------------------------------------------------------------
+
+    def index_role(self, role: Role) -> RoleIndex:
+        """Return the index of a role's actors, which is kept until `forget_places`."""
+        if role.name not in self._role_indexes:
+            self._role_indexes[role.name] = RoleIndex(role)
+        return self._role_indexes[role.name]
+
+    def list_actors_on_node(self, role: Role, node: int) -> list[Actor]:
+        """Return those actors of a role that are on a node."""
+        return self.index_role(role).actors_by_node.get(node, [])
 
     def iter_actors(self) -> Iterator[Actor]:
         """Yield the actors of all roles."""
@@ -327,6 +346,7 @@ class JobState:
             self.removed[actor.name] = why
             self.mark_actor_changed(actor)
         del role.actors[len(places) :]
+        self.forget_places(role)
         for rank in range(len(role.actors), len(places)):
             role.actors.append(Actor(format_actor_name(role.name, rank), role.name, rank))
 
@@ -345,6 +365,13 @@ class JobState:
         actor.host = self.nodes[node].name
         actor.devices = devices
         actor.local_rank = local_rank
+        self.forget_places(self.roles[actor.role])
+
+    def forget_places(self, role: Role) -> None:
+        """Drop what was derived from the places of a role's actors, since those change."""
+        self._role_indexes.pop(role.name, None)
+        if role.temporary is None:
+            self.packed_layout = None
 
     def record_role_removal(self, role: Role) -> None:
         """Tell every process that a role is no longer part of the job."""
@@ -431,6 +458,7 @@ class JobState:
     def declare_lost(self, actor: Actor) -> None:
         """Have every process refuse the calls of this actor's process, which may still run."""
         self.lost[actor.peer] = self.publish_membership_update()
+        self.packed_layout = None
         self.emit(MayStillRun(actor.peer))
 
     def drop_possessions(self, peer: str) -> None:

@@ -193,7 +193,7 @@ class Membership(StateMachine):
                 host_loss.stop_gangs_of_leaving_host(job, request.node, request.grace_s)
             case messages.ReportHostGone():
                 host_loss.lose_host(job, request.node, request.cause)
-                host_loss.add_final_reports(job, request.failures)
+                job.final_reports += request.failures
 
             # Requests of users.
             case messages.AddRoles():
@@ -247,12 +247,10 @@ class Membership(StateMachine):
                 return actor is not None and actor.rank == 0
             case messages.LeaveJob() | messages.ReportReturned():
                 actor = job.find_actor_by_peer(call.client)
-                return actor is not None and _have_all_actors_finished(job.roles[actor.role])
+                return actor is not None and _have_all_actors_finished(job, job.roles[actor.role])
             case messages.ReportExit():
                 actor = job.find_actor_by_peer(request.peer)
-                return actor is not None and _does_exit_need_reconciling(
-                    job.roles[actor.role], actor
-                )
+                return actor is not None and _does_exit_need_reconciling(job, actor)
         return True
 
     # -- requests of workers ------------------------------------------------------------------
@@ -346,17 +344,25 @@ class Membership(StateMachine):
         return [roles[name]]
 
 
-def _have_all_actors_finished(role: Role) -> bool:
+def _have_all_actors_finished(job: JobState, role: Role) -> bool:
     """Return whether all actors of a role have returned or ended."""
-    return all(actor.returned for actor in role.actors if actor.desired)
+    return not job.index_role(role).has_actor(_is_working)
 
 
-def _does_exit_need_reconciling(role: Role, actor: Actor) -> bool:
+def _does_exit_need_reconciling(job: JobState, actor: Actor) -> bool:
     """Return whether an actor's exit needs a decision before the rest of its role has ended."""
+    role = job.roles[actor.role]
     if actor.start_pending and not role.restarting:
         return True  # It starts again by itself, or others wait to move with it.
     if actor.code:
         # This is a failure of its own, unless the others are stopping, too.
-        stopping = (other for other in role.actors if other.desired in ("stop", "kill"))
-        return all(other.returned for other in stopping)
-    return _have_all_actors_finished(role)
+        return not job.index_role(role).has_actor(_is_stopping)
+    return _have_all_actors_finished(job, role)
+
+
+def _is_working(actor: Actor) -> bool:
+    return bool(actor.desired) and not actor.returned
+
+
+def _is_stopping(actor: Actor) -> bool:
+    return actor.desired in ("stop", "kill") and not actor.returned

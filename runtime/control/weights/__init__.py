@@ -7,6 +7,7 @@ with the job's workers in `roster.py`.
 - `replicas.py` gathers the ranks that begin an update, and `orders.py` decides what they do.
 - `sources.py` chooses between the senders and a twin.
 - `attempts.py` leads the ranks through the transfer, in the groups that `side_groups.py` names.
+- `sender_lists.py` and `name_runs.py` keep the messages that name all senders short.
 - `deliveries.py` holds the senders that wait for the replicas.
 - `explanations.py` puts every wait into words.
 """

@@ -5,6 +5,8 @@ Each step is answered when all ranks have reached it. A failure ends the attempt
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from runtime.base.phrases import fold_names
 from runtime.control.state_machine import CallId, Effect, Reply
 from runtime.control.weights.messages import (
@@ -54,21 +56,26 @@ def start_attempt(
         sources=choice.sources,
         twin=choice.twin,
         group_count=choice.group_count,
+        senders_digest=publication.participants_digest,
     )
     weights.attempts[replica.name] = attempt
     record_progress(weights, replica, attempt, now)
 
     effects: list[Effect] = []
     for place, arrival in enumerate(arrivals):
+        senders = None if attempt.twin else publication.packed
+        if senders is not None and senders.digest == arrival.known_senders:
+            senders = replace(senders, processes=b"")
         order = UpdateOrder(
             attempt=attempt.number,
             publication=attempt.publication,
             version=attempt.version,
-            sources=(attempt.sources[place],) if attempt.twin else attempt.sources,
+            sources=(attempt.sources[place],) if attempt.twin else (),
             is_from_twin=bool(attempt.twin),
             replica=attempt.receivers,
             turn=replica.first_turn + place,
             has_twins=has_twins,
+            senders=senders,
         )
         effects.append(Reply(arrival.call, order))
     return effects
@@ -138,24 +145,20 @@ def _check_step(worker: str, attempt: AttemptRecord, request: ReportPinned | Con
             f"{worker} has sent {type(request).__name__} out of turn: an attempt takes one "
             "ReportPinned and, after its answer, one ConfirmUpdate"
         )
-    if isinstance(request, ReportPinned) and request.group_sources:
-        peers = {source.participant.peer for source in attempt.sources}
-        strangers = set(request.group_sources) - peers
-        if strangers:
-            raise MisuseError(f"{worker} names sources that its order lacks: {sorted(strangers)}")
 
 
 def _start_transfer(
     weights: Weights, replica: ReplicaRecord, attempt: AttemptRecord
 ) -> list[Effect]:
-    group_by_worker = assign_groups(weights, replica, attempt)
+    order_by_worker = assign_groups(weights, replica, attempt)
+    without_group = TransferOrder(AttemptReport())
     effects: list[Effect] = [
-        Reply(rank.call, TransferOrder(AttemptReport(), group_by_worker.get(worker)))
+        Reply(rank.call, order_by_worker.get(worker, without_group))
         for worker, rank in attempt.pinned.items()
     ]
     attempt.pinned = {}
     attempt.is_transferring = True
-    attempt.group_count = len({group.id for group in group_by_worker.values()})
+    attempt.group_count = len({order.group.id for order in order_by_worker.values() if order.group})
     return effects
 
 

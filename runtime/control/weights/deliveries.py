@@ -7,6 +7,7 @@ yet are waited for, also after a restart of the senders themselves.
 
 from __future__ import annotations
 
+from runtime.control.packing import pack
 from runtime.control.state_machine import CallId, Effect, Reply
 from runtime.control.weights import senders
 from runtime.control.weights.messages import ReplicaDelivery, WaitForDelivery
@@ -64,7 +65,7 @@ def answer_finished(weights: Weights, roster: Roster) -> list[Effect]:
             delivery.awaited = progress.list_awaited()
         if not delivery.awaited:
             weights.deliveries.remove(delivery)
-            outcomes = progress.list_outcomes()
+            outcomes = pack(progress.list_outcomes())
             effects += [Reply(call, outcomes) for call in delivery.calls]
     return effects
 

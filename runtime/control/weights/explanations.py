@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import cached_property
 from typing import NamedTuple
 
 from runtime.base.phrases import fold_names
-from runtime.control.state_machine import WaitReason
+from runtime.control.state_machine import CallId, WaitReason
 from runtime.control.weights import attempts
 from runtime.control.weights.deliveries import DeliveryProgress
 from runtime.control.weights.messages import describe_delivery_wait, describe_update_wait
@@ -28,37 +29,116 @@ class _Obstacle(NamedTuple):
     workers: Iterable[str] = ()
 
 
-def explain_update(
-    weights: Weights, roster: Roster, replica: ReplicaRecord, all_weights: Mapping[str, Weights]
-) -> WaitReason:
-    """Explain the wait of a rank in any step of an update."""
-    attempt = weights.attempts.get(replica.name)
-    need = weights.needs.get(replica.name)
-    if attempt is not None:
-        missing = attempts.list_awaited_ranks(replica, attempt)
-        step = "receive" if attempt.is_transferring else "reach the sources of"
-        text = f"waiting for {_fold(missing)} of this replica to {step} version {attempt.version}"
-        obstacle = _Obstacle(text, missing)
-    elif need is None:
+class Explainer:
+    """Explains the waits for one model, as long as nothing changes.
+
+    Thousands of ranks may wait for the same senders, so what they share is worked out only once.
+    """
+
+    def __init__(
+        self, weights: Weights, roster: Roster, all_weights: Mapping[str, Weights]
+    ) -> None:
+        self._weights = weights
+        self._roster = roster
+        self._all_weights = all_weights
+        self._reason_by_replica: dict[str, WaitReason] = {}
+
+    @cached_property
+    def delivery_reasons(self) -> dict[CallId, WaitReason]:
+        """Return the reason of each sender that waits for the replicas."""
+        reasons: dict[CallId, WaitReason] = {}
+        for delivery in self._weights.deliveries:
+            reason = _explain_delivery(self._weights, self._roster, delivery)
+            reasons |= dict.fromkeys(delivery.calls, reason)
+        return reasons
+
+    def explain_update(self, replica: ReplicaRecord) -> WaitReason:
+        """Explain the wait of a replica's rank in any step of an update."""
+        if replica.name not in self._reason_by_replica:
+            name = self._weights.name
+            obstacle = self._find_obstacle_to_update(replica)
+            awaited = describe_update_wait(name, tuple(obstacle.workers))
+            reason = WaitReason(f"weights {name!r}: {obstacle.text}", awaited)
+            self._reason_by_replica[replica.name] = reason
+        return self._reason_by_replica[replica.name]
+
+    def _find_obstacle_to_update(self, replica: ReplicaRecord) -> _Obstacle:
+        attempt = self._weights.attempts.get(replica.name)
+        if attempt is not None:
+            missing = attempts.list_awaited_ranks(replica, attempt)
+            step = "receive" if attempt.is_transferring else "reach the sources of"
+            ranks = f"{_fold(missing)} of this replica"
+            return _Obstacle(f"waiting for {ranks} to {step} version {attempt.version}", missing)
+
+        need = self._weights.needs.get(replica.name)
+        if need is not None:
+            return self._explain_need(replica, need)
+
         missing = [worker for worker in replica.workers if worker not in replica.arrivals]
         text = (
             f"all ranks of the replica {_fold(replica.workers)} must call update(); "
-            f"waiting for {_describe_workers(roster, missing)}"
+            f"waiting for {_describe_workers(self._roster, missing)}"
         )
         # When all ranks time out on a missing version, the later ones find the first one gone.
-        missing_version = _explain_missing_version(weights, roster, replica, all_weights)
+        missing_version = self._explain_missing_version(replica)
         if missing_version is not None:
             text += f". Besides, {missing_version.text}"
-        obstacle = _Obstacle(text, missing)
-    elif not weights.publications.workers:
-        obstacle = _explain_unknown_name(all_weights)
-    else:
-        obstacle = _explain_need(weights, roster, replica, need)
-    awaited = describe_update_wait(weights.name, tuple(obstacle.workers))
-    return WaitReason(f"weights {weights.name!r}: {obstacle.text}", awaited)
+        return _Obstacle(text, missing)
+
+    def _explain_missing_version(self, replica: ReplicaRecord) -> _Obstacle | None:
+        """Explain why the ranks that have arrived would get no version even if the others came."""
+        arrivals = replica.arrivals.values()
+        min_versions = [each.min_version for each in arrivals if each.min_version is not None]
+        need = Need(hosts=(), min_version=max(min_versions, default=None), failed_publication=0)
+
+        versions = [each.held_version for each in arrivals if each.held_version is not None]
+        newest = self._weights.publications.newest
+        if newest is not None:
+            versions.append(newest.version)
+        if any(need.accepts(version) for version in versions):
+            return None
+        return self._explain_need(replica, need)
+
+    def _explain_need(self, replica: ReplicaRecord, need: Need) -> _Obstacle:
+        """Explain why a replica whose ranks have all arrived gets no order."""
+        if not self._weights.publications.workers:
+            return _explain_unknown_name(self._all_weights)
+        newest = self._weights.publications.newest
+        if newest is None:
+            situation = "no version is complete yet"
+        elif not need.accepts(newest.version):
+            situation = f"version {need.min_version} is needed, and the newest is {newest.version}"
+        elif self._supply.is_busy_for(replica) or self._supply.list_fetching_twins(replica):
+            busy = self._fetching_workers
+            text = f"the sources of version {newest.version} are busy with {busy.text}"
+            return _Obstacle(text, busy.workers)
+        else:
+            situation = f"not all senders hold version {newest.version} any more"
+        return _Obstacle(f"{situation}; {self._late_senders.text}", self._late_senders.workers)
+
+    @cached_property
+    def _supply(self) -> SourceSupply:
+        newest = self._weights.publications.newest
+        assert newest is not None
+        return SourceSupply(self._weights, newest)
+
+    @cached_property
+    def _fetching_workers(self) -> _Obstacle:
+        workers = tuple(_list_fetching_workers(self._weights))
+        return _Obstacle(_fold(workers), workers)
+
+    @cached_property
+    def _late_senders(self) -> _Obstacle:
+        """Return the senders that hold up the next publication."""
+        publications = self._weights.publications
+        if publications.open_sets:
+            latest = publications.open_sets[-1]
+            return _explain_open_set(self._weights, self._roster, latest.number, latest.version)
+        senders = _describe_workers(self._roster, publications.workers)
+        return _Obstacle(f"waiting for {senders} to publish", publications.workers)
 
 
-def explain_delivery(weights: Weights, roster: Roster, delivery: DeliveryWait) -> WaitReason:
+def _explain_delivery(weights: Weights, roster: Roster, delivery: DeliveryWait) -> WaitReason:
     """Explain the wait of a sender for the replicas."""
     newest = weights.publications.newest
     if newest is None or newest.number < delivery.set_number:
@@ -76,51 +156,6 @@ def _explain_unknown_name(all_weights: Mapping[str, Weights]) -> _Obstacle:
     if names:
         text += f"; the job has {join_names(sorted(names))}"
     return _Obstacle(text)
-
-
-def _explain_missing_version(
-    weights: Weights, roster: Roster, replica: ReplicaRecord, all_weights: Mapping[str, Weights]
-) -> _Obstacle | None:
-    """Explain why the ranks that have arrived would get no version even if the others came."""
-    arrivals = replica.arrivals.values()
-    min_versions = [arrival.min_version for arrival in arrivals if arrival.min_version is not None]
-    need = Need(hosts=(), min_version=max(min_versions, default=None), failed_publication=0)
-
-    versions = [arrival.held_version for arrival in arrivals if arrival.held_version is not None]
-    if weights.publications.newest is not None:
-        versions.append(weights.publications.newest.version)
-    if any(need.accepts(version) for version in versions):
-        return None
-    if not weights.publications.workers:
-        return _explain_unknown_name(all_weights)
-    return _explain_need(weights, roster, replica, need)
-
-
-def _explain_need(
-    weights: Weights, roster: Roster, replica: ReplicaRecord, need: Need
-) -> _Obstacle:
-    """Explain why a replica whose ranks have all arrived gets no order."""
-    publications = weights.publications
-    newest = publications.newest
-    if newest is None:
-        situation = "no version is complete yet"
-    elif not need.accepts(newest.version):
-        situation = f"version {need.min_version} is needed, and the newest is {newest.version}"
-    else:
-        supply = SourceSupply(weights, newest)
-        if supply.is_busy_for(replica) or supply.list_fetching_twins(replica):
-            busy = _list_fetching_workers(weights)
-            text = f"the sources of version {newest.version} are busy with {_fold(busy)}"
-            return _Obstacle(text, busy)
-        situation = f"not all senders hold version {newest.version} any more"
-
-    if publications.open_sets:
-        latest = publications.open_sets[-1]
-        obstacle = _explain_open_set(weights, roster, latest.number, latest.version)
-    else:
-        senders = _describe_workers(roster, publications.workers)
-        obstacle = _Obstacle(f"waiting for {senders} to publish", publications.workers)
-    return _Obstacle(f"{situation}; {obstacle.text}", obstacle.workers)
 
 
 def _list_fetching_workers(weights: Weights) -> list[str]:
@@ -160,7 +195,7 @@ def _explain_open_set(weights: Weights, roster: Roster, number: int, version: in
             f"; if only {_fold(publications.senders)} should publish, write "
             f"WeightSender(..., ranks=[{join_names([str(rank) for rank in ranks])}])"
         )
-    return _Obstacle(text, missing)
+    return _Obstacle(text, tuple(missing))
 
 
 def _explain_receivers(weights: Weights, roster: Roster, workers: list[str]) -> _Obstacle:

@@ -79,7 +79,7 @@ class AnnounceVersion(_WeightsRequest[None], tag="announce"):
     version: int
     source: WeightSource
     senders: tuple[str, ...]
-    """The names of all workers that publish these weights together."""
+    """All workers that publish these weights together, in runs (`name_runs.py`)."""
 
 
 class WithdrawCopy(_WeightsRequest[None], tag="withdraw"):
@@ -99,8 +99,11 @@ class ReplicaDelivery(Payload):
     """Why the replica does not have the publication, or "" if it has."""
 
 
-class WaitForDelivery(_WeightsRequest[list[ReplicaDelivery]], tag="wait for delivery"):
-    """Waits until all living workers of `roles` have what this sender has announced last."""
+class WaitForDelivery(_WeightsRequest[bytes], tag="wait for delivery"):
+    """Waits until all living workers of `roles` have what this sender has announced last.
+
+    The answer is a packed `list[ReplicaDelivery]`.
+    """
 
     roles: tuple[str, ...]
 
@@ -118,6 +121,16 @@ class GetNewestVersion(_WeightsRequest[int | None], tag="newest"):
     read_only = True
 
 
+class PackedSenders(Payload):
+    """The sources of a publication, in the order of their ranks. See `sender_lists.py`."""
+
+    digest: str
+    """It is equal for equal `processes`."""
+    processes: bytes
+    """The senders and the digests of their layouts. It is empty for a receiver that knows them."""
+    copies: bytes
+
+
 class UpdateOrder(Payload):
     """Tells all ranks of a replica what to fetch, and from where."""
 
@@ -125,7 +138,10 @@ class UpdateOrder(Payload):
     publication: int
     version: int
     sources: tuple[WeightSource, ...]
-    """All senders, in the order of their ranks. From a twin, only its rank of the same place."""
+    """All senders, in the order of their ranks. From a twin, only its rank of the same place.
+
+    The master sends `senders` in place of the former, and `KnownSenders` fills them in.
+    """
     is_from_twin: bool
     """True if the source is a replica with the same layouts, and no sender."""
     replica: tuple[Participant, ...]
@@ -133,6 +149,7 @@ class UpdateOrder(Payload):
     """Differs between receivers, so that they begin with different holders of the same box."""
     has_twins: bool
     """True if other replicas may come to fetch the publication from this one."""
+    senders: PackedSenders | None = None
 
 
 class BeginUpdate(_UpdateStep[UpdateOrder | None], tag="begin"):
@@ -160,6 +177,8 @@ class BeginUpdate(_UpdateStep[UpdateOrder | None], tag="begin"):
     """
     on_behalf_of: str = ""
     """The worker whose model this process holds, if that is another worker than itself."""
+    known_senders: str = ""
+    """The `PackedSenders.digest` of the senders that this rank has heard of last."""
 
 
 AttemptOutcome = Literal["ok", "retry", "refused"]
@@ -181,6 +200,8 @@ class TransferOrder(Payload):
     report: AttemptReport
     group: SideGroupSpec | None = None
     """The side group of this rank's host, if this rank has sources whose copy it cannot map."""
+    group_senders: tuple[str, ...] = ()
+    """The senders that `complete_group` is to add to the members of `group`, in runs."""
 
 
 class ReportPinned(_UpdateStep[TransferOrder], tag="pinned"):
@@ -189,7 +210,7 @@ class ReportPinned(_UpdateStep[TransferOrder], tag="pinned"):
     attempt: int
     report: AttemptReport
     group_sources: tuple[str, ...] = ()
-    """The peers whose pieces reach this rank through a side group."""
+    """The workers whose pieces reach this rank through a side group, in runs."""
     open_group: str = ""
     """The id of a side group that this rank and all of `group_sources` still have open."""
 

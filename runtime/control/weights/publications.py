@@ -11,7 +11,9 @@ from __future__ import annotations
 from msgspec import field
 
 from runtime.base.messages import Payload
-from runtime.control.weights.messages import WeightSource
+from runtime.control.weights.messages import PackedSenders, WeightSource
+from runtime.control.weights.name_runs import expand_runs
+from runtime.control.weights.sender_lists import digest_texts, pack_senders
 
 MAX_OPEN_SETS = 256
 """How many open sets are kept. Only senders that are this far apart, or a mistake, make more."""
@@ -51,6 +53,10 @@ class Publication(Payload):
     """The copies of all senders. It is empty as soon as one of them is gone."""
     hosts: tuple[str, ...] = ()
     """The hosts of the senders, each once."""
+    packed: PackedSenders | None = None
+    """The `sources` as the receivers get them."""
+    participants_digest: str = ""
+    """It is equal as long as the same processes send, whatever their layouts."""
 
 
 class Publications(Payload):
@@ -59,6 +65,8 @@ class Publications(Payload):
     role: str = ""
     workers: tuple[str, ...] = ()
     """The workers that publish together. It is empty before the first announcement."""
+    runs: tuple[str, ...] = ()
+    """The `workers` as the announcements name them."""
     senders: dict[str, SenderRecord] = field(default_factory=dict)
     """Those of the workers whose present process has announced a version."""
     ended: dict[str, None] = field(default_factory=dict)
@@ -72,12 +80,13 @@ class Publications(Payload):
     settled_number: int = 0
     """The sets up to this number have become publications, or never will."""
 
-    def replace_senders(self, role: str, workers: tuple[str, ...]) -> None:
+    def replace_senders(self, role: str, runs: tuple[str, ...]) -> None:
         """Let other workers publish from now on. The newest publication stays the newest."""
         if self.workers:
             self.ended = {}
         self.role = role
-        self.workers = workers
+        self.workers = expand_runs(runs)
+        self.runs = runs
         self.senders = {}
         self._settle_sets_up_to(self.last_number)
         self.mark_copies_gone()
@@ -184,6 +193,8 @@ class Publications(Payload):
             sources.append(sender.source)
         self.newest.sources = tuple(sources)
         self.newest.hosts = tuple(dict.fromkeys(source.participant.host for source in sources))
+        self.newest.packed = pack_senders(sources)
+        self.newest.participants_digest = digest_texts(repr(each.participant) for each in sources)
 
     def _settle_sets_up_to(self, number: int) -> None:
         self.settled_number = number

@@ -20,6 +20,7 @@ class ArrivedRank(Payload):
     held_version: int | None
     min_version: int | None
     failed_publication: int
+    known_senders: str
 
 
 class Need(Payload):
@@ -65,6 +66,8 @@ class AttemptRecord(Payload):
     """The name of the replica whose ranks are the sources, or "" if those are the senders."""
     group_count: int
     """How many side groups the attempt uses. It is an estimate until all ranks have their pins."""
+    senders_digest: str
+    """The `Publication.participants_digest`."""
     is_transferring: bool = False
     """False until all ranks have their pins."""
     is_stalled: bool = False

@@ -7,7 +7,7 @@ from runtime.control.weights import attempts
 from runtime.control.weights.messages import AttemptReport, BeginUpdate
 from runtime.control.weights.records import ArrivedRank, Need, ReplicaRecord, Weights
 from runtime.control.weights.roster import Roster
-from runtime.control.weights.side_groups import digest_texts
+from runtime.control.weights.sender_lists import digest_texts
 from runtime.errors import MisuseError, PeerLostError, join_names
 
 # -- arriving -------------------------------------------------------------------------------------
@@ -73,6 +73,7 @@ def handle_arrival(
         held_version=request.held_version,
         min_version=request.min_version,
         failed_publication=request.failed_publication,
+        known_senders=request.known_senders,
     )
     if len(replica.arrivals) == len(replica.workers):
         _record_need(weights, replica)

@@ -20,6 +20,8 @@ class Roster(Payload):
     """The names of each role's workers."""
     worker_by_peer: dict[str, str] = field(default_factory=dict)
     """The worker of each living process."""
+    gone: dict[str, None] = field(default_factory=dict)
+    """The workers that will not start again. Without any, nobody has to search for one."""
 
     def find_ended_process(self, event: MemberChanged) -> str | None:
         """Return the process that has ended according to `event`, if it still counts as living."""
@@ -32,6 +34,7 @@ class Roster(Payload):
 
     def record(self, event: MemberChanged) -> bool:
         """Store a worker's new state. Return True if it has a new process."""
+        self.gone.pop(event.name, None)
         if event.state == "removed":
             self._remove(event.name)
             return False
@@ -39,6 +42,8 @@ class Roster(Payload):
         if previous is None:
             self.roles.setdefault(event.role, []).append(event.name)
         self.workers[event.name] = event
+        if event.gone:
+            self.gone[event.name] = None
         if event.state not in _LIVE_STATES:
             return False
         self.worker_by_peer[event.peer] = event.name

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from runtime.base.phrases import fold_names
 from runtime.control.weights.messages import AnnounceVersion
+from runtime.control.weights.name_runs import expand_runs, includes_worker
 from runtime.control.weights.records import Weights
 from runtime.control.weights.roster import Roster
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault, join_names
@@ -15,18 +16,19 @@ def check_announcement(
     """Raise `MisuseError` unless `worker` may publish together with the senders that it names."""
     publications = weights.publications
     subject = f"weights {weights.name!r}"
-    if worker not in request.senders:
-        raise MisuseError(
-            f"{subject}: {worker} publishes, but only {fold_names(request.senders)} should; "
-            "add its rank to ranks=, or do not call publish() in it"
-        )
-    if request.senders == publications.workers:
+    if request.senders == publications.runs and includes_worker(request.senders, worker):
         return
 
-    role = roster.workers[worker].role
-    if len(set(request.senders) & set(roster.roles[role])) < len(request.senders):
+    named = expand_runs(request.senders)
+    if worker not in named:
         raise MisuseError(
-            f"{subject}: the senders {join_names(list(request.senders))} are not all different "
+            f"{subject}: {worker} publishes, but only {fold_names(named)} should; "
+            "add its rank to ranks=, or do not call publish() in it"
+        )
+    role = roster.workers[worker].role
+    if len(set(named) & set(roster.roles[role])) < len(named):
+        raise MisuseError(
+            f"{subject}: the senders {join_names(list(named))} are not all different "
             f"workers of the role {role!r}; ranks= takes each of its ranks at most once"
         )
 
@@ -42,7 +44,7 @@ def check_announcement(
         )
     raise MisuseError(
         f"{subject}: the senders disagree on who publishes: {worker} names "
-        f"{join_names(list(request.senders))}, but {rival} names "
+        f"{join_names(list(named))}, but {rival} names "
         f"{join_names(list(publications.workers))}; pass the same ranks= to each WeightSender"
     )
 
@@ -76,6 +78,8 @@ def find_gone_sender(weights: Weights, roster: Roster) -> str | None:
         return None
     if publications.role not in roster.roles:
         return publications.workers[0]
+    if not roster.gone:
+        return None
     for worker in publications.workers:
         # A rank that was removed from a role is no loss: the role goes on with another size.
         if worker in roster.workers and roster.workers[worker].gone:

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Iterable
-
-from runtime.control.weights.messages import Participant, SideGroupSpec
+from runtime.control.weights.messages import (
+    AttemptReport,
+    Participant,
+    SideGroupSpec,
+    TransferOrder,
+)
 from runtime.control.weights.records import AttemptRecord, PinnedRank, ReplicaRecord, Weights
+from runtime.control.weights.sender_lists import add_sources_to_group, digest_texts
 
 _GROUPS_KEPT_PER_RANK = 16
 """How many of a replica's latest side groups can be used again, for each of its ranks."""
@@ -14,41 +17,31 @@ _GROUPS_KEPT_PER_RANK = 16
 
 def assign_groups(
     weights: Weights, replica: ReplicaRecord, attempt: AttemptRecord
-) -> dict[str, SideGroupSpec]:
-    """Return the side group of each worker that needs one. All ranks must have their pins."""
+) -> dict[str, TransferOrder]:
+    """Return the order of each worker that needs a side group. All ranks must have their pins."""
     receivers_by_host: dict[str, dict[str, Participant]] = {}
     for worker, receiver in zip(replica.workers, attempt.receivers, strict=True):
         if attempt.pinned[worker].group_sources:
             receivers_by_host.setdefault(receiver.host, {})[worker] = receiver
 
-    group_by_worker: dict[str, SideGroupSpec] = {}
+    order_by_worker: dict[str, TransferOrder] = {}
     for index, receivers in enumerate(receivers_by_host.values()):
         ranks = [attempt.pinned[worker] for worker in receivers]
-        members = _list_members(attempt, receivers.values(), ranks)
-        members_digest = digest_texts(repr(member) for member in members)
-        group_id = _find_open_group(replica, ranks, members_digest)
-        if group_id is None:
-            group_id = f"weights/{weights.name}/{attempt.number}.{index}"
+        runs = tuple(sorted({run for rank in ranks for run in rank.group_sources}))
+        new_id = f"weights/{weights.name}/{attempt.number}.{index}"
+        group = SideGroupSpec(new_id, tuple(receivers.values()))
+        if attempt.twin:
+            # Each rank knows all senders, but only one rank of a twin.
+            group = add_sources_to_group(group, attempt.sources, runs)
+            runs = ()
+
+        senders_digest = attempt.senders_digest if runs else ""
+        members_digest = digest_texts([*map(repr, group.members), senders_digest, *runs])
+        group_id = _find_open_group(replica, ranks, members_digest) or new_id
         _remember_group(replica, group_id, members_digest)
-        group_by_worker |= dict.fromkeys(receivers, SideGroupSpec(group_id, members))
-    return group_by_worker
-
-
-def digest_texts(texts: Iterable[str]) -> str:
-    """Return a short text that is equal for equal sequences of texts."""
-    return hashlib.blake2b(repr(list(texts)).encode(), digest_size=16).hexdigest()
-
-
-def _list_members(
-    attempt: AttemptRecord, receivers: Iterable[Participant], ranks: list[PinnedRank]
-) -> tuple[Participant, ...]:
-    """Return the receivers of one host, and then their sources. A process may be both."""
-    needed_peers = {peer for rank in ranks for peer in rank.group_sources}
-    members = {receiver.peer: receiver for receiver in receivers}
-    for source in attempt.sources:
-        if source.participant.peer in needed_peers:
-            members.setdefault(source.participant.peer, source.participant)
-    return tuple(members.values())
+        order = TransferOrder(AttemptReport(), SideGroupSpec(group_id, group.members), runs)
+        order_by_worker |= dict.fromkeys(receivers, order)
+    return order_by_worker
 
 
 def _find_open_group(

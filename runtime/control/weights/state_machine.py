@@ -7,8 +7,9 @@ from typing import Any
 from runtime.base.messages import decode, encode
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import CallId, Effect, Fail, Reply, StateMachine, WaitReason
-from runtime.control.weights import attempts, deliveries, explanations, orders, replicas, senders
+from runtime.control.weights import attempts, deliveries, orders, replicas, senders
 from runtime.control.weights import messages as requests
+from runtime.control.weights.explanations import Explainer
 from runtime.control.weights.records import ReplicaRecord, Weights
 from runtime.control.weights.roster import Roster
 from runtime.errors import Closed, MisuseError
@@ -23,6 +24,8 @@ class WeightUpdates(StateMachine):
     def __init__(self) -> None:
         self._roster = Roster()
         self._weights: dict[str, Weights] = {}
+        self._explainers: dict[str, Explainer] = {}
+        """By the name of the weights, what has been explained since the last change."""
 
     def handle(self, request: requests.WeightsRequest, call: CallId, now: float) -> list[Effect]:
         """Carry out the request of a sender or a receiver."""
@@ -31,6 +34,7 @@ class WeightUpdates(StateMachine):
             newest = weights.publications.newest
             return [Reply(call, None if newest is None else newest.version)]
 
+        self._explainers = {}
         worker = self._roster.worker_by_peer.get(call.client)
         if worker is None:
             raise MisuseError(
@@ -43,6 +47,7 @@ class WeightUpdates(StateMachine):
 
     def handle_event(self, event: MemberChanged, now: float) -> list[Effect]:
         """Record a worker's new state, and end the waits for one that will not come back."""
+        self._explainers = {}
         effects: list[Effect] = []
         ended_peer = self._roster.find_ended_process(event)
         if ended_peer is not None:
@@ -58,6 +63,7 @@ class WeightUpdates(StateMachine):
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Forget a lost process as a sender, as a receiver and as a source."""
+        self._explainers = {}
         worker = self._roster.worker_by_peer.pop(peer, None)
         if worker is None:
             return []
@@ -82,6 +88,7 @@ class WeightUpdates(StateMachine):
 
     def cancel(self, call: CallId, now: float) -> list[Effect]:
         """Forget a waiting request. If it is a step of an attempt, end the attempt."""
+        self._explainers = {}
         worker = self._roster.worker_by_peer.get(call.client, "")
         for weights in self._weights.values():
             deliveries.remove_waits(weights, call.client, call.id)
@@ -95,6 +102,7 @@ class WeightUpdates(StateMachine):
 
     def tick(self, now: float) -> list[Effect]:
         """Stop waiting for the replicas that have been silent for too long."""
+        self._explainers = {}
         effects: list[Effect] = []
         for weights in self._weights.values():
             stalled = [name for name, time in weights.stall_times.items() if time <= now]
@@ -112,13 +120,15 @@ class WeightUpdates(StateMachine):
     def explain_wait(self, call: CallId) -> WaitReason | None:
         """Say what a sender or a receiver waits for, and for whom."""
         worker = self._roster.worker_by_peer.get(call.client, "")
-        for weights in self._weights.values():
+        for name, weights in self._weights.items():
+            if name not in self._explainers:
+                self._explainers[name] = Explainer(weights, self._roster, self._weights)
+            explainer = self._explainers[name]
             replica = weights.find_replica(worker)
             if replica is not None and call == _find_waiting_call(weights, replica, worker):
-                return explanations.explain_update(weights, self._roster, replica, self._weights)
-            for delivery in weights.deliveries:
-                if call in delivery.calls:
-                    return explanations.explain_delivery(weights, self._roster, delivery)
+                return explainer.explain_update(replica)
+            if call in explainer.delivery_reasons:
+                return explainer.delivery_reasons[call]
         return None
 
     def dump(self) -> dict[str, Any]:
@@ -127,6 +137,7 @@ class WeightUpdates(StateMachine):
 
     def load(self, state: dict[str, Any]) -> None:
         """Replace the state by one that `dump` has returned."""
+        self._explainers = {}
         self._roster = decode(state["roster"], Roster)
         self._weights = decode(state["weights"], dict[str, Weights])
 
@@ -175,7 +186,7 @@ class WeightUpdates(StateMachine):
     ) -> list[Effect]:
         senders.check_announcement(weights, self._roster, worker, request)
         publications = weights.publications
-        are_senders_new = request.senders != publications.workers
+        are_senders_new = request.senders != publications.runs
         if are_senders_new:
             publications.replace_senders(self._roster.workers[worker].role, request.senders)
         has_newest_changed = publications.announce(worker, request.version, request.source)

@@ -17,7 +17,7 @@ from runtime.base.wait_records import OpenWait
 from runtime.calls.endpoint import Endpoint
 from runtime.control.membership.messages import ActorStatus, MembershipStatus
 from runtime.control.membership.records import ActorState, JobNode
-from runtime.control.messages import ListWaits
+from runtime.control.messages import ListWaits, SharedWait
 from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import WorkerState
@@ -71,7 +71,7 @@ class Master:
 
     async def ask(self, request: object, timeout: float, *, quiet: bool) -> object:
         if isinstance(request, ListWaits):
-            return {"w-0": [OpenWait("barrier", "epoch", on=("w-4",))]}
+            return [SharedWait(OpenWait("barrier", "epoch", on=("w-4",)), ["w-0"])]
         return self._status
 
 

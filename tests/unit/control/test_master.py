@@ -11,10 +11,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
-from runtime.base.messages import decode_answer, encode
+from runtime.base.messages import decode, decode_answer, encode
 from runtime.base.wait_records import OpenWait
 from runtime.control.master import Master
-from runtime.control.messages import Envelope, ListWaits
+from runtime.control.membership.messages import PackedUpdate
+from runtime.control.messages import Envelope, ListWaits, SharedWait
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Fail, Reply
 
@@ -61,12 +62,11 @@ class Start:
     def _answered(self, call: CallId, value: Any) -> None:
         self.answers += 1
         if self._open[call.client].pop(call.id) == "news":
-            self.heard.update(
-                [*value["ended"], *(role for role, hosts in value["roles"].items() if hosts)]
-            )
+            update = decode(value, PackedUpdate).unpack()
+            self.heard.update([*update.ended, *update.roles])
             self.ask(call.client, "news", since=value["version"], wait=True)
 
-    def list_waits(self) -> dict[str, list[OpenWait]]:
+    def list_waits(self) -> list[SharedWait]:
         request = ListWaits()
         command = Envelope(request.state_machine, encode(request))
         (reply,) = self._plane.handle(command, CallId("agent-0", 0), 0.0)
@@ -97,18 +97,18 @@ def lines_run(work: Callable[[int], object], size: int) -> int:
 
 def test_the_users_waits_are_listed_without_a_log_entry_and_long_polls_are_not() -> None:
     start = Start(8)
-    assert start.list_waits() == {}
+    assert start.list_waits() == []
 
     for rank in range(6):
         start.ask(f"t-{rank}.00000000", "arrive", "barrier", name="late")
     for rank in (6, 7):
         start.ask(f"t-{rank}.00000000", "acquire", "locks", name="one", claim="c")
     entries = start.entries
-    at_barrier = [OpenWait("barrier", "barrier 'late'", on=("t-6", "t-7"))]
-    assert start.list_waits() == {
-        **{f"t-{rank}": at_barrier for rank in range(6)},
-        "t-7": [OpenWait("lock", "lock 'one'", on=("t-6",))],
-    }
+    at_barrier = OpenWait("barrier", "barrier 'late'", on=("t-6", "t-7"))
+    assert start.list_waits() == [
+        SharedWait(at_barrier, [f"t-{rank}" for rank in range(6)]),
+        SharedWait(OpenWait("lock", "lock 'one'", on=("t-6",)), ["t-7"]),
+    ]
     assert start.entries == entries
 
 

@@ -11,6 +11,7 @@ from runtime.base.messages import decode, encode
 from runtime.control.kv import KvStore
 from runtime.control.locks import Locks
 from runtime.control.master import Master
+from runtime.control.membership.messages import PackedUpdate
 from runtime.control.messages import EncodedError, Envelope, Withdraw, decode_error, encode_error
 from runtime.control.plane import ControlPlane, TickEntry, build_state_machines
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Fail, Reply, StateMachine
@@ -234,7 +235,7 @@ def test_the_processes_of_a_lost_host_are_news_and_are_never_forgotten() -> None
     assert plane.refuse_if_fenced(CallId(_A, 1))
     (news,) = _ask(plane, "other", 1, "membership", {"op": "news", "since": 0})
     assert isinstance(news, Reply)
-    assert _A in news.value["lost"]
+    assert _A in decode(news.value, PackedUpdate).unpack().lost
 
 
 @pytest.mark.parametrize(

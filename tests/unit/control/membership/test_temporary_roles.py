@@ -2,8 +2,8 @@
 
 import pytest
 
-from runtime.base.messages import encode
-from runtime.control.membership.messages import RemoveRole
+from runtime.base.messages import decode, encode
+from runtime.control.membership.messages import PackedLayout, PackedUpdate, RemoveRole
 from runtime.control.membership.records import ClusterShape, TemporaryOptions
 from runtime.control.membership.reservation_messages import (
     AddReservation,
@@ -234,14 +234,15 @@ def test_nobody_hears_of_a_new_role_and_ends_are_gathered():
         rig.tell(rig.peers[f"a.{number}-0"], op="join", address="x")
     add(rig)
     desired = rig.ask("wanted", node=0, since=-1)
-    assert (list(desired["roles"]), list(desired["layout"]["roles"])) == (["main", "a.3"], ["main"])
+    layout = decode(desired["layout"], PackedLayout).unpack()
+    assert (list(desired["roles"]), list(layout.roles)) == (["main", "a.3"], ["main"])
 
     rig.tell(op="exited", peer=rig.peers["a.1-0"], **KILLED)
     assert rig.ask("news", since=version, wait=True) == "waiting for news of the job"
     rig.waits()
-    news = rig.ask("news", since=version, wait=True)
-    assert (news["roles"], news["removed_roles"]) == ({}, ["a.1"])
-    assert news["ended"] == {rig.peers["a.1-0"]: "SIGKILL"}
+    news = decode(rig.ask("news", since=version, wait=True), PackedUpdate).unpack()
+    assert (news.roles, news.removed_roles) == ({}, ["a.1"])
+    assert news.ended == {rig.peers["a.1-0"]: "SIGKILL"}
 
 
 # -- reservations -------------------------------------------------------------------------------

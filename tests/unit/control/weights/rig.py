@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any
 
 from runtime.control.events import MemberChanged
+from runtime.control.packing import unpack
 from runtime.control.state_machine import CallId, Effect, Fail, Reply, WaitReason
 from runtime.control.weights import messages
 from runtime.control.weights.messages import AttemptReport, Participant, WeightSource
+from runtime.control.weights.name_runs import shorten_names
+from runtime.control.weights.sender_lists import KnownSenders, complete_group
 from runtime.control.weights.state_machine import WeightUpdates
 from runtime.errors import RuntimeFault
 
@@ -31,10 +35,13 @@ class Rig:
     def __init__(self, **sizes: int) -> None:
         self.machine = WeightUpdates()
         self.now = 0.0
+        self.layout_digest = "digest"
         self.hosts: dict[str, str] = {}
         self.roles: dict[str, tuple[str, ...]] = {}
         self.peers: dict[str, str] = {}
         self._open_questions: dict[CallId, Question] = {}
+        self._known_senders = defaultdict[str, KnownSenders](KnownSenders)
+        self._orders: dict[str, messages.UpdateOrder] = {}
         self._count = 0
         for role, size in sizes.items():
             self.add_role(role, size)
@@ -98,12 +105,12 @@ class Rig:
         return Participant(self.peers[worker], "address", host, worker.rpartition("-")[0])
 
     def make_source(self, worker: str) -> WeightSource:
-        return WeightSource(self.describe(worker), self._draw_number(), "digest")
+        return WeightSource(self.describe(worker), self._draw_number(), self.layout_digest)
 
     # -- senders ----------------------------------------------------------------------------------
 
     def announce(self, worker: str, version: int, senders: tuple[str, ...] = ()) -> Question:
-        senders = senders or self.roles[worker.rpartition("-")[0]]
+        senders = shorten_names(senders or self.roles[worker.rpartition("-")[0]])
         request = messages.AnnounceVersion(NAME, version, self.make_source(worker), senders)
         return self.ask(worker, request)
 
@@ -124,6 +131,7 @@ class Rig:
     ) -> Question:
         receiver = self.describe(worker)
         request = messages.BeginUpdate(NAME, receiver, replica or (worker,), layout, **fields)
+        request.known_senders = self._known_senders[receiver.peer].digest
         return self.ask(worker, request)
 
     def begin_all(self, replica: tuple[str, ...], **fields: Any) -> list[Question]:
@@ -160,7 +168,22 @@ class Rig:
         for effect in effects:
             assert isinstance(effect, Reply | Fail)
             question = self._open_questions.pop(effect.call)
-            question.answer = effect.value if isinstance(effect, Reply) else effect.error
+            is_reply = isinstance(effect, Reply)
+            question.answer = self._complete(effect) if is_reply else effect.error
+
+    def _complete(self, reply: Reply) -> Any:
+        """Fill in an answer, as the worker that gets it does."""
+        peer = reply.call.client
+        match reply.value:
+            case messages.UpdateOrder() as order:
+                self._orders[peer] = self._known_senders[peer].complete_order(order)
+                return self._orders[peer]
+            case messages.TransferOrder() as order:
+                group = complete_group(order, self._orders[peer])
+                return messages.TransferOrder(order.report, group)
+            case bytes() as packed:
+                return unpack(packed, list[messages.ReplicaDelivery])
+        return reply.value
 
 
 def list_source_workers(order: messages.UpdateOrder) -> list[str]:

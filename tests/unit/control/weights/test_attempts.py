@@ -116,5 +116,4 @@ def test_a_step_out_of_turn_is_refused_and_changes_nothing() -> None:
     before = rig.machine.dump()
     assert isinstance(rig.pin("rollout-0", attempt).answer, MisuseError)
     assert isinstance(rig.confirm("rollout-1", attempt).answer, MisuseError)
-    assert isinstance(rig.pin("rollout-1", attempt, group_sources=("x.0",)).answer, MisuseError)
     assert rig.machine.dump() == before

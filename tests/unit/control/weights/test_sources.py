@@ -7,6 +7,7 @@ from collections import Counter
 import pytest
 
 from runtime.control.weights import messages
+from runtime.control.weights.name_runs import shorten_names
 from runtime.control.weights.sources import MAX_GROUPS_AT_SENDERS, MAX_PULLS_PER_TWIN
 from tests.unit.control.weights.rig import NAME, WAITING, Question, Rig, list_source_workers
 
@@ -135,8 +136,8 @@ def meet(
     attempt = rig.begin_all(replica)[0].answer.attempt
     questions = []
     for worker, senders, open_group in zip(replica, sources, open_groups, strict=True):
-        peers = tuple(rig.peers[sender] for sender in senders)
-        questions.append(rig.pin(worker, attempt, group_sources=peers, open_group=open_group))
+        runs = shorten_names(senders)
+        questions.append(rig.pin(worker, attempt, group_sources=runs, open_group=open_group))
     for worker in replica:
         (rig.confirm if succeed else rig.fail)(worker, attempt)
     return [question.answer.group for question in questions]
@@ -165,3 +166,33 @@ def test_a_side_group_is_used_again_only_if_all_have_it_and_it_fits() -> None:
     assert meet(rig, [["trainer-0"]] * 2, [group.id] * 2)[0].id != group.id
     assert meet(rig, sources, [group.id] * 2, succeed=False)[0] == group
     assert meet(rig, sources, [group.id] * 2)[0].id != group.id
+
+
+def test_a_side_group_is_made_anew_for_a_new_process_but_not_for_a_new_layout() -> None:
+    rig = Rig(trainer=2, rollout=1)
+    sources = [["trainer-0", "trainer-1"]]
+    rig.publish(0)
+    (group,) = meet(rig, sources, [""])
+    rig.layout_digest = "another"
+    rig.publish(1)
+    assert meet(rig, sources, [group.id]) == [group]
+    rig.restart("trainer-1")
+    rig.publish(2)
+    (new_group,) = meet(rig, sources, [group.id])
+    assert new_group.id != group.id
+    assert new_group.members[-1] == rig.describe("trainer-1")
+
+
+def test_a_side_group_has_the_ranks_of_a_twin_that_its_own_ranks_do_not_all_know() -> None:
+    rig = Rig(trainer=1, rollout=4)
+    first, second = rig.roles["rollout"][:2], rig.roles["rollout"][2:]
+    rig.hosts = dict.fromkeys(rig.roles["rollout"], "shared host")
+    rig.publish(0)
+    rig.update(*first)
+    attempt = rig.begin_all(second)[0].answer.attempt
+    pins = [
+        rig.pin(worker, attempt, group_sources=(twin,))
+        for worker, twin in zip(second, first, strict=True)
+    ]
+    members = tuple(map(rig.describe, [*second, *first]))
+    assert [pin.answer.group.members for pin in pins] == [members, members]

@@ -36,7 +36,7 @@ class TestWeightUpdates(MachineContract):
             ask(1, "r-1.0", 1, "begin", receiver=describe("r-1"), **begin),
             ask(2, "t-0.0", 1, "announce", name="w", version=3, source=source, senders=["t-0"]),
             ask(2, "t-0.0", 2, "wait for delivery", name="w", roles=["r"]),
-            ask(3, "r-0.0", 2, "pinned", group_sources=["t-0.0"], **step),
+            ask(3, "r-0.0", 2, "pinned", group_sources=["t-0"], **step),
             ask(3, "r-1.0", 2, "pinned", **step),
             ask(4, "r-1.0", 3, "progress", name="w", attempt=1),
             ask(5, "r-0.0", 3, "confirm", **step),

@@ -1,6 +1,6 @@
 """Measure the share of a core that 1,000 agents cost a replicated master.
 
-Run it as `python -m bench.master [AGENTS]`.
+`bench.scale` shows the figure. `python -m bench.scale_agents AGENTS` prints it as JSON.
 
 The agents are real ones without workers, all in a second process, each with its own encrypted TCP
 connection.
@@ -9,6 +9,7 @@ connection.
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import resource
 import sys
@@ -77,11 +78,8 @@ async def run_master(count: int, keys: Any, pipe: Any) -> None:
     share = (time.process_time() - before) / 10
     heartbeats = await session.ask(GetHeartbeats())
     quiet = heartbeats.quiet_s
-    print(
-        f"{len(quiet)} agents, none silent for more than {max(quiet.values()):.1f} s: "
-        f"{share:.0%} of a core",
-        flush=True,
-    )
+    figures = {"share of a core, %": 100 * share, "longest silence, s": max(quiet.values())}
+    print(json.dumps(figures | {"agents": len(quiet)}), flush=True)
     pipe.send(session.is_master)
     os._exit(0)
 

@@ -1,6 +1,6 @@
 """Play a job of HOSTS × 8 ranks against the real master, and measure each phase of its life.
 
-`bench.scale` shows the figures. `python bench/scale_master.py HOSTS` prints them as JSON, for the
+`bench.scale` shows the figures. `python -m bench.scale_master HOSTS` prints them as JSON, for the
 version of the package that is on the path.
 
 There are no sockets and no voters, so the times are lower bounds. Clients answer at once, and

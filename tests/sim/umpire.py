@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from typing import Any, NamedTuple
 
+from runtime.control.membership.messages import PackedLayout
+from runtime.control.membership.queries import describe_layout
+from runtime.control.membership.role_index import RoleIndex
 from tests.sim.referee import demand
 from tests.sim.world import World
 
@@ -96,6 +99,7 @@ class Umpire:
             self.seen["shrunk" if name[0] == "t" else "removed"] += 1
         self._seats = seats
         _check_devices(job)
+        _check_derived_state(job)
         self._check_order_of_stop(job)
         self.seen["on bundles"] |= any(role.reservation for role in job.roles.values())
         if job.stage != self._stage:
@@ -291,6 +295,16 @@ def _check_shape(job: Any, role: Any) -> None:
     if role.nnodes and role.actors:
         nodes = len({actor.node for actor in role.actors})
         demand(role.nnodes[0] <= nodes <= role.nnodes[1] and nodes == len(role.actors), role)
+
+
+def _check_derived_state(job: Any) -> None:
+    """Demand that what is kept between log entries is what would be derived now."""
+    for role in job.roles.values():
+        kept = job.index_role(role).actors_by_node
+        demand(kept == RoleIndex(role).actors_by_node, "the index of", role.name, "is outdated")
+    if job.packed_layout is not None:
+        layout = PackedLayout(job.version, job.packed_layout).unpack()
+        demand(layout == describe_layout(job), "the packed layout is outdated")
 
 
 def _check_devices(job: Any) -> None:

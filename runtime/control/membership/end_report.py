@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+import dataclasses
 
-import msgspec
+from msgspec.structs import replace
 
-from runtime.control.failures import Death, find_root_cause, sort_causes_first
+from runtime.control.failures import Death
 from runtime.control.membership.messages import JobEnd
 
 _LATER_FAILURES_FOR_ALL = 16
@@ -14,23 +14,23 @@ _LATER_FAILURES_FOR_ALL = 16
 
 
 class EndReport:
-    """The failures of a job that has ended. They change no more, so they are sorted only once.
+    """The `end` of a job, with its failures indexed by host. They change no more after the end."""
 
-    `current` are those that have led to the end, and `known` all that the job remembers.
-    """
-
-    def __init__(self, current: list[Death], known: list[Death]) -> None:
-        self.first = find_root_cause(current, known)
-        self.others = [death for death in sort_causes_first(current) if death is not self.first]
+    def __init__(self, end: JobEnd) -> None:
+        self._end = end
         self._further_by_host: dict[str, list[Death]] = {}
-        for death in self.others[_LATER_FAILURES_FOR_ALL:]:
+        for death in end.others[_LATER_FAILURES_FOR_ALL:]:
             self._further_by_host.setdefault(death.host, []).append(death)
 
-    def shorten_for_host(self, end: JobEnd, host: str) -> JobEnd:
-        """Keep the first failures of `end` and those of `host`, and count the rest."""
-        others = self.others[:_LATER_FAILURES_FOR_ALL] + self._further_by_host.get(host, [])
-        unlisted = len(self.others) - len(others)
-        return msgspec.structs.replace(end, others=others, unlisted_failures=unlisted)
+    def select_for_node(self, number: int, host: str) -> JobEnd:
+        """Return the end with the first failures and those of one host, and count the rest."""
+        end = self._end
+        # A launcher that has no link to the master takes the outcome from its first host that is
+        # left, so that host gets all.
+        if all(earlier in end.lost_hosts for earlier in range(number)):
+            return end
+        others = end.others[:_LATER_FAILURES_FOR_ALL] + self._further_by_host.get(host, [])
+        return replace(end, others=others, unlisted_failures=len(end.others) - len(others))
 
 
 def add_final_reports(end: JobEnd, reports: list[Death]) -> JobEnd:
@@ -41,7 +41,7 @@ def add_final_reports(end: JobEnd, reports: list[Death]) -> JobEnd:
         report = reports_by_process.get((death.name, death.incarnation))
         if report is None:
             return death
-        return replace(death, last_lines=report.last_lines, log_dir=report.log_dir)
+        return dataclasses.replace(death, last_lines=report.last_lines, log_dir=report.log_dir)
 
     first = None if end.first is None else complete(end.first)
-    return msgspec.structs.replace(end, first=first, others=list(map(complete, end.others)))
+    return replace(end, first=first, others=[complete(death) for death in end.others])

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from typing import TypeVar, assert_never
 
+from runtime.control.failures import find_root_cause, sort_causes_first
 from runtime.control.membership import (
     hangs,
     last_saves,
@@ -352,32 +353,23 @@ def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
 
 
 def _build_job_end_for_node(job: JobState, number: int) -> JobEnd:
-    """Return how the job has ended, with those failures that the agent of a node needs."""
-    end = _build_job_end(job)
-    # A launcher that has no link to the master takes the outcome from the first host that it has.
-    if all(earlier in end.lost_hosts for earlier in range(number)):
-        return end
-    return _sort_failures(job).shorten_for_host(end, job.nodes[number].name)
-
-
-def _sort_failures(job: JobState) -> EndReport:
     if job.end_report is None:
-        # Failures count only in a job that has neither finished nor been stopped from outside.
-        failures = []
-        if job.code is None:
-            failures = [death for death in job.failures if not death.recovered]
-        job.end_report = EndReport(failures, job.failures)
-    return job.end_report
+        job.end_report = EndReport(_build_job_end(job))
+    return job.end_report.select_for_node(number, job.nodes[number].name)
 
 
 def _build_job_end(job: JobState) -> JobEnd:
     """Return the exit code of a job that has ended, and the failures that have led to its end."""
-    report = _sort_failures(job)
+    # Failures count only in a job that has neither finished nor been stopped from outside.
+    failures = []
+    if job.code is None:
+        failures = [death for death in job.failures if not death.recovered]
+    first = find_root_cause(failures, job.failures)
     return JobEnd(
-        code=job.code if report.first is None else report.first.exit_code,
+        code=job.code if first is None else first.exit_code,
         reason=job.reason,
-        first=report.first,
-        others=report.others,
+        first=first,
+        others=[death for death in sort_causes_first(failures) if death is not first],
         restarts=job.restarts,
         lost_hosts=[number for number, node in enumerate(job.nodes) if node.cause],
         has_hung=job.has_hung,

@@ -91,3 +91,14 @@ def test_putting_nothing_is_putting_something() -> None:
     machine = PlainDataAdapter(KvStore())
     _do(machine, "put", key="k", value=None)
     assert _do(machine, "get", key="k") == {"value": None, "version": 1, "lease": None}
+
+
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.sampled_from([None, 1, 2, 9])), max_size=30))
+def test_the_deadline_is_the_next_expiry_however_keys_are_renewed(puts) -> None:
+    machine = PlainDataAdapter(KvStore())
+    for now, (key, ttl_s) in enumerate(puts):
+        _do(machine, "put", now, key=key, ttl_s=ttl_s)
+        machine.tick(now)
+        expiries = machine.dump()["expires"].values()
+        assert machine.get_deadline() == min(expiries, default=None)
+        assert all(expires_at > now for expires_at in expiries)

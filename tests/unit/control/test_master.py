@@ -6,18 +6,21 @@
 from __future__ import annotations
 
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+from bench.scale_master import Cost, PlayedJob, play_phases
 from runtime.base.messages import decode, decode_answer, encode
 from runtime.base.wait_records import OpenWait
+from runtime.control.commits.messages import BeginSave, GetShare, OfferBlobs
 from runtime.control.master import Master
-from runtime.control.membership.messages import PackedUpdate
-from runtime.control.messages import Envelope, ListWaits, SharedWait
+from runtime.control.membership.messages import GetDesiredState, GetUpdate, PackedUpdate, WaitForEnd
+from runtime.control.messages import Envelope, ListWaits, SharedWait, index_waits_by_worker
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.state_machine import CallId, Fail, Reply
+from runtime.status.outcome import build_outcome
+from runtime.status.report import Outcome, format_failure_box
 
 
 class Start:
@@ -138,11 +141,71 @@ def test_a_death_with_its_restart_is_one_entry_and_all_hear_of_it() -> None:
     assert start.heard["guest"] == 31
 
 
-if __name__ == "__main__":
-    for workers in map(int, sys.argv[1:]):
-        began = time.process_time()
-        made = Start(workers)
-        took = time.process_time() - began
-        print(
-            f"{workers} workers: {made.questions} questions, {made.answers} answers, {took:.2f} s"
-        )
+def count_work_by_phase(hosts: int) -> dict[str, tuple[int, int]]:
+    """Return the lines that each phase of a played job runs, and the bytes of its answers."""
+    counts = {}
+    for name, play in play_phases(hosts):
+        costs: list[Cost] = []
+        lines = lines_run(lambda _, play=play, costs=costs: costs.append(play()), hosts)
+        counts[name] = (lines, costs[0].answer_bytes)
+    return counts
+
+
+def test_four_times_the_ranks_are_four_times_the_work_in_every_phase() -> None:
+    count_work_by_phase(3)  # The first run imports and fills caches.
+    small = count_work_by_phase(6)
+    large = count_work_by_phase(24)
+    # Each receiver must learn of each sender once, and each worker of each exit. That is packed.
+    byte_factors = {"the first version of weights": 14, "ranks return in ten waves": 6}
+    for name, (lines, answer_bytes) in large.items():
+        assert lines < 4.3 * small[name][0], name
+        assert answer_bytes < byte_factors.get(name, 4.7) * small[name][1], name
+
+
+def ask_played(job: PlayedJob, request: Any, client: str = "@agent-0.0") -> Any:
+    answers = []
+
+    def script() -> Any:
+        answers.append((yield request))
+
+    job.run(client, script())
+    job.serve()
+    return decode_answer(request, answers[0])
+
+
+def test_each_agent_gets_its_own_failures_and_the_same_box() -> None:
+    job = PlayedJob(hosts=5, max_restarts=0)
+    job.play(PlayedJob.start)
+    job.play(PlayedJob.fail_everywhere)
+    whole = ask_played(job, WaitForEnd())
+    assert len(whole.others) == 39
+    assert ask_played(job, GetDesiredState(0, since=0)).end == whole
+
+    end = ask_played(job, GetDesiredState(4, since=0)).end
+    assert [death.rank for death in end.others if death.host == "gpu-node-0004"] == [*range(32, 40)]
+    assert len(end.others) < 16 + 8
+    boxes = [format_failure_box(build_outcome(each, Outcome())) for each in (end, whole)]
+    assert boxes[0] == boxes[1]
+
+
+def test_pollers_take_the_same_steps_and_others_get_the_newest_update() -> None:
+    start = Start(16)
+    start.ask("agent-0", "exited", peer="t-3.00000000", signal=9)
+    start.ask("agent-0", "exited", peer="t-4.00000000", signal=9)
+    start.heard.clear()
+    answers = start.answers
+    start.ask("t-3.00000001", "news", since=1, wait=True)
+    assert (start.answers - answers, start.heard) == (2, {"t-3.00000000": 1, "t-4.00000000": 1})
+    assert GetUpdate(since=1).get_sharing_key() is None
+
+
+def test_a_look_names_the_ranks_that_hold_up_a_save_at_that_moment() -> None:
+    job = PlayedJob(hosts=1)
+    job.play(PlayedJob.start)
+    for rank in range(3):
+        job.send("@agent-0.0", BeginSave("save", "/path", "trainer", 1, 3, rank))
+    for rank, late in [(0, ("trainer-1", "trainer-2")), (2, ("trainer-1",))]:
+        job.send("@agent-0.0", OfferBlobs("save", rank, {}, "{}"))
+        job.send("@agent-0.0", GetShare("save", rank))
+        (wait,) = index_waits_by_worker(ask_played(job, ListWaits()))["trainer-0"]
+        assert (wait.kind, wait.on) == ("checkpoint", late)

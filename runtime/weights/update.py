@@ -67,7 +67,6 @@ class ReplicaUpdate:
                 self._state.checks.check_values_are_kept(self._state.options.weights, held.version)
                 return held.version
 
-            order = self._state.senders.complete_order(order)
             started_at = time.monotonic()
             report = UpdateAttempt(self._state, order, self._waiter).run()
             if report.outcome == "ok":
@@ -91,7 +90,8 @@ class ReplicaUpdate:
             known_senders=self._state.senders.digest,
         )
         try:
-            return self._waiter.ask_master(request, self._waiter.seconds_left)
+            order = self._waiter.ask_master(request, self._waiter.seconds_left)
+            return None if order is None else self._state.senders.complete_order(order)
         except Timeout as error:
             if not self._last_failure:
                 raise

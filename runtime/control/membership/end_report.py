@@ -18,6 +18,9 @@ class EndReport:
 
     def __init__(self, end: JobEnd) -> None:
         self._end = end
+        self._brief_failures = [
+            _drop_traceback(death) for death in end.others[:_LATER_FAILURES_FOR_ALL]
+        ]
         self._further_by_host: dict[str, list[Death]] = {}
         for death in end.others[_LATER_FAILURES_FOR_ALL:]:
             self._further_by_host.setdefault(death.host, []).append(death)
@@ -27,10 +30,22 @@ class EndReport:
         end = self._end
         # A launcher that has no link to the master takes the outcome from its first host that is
         # left, so that host gets all.
-        if all(earlier in end.lost_hosts for earlier in range(number)):
+        is_first_host = all(earlier in end.lost_hosts for earlier in range(number))
+        if is_first_host or not self._further_by_host:
             return end
-        others = end.others[:_LATER_FAILURES_FOR_ALL] + self._further_by_host.get(host, [])
+        others = [
+            whole if whole.host == host else brief
+            for whole, brief in zip(end.others, self._brief_failures, strict=False)
+        ]
+        others += self._further_by_host.get(host, [])
         return replace(end, others=others, unlisted_failures=len(end.others) - len(others))
+
+
+def _drop_traceback(death: Death) -> Death:
+    """Return a later failure without its traceback, which the failure box does not show."""
+    if "traceback" not in death.error:
+        return death
+    return dataclasses.replace(death, error=death.error | {"traceback": ""})
 
 
 def add_final_reports(end: JobEnd, reports: list[Death]) -> JobEnd:

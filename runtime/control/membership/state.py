@@ -510,15 +510,15 @@ class JobState:
 
     def _emit_changed_actors(self) -> None:
         """Emit one event with the final state of each actor that has changed."""
-
-        def is_removed(actor: Actor) -> bool:
-            return self.find_actor(actor.name) is None
+        removed_names = {name for name in self._changed_actors if self.find_actor(name) is None}
 
         # Removals come last: a barrier that they complete must know of the other changes.
-        for actor in sorted(self._changed_actors.values(), key=is_removed):
+        for actor in sorted(
+            self._changed_actors.values(), key=lambda each: each.name in removed_names
+        ):
             state: str = "removed"
             is_gone = False
-            if not is_removed(actor):
+            if actor.name not in removed_names:
                 state = actor.state
                 is_gone = actor.gone and not self.roles[actor.role].removing
             event = MemberChanged(

@@ -157,8 +157,7 @@ class WeightUpdates(StateMachine):
             case requests.BeginUpdate():
                 return self._begin_update(weights, worker, request, call, now)
             case requests.ReportPinned() | requests.ConfirmUpdate():
-                effects = attempts.handle_step(weights, worker, request, call, now)
-                return effects + self._give_orders(weights, now) if effects else []
+                return self._take_step(weights, worker, request, call, now)
             case requests.WaitForDelivery():
                 deliveries.add_wait(weights, self._roster, worker, request, call)
                 return []
@@ -208,6 +207,23 @@ class WeightUpdates(StateMachine):
         if was_attempting or was_source != is_source:
             return effects + self._give_orders(weights, now)
         return effects + orders.give_orders(weights, self._roster, request.replica[:1], now)
+
+    def _take_step(
+        self,
+        weights: Weights,
+        worker: str,
+        request: requests.ReportPinned | requests.ConfirmUpdate,
+        call: CallId,
+        now: float,
+    ) -> list[Effect]:
+        attempt = attempts.find_attempt(weights, worker, request.attempt)
+        earlier_group_count = 0 if attempt is None else attempt.group_count
+        effects = attempts.handle_step(weights, worker, request, call, now)
+
+        # Hundreds of replicas may wait. Look at them only if this one may have made room.
+        attempt = attempts.find_attempt(weights, worker, request.attempt)
+        has_made_room = attempt is None or attempt.group_count < earlier_group_count
+        return effects + self._give_orders(weights, now) if has_made_room else effects
 
     def _close_receiver(self, weights: Weights, worker: str) -> list[Effect]:
         reason = f"{worker} has closed its receiver"

@@ -87,9 +87,11 @@ class ReplicaUpdate:
             stall_timeout_s=self._waiter.stall_timeout_s,
             failed_publication=self._failed_publication,
             on_behalf_of=self._state.options.on_behalf_of,
+            known_senders=self._state.senders.digest,
         )
         try:
-            return self._waiter.ask_master(request, self._waiter.seconds_left)
+            order = self._waiter.ask_master(request, self._waiter.seconds_left)
+            return None if order is None else self._state.senders.complete_order(order)
         except Timeout as error:
             if not self._last_failure:
                 raise

@@ -22,7 +22,7 @@ from runtime.control.membership.messages import (
     RoleStates,
 )
 from runtime.control.membership.records import ActorState, JobNode
-from runtime.control.messages import ListWaits
+from runtime.control.messages import ListWaits, SharedWait
 from runtime.diagnosis.look_packing import pack_look
 from runtime.diagnosis.looks import JobLook, WorkerActivity, WorkerLook
 from runtime.diagnosis.worker_state import WorkerState
@@ -76,7 +76,7 @@ class Master:
 
     async def ask(self, request: object, timeout: float, *, quiet: bool) -> object:
         if isinstance(request, ListWaits):
-            return {"w-0": [OpenWait("barrier", "epoch", on=("w-4",))]}
+            return [SharedWait(OpenWait("barrier", "epoch", on=("w-4",)), ["w-0"])]
         if isinstance(request, GetRoleStates):
             return RoleStates(is_running=True, roles={}, timeout_in_s=None)
         return self._status

@@ -1,0 +1,62 @@
+"""Report how a job has ended: in full to one agent, and to the others what their hosts need."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from msgspec.structs import replace
+
+from runtime.control.failures import Death
+from runtime.control.membership.messages import JobEnd
+
+_LATER_FAILURES_FOR_ALL = 16
+"""How many failures after the first every agent gets. The failure box lists no more."""
+
+
+class EndReport:
+    """The `end` of a job, with its failures indexed by host. They change no more after the end."""
+
+    def __init__(self, end: JobEnd) -> None:
+        self._end = end
+        self._brief_failures = [
+            _drop_traceback(death) for death in end.others[:_LATER_FAILURES_FOR_ALL]
+        ]
+        self._further_by_host: dict[str, list[Death]] = {}
+        for death in end.others[_LATER_FAILURES_FOR_ALL:]:
+            self._further_by_host.setdefault(death.host, []).append(death)
+
+    def select_for_node(self, number: int, host: str) -> JobEnd:
+        """Return the end with the first failures and those of one host, and count the rest."""
+        end = self._end
+        # A launcher that has no link to the master takes the outcome from its first host that is
+        # left, so that host gets all.
+        is_first_host = all(earlier in end.lost_hosts for earlier in range(number))
+        if is_first_host or not self._further_by_host:
+            return end
+        others = [
+            whole if whole.host == host else brief
+            for whole, brief in zip(end.others, self._brief_failures, strict=False)
+        ]
+        others += self._further_by_host.get(host, [])
+        return replace(end, others=others, unlisted_failures=len(end.others) - len(others))
+
+
+def _drop_traceback(death: Death) -> Death:
+    """Return a later failure without its traceback, which the failure box does not show."""
+    if "traceback" not in death.error:
+        return death
+    return dataclasses.replace(death, error=death.error | {"traceback": ""})
+
+
+def add_final_reports(end: JobEnd, reports: list[Death]) -> JobEnd:
+    """Add to the failures what only their hosts know: the stderr tail and the log folder."""
+    reports_by_process = {(report.name, report.incarnation): report for report in reports}
+
+    def complete(death: Death) -> Death:
+        report = reports_by_process.get((death.name, death.incarnation))
+        if report is None:
+            return death
+        return dataclasses.replace(death, last_lines=report.last_lines, log_dir=report.log_dir)
+
+    first = None if end.first is None else complete(end.first)
+    return replace(end, first=first, others=[complete(death) for death in end.others])

@@ -14,16 +14,17 @@ fetches and from where, but no tensor passes through it. Begin with these files,
 A receiver maps the copies of its own host. All other pieces reach it through a side group.
 
     what a rank holds       shards, modules, fsdp, lora, overlaps, layouts, weak_view
-    which piece comes when  offers, plan, kept_plans
+    which piece comes when  offers, cuts, plan, lanes, kept_plans
     a source                published_copy, pins, lane_sending, kept_groups, weak_tensors, messages
     a receiver's state      receiver_state, replica, connections, held_pins
     a receiver's work       receiving, destinations, update_waits, update_thread
-    reading tensors         packing, checksums
+    reading tensors         stacks, packing, checksums
     warnings about values   value_checks, loader_use
     side groups             side_group, group_store, group_backend, gloo_backend, nccl_backend
     `TensorGroup`           tensor_group, tensor_matcher, tensor_messages
 
 A *layout* lists the boxes that one rank holds of each tensor, and an *offer* is a source's layout.
+Tensors with the same shape, dtype and boxes in a rank are of one *kind*, in which each has a *row*.
 A *piece* is a box that goes from one source to one receiver. A *bucket* is the pieces that travel
 as one message, and a *lane* is all buckets from one source to one receiver. In *round* k, bucket k
 of each lane travels. The words that the master shares are in `docs/contributing/glossary.md`.

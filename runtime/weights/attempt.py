@@ -9,12 +9,16 @@ Three rules keep a replica from reporting a version that it does not wholly have
 
 from __future__ import annotations
 
+import itertools
 import time
 import traceback
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
 
 import torch
 
 from runtime.base import waits
+from runtime.base.geometry import Box
 from runtime.calls.directory import get_actor_name
 from runtime.control.weights.messages import (
     AttemptReport,
@@ -26,14 +30,21 @@ from runtime.control.weights.messages import (
     WeightSource,
 )
 from runtime.errors import Closed, MisuseError, PeerLostError, RuntimeFault, Timeout
-from runtime.weights.checksums import find_disagreement
+from runtime.weights.checksums import find_disagreement, select_doubtful
 from runtime.weights.destinations import LoaderDestination, ModelDestination, TransferDestination
 from runtime.weights.held_pins import HeldPins
 from runtime.weights.kept_plans import KeptPlan
-from runtime.weights.layouts import Lane
-from runtime.weights.messages import GetChecksums, GetOffer, PinReceipt, SendLanes
+from runtime.weights.messages import (
+    GetChecksums,
+    GetOffer,
+    GetSamples,
+    Offer,
+    PinReceipt,
+    ResumeLane,
+    SendLanes,
+)
 from runtime.weights.receiver_state import HeldVersion, ReceiverState, WatchedPeers
-from runtime.weights.receiving import GroupLanes, IncomingTransfer, MappedLane, WrittenPiece
+from runtime.weights.receiving import GroupLanes, IncomingTransfer, list_checked_pieces
 from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import SideGroup
 from runtime.weights.update_waits import (
@@ -118,8 +129,8 @@ class UpdateAttempt:
         self._has_begun_writing = True
         self._state.checks.check_no_forward_runs(self._state.options.weights)
         destination = self._choose_destination(tensors, plan)
-        written_pieces = self._receive(plan, destination, group_spec)
-        mismatch = self._compare_checksums(plan, written_pieces)
+        checksums = self._receive(plan, destination, group_spec)
+        mismatch = self._compare_checksums(plan, checksums)
         self._state.watch(None)  # A source may leave the job as soon as it has answered.
         self._pins.end()
         if mismatch is not None:  # The pins have held, so no later attempt would fare better.
@@ -152,22 +163,19 @@ class UpdateAttempt:
         mapped = self._find_mapped_sources()
         try:
             plans = self._state.plans
-            plan = plans.provide_plan(self._order.sources, tensors, mapped, self._order.turn)
+            plan = plans.provide_plan(
+                self._order.sources, tensors, mapped, self._order.turn, self._note_progress
+            )
         except MisuseError as error:
             raise self._build_refusal(str(error)) from None
 
         # Sources that the plan does not need are pinned too, for their samples.
         lanes = plan.encoded_lanes
         receipts = self._pins.take({self._peers[i]: lanes[i] for i in lanes.keys() - mapped})
+        self._compare_samples(plan, receipts)
         needed_peers = [self._peers[index] for index in lanes]
         self._watch(needed_peers)
         self._pins.keep_only(needed_peers)
-
-        samples = {index: receipts[peer].samples for index, peer in enumerate(self._peers)}
-        names = [get_actor_name(peer) for peer in self._peers]
-        disagreement = find_disagreement(plan.shared_boxes, samples, names)
-        if disagreement is not None:
-            raise self._build_refusal(disagreement)
 
         # A sender that has released its copy has a new one by now.
         for source in filter(self._may_be_mapped, self._order.sources):
@@ -190,17 +198,58 @@ class UpdateAttempt:
                 asked[peer] = source
                 asked_digests.add(source.layout_digest)
 
-        requests = {peer: self._pins.ask(peer, GetOffer()) for peer in asked}
+        # Many sources have the same catalog, so each one that is new is fetched from one of them.
+        offers = self._ask_for_offers(asked, GetOffer())
+        peer_by_catalog = {plans.add_offer(offer): peer for peer, offer in offers.items()}
+        peer_by_catalog.pop(None, None)
+        chosen = {peer: asked[peer] for peer in peer_by_catalog.values()}
+        for offer in self._ask_for_offers(chosen, GetOffer(with_catalog=True)).values():
+            plans.add_offer(offer)
+            self._note_progress()
+
+        checked_buffers = None
+        for peer, offer in offers.items():
+            plans.add_offer(offer)
+            if tensors is not None and offer.unsent_buffers != checked_buffers:
+                checked_buffers = offer.unsent_buffers
+                self._state.checks.check_unsent_buffers(tensors, checked_buffers)
+            if self._may_be_mapped(asked[peer]):
+                self._connections.map(peer, offer.mapping, plans.get_offer(asked[peer]))
+            self._note_progress()
+
+    def _ask_for_offers(
+        self, source_by_peer: dict[str, WeightSource], request: GetOffer
+    ) -> dict[str, Offer]:
+        requests = {peer: self._pins.ask(peer, request) for peer in source_by_peer}
+        offers = {}
         for peer, offer in self._waiter.wait_for_answers(requests).items():
-            source = asked[peer]
-            if offer is None or offer.layout_digest != source.layout_digest:
+            if offer is None or offer.layout_digest != source_by_peer[peer].layout_digest:
                 reason = f"the version is no longer held by {get_actor_name(peer)}"
                 raise AttemptFailed(reason, useless_sources=[peer])
-            plans.add_offer(offer)
-            if tensors is not None:
-                self._state.checks.check_unsent_buffers(tensors, offer.unsent_buffers)
-            if self._may_be_mapped(source):
-                self._connections.map(peer, offer.mapping, plans.get_offer(source))
+            offers[peer] = offer
+        return offers
+
+    def _compare_samples(self, plan: KeptPlan, receipts: dict[str, PinReceipt]) -> None:
+        """Refuse the version if two sources hold clearly different values in one box."""
+        digests = [receipts[peer].sample_digests for peer in self._peers]
+        doubtful = select_doubtful(plan.shared_boxes, digests)
+        if not doubtful:
+            return
+        kinds_by_source = defaultdict[int, set[int]](set)
+        for shared in doubtful:
+            for stack in (shared.first, shared.second):
+                kinds_by_source[stack.source].add(stack.kind)
+
+        requests = {}
+        for source, kinds in kinds_by_source.items():
+            peer = self._peers[source]
+            requests[peer] = self._pins.ask(peer, GetSamples(self._order.attempt, sorted(kinds)))
+        answers = self._waiter.wait_for_answers(requests)
+        samples = {source: answers[self._peers[source]] for source in kinds_by_source}
+        names = [get_actor_name(peer) for peer in self._peers]
+        disagreement = find_disagreement(doubtful, samples, names)
+        if disagreement is not None:
+            raise self._build_refusal(disagreement)
 
     def _may_be_mapped(self, source: WeightSource) -> bool:
         is_on_this_host = source.participant.host == self._state.identity.participant.host
@@ -258,50 +307,47 @@ class UpdateAttempt:
 
     def _receive(
         self, plan: KeptPlan, destination: TransferDestination, group_spec: SideGroupSpec | None
-    ) -> dict[str, list[WrittenPiece]]:
-        """Write all pieces. With `verify`, return what each source has delivered."""
-        mapped = self._find_mapped_sources()
-        mapped_lanes = {}
-        lane_by_group_peer = {}
-        for index, lane in plan.transfer.lanes.items():
-            peer = self._peers[index]
-            tensors = self._connections.get_mapped_tensors(peer)
-            if index in mapped and tensors is not None:
-                mapped_lanes[peer] = MappedLane(lane, tensors)
+    ) -> Mapping[int, Sequence[int]]:
+        """Write all pieces. With `verify`, return the checksums of what each source has sent."""
+        mapped_sources = self._find_mapped_sources()
+        mapped = {}
+        group_peers = {}
+        for index in plan.transfer.lanes:
+            tensors = self._connections.get_mapped_tensors(self._peers[index])
+            if index in mapped_sources and tensors is not None:
+                mapped[index] = tensors
             else:
-                lane_by_group_peer[peer] = lane
+                group_peers[index] = self._peers[index]
 
-        group_lanes = None
-        if lane_by_group_peer:
+        group = None
+        if group_peers:
             assert group_spec is not None
-            group_lanes = self._request_lanes(lane_by_group_peer, group_spec, destination)
-
+            self._open_group_id = group_spec.id
+            device = self._state.identity.device
+            group = self._connections.join_group(group_spec, device, self._update.stall_timeout_s)
+            self._used_group = group
+        buffers = self._connections.provide_buffers(group.device if group else torch.device("cpu"))
         verify = self._state.options.verify
-        transfer = IncomingTransfer(destination, self._note_progress, verify=verify)
+        transfer = IncomingTransfer(
+            plan.transfer, destination, mapped, buffers, self._note_progress, verify=verify
+        )
+
+        if group is not None:
+            # If memory is short, this fails before any source waits in NCCL for its first message.
+            lanes = GroupLanes(group_peers, group, self._waiter, self._resume_lane)
+            transfer.post_first_rounds(lanes)
+            for peer in group_peers.values():
+                sending = self._pins.ask(peer, SendLanes(self._order.attempt, group.spec))
+                self._waiter.fail_on_error(sending, peer)
         try:
-            transfer.run(plan.transfer.round_count, mapped_lanes, group_lanes)
+            transfer.run()
             self._open_group_id = ""  # No round is open, so the group can serve the next update.
         finally:
             destination.wait_for_gpus()
-        return transfer.written_pieces
+        return transfer.checksums
 
-    def _request_lanes(
-        self, lane_by_peer: dict[str, Lane], spec: SideGroupSpec, destination: TransferDestination
-    ) -> GroupLanes:
-        """Join the side group, and have its sources begin to send."""
-        self._open_group_id = spec.id
-        device = self._state.identity.device
-        group = self._connections.join_group(spec, device, self._update.stall_timeout_s)
-        self._used_group = group
-        buffers = self._connections.provide_buffers(group.device)
-        group_lanes = GroupLanes(lane_by_peer, group, buffers, destination, self._waiter)
-        # If memory is short, this fails before any source waits in NCCL for its first message.
-        group_lanes.post_first_rounds()
-
-        for peer in lane_by_peer:
-            sending = self._pins.ask(peer, SendLanes(self._order.attempt, spec))
-            self._waiter.fail_on_error(sending, peer)
-        return group_lanes
+    def _resume_lane(self, peer: str) -> None:
+        self._waiter.fail_on_error(self._pins.ask(peer, ResumeLane(self._order.attempt)), peer)
 
     def _note_progress(self) -> None:
         """Keep the hang monitor, the sources and the master from taking this rank for stalled."""
@@ -314,21 +360,23 @@ class UpdateAttempt:
             tell_master(self._state.context, ReportProgress(self._name, self._order.attempt))
 
     def _compare_checksums(
-        self, plan: KeptPlan, written_pieces: dict[str, list[WrittenPiece]]
+        self, plan: KeptPlan, checksums: Mapping[int, Sequence[int]]
     ) -> str | None:
         """Describe the first piece that differs from its source's, or return None."""
         requests = {}
-        for peer, pieces in written_pieces.items():
-            lane = plan.encoded_lanes[self._peers.index(peer)]
-            dtypes = {written.piece.name: written.dtype for written in pieces}
-            requests[peer] = self._pins.ask(peer, GetChecksums(self._order.attempt, lane, dtypes))
+        for source in checksums:
+            request = GetChecksums(self._order.attempt, plan.encoded_lanes[source])
+            requests[source] = self._pins.ask(self._peers[source], request)
 
-        for peer, request in requests.items():
-            checksums = self._waiter.wait_for_work(request, [peer], is_slow=True)
+        for source, answer in requests.items():
+            peer = self._peers[source]
+            expected = self._waiter.wait_for_work(answer, [peer], is_slow=True)
             self._note_progress()
-            for written, checksum in zip(written_pieces[peer], checksums, strict=True):
-                if written.checksum != checksum:
-                    return self._describe_mismatch(written, peer)
+            for place, (own, other) in enumerate(zip(checksums[source], expected, strict=True)):
+                if own != other:
+                    checked = list_checked_pieces(plan.transfer, source)
+                    names, box = next(itertools.islice(checked, place, None))
+                    return self._describe_mismatch(names, box, peer)
         return None
 
     def _check_values(
@@ -351,11 +399,13 @@ class UpdateAttempt:
         checks.check_no_overflow(tensors, float16_names & plan.sent_dtypes.keys())
         checks.remember_values(weights)
 
-    def _describe_mismatch(self, written: WrittenPiece, peer: str) -> str:
-        box = written.piece.box
+    def _describe_mismatch(self, names: list[str], box: Box, peer: str) -> str:
+        tensor = repr(names[0])
+        if len(names) > 1:
+            tensor = f"one of {len(names)} tensors from {names[0]!r} to {names[-1]!r}"
         return (
             f"the weights {self._name!r} have not arrived intact at {self._own_name}: the "
-            f"{list(box.shape)} elements at {list(box.offset)} of {written.piece.name!r} differ "
+            f"{list(box.shape)} elements at {list(box.offset)} of {tensor} differ "
             f"from those of {get_actor_name(peer)}. Does other code write to the model meanwhile?"
         )
 

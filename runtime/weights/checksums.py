@@ -7,16 +7,18 @@ rank's tensors have not changed. *Samples* show that senders which offer one box
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import numpy as np
 import torch
-from xxhash import xxh3_64
+from xxhash import xxh3_64, xxh3_64_intdigest
 
 from runtime.base.geometry import Box
 from runtime.base.tensor_names import PLAIN_FLOATS, get_dtype, name_dtype
-from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece
+from runtime.weights.lanes import decode_buckets
+from runtime.weights.layouts import RankLayout, TensorKind, TensorPiece
+from runtime.weights.offers import OfferIndex, TensorHolding
 from runtime.weights.packing import view_bytes
 from runtime.weights.shards import LocalTensors
 
@@ -38,8 +40,34 @@ _INTEGERS_BY_SIZE = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.in
 
 def checksum_piece(tensors: LocalTensors, piece: TensorPiece, dtype: str) -> int:
     """Compute a checksum of the values that a piece has after conversion to `dtype`."""
+    return checksum_values(tensors.find_view(piece), dtype)
+
+
+def checksum_lane(
+    tensors: LocalTensors, encoded_lane: bytes, on_progress: Callable[[], None]
+) -> list[int]:
+    """Compute the checksums of a source's pieces, in the order in which they travel."""
+    stacks = tensors.stacks
+    results = []
+    for _, bucket in decode_buckets(encoded_lane):
+        for series, rows in bucket:
+            views: Sequence[torch.Tensor]
+            if series.has_joint_checksums:
+                dtype = get_dtype(stacks.layout.kinds[series.kind].dtype)
+                joined = torch.empty((len(rows), *series.box.shape), dtype=dtype, device="cpu")
+                stacks.copy_pieces(series.kind, series.box, rows, joined)
+                views = [joined]
+            else:
+                views = stacks.list_views(series.kind, series.box, rows)
+            results += [checksum_values(view, series.checksum_dtype) for view in views]
+        on_progress()
+    return results
+
+
+def checksum_values(view: torch.Tensor, dtype: str) -> int:
+    """Compute a checksum of the values that a tensor has after conversion to `dtype`."""
     digest = xxh3_64()
-    for part in _cut_view(tensors.find_view(piece)):
+    for part in _cut_view(view):
         values = part.to("cpu", get_dtype(dtype))
         if dtype in PLAIN_FLOATS:
             # The bits of a converted NaN depend on the kernel that has converted it.
@@ -104,24 +132,37 @@ def _read_bytes(view: torch.Tensor) -> torch.Tensor:
 # -- samples --------------------------------------------------------------------------------------
 
 
+Samples = list[list[bytes]]
+"""The samples of each stack of a source, by kind and box. Each tensor has a row of float32."""
+
+
+class SampledStack(NamedTuple):
+    """Names the rows `rows` in the samples of one stack."""
+
+    source: int
+    kind: int
+    box: int
+    rows: list[int]
+
+
 class SharedBoxes(NamedTuple):
-    """The boxes that two sources both offer. Each list has one entry for each box."""
+    """A box that two sources both offer, of each of the tensors `names`."""
 
-    first_source: int
-    second_source: int
     names: list[str]
-    first_rows: list[int]
-    """Which of the first source's sampled boxes it is."""
-    second_rows: list[int]
+    first: SampledStack
+    second: SampledStack
+    has_equal_rows: bool
 
 
-def sample_boxes(tensors: LocalTensors) -> bytes:
-    """Read a few values of each box of each parameter, at places that depend only on its size."""
+def sample_boxes(tensors: LocalTensors) -> Samples:
+    """Read a few values of each box, at places that depend only on its size."""
+    kinds = tensors.stacks.layout.kinds
     views = [
         view
-        for tensor in tensors.layout
-        if _is_sampled(tensor)
-        for view in tensors.views[tensor.name][: len(tensor.boxes)]
+        for kind, stacks in zip(kinds, tensors.stacks.stacks, strict=True)
+        if _is_sampled(kind)
+        for stack in stacks
+        for view in stack
     ]
     rows_by_kind = defaultdict[tuple[torch.device, torch.dtype], list[int]](list)
     for row, view in enumerate(views):
@@ -136,51 +177,85 @@ def sample_boxes(tensors: LocalTensors) -> bytes:
     samples = np.empty((len(views), _SAMPLES_PER_BOX), np.float32)
     if blocks:
         samples[rows] = torch.cat(blocks).cpu().numpy()
-    return samples.tobytes()
+
+    result: Samples = []
+    start = 0
+    for kind in kinds:
+        result.append([])
+        for _ in kind.boxes if _is_sampled(kind) else ():
+            result[-1].append(samples[start : start + kind.count].tobytes())
+            start += kind.count
+    return result
 
 
-def find_shared_boxes(offers: Sequence[RankLayout], wanted: RankLayout | None) -> list[SharedBoxes]:
+def digest_samples(samples: Samples) -> list[list[int]]:
+    return [[xxh3_64_intdigest(data) for data in of_kind] for of_kind in samples]
+
+
+def find_shared_boxes(index: OfferIndex, wanted: RankLayout | None) -> list[SharedBoxes]:
     """Pair each further holder of a wanted parameter's box with its first holder.
 
     The result depends only on layouts, so it can be kept with the plan.
     """
     wanted_names = {tensor.name for tensor in wanted or () if not tensor.is_buffer}
-    first_holders: dict[tuple[str, Box], tuple[int, int]] = {}
-    pairs: dict[tuple[int, int], SharedBoxes] = {}
-    for source, layout in enumerate(offers):
-        sampled = [
-            (tensor.name, box) for tensor in layout if _is_sampled(tensor) for box in tensor.boxes
-        ]
-        for row, (name, box) in enumerate(sampled):
-            if wanted is not None and name not in wanted_names:
+    names_by_holding = defaultdict[TensorHolding, list[str]](list)
+    for name, holding in index.holdings.items():
+        if wanted is None or name in wanted_names:
+            names_by_holding[holding].append(name)
+
+    pairs = []
+    for holding, names in names_by_holding.items():
+        rows_by_catalog: dict[int, list[int]] = {}
+        first_by_box: dict[Box, SampledStack] = {}
+        for source, kind_number, kind, is_buffer in holding.holders:
+            if is_buffer or not _is_sampled(kind):
                 continue
-            first_source, first_row = first_holders.setdefault((name, box), (source, row))
-            if first_source == source:
-                continue
-            if (first_source, source) not in pairs:
-                pairs[first_source, source] = SharedBoxes(first_source, source, [], [], [])
-            shared = pairs[first_source, source]
-            shared.names.append(name)
-            shared.first_rows.append(first_row)
-            shared.second_rows.append(row)
-    return list(pairs.values())
+            catalog = index.offers[source].catalog
+            if id(catalog) not in rows_by_catalog:
+                rows_by_catalog[id(catalog)] = [catalog[name].row for name in names]
+            rows = rows_by_catalog[id(catalog)]
+            for box_number, box in enumerate(kind.boxes):
+                stack = SampledStack(source, kind_number, box_number, rows)
+                first = first_by_box.setdefault(box, stack)
+                if first is not stack:
+                    has_equal_rows = first.rows is rows or first.rows == rows
+                    pairs.append(SharedBoxes(names, first, stack, has_equal_rows))
+    return pairs
+
+
+def select_doubtful(
+    shared_boxes: Sequence[SharedBoxes], digests: Sequence[list[list[int]]]
+) -> list[SharedBoxes]:
+    """Leave out the boxes whose samples are equal, as `digest_samples` of each source shows."""
+    doubtful = []
+    for shared in shared_boxes:
+        first, second = (
+            digests[stack.source][stack.kind][stack.box] for stack in (shared.first, shared.second)
+        )
+        if first != second or not shared.has_equal_rows:
+            doubtful.append(shared)
+    return doubtful
 
 
 def find_disagreement(
-    shared_boxes: Sequence[SharedBoxes], samples: Mapping[int, bytes], source_names: Sequence[str]
+    shared_boxes: Sequence[SharedBoxes],
+    samples: Mapping[int, Mapping[int, list[bytes]]],
+    source_names: Sequence[str],
 ) -> str | None:
     """Describe a box for which two sources hold clearly different values, if there is one.
 
-    `samples` has the result of `sample_boxes` of each source, by its index.
+    `samples` has those of the boxes' stacks, by source, kind and box.
     """
     for shared in shared_boxes:
-        first = _decode_samples(samples[shared.first_source])[shared.first_rows]
-        second = _decode_samples(samples[shared.second_source])[shared.second_rows]
+        first, second = (
+            _decode_samples(samples[stack.source][stack.kind][stack.box])[stack.rows]
+            for stack in (shared.first, shared.second)
+        )
         differing = np.argwhere(~are_close(first, second))
         if len(differing):
             row, column = differing[0]
             return (
-                f"{source_names[shared.first_source]} and {source_names[shared.second_source]} "
+                f"{source_names[shared.first.source]} and {source_names[shared.second.source]} "
                 f"offer the same part of {shared.names[row]!r}, but with different values, such "
                 f"as {first[row, column]:.4g} and {second[row, column]:.4g}. If they hold "
                 "different parts of it, describe each as TensorShard(local, offset, shape). If "
@@ -191,8 +266,8 @@ def find_disagreement(
     return None
 
 
-def _is_sampled(tensor: TensorLayout) -> bool:
-    return not tensor.is_buffer and not tensor.dtype.startswith("complex")
+def _is_sampled(kind: TensorKind) -> bool:
+    return not kind.dtype.startswith("complex")
 
 
 def take_samples(views: list[torch.Tensor]) -> torch.Tensor:

@@ -9,12 +9,12 @@ from typing import NamedTuple
 import torch
 
 from runtime.control.weights.messages import SideGroupSpec
-from runtime.weights.layouts import RankLayout
+from runtime.weights.layouts import StackedLayout
 from runtime.weights.messages import MappingAddress, PinReceipt
 from runtime.weights.packing import BucketBuffers
 from runtime.weights.published_copy import MappedCopy, map_copy
-from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import SideGroup
+from runtime.weights.stacks import TensorStacks
 
 _MAX_GROUPS = 2
 """A replica may change between the senders and a twin. Each NCCL group costs GPU memory."""
@@ -69,7 +69,7 @@ class SourceConnections:
         """Return whether it is known if the copy of `peer` can be mapped."""
         return peer in self._mapping_by_peer
 
-    def map(self, peer: str, address: MappingAddress | None, layout: RankLayout) -> None:
+    def map(self, peer: str, address: MappingAddress | None, layout: StackedLayout) -> None:
         """Try to map the copy of `peer`, unless that was done for this address already."""
         known = self._mapping_by_peer.get(peer)
         if known is not None and known.address == address:
@@ -78,7 +78,7 @@ class SourceConnections:
         copy = None if address is None else map_copy(address, layout)
         self._mapping_by_peer[peer] = _Mapping(address, copy)
 
-    def get_mapped_tensors(self, peer: str) -> LocalTensors | None:
+    def get_mapped_tensors(self, peer: str) -> TensorStacks | None:
         """Return the tensors in the copy of `peer`, or None if that is not mapped."""
         mapping = self._mapping_by_peer.get(peer)
         if mapping is None or mapping.copy is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -11,9 +11,16 @@ from runtime.base.phrases import format_count
 from runtime.calls.directory import get_actor_name
 from runtime.control.weights.messages import WeightSource
 from runtime.weights.checksums import SharedBoxes, find_shared_boxes
-from runtime.weights.layouts import RankLayout, decode_layout, encode_lane
+from runtime.weights.lanes import encode_lane
+from runtime.weights.layouts import (
+    Catalog,
+    RankLayout,
+    StackedLayout,
+    decode_catalog,
+    decode_layout,
+)
 from runtime.weights.messages import Offer
-from runtime.weights.offers import find_dropped_parameters
+from runtime.weights.offers import OfferIndex, find_dropped_parameters
 from runtime.weights.plan import TransferPlan, make_plan
 from runtime.weights.shards import LocalTensors
 
@@ -48,7 +55,8 @@ class KeptPlans:
     """The layouts that sources have offered, by their digest, and the last plans made of them."""
 
     def __init__(self) -> None:
-        self._layout_by_digest: dict[str, RankLayout] = {}
+        self._layout_by_digest: dict[str, StackedLayout] = {}
+        self._catalog_by_digest: dict[str, Catalog] = {}
         self._plan_by_key: dict[_PlanKey, KeptPlan] = {}
         self._has_warned = False
 
@@ -56,14 +64,23 @@ class KeptPlans:
         """Return whether the layout of `source` is known."""
         return source.layout_digest in self._layout_by_digest
 
-    def get_offer(self, source: WeightSource) -> RankLayout:
+    def get_offer(self, source: WeightSource) -> StackedLayout:
         """Return the layout of `source`, which must be known."""
         return self._layout_by_digest[source.layout_digest]
 
-    def add_offer(self, offer: Offer) -> None:
-        """Keep the layout of an offer."""
-        if offer.layout_digest not in self._layout_by_digest:
-            self._layout_by_digest[offer.layout_digest] = decode_layout(offer.layout)
+    def add_offer(self, offer: Offer) -> str | None:
+        """Keep the layout of an offer. If its catalog is needed first, return that one's digest."""
+        if offer.layout_digest in self._layout_by_digest:
+            return None
+        layout = decode_layout(offer.layout)
+        catalog = self._catalog_by_digest.get(layout.catalog_digest)
+        if catalog is None:
+            if not layout.catalog:
+                return layout.catalog_digest
+            catalog = decode_catalog(layout.catalog)
+            self._catalog_by_digest[layout.catalog_digest] = catalog
+        self._layout_by_digest[offer.layout_digest] = StackedLayout(catalog, layout.kinds)
+        return None
 
     def provide_plan(
         self,
@@ -71,6 +88,7 @@ class KeptPlans:
         wanted: LocalTensors | None,
         mapped: Collection[int],
         turn: int,
+        note_progress: Callable[[], None] = lambda: None,
     ) -> KeptPlan:
         """Return the plan for these arguments of `make_plan`, and make it if it is not kept."""
         offer_digests = tuple(source.layout_digest for source in sources)
@@ -78,7 +96,7 @@ class KeptPlans:
         key = _PlanKey(offer_digests, wanted_digest, frozenset(mapped), turn)
         plan = self._plan_by_key.pop(key, None)
         if plan is None:
-            plan = self._make_plan(sources, wanted, key)
+            plan = self._make_plan(sources, wanted, key, note_progress)
         self._plan_by_key[key] = plan  # The last one is the one that was used last.
         self._forget_unused()
         return plan
@@ -87,29 +105,35 @@ class KeptPlans:
         """Forget all offers and plans."""
         self._plan_by_key.clear()
         self._layout_by_digest.clear()
+        self._catalog_by_digest.clear()
 
     def _make_plan(
-        self, sources: Sequence[WeightSource], wanted: LocalTensors | None, key: _PlanKey
+        self,
+        sources: Sequence[WeightSource],
+        wanted: LocalTensors | None,
+        key: _PlanKey,
+        note_progress: Callable[[], None],
     ) -> KeptPlan:
         offers = [self.get_offer(source) for source in sources]
         names = [get_actor_name(source.participant.peer) for source in sources]
         layout = None if wanted is None else wanted.layout
-        transfer = make_plan(offers, layout, source_names=names, mapped=key.mapped, turn=key.turn)
+        index = OfferIndex(offers, names, note_progress)
+        transfer = make_plan(
+            index, layout, mapped=key.mapped, turn=key.turn, note_progress=note_progress
+        )
         if layout is not None:
-            self._warn_of_dropped_parameters(offers, layout)
-        encoded_lanes = {index: encode_lane(lane) for index, lane in transfer.lanes.items()}
-        wanted_dtypes = {tensor.name: tensor.dtype for tensor in layout or ()}
-        sent_dtypes = {
-            tensor.name: tensor.dtype
-            for offer in offers
-            for tensor in offer
-            if wanted_dtypes.get(tensor.name, tensor.dtype) != tensor.dtype
-        }
-        return KeptPlan(transfer, encoded_lanes, find_shared_boxes(offers, layout), sent_dtypes)
+            self._warn_of_dropped_parameters(index, layout)
+        encoded_lanes = {source: encode_lane(lane) for source, lane in transfer.lanes.items()}
+        sent_dtypes = {}
+        for tensor in layout or ():
+            holding = index.holdings.get(tensor.name)
+            if holding is not None and holding.holders[0].kind.dtype != tensor.dtype:
+                sent_dtypes[tensor.name] = holding.holders[0].kind.dtype
+        return KeptPlan(transfer, encoded_lanes, find_shared_boxes(index, layout), sent_dtypes)
 
-    def _warn_of_dropped_parameters(self, offers: list[RankLayout], wanted: RankLayout) -> None:
+    def _warn_of_dropped_parameters(self, index: OfferIndex, wanted: RankLayout) -> None:
         """Warn once if parts of the receiver's layers stay behind. That may be meant, so go on."""
-        dropped = [] if self._has_warned else find_dropped_parameters(offers, wanted)
+        dropped = [] if self._has_warned else find_dropped_parameters(index, wanted)
         if dropped:
             self._has_warned = True
             logger.warning(
@@ -126,3 +150,7 @@ class KeptPlans:
         used_digests = {digest for key in self._plan_by_key for digest in key.offer_digests}
         for digest in self._layout_by_digest.keys() - used_digests:
             del self._layout_by_digest[digest]
+        used_ids = {id(layout.catalog) for layout in self._layout_by_digest.values()}
+        for digest, catalog in list(self._catalog_by_digest.items()):
+            if id(catalog) not in used_ids:
+                del self._catalog_by_digest[digest]

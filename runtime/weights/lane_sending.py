@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import zip_longest
+from queue import SimpleQueue
 
 import torch
 
 from runtime.base.futures import SafeFuture
-from runtime.base.local_shards import is_storage_freed
 from runtime.base.threads import start_daemon
-from runtime.weights.layouts import ROUNDS_UNDER_WAY, Bucket, decode_lane
+from runtime.weights.lanes import ROUNDS_UNDER_WAY, decode_buckets, follows_pause
 from runtime.weights.packing import BucketBuffers
 from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import SideGroup
@@ -38,6 +38,7 @@ class LaneSender:
         self._on_progress = on_progress
         self._served_receivers: set[str] = set()
         """The receivers whose last bucket has been handed to the group."""
+        self._resumptions = {receiver: SimpleQueue[None]() for receiver in lanes}
 
     def start(self, tensors: LocalTensors) -> None:
         """Begin to send from `tensors`."""
@@ -46,10 +47,16 @@ class LaneSender:
         except RuntimeError as error:
             self._fail(error)
 
+    def resume(self, receiver: str) -> None:
+        """End the next pause in the lane of `receiver`."""
+        self._resumptions[receiver].put(None)
+
     def stop_if_unserved(self, receiver: str, reason: str) -> None:
         """Stop the whole transfer if `receiver`, which has left it, is still to get buckets."""
         if receiver not in self._served_receivers:
             self._group.close(reason)
+            for other in self.receivers:
+                self.resume(other)
 
     def _run(self, tensors: LocalTensors) -> None:
         try:
@@ -70,51 +77,50 @@ class LaneSender:
 
     def _send_rounds(self, tensors: LocalTensors) -> None:
         """Pack and post one round after the other, and return when all have been sent."""
-        lanes = [decode_lane(lane) for lane in self._encoded_lanes.values()]
-        buckets_left = [sum(bucket is not None for bucket in lane) for lane in lanes]
+        lanes = {peer: decode_buckets(lane) for peer, lane in self._encoded_lanes.items()}
+        upcoming = {peer: next(lane) for peer, lane in lanes.items()}
+        last_rounds: dict[str, int] = {}
         buffers = BucketBuffers(self._group.device)
         under_way: deque[SafeFuture[None]] = deque()
+        turns = itertools.cycle(range(ROUNDS_UNDER_WAY))
 
-        for number, buckets in enumerate(_list_rounds(lanes)):
+        while upcoming:
+            number = min(due for due, _ in upcoming.values())
+            buckets = {peer: bucket for peer, (due, bucket) in upcoming.items() if due == number}
+            for peer in buckets:
+                if follows_pause(number, last_rounds.get(peer)):
+                    self._wait_for_resumption(peer)
+                last_rounds[peer] = number
             # The buffers of a round are free again when it has been sent.
             if len(under_way) == ROUNDS_UNDER_WAY:
                 self._wait_for_round(under_way.popleft())
+
+            turn = next(turns)
             sends = []
-            for place, bucket in buckets.items():
-                check_memory(tensors, bucket)
-                slot = (place, number % ROUNDS_UNDER_WAY)
-                sends.append((self.receivers[place], buffers.pack(tensors, bucket, slot)))
-                buckets_left[place] -= 1
+            for peer, bucket in buckets.items():
+                sends.append((peer, buffers.pack(tensors, bucket, (peer, turn))))
+                following = next(lanes[peer], None)
+                if following is None:
+                    del upcoming[peer]
+                else:
+                    upcoming[peer] = following
             # This comes first, since a receiver may unpin as soon as the round is posted.
-            self._served_receivers = {
-                receiver
-                for receiver, count in zip(self.receivers, buckets_left, strict=True)
-                if count == 0
-            }
+            self._served_receivers = lanes.keys() - upcoming.keys()
             under_way.append(self._group.exchange(sends, []))
 
         self.reading_ended.settle()
         while under_way:
             self._wait_for_round(under_way.popleft())
 
+    def _wait_for_resumption(self, receiver: str) -> None:
+        # This needs no time limit, since the end of the receiver's pin ends it too.
+        self._resumptions[receiver].get()
+        if not self._group.is_open:
+            raise RuntimeError("its side group was closed")
+
     def _wait_for_round(self, sent: SafeFuture[None]) -> None:
         sent.result()
         self._on_progress()
-
-
-def _list_rounds(lanes: list[list[Bucket | None]]) -> Iterator[dict[int, Bucket]]:
-    """Yield for each round its buckets, by the place of their lane. Leave empty rounds out."""
-    for entries in zip_longest(*lanes):
-        buckets = {place: bucket for place, bucket in enumerate(entries) if bucket is not None}
-        if buckets:
-            yield buckets
-
-
-def check_memory(tensors: LocalTensors, bucket: Bucket) -> None:
-    """Raise `RuntimeError` if a tensor of the bucket was freed, since reading it would crash."""
-    for piece in bucket.pieces:
-        if any(is_storage_freed(view) for view in tensors.views[piece.name]):
-            raise RuntimeError(f"the memory of {piece.name!r} has been freed")
 
 
 @contextmanager

@@ -1,8 +1,10 @@
-"""Describe as data which parts of which tensors a rank holds, and which parts travel together."""
+"""Describe as data which parts of which tensors a rank holds."""
 
 from __future__ import annotations
 
+from collections import Counter
 from hashlib import sha256
+from typing import NamedTuple
 
 import msgspec
 
@@ -37,45 +39,88 @@ class TensorPiece(Payload, frozen=True, array_like=True):  # type: ignore[misc]
     box: Box
 
 
-class Bucket(Payload, frozen=True, array_like=True):  # type: ignore[misc]
-    """Pieces of one dtype that travel as one message, row by row and without padding."""
+class TensorKind(Payload, frozen=True, array_like=True):  # type: ignore[misc]
+    """Describes `count` tensors of a rank that differ only in their names and values."""
 
+    shape: tuple[int, ...]
     dtype: str
-    """The dtype in which the source holds the pieces."""
-    size_bytes: int
-    pieces: tuple[TensorPiece, ...]
+    item_bytes: int
+    boxes: tuple[Box, ...]
+    count: int
 
 
-EMPTY_BUCKET = Bucket("uint8", 0, ())
-"""Travels as a single byte, and shows a source with later buckets that its receiver advances."""
+class CatalogEntry(Payload, frozen=True, array_like=True, gc=False):  # type: ignore[misc]
+    """Says that a tensor is number `row` of its kind. Tied names have the same row."""
 
-Lane = list[Bucket | None]
-"""What one source sends to one receiver. Bucket k travels in round k, and None skips a round."""
+    kind: int
+    row: int
+    tied_to: str = ""
+    is_buffer: bool = False
 
-ROUNDS_UNDER_WAY = 2
-"""How many rounds are open at a time. One is on the wire while another is packed or unpacked."""
+
+Catalog = dict[str, CatalogEntry]
+"""The tensors of a rank by name. It has no boxes, so ranks that shard one model have the same."""
+
+
+class StackedLayout(NamedTuple):
+    """A layout as its long part, which many ranks share, and the short one that is their own."""
+
+    catalog: Catalog
+    kinds: list[TensorKind]
+
+
+class EncodedLayout(Payload):
+    """A `StackedLayout` as it travels. It may lack the catalog, which `catalog_digest` names."""
+
+    kinds: list[TensorKind]
+    catalog_digest: str
+    catalog: bytes = b""
+
+
+def stack_layout(layout: RankLayout) -> StackedLayout:
+    """Sort the tensors of a layout into kinds, which are numbered as they first appear."""
+    catalog: Catalog = {}
+    kind_by_fields: dict[tuple[tuple[int, ...], str, int, tuple[Box, ...]], int] = {}
+    counts = Counter[int]()
+    for tensor in layout:
+        if tensor.tied_to:
+            owner = catalog[tensor.tied_to]
+            kind, row = owner.kind, owner.row
+        else:
+            fields = (tensor.shape, tensor.dtype, tensor.item_bytes, tensor.boxes)
+            kind = kind_by_fields.setdefault(fields, len(kind_by_fields))
+            row = counts[kind]
+            counts[kind] += 1
+        catalog[tensor.name] = CatalogEntry(kind, row, tensor.tied_to, tensor.is_buffer)
+    kinds = [TensorKind(*fields, counts[kind]) for fields, kind in kind_by_fields.items()]
+    return StackedLayout(catalog, kinds)
 
 
 def encode_layout(layout: RankLayout) -> bytes:
     """Convert a layout to the bytes that travel."""
-    return msgspec.msgpack.encode(layout)
+    catalog, kinds = stack_layout(layout)
+    data = msgspec.msgpack.encode(catalog)
+    return msgspec.msgpack.encode(EncodedLayout(kinds, _digest_bytes(data), data))
 
 
-def decode_layout(data: bytes) -> RankLayout:
-    """Convert the result of `encode_layout` back."""
-    return msgspec.msgpack.decode(data, type=RankLayout)
+def drop_catalog(data: bytes) -> bytes:
+    """Shorten the result of `encode_layout` for a receiver that may know its catalog."""
+    return msgspec.msgpack.encode(msgspec.structs.replace(decode_layout(data), catalog=b""))
+
+
+def decode_layout(data: bytes) -> EncodedLayout:
+    """Convert the result of `encode_layout` back, but for its catalog."""
+    return msgspec.msgpack.decode(data, type=EncodedLayout)
+
+
+def decode_catalog(data: bytes) -> Catalog:
+    return msgspec.msgpack.decode(data, type=Catalog)
 
 
 def digest_layout(layout: RankLayout) -> str:
     """Compute a short text that is equal only for equal layouts."""
-    return sha256(encode_layout(layout)).hexdigest()[:32]
+    return _digest_bytes(msgspec.msgpack.encode(layout))
 
 
-def encode_lane(lane: Lane) -> bytes:
-    """Convert a lane to the bytes that travel."""
-    return msgspec.msgpack.encode(lane)
-
-
-def decode_lane(data: bytes) -> Lane:
-    """Convert the result of `encode_lane` back."""
-    return msgspec.msgpack.decode(data, type=Lane)
+def _digest_bytes(data: bytes) -> str:
+    return sha256(data).hexdigest()[:32]

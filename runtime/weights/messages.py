@@ -36,13 +36,15 @@ class Offer(Payload):
 class GetOffer(Request[Offer | None], tag="offer"):
     """Asks for the source's layout. The answer is None if it holds nothing."""
 
+    with_catalog: bool = False
+
 
 class PinReceipt(Payload):
     """Says that the source keeps its copy as it is until `Unpin`, or until the receiver stalls."""
 
     mapping: MappingAddress | None = None
-    samples: bytes = b""
-    """A few values of each box, which show whether two senders of one box agree."""
+    sample_digests: list[list[int]] = msgspec.field(default_factory=list)
+    """A digest of the samples of each stack, by kind and box."""
     open_groups: tuple[str, ...] = ()
     """The ids of the side groups that the source has with this receiver. It keeps them open."""
 
@@ -63,6 +65,13 @@ class RenewPin(Request[bool], tag="renew"):
     attempt: int
 
 
+class GetSamples(Request[dict[int, list[bytes]]], tag="samples"):
+    """Asks for a few values of each box of some kinds. They show whether two senders agree."""
+
+    attempt: int
+    kinds: list[int]
+
+
 class SendLanes(Request[None], tag="send"):
     """Has the source send the lanes of all members of `group` that have pinned it in this attempt.
 
@@ -73,12 +82,17 @@ class SendLanes(Request[None], tag="send"):
     group: SideGroupSpec
 
 
+class ResumeLane(Request[None], tag="resume"):
+    """Says that the receiver has reached the end of the next pause in its lane."""
+
+    attempt: int
+
+
 class GetChecksums(Request[list[int]], tag="checksums"):
-    """Asks for the checksum of each piece of `lane`, in the dtype `dtypes` names for its tensor."""
+    """Asks for the checksums of the pieces of `lane`, in the order in which they travel."""
 
     attempt: int
     lane: bytes
-    dtypes: dict[str, str]
 
 
 class Unpin(Request[bool], tag="unpin"):

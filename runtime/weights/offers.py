@@ -4,45 +4,87 @@ from __future__ import annotations
 
 import difflib
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from runtime.base.geometry import Box
 from runtime.base.phrases import fold_names
 from runtime.base.tensor_names import PLAIN_FLOATS
 from runtime.errors import MisuseError
-from runtime.weights.layouts import RankLayout, TensorLayout
+from runtime.weights.layouts import RankLayout, StackedLayout, TensorKind, TensorLayout
+
+_Mention = tuple[int, int, bool]
+"""Where a catalog has a name: its team, the number of the kind, and `is_buffer`."""
 
 
-class OfferedTensor(NamedTuple):
-    """All offers of one name. `tensors[k]` is what the source `sources[k]` holds of it."""
+class TensorHolder(NamedTuple):
+    """A source that offers a tensor, with the kind that the tensor has there."""
 
-    sources: list[int]
-    tensors: list[TensorLayout]
+    source: int
+    kind_number: int
+    kind: TensorKind
+    is_buffer: bool
+
+
+@dataclass(eq=False)
+class TensorHolding:
+    """Stands for all names that the same sources offer in the same way."""
+
+    holders: list[TensorHolder]
+    """Sorted by source."""
+    is_consistent: bool
+    """True if all holders state the same shape and dtype."""
 
 
 class OfferIndex:
-    """The offers of all sources, by the name of the tensor."""
+    """The offers of all sources, by the name of the tensor.
 
-    def __init__(self, offers: Sequence[RankLayout], source_names: Sequence[str]) -> None:
+    Sources with equal catalogs should have the same object, which is then read only once.
+    """
+
+    def __init__(
+        self,
+        offers: Sequence[StackedLayout],
+        source_names: Sequence[str],
+        note_progress: Callable[[], None],
+    ) -> None:
+        self.offers = offers
         self._source_names = source_names
-        self._by_name: dict[str, OfferedTensor] = {}
-        for source, layout in enumerate(offers):
-            for tensor in layout:
-                offered = self._by_name.get(tensor.name)
-                if offered is None:
-                    offered = OfferedTensor([], [])
-                    self._by_name[tensor.name] = offered
-                offered.sources.append(source)
-                offered.tensors.append(tensor)
+        sources_by_catalog = defaultdict[int, list[int]](list)
+        for source, offer in enumerate(offers):
+            sources_by_catalog[id(offer.catalog)].append(source)
+        self._teams = list(sources_by_catalog.values())
+        """Each team is the sources that have one catalog."""
 
-    def get(self, name: str) -> OfferedTensor:
-        """Return the offers of a name that at least one source has."""
-        return self._by_name[name]
+        mentions_by_name = defaultdict[str, list[_Mention]](list)
+        self._tied_to: dict[str, str] = {}
+        for team, sources in enumerate(self._teams):
+            known: dict[_Mention, _Mention] = {}  # Equal mentions share their memory.
+            for name, entry in offers[sources[0]].catalog.items():
+                mention = (team, entry.kind, entry.is_buffer)
+                mentions_by_name[name].append(known.setdefault(mention, mention))
+                if entry.tied_to:
+                    self._tied_to.setdefault(name, entry.tied_to)
+            note_progress()
+
+        holdings: dict[tuple[_Mention, ...], TensorHolding] = {}
+        self._by_name: dict[str, TensorHolding] = {}
+        for name, mentions in mentions_by_name.items():
+            key = tuple(mentions)
+            if key not in holdings:
+                holdings[key] = self._build_holding(mentions)
+                note_progress()
+            self._by_name[name] = holdings[key]
+
+    @property
+    def holdings(self) -> Mapping[str, TensorHolding]:
+        """Return who offers each name, in the order in which the names first appear."""
+        return self._by_name
 
     def name_holders(self, name: str) -> str:
         """Return the names of the sources that offer a tensor, for a message."""
-        holders = [self._source_names[source] for source in self._by_name[name].sources]
+        holders = [self._source_names[holder.source] for holder in self._by_name[name].holders]
         return fold_names(holders, max_ranges=4)
 
     def list_whole_tensors(self) -> list[RankLayout]:
@@ -50,15 +92,18 @@ class OfferIndex:
         if not self._by_name:
             raise MisuseError("the senders have published no tensors: pass them the model")
         groups: dict[str, RankLayout] = {}
-        for name, offered in self._by_name.items():
-            self._check_sources_agree(offered)
-            first = offered.tensors[0]
-            tied_to = next((tensor.tied_to for tensor in offered.tensors if tensor.tied_to), "")
+        boxes_by_shape: dict[tuple[int, ...], tuple[Box, ...]] = {}
+        for name, holding in self._by_name.items():
+            self._check_sources_agree(name)
+            kind = holding.holders[0].kind
+            tied_to = self._tied_to.get(name, "")
             if tied_to not in groups or not self._are_tied(tied_to, name):
                 tied_to = ""
-            box = Box.whole(first.shape)
-            boxes = (box,) if box.size else ()
-            whole = TensorLayout(name, first.shape, first.dtype, first.item_bytes, boxes, tied_to)
+            if kind.shape not in boxes_by_shape:
+                box = Box.whole(kind.shape)
+                boxes_by_shape[kind.shape] = (box,) if box.size else ()
+            boxes = boxes_by_shape[kind.shape]
+            whole = TensorLayout(name, kind.shape, kind.dtype, kind.item_bytes, boxes, tied_to)
             groups.setdefault(tied_to or name, []).append(whole)
         return list(groups.values())
 
@@ -87,25 +132,32 @@ class OfferIndex:
             raise MisuseError(self._explain_missing(missing, wanted))
 
         for tensor in fetched:
-            self._check_sources_agree(self._by_name[tensor.name])
+            self._check_sources_agree(tensor.name)
             self._check_fits(tensor)
         return fetched
 
+    def _build_holding(self, mentions: list[_Mention]) -> TensorHolding:
+        holders = [
+            TensorHolder(source, kind_number, self.offers[source].kinds[kind_number], is_buffer)
+            for team, kind_number, is_buffer in mentions
+            for source in self._teams[team]
+        ]
+        holders.sort(key=lambda holder: holder.source)
+        statements = {(holder.kind.shape, holder.kind.dtype) for holder in holders}
+        return TensorHolding(holders, is_consistent=len(statements) == 1)
+
     def _are_tied(self, name: str, other_name: str) -> bool:
         """Return whether some sources hold elements of both names, and all of them tie the two."""
-        memories = self._name_memories(name)
-        other_memories = self._name_memories(other_name)
-        common = memories.keys() & other_memories.keys()
-        return bool(common) and all(memories[source] == other_memories[source] for source in common)
-
-    def _name_memories(self, name: str) -> dict[int, str]:
-        """Return, for each source with elements of a tensor, its first name for that memory."""
-        offered = self._by_name[name]
-        return {
-            source: tensor.tied_to or name
-            for source, tensor in zip(offered.sources, offered.tensors, strict=True)
-            if tensor.boxes
-        }
+        verdicts = set()
+        for sources in self._teams:
+            catalog = self.offers[sources[0]].catalog
+            if name not in catalog or other_name not in catalog:
+                continue
+            entry, other = catalog[name], catalog[other_name]
+            all_kinds = (self.offers[source].kinds for source in sources)
+            if any(kinds[entry.kind].boxes and kinds[other.kind].boxes for kinds in all_kinds):
+                verdicts.add((entry.kind, entry.row) == (other.kind, other.row))
+        return verdicts == {True}
 
     def _check_tied(self, name: str, other_name: str) -> None:
         if not self._are_tied(name, other_name):
@@ -114,9 +166,12 @@ class OfferIndex:
                 "senders: tie them on both sides or on neither, or publish only one of them"
             )
 
-    def _check_sources_agree(self, offered: OfferedTensor) -> None:
-        first = offered.tensors[0]
-        for source, tensor in zip(offered.sources, offered.tensors, strict=True):
+    def _check_sources_agree(self, name: str) -> None:
+        holding = self._by_name[name]
+        if holding.is_consistent:
+            return
+        first_source, _, first, _ = holding.holders[0]
+        for source, _, tensor, _ in holding.holders:
             if tensor.shape == first.shape and tensor.dtype == first.dtype:
                 continue
             if tensor.shape != first.shape:
@@ -124,13 +179,13 @@ class OfferIndex:
             else:
                 advice = "give all senders the same dtype="
             raise MisuseError(
-                f"the senders disagree about {first.name!r}: it is {first.dtype} "
-                f"{list(first.shape)} in {self._source_names[offered.sources[0]]}, but "
+                f"the senders disagree about {name!r}: it is {first.dtype} "
+                f"{list(first.shape)} in {self._source_names[first_source]}, but "
                 f"{tensor.dtype} {list(tensor.shape)} in {self._source_names[source]}: {advice}"
             )
 
     def _check_fits(self, wanted: TensorLayout) -> None:
-        offered = self._by_name[wanted.name].tensors[0]
+        offered = self._by_name[wanted.name].holders[0].kind
         if offered.shape != wanted.shape:
             raise MisuseError(
                 f"{wanted.name!r} has the shape {list(wanted.shape)} in the receiver, but "
@@ -164,7 +219,7 @@ class OfferIndex:
         return f"{text}: publish it, or give the receiver a dict without it"
 
 
-def find_dropped_parameters(offers: Sequence[RankLayout], wanted: RankLayout) -> list[str]:
+def find_dropped_parameters(index: OfferIndex, wanted: RankLayout) -> list[str]:
     """List the offered parameters that a receiver lacks, although it has a layer that holds them.
 
     Such are adapters, biases and scales, without which the layer computes something else. Whole
@@ -172,14 +227,13 @@ def find_dropped_parameters(offers: Sequence[RankLayout], wanted: RankLayout) ->
     """
     wanted_names = {tensor.name for tensor in wanted}
     wanted_layers = {name.rpartition(".")[0] for name in wanted_names}
-    dropped: dict[str, None] = {}
-    for layout in offers:
-        for tensor in layout:
-            if tensor.name in wanted_names or tensor.is_buffer:
-                continue
-            if not wanted_layers.isdisjoint(_list_enclosing_modules(tensor.name)):
-                dropped[tensor.name] = None
-    return list(dropped)
+    dropped = []
+    for name, holding in index.holdings.items():
+        if name in wanted_names or all(holder.is_buffer for holder in holding.holders):
+            continue
+        if not wanted_layers.isdisjoint(_list_enclosing_modules(name)):
+            dropped.append(name)
+    return dropped
 
 
 def _list_enclosing_modules(name: str) -> list[str]:

@@ -1,4 +1,4 @@
-"""Copy the pieces of a bucket into one flat tensor of bytes, and out of it.
+"""Keep the memory through which buckets travel, and copy a source's pieces into it.
 
 A copy between a GPU and the host is complete on return. A copy within a GPU is only queued, on the
 current stream.
@@ -6,13 +6,13 @@ current stream.
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 
 import torch
 
 from runtime.base.geometry import Box
 from runtime.base.tensor_names import get_dtype
-from runtime.weights.layouts import Bucket
+from runtime.weights.lanes import Bucket
 from runtime.weights.shards import LocalTensors
 
 _COPY_STEP_ELEMENTS = 8 * 2**20
@@ -21,8 +21,8 @@ _COPY_STEP_ELEMENTS = 8 * 2**20
 class BucketBuffers:
     """The memory on `device` from which buckets are sent, or into which they are received.
 
-    Each `slot` has a buffer of its own, which the next bucket in that slot overwrites. A bucket of
-    one contiguous piece needs none if the piece has the bucket's dtype and lies on `device`.
+    Each `slot` has a buffer of its own, which its next use overwrites. A bucket that lies in one
+    contiguous part of a tensor needs none, if that has the bucket's dtype and lies on `device`.
     """
 
     def __init__(self, device: torch.device) -> None:
@@ -31,45 +31,32 @@ class BucketBuffers:
 
     def pack(self, tensors: LocalTensors, bucket: Bucket, slot: Hashable) -> torch.Tensor:
         """Return the bytes of a bucket. They may be the memory of `tensors` itself."""
-        in_place = self._find_bytes_in_place(tensors, bucket)
-        if in_place is not None:
-            return in_place
-        buffer = self._reserve_buffer(tensors, bucket, slot)
-        for view, packed in _pair_views(tensors, bucket, buffer):
-            packed.copy_(view)
+        stacks = tensors.stacks
+        if len(bucket) == 1:
+            series, rows = bucket[0]
+            view = stacks.find_joint_view(series.kind, series.box, rows)
+            if view is not None and self.can_travel_in_place(view):
+                return view_bytes(view)
+
+        kinds = [stacks.layout.kinds[series.kind] for series, _ in bucket]
+        sizes = [
+            len(rows) * series.box.size * kind.item_bytes
+            for (series, rows), kind in zip(bucket, kinds, strict=True)
+        ]
+        buffer = self.reserve(slot, sum(sizes), tensors)
+        parts = buffer.split_with_sizes(sizes)
+        for (series, rows), kind, part in zip(bucket, kinds, parts, strict=True):
+            packed = view_pieces(part, kind.dtype, series.box)
+            stacks.copy_pieces(series.kind, series.box, rows, packed)
         return buffer
 
-    def prepare(self, tensors: LocalTensors, bucket: Bucket, slot: Hashable) -> torch.Tensor:
-        """Return the bytes into which to receive a bucket. Call `unpack` when it has arrived."""
-        in_place = self._find_bytes_in_place(tensors, bucket)
-        if in_place is not None:
-            return in_place
-        return self._reserve_buffer(tensors, bucket, slot)
+    def can_travel_in_place(self, view: torch.Tensor) -> bool:
+        """Return whether the memory of `view` can be a message."""
+        is_plain = view.is_contiguous() and not view.is_conj() and not view.is_neg()
+        return is_plain and view.device == self._device
 
-    def unpack(self, tensors: LocalTensors, bucket: Bucket, slot: Hashable) -> None:
-        """Copy a received bucket to its places in `tensors`, and convert it to their dtypes."""
-        if self._find_bytes_in_place(tensors, bucket) is not None:
-            return
-        for view, packed in _pair_views(tensors, bucket, self._buffers[slot]):
-            view.copy_(packed)
-
-    def _find_bytes_in_place(self, tensors: LocalTensors, bucket: Bucket) -> torch.Tensor | None:
-        """Return the memory in `tensors` that is laid out as the bucket, if there is such."""
-        if len(bucket.pieces) != 1:
-            return None
-        view = tensors.find_view(bucket.pieces[0])
-        if view.device != self._device or view.dtype != get_dtype(bucket.dtype):
-            return None
-        if not view.is_contiguous() or view.is_conj() or view.is_neg():
-            return None
-        return view_bytes(view)
-
-    def _reserve_buffer(
-        self, tensors: LocalTensors, bucket: Bucket, slot: Hashable
-    ) -> torch.Tensor:
-        """Return as many bytes of the slot's buffer as the bucket has. The buffer grows to fit."""
-        # Not every backend carries a message without bytes.
-        needed_bytes = max(1, bucket.size_bytes)
+    def reserve(self, slot: Hashable, needed_bytes: int, tensors: LocalTensors) -> torch.Tensor:
+        """Return so many bytes of the slot's buffer, for pieces of `tensors`. It grows to fit."""
         buffer = self._buffers.get(slot)
         if buffer is None or len(buffer) < needed_bytes:
             # With powers of two, a buffer grows only a few times.
@@ -106,11 +93,6 @@ def view_bytes(contiguous: torch.Tensor) -> torch.Tensor:
     return contiguous.as_strided((contiguous.numel(),), (1,)).view(torch.uint8)
 
 
-def _pair_views(
-    tensors: LocalTensors, bucket: Bucket, buffer: torch.Tensor
-) -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
-    """Yield each piece of a bucket twice: as a view of `tensors`, and as a view of `buffer`."""
-    sizes = [piece.box.size for piece in bucket.pieces]
-    parts = buffer[: bucket.size_bytes].view(get_dtype(bucket.dtype)).split_with_sizes(sizes)
-    for piece, part in zip(bucket.pieces, parts, strict=True):
-        yield tensors.find_view(piece), part.view(piece.box.shape)
+def view_pieces(data: torch.Tensor, dtype: str, box: Box) -> torch.Tensor:
+    """Return flat bytes as pieces of the size of `box`, one for each row of the first dimension."""
+    return data.view(get_dtype(dtype)).view(-1, *box.shape)

@@ -1,31 +1,28 @@
-"""Plan which pieces one receiver fetches from which source, and in which buckets and rounds.
+"""Plan which pieces one receiver fetches from which source, and in which rounds.
 
 The plan depends only on layouts, so a receiver keeps it until those change. Sources have no plan:
 they send the lanes that they are asked for.
+
+Nothing here is kept for each source and tensor. A round is a few *runs*, each of which is the names
+of some tensors and a cut that they share. A source's bucket is its pieces of those runs.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+import math
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from runtime.base.geometry import Box, find_flaws
-from runtime.errors import MisuseError
-from runtime.weights.layouts import (
-    EMPTY_BUCKET,
-    Bucket,
-    Lane,
-    RankLayout,
-    TensorLayout,
-    TensorPiece,
-)
+from runtime.weights.cuts import TensorCut, TensorFamily
+from runtime.weights.lanes import SMALL_PIECE_BYTES, Lane, PieceSeries, encode_pieces
+from runtime.weights.layouts import RankLayout
 from runtime.weights.offers import OfferIndex
 
 BUCKET_BYTES = 8 * 2**20
 BUFFERS_BYTES = 128 * 2**20
-"""The most that a receiver's buffers take together. It has two for each source."""
+"""The most that the buckets of a receiver's two open rounds take together."""
 BATCH_BYTES = 128 * 2**20
 """The most that `load=` gets at once, unless a single tensor is larger."""
 
@@ -40,36 +37,33 @@ class LoadBatch(NamedTuple):
     rounds: range
 
 
+class TensorRun(NamedTuple):
+    """The pieces of `cut` in each of the tensors `names`."""
+
+    cut: TensorCut
+    names: list[str]
+
+
 @dataclass(frozen=True)
 class TransferPlan:
     """What one receiver fetches in an update."""
 
+    rounds: list[list[TensorRun]]
+    """The runs of each round, in the order in which buckets have their pieces."""
     lanes: dict[int, Lane]
-    """The lane of each source that is needed, by its index. All have `round_count` places."""
-    round_count: int
+    """The same, as each source that is needed sees it, by the source's index."""
     size_bytes: int
     batches: list[LoadBatch]
     """Empty unless the plan is for `load=`."""
 
 
-class _HeldBox(NamedTuple):
-    """A box that any of the sources `holders` can deliver."""
-
-    box: Box
-    holders: list[int]
-
-
-_PiecesBySource = dict[int, list[tuple[TensorLayout, Box]]]
-"""For each source, the boxes to fetch from it, each with an offer that names its dtype."""
-
-
 def make_plan(
-    offers: Sequence[RankLayout],
+    index: OfferIndex,
     wanted: RankLayout | None,
     *,
-    source_names: Sequence[str],
     mapped: Collection[int],
     turn: int,
+    note_progress: Callable[[], None],
 ) -> TransferPlan:
     """Plan how each element of `wanted` arrives exactly once, or raise `MisuseError`.
 
@@ -77,7 +71,6 @@ def make_plan(
     are preferred, and their pieces are not cut, since the receiver reads their memory. `turn`
     says with which of several holders of a box this receiver begins.
     """
-    index = OfferIndex(offers, source_names)
     if wanted is None:
         layouts = _divide_into_batches(index.list_whole_tensors())
         # The ranks of a side group must end each batch in the same round. Otherwise a `load`
@@ -86,120 +79,152 @@ def make_plan(
     else:
         layouts = [wanted]
 
-    chooser = _SourceChooser(index, frozenset(mapped), turn)
-    assignments = [chooser.assign(index.select_fetched(layout)) for layout in layouts]
-    sources = sorted(chooser.assigned_bytes)
-    bucket_bytes = _choose_bucket_bytes(len(set(sources) - set(mapped)))
-
-    lanes: dict[int, Lane] = {source: [] for source in sources}
-    batches = []
-    round_count = 0
-    for layout, assignment in zip(layouts, assignments, strict=True):
-        first_round = round_count
-        for source, pieces in assignment.items():
-            is_mapped = source in mapped
-            lane = lanes[source]
-            # A source that skipped these rounds would send early, and take the wait for a stall.
-            lane += [None if is_mapped else EMPTY_BUCKET] * (first_round - len(lane))
-            lane += _fill_buckets(pieces, bucket_bytes, may_cut=not is_mapped)
-            round_count = max(round_count, len(lane))
-        if wanted is None:
-            batches.append(LoadBatch(layout, range(first_round, round_count)))
-
-    for lane in lanes.values():
-        lane += [None] * (round_count - len(lane))
-    return TransferPlan(lanes, round_count, chooser.assigned_bytes.total(), batches)
+    planner = _Planner(index, frozenset(mapped), turn, note_progress)
+    batches = [LoadBatch(layout, planner.add_batch(layout)) for layout in layouts]
+    return planner.finish(batches if wanted is None else [])
 
 
-class _SourceChooser:
-    """Chooses the source of each piece, so that holders of the same boxes send equally much."""
+class _Planner:
+    """Puts the tensors of one batch after the other into rounds."""
 
-    def __init__(self, index: OfferIndex, mapped: frozenset[int], turn: int) -> None:
-        self.assigned_bytes = Counter[int]()
+    def __init__(
+        self,
+        index: OfferIndex,
+        mapped: frozenset[int],
+        turn: int,
+        note_progress: Callable[[], None],
+    ) -> None:
         self._index = index
         self._mapped = mapped
         self._turn = turn
-        # A model has few different geometries, however many layers and experts it has.
-        self._parts_by_geometry: dict[object, list[_HeldBox]] = {}
+        self._note_progress = note_progress
+        self._families: dict[object, TensorFamily] = {}
+        self._bytes_by_leader = defaultdict[int, int](int)
+        self._runs_by_cut = defaultdict[TensorCut, list[tuple[int, list[str]]]](list)
+        """The round and the names of each run."""
+        self._round_count = 0
 
-    def assign(self, layout: RankLayout) -> _PiecesBySource:
-        """Choose a source for each element of `layout`."""
-        pieces: _PiecesBySource = defaultdict(list)
-        for tensor in layout:
-            offered = self._index.get(tensor.name).tensors[0]
-            for box, holders in self._find_parts(tensor):
-                source = min(holders, key=self.assigned_bytes.__getitem__)
-                self.assigned_bytes[source] += box.size * offered.item_bytes
-                pieces[source].append((offered, box))
-        return pieces
-
-    def _find_parts(self, wanted: TensorLayout) -> list[_HeldBox]:
-        """Divide the wanted boxes into disjoint parts, each with the sources that may send it."""
-        offered = self._index.get(wanted.name)
-        is_buffer = wanted.is_buffer or offered.tensors[0].is_buffer
-        offered_boxes = tuple([tensor.boxes for tensor in offered.tensors])
-        geometry = (wanted.boxes, is_buffer, tuple(offered.sources), offered_boxes)
-        parts = self._parts_by_geometry.get(geometry)
-        if parts is not None:
-            return parts
-
-        holders_by_box = defaultdict[Box, list[int]](list)
-        for source, boxes in zip(offered.sources, offered_boxes, strict=True):
-            for box in boxes:
-                holders_by_box[box].append(source)
-        held = [
-            _HeldBox(box, self._select_holders(holders, is_buffer))
-            for box, holders in holders_by_box.items()
+    def add_batch(self, layout: RankLayout) -> range:
+        """Plan the tensors of `layout` behind all earlier ones, and return their rounds."""
+        shares = [
+            (family, way, share)
+            for family, names in self._sort_into_families(layout).items()
+            for way, share in self._share_among_holders(family, names)
         ]
-        # Where unequal boxes overlap, the earlier one delivers.
-        if not is_buffer:
-            held.sort(key=lambda candidate: candidate.holders[0] not in self._mapped)
+        sources = set[int]().union(*(family.collect_sources(way) for family, way, _ in shares))
+        bucket_bytes = _choose_bucket_bytes(len(sources))
+        runs = [
+            TensorRun(cut, names)
+            for family, way, names in shares
+            for cut in family.provide_cuts(way, bucket_bytes)
+        ]
+        # Cuts with many sources come first, while the lanes of those are still equally full.
+        runs.sort(key=lambda run: -len(run.cut.pieces))
 
-        parts = []
-        for box in wanted.boxes:
-            parts += self._cover_box(wanted.name, box, held)
-        self._parts_by_geometry[geometry] = parts
-        return parts
+        first_round = self._round_count
+        filled: dict[int, int] = {}  # How far each lane is filled, in bytes from `first_round` on.
+        for whole_cut, names in runs:
+            for cut in _divide_by_level(whole_cut, filled):
+                level = filled.get(next(iter(cut.pieces)), 0)
+                level = self._place(TensorRun(cut, names), first_round, level, bucket_bytes)
+                filled.update(dict.fromkeys(cut.pieces, level))
+            self._note_progress()
+        return range(first_round, self._round_count)
 
-    def _select_holders(self, holders: list[int], is_buffer: bool) -> list[int]:
-        """Return those holders of a box that are to take turns, beginning with the first to ask."""
-        if is_buffer:
-            # Buffers may differ between data-parallel ranks, and all receivers must get the same.
-            return holders[:1]
-        preferred = [source for source in holders if source in self._mapped] or holders
-        first = self._turn % len(preferred)
-        return preferred[first:] + preferred[:first]
+    def finish(self, batches: list[LoadBatch]) -> TransferPlan:
+        """Write down the runs twice: by round for the receiver, and by lane for the sources."""
+        rounds: list[list[TensorRun]] = [[] for _ in range(self._round_count)]
+        lanes = defaultdict[int, Lane](list)
+        size_bytes = 0
+        # With the widest dtypes first, all pieces of a bucket are aligned without padding.
+        for cut in sorted(self._runs_by_cut, key=lambda cut: -cut.offered.item_bytes):
+            all_names = []
+            all_numbers = []
+            for number, names in self._runs_by_cut[cut]:
+                rounds[number].append(TensorRun(cut, names))
+                all_names += names
+                all_numbers += [number] * len(names)
+            size_bytes += cut.size_bytes * len(all_names)
 
-    def _cover_box(self, name: str, wanted: Box, held: list[_HeldBox]) -> list[_HeldBox]:
-        """Return parts of `held` that cover `wanted` exactly once, or raise `MisuseError`."""
-        parts = []
-        for box, holders in held:
-            common = box.intersect(wanted)
-            if common is not None:
-                parts.append(_HeldBox(common, holders))
-
-        flaws = list(find_flaws(wanted, [part.box for part in parts]))
-        for flaw in flaws:
-            if flaw.times == 0:
-                raise MisuseError(
-                    f"{name!r} has a gap: no sender offers its element {list(flaw.element)}. "
-                    f"Parts of it come from {self._index.name_holders(name)}: let every rank "
-                    "that holds a shard publish, and check the offset of each TensorShard"
+            encoded_by_catalog: dict[int, bytes] = {}
+            for source, piece in cut.pieces.items():
+                catalog = self._index.offers[source].catalog
+                if id(catalog) not in encoded_by_catalog:
+                    rows = [catalog[name].row for name in all_names]
+                    encoded_by_catalog[id(catalog)] = encode_pieces(all_numbers, rows)
+                series = PieceSeries(
+                    kind=catalog[all_names[0]].kind,
+                    box=piece.box,
+                    pieces=encoded_by_catalog[id(catalog)],
+                    checksum_dtype=cut.wanted_dtype,
+                    has_joint_checksums=cut.has_joint_checksums,
                 )
-        if flaws:
-            return _remove_overlaps(parts)
-        return parts
+                lanes[source].append(series)
+            self._note_progress()
+        return TransferPlan(rounds, dict(sorted(lanes.items())), size_bytes, batches)
+
+    def _sort_into_families(self, layout: RankLayout) -> dict[TensorFamily, list[str]]:
+        names_by_family = defaultdict[TensorFamily, list[str]](list)
+        holdings = self._index.holdings
+        for tensor in self._index.select_fetched(layout):
+            key = (holdings[tensor.name], tensor.boxes, tensor.dtype, tensor.is_buffer)
+            family = self._families.get(key)
+            if family is None:
+                family = TensorFamily(self._index, tensor, self._mapped, self._turn)
+                self._families[key] = family
+                self._note_progress()
+            names_by_family[family].append(tensor.name)
+        return names_by_family
+
+    def _share_among_holders(
+        self, family: TensorFamily, names: list[str]
+    ) -> Iterator[tuple[int, list[str]]]:
+        """Yield ways with their tensors, so that holders of the same boxes send equally much."""
+        leaders = sorted(family.leaders, key=self._bytes_by_leader.__getitem__)[: len(names)]
+        start = 0
+        for place, leader in enumerate(leaders):
+            count = math.ceil((len(names) - start) / (len(leaders) - place))
+            self._bytes_by_leader[leader] += count * family.size_bytes
+            yield family.leaders.index(leader), names[start : start + count]
+            start += count
+
+    def _place(self, run: TensorRun, first_round: int, level: int, bucket_bytes: int) -> int:
+        """Spread a run over the buckets of lanes that are filled to `level`. Return their new one.
+
+        Each piece counts as the largest of its cut, so that these lanes stay equally full.
+        """
+        piece_bytes = min(run.cut.largest_bytes, bucket_bytes)
+        if piece_bytes > SMALL_PIECE_BYTES and piece_bytes >= bucket_bytes // 4:
+            # A piece that has a bucket to itself can travel without being copied.
+            piece_bytes = bucket_bytes
+
+        start = 0
+        while start < len(run.names):
+            full_buckets, used_bytes = divmod(level, bucket_bytes)
+            names = run.names[start : start + (bucket_bytes - used_bytes) // piece_bytes]
+            if not names:
+                level += bucket_bytes - used_bytes
+                continue
+            number = first_round + full_buckets
+            self._runs_by_cut[run.cut].append((number, names))
+            self._round_count = max(self._round_count, number + 1)
+            level += len(names) * piece_bytes
+            start += len(names)
+        return level
 
 
-def _remove_overlaps(parts: list[_HeldBox]) -> list[_HeldBox]:
-    """Take from each part the elements that an earlier one has."""
-    disjoint = []
-    for position, (box, holders) in enumerate(parts):
-        remains = [box]
-        for earlier in parts[:position]:
-            remains = [rest for remain in remains for rest in remain.subtract(earlier.box)]
-        disjoint += [_HeldBox(remain, holders) for remain in remains]
-    return disjoint
+def _divide_by_level(cut: TensorCut, filled: dict[int, int]) -> list[TensorCut]:
+    """Divide a cut among the sources whose lanes are equally full.
+
+    So no lane has a pause within a batch. After a pause, a receiver would have to wait until the
+    source has served the other receivers of its side group up to the same round.
+    """
+    if len(set(map(filled.get, cut.pieces))) == 1:
+        return [cut]
+    sources_by_level = defaultdict[int, list[int]](list)
+    for source in cut.pieces:
+        sources_by_level[filled.get(source, 0)].append(source)
+    return [cut.select(tuple(sources)) for sources in sources_by_level.values()]
 
 
 def _divide_into_batches(groups: list[RankLayout]) -> list[RankLayout]:
@@ -207,7 +232,7 @@ def _divide_into_batches(groups: list[RankLayout]) -> list[RankLayout]:
     batches: list[RankLayout] = []
     batch_bytes = 0
     for group in groups:
-        size_bytes = Box.whole(group[0].shape).size * group[0].item_bytes
+        size_bytes = math.prod(group[0].shape) * group[0].item_bytes
         if not batches or batch_bytes + size_bytes > BATCH_BYTES:
             batches.append([])
             batch_bytes = 0
@@ -222,30 +247,3 @@ def _choose_bucket_bytes(source_count: int) -> int:
     while 2 * source_count * bucket_bytes > BUFFERS_BYTES and bucket_bytes > _MIN_BUCKET_BYTES:
         bucket_bytes //= 2
     return bucket_bytes
-
-
-def _fill_buckets(
-    boxes: list[tuple[TensorLayout, Box]], bucket_bytes: int, *, may_cut: bool
-) -> list[Bucket]:
-    """Put the boxes of one source into buckets. A box that may not be cut can exceed the size."""
-    buckets = []
-    open_pieces = defaultdict[str, list[TensorPiece]](list)
-    open_bytes = Counter[str]()
-    for tensor, box in boxes:
-        dtype = tensor.dtype
-        parts = box.cut(bucket_bytes // tensor.item_bytes) if may_cut else [box]
-        for part in parts:
-            piece = TensorPiece(tensor.name, part)
-            size_bytes = part.size * tensor.item_bytes
-            if size_bytes >= bucket_bytes // 4:
-                # A piece that has a bucket to itself can travel without being copied.
-                buckets.append(Bucket(dtype, size_bytes, (piece,)))
-                continue
-            if open_bytes[dtype] + size_bytes > bucket_bytes:
-                buckets.append(Bucket(dtype, open_bytes.pop(dtype), tuple(open_pieces.pop(dtype))))
-            open_pieces[dtype].append(piece)
-            open_bytes[dtype] += size_bytes
-
-    for dtype, pieces in open_pieces.items():
-        buckets.append(Bucket(dtype, open_bytes[dtype], tuple(pieces)))
-    return buckets

@@ -1,8 +1,8 @@
 """Keep a sender's copy of its shard in a file in memory, and let receivers of its host map it.
 
-The file begins with a random token. Behind it lie the boxes of the layout, one after the other, so
-a receiver that knows the layout knows where each of them is. The file is never truncated: a
-receiver that reads too late gets zeros and a broken pin, but no SIGBUS.
+The file begins with a random token. Behind it lie the stacks of the layout, one after the other, so
+a receiver that knows the layout knows where each box is. The file is never truncated: a receiver
+that reads too late gets zeros and a broken pin, but no SIGBUS.
 """
 
 from __future__ import annotations
@@ -24,9 +24,10 @@ from runtime.calls.identity import count_local_ranks
 from runtime.errors import ResourceInsufficientError
 from runtime.transport import staging
 from runtime.transport.segments import SharedSegment, align_size
-from runtime.weights.layouts import RankLayout
+from runtime.weights.layouts import RankLayout, StackedLayout, stack_layout
 from runtime.weights.messages import MappingAddress
 from runtime.weights.shards import LocalTensors
+from runtime.weights.stacks import TensorStacks
 
 logger = logging.getLogger(__name__)
 
@@ -68,7 +69,8 @@ class PublishedCopy:
     """
 
     def __init__(self, layout: RankLayout) -> None:
-        size = _measure_file(layout)
+        stacked = stack_layout(layout)
+        size = _measure_file(stacked)
         token = os.urandom(_TOKEN_BYTES)
         try:
             self._segment = _map_file(_create_file(size), size)
@@ -79,7 +81,7 @@ class PublishedCopy:
         self._memory = self._segment.begin_use()
         self._memory[:_TOKEN_BYTES] = token
         self.address = MappingAddress(os.getpid(), self._segment.fd, size, token)
-        self.tensors = _view_tensors(self._memory, layout)
+        self.tensors = _view_tensors(_view_stacks(self._memory, stacked), layout)
         self._pin = staging.MemoryPin("published weights")
         _copies_of_this_process.add(self)
 
@@ -154,12 +156,12 @@ def _queue_copy_from_gpu(source: torch.Tensor, target: torch.Tensor) -> None:
 class MappedCopy:
     """A sender's copy as a receiver of the same host sees it. Its tensors are read-only."""
 
-    def __init__(self, address: MappingAddress, tensors: LocalTensors) -> None:
+    def __init__(self, address: MappingAddress, tensors: TensorStacks) -> None:
         self.address = address
-        self._tensors: LocalTensors | None = tensors
+        self._tensors: TensorStacks | None = tensors
 
     @property
-    def tensors(self) -> LocalTensors:
+    def tensors(self) -> TensorStacks:
         """Return the sender's tensors."""
         assert self._tensors is not None, "the mapping was closed"
         return self._tensors
@@ -169,7 +171,7 @@ class MappedCopy:
         self._tensors = None
 
 
-def map_copy(address: MappingAddress, layout: RankLayout) -> MappedCopy | None:
+def map_copy(address: MappingAddress, layout: StackedLayout) -> MappedCopy | None:
     """Map a sender's copy. Return None if this process cannot, as in another container."""
     try:
         descriptor = _open_senders_file(address)
@@ -182,7 +184,7 @@ def map_copy(address: MappingAddress, layout: RankLayout) -> MappedCopy | None:
     except OSError as error:
         logger.debug("cannot map the weights of process %d: %s", address.pid, error)
         return None
-    return MappedCopy(address, _view_tensors(memory, layout))
+    return MappedCopy(address, _view_stacks(memory, layout))
 
 
 def _open_senders_file(address: MappingAddress) -> int | None:
@@ -201,32 +203,41 @@ def _open_senders_file(address: MappingAddress) -> int | None:
 # -- the file -------------------------------------------------------------------------------------
 
 
-def _measure_file(layout: RankLayout) -> int:
+def _measure_file(layout: StackedLayout) -> int:
     """Return the size of the file for `layout`, in bytes."""
     size = align_size(_TOKEN_BYTES)
-    for tensor in layout:
-        if not tensor.tied_to:
-            size += sum(align_size(box.size * tensor.item_bytes) for box in tensor.boxes)
+    for kind in layout.kinds:
+        size += sum(align_size(kind.count * box.size * kind.item_bytes) for box in kind.boxes)
     return size
 
 
-def _view_tensors(memory: memoryview, layout: RankLayout) -> LocalTensors:
-    """Return the tensors of `layout` as views of the file's mapping."""
+def _view_stacks(memory: memoryview, layout: StackedLayout) -> TensorStacks:
+    """Return the stacks of `layout` as views of the file's mapping."""
     offset = align_size(_TOKEN_BYTES)
-    views: dict[str, list[torch.Tensor]] = {}
+    stacks: list[list[torch.Tensor]] = []
     # A tensor that was made in inference mode could not be written outside of that mode.
     with torch.inference_mode(False):
         file_bytes = torch.frombuffer(memory, dtype=torch.uint8)
-        for tensor in layout:
-            if tensor.tied_to:
-                continue
-            views[tensor.name] = []
-            for box in tensor.boxes:
-                size = box.size * tensor.item_bytes
-                elements = file_bytes[offset : offset + size].view(get_dtype(tensor.dtype))
-                views[tensor.name].append(elements.view(box.shape))
+        for kind in layout.kinds:
+            stacks.append([])
+            for box in kind.boxes:
+                size = kind.count * box.size * kind.item_bytes
+                elements = file_bytes[offset : offset + size].view(get_dtype(kind.dtype))
+                stacks[-1].append(elements.view(kind.count, *box.shape))
                 offset += align_size(size)
-    return LocalTensors(layout, views)
+    return TensorStacks(layout, stacks)
+
+
+def _view_tensors(stacks: TensorStacks, layout: RankLayout) -> LocalTensors:
+    """Return each tensor of `layout` as views of its rows in `stacks`."""
+    with torch.inference_mode(False):
+        views = {
+            name: [stack[entry.row] for stack in stacks.stacks[entry.kind]]
+            for name, entry in stacks.layout.catalog.items()
+        }
+    tensors = LocalTensors(layout, views)
+    tensors.stacks = stacks
+    return tensors
 
 
 def _map_file(descriptor: int, size: int) -> SharedSegment:

@@ -2,148 +2,266 @@
 
 from __future__ import annotations
 
+from array import array
 from collections import defaultdict
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
+import torch
+
 from runtime.base.futures import SafeFuture
-from runtime.base.tensor_names import name_dtype
-from runtime.weights.checksums import checksum_piece
+from runtime.base.geometry import Box
+from runtime.base.tensor_names import get_dtype
+from runtime.transport.segments import align_size
+from runtime.weights.checksums import checksum_piece, checksum_values
 from runtime.weights.destinations import TransferDestination
-from runtime.weights.layouts import ROUNDS_UNDER_WAY, Bucket, Lane, TensorPiece
-from runtime.weights.packing import BucketBuffers, copy_values
+from runtime.weights.lanes import ROUNDS_UNDER_WAY, follows_pause
+from runtime.weights.layouts import TensorPiece
+from runtime.weights.packing import BucketBuffers, copy_values, view_bytes, view_pieces
+from runtime.weights.plan import TensorRun, TransferPlan
 from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import SideGroup
+from runtime.weights.stacks import TensorStacks
 from runtime.weights.update_waits import AttemptWaiter
 
+_JOINING_SLOT = "joining"
 
-class WrittenPiece(NamedTuple):
-    """A piece as it lies in the receiver's memory."""
-
-    piece: TensorPiece
-    dtype: str
-    checksum: int
+_BufferedBuckets = dict[int, Iterator[torch.Tensor]]
+"""Yields for each source its bytes of one run after the other. Buckets in place are left out."""
 
 
-class MappedLane(NamedTuple):
-    """The buckets to copy from a source's own memory, `tensors`."""
-
-    lane: Lane
-    tensors: LocalTensors
+class _PostedRound(NamedTuple):
+    finished: SafeFuture[None]
+    peers: list[str]
+    buckets: _BufferedBuckets
 
 
 class GroupLanes:
-    """The buckets that reach this rank through a side group, as a lane for each source's peer."""
+    """The buckets that reach this rank through a side group, from the sources `peer_by_source`.
+
+    `resume_lane` is called with the peer of a source whose pause ends.
+    """
 
     def __init__(
         self,
-        lane_by_peer: Mapping[str, Lane],
+        peer_by_source: Mapping[int, str],
         group: SideGroup,
-        buffers: BucketBuffers,
-        destination: TransferDestination,
         waiter: AttemptWaiter,
+        resume_lane: Callable[[str], None],
     ) -> None:
-        self._lane_by_peer = lane_by_peer
+        self._peer_by_source = peer_by_source
         self._group = group
-        self._buffers = buffers
-        self._destination = destination
         self._waiter = waiter
-        self._posted_rounds: dict[int, SafeFuture[None]] = {}
-        self._has_received = False
+        self._resume_lane = resume_lane
+        self._posted_rounds: dict[int, _PostedRound] = {}
+        self._last_rounds: dict[str, int] = {}
+        self._heard_peers: set[str] = set()
 
-    def post_first_rounds(self) -> None:
-        for number in range(ROUNDS_UNDER_WAY):
-            self.post_round(number)
-
-    def post_round(self, number: int) -> None:
+    def post_round(
+        self, number: int, runs: list[TensorRun], tensors: LocalTensors, buffers: BucketBuffers
+    ) -> None:
         """Begin to receive the buckets of a round, if it has any."""
-        receives = []
-        for peer, bucket in self._find_buckets(number).items():
-            tensors = self._destination.provide_tensors(number)
-            slot = (peer, number % ROUNDS_UNDER_WAY)
-            receives.append((peer, self._buffers.prepare(tensors, bucket, slot)))
-        if receives:
-            self._posted_rounds[number] = self._group.exchange([], receives)
+        runs_by_source = defaultdict[int, list[TensorRun]](list)
+        for run in runs:
+            for source in run.cut.pieces:
+                if source in self._peer_by_source:
+                    runs_by_source[source].append(run)
+        if not runs_by_source:
+            return
 
-    def finish_round(self, number: int) -> dict[str, Bucket]:
-        """Wait for the buckets of a round, put their pieces in place, and return them by peer."""
-        bucket_by_peer = self._find_buckets(number)
-        if not bucket_by_peer:
+        messages = {}
+        sizes_by_source = {}
+        for source, own_runs in runs_by_source.items():
+            in_place = _find_bytes_in_place(source, own_runs, tensors, buffers)
+            if in_place is not None:
+                messages[source] = in_place
+                continue
+            sizes = [len(names) * cut.pieces[source].size_bytes for cut, names in own_runs]
+            sizes_by_source[source] = sizes
+
+        # All other buckets share one buffer, since each batch may have other sources.
+        buckets: _BufferedBuckets = {}
+        if sizes_by_source:
+            total_bytes = sum(align_size(sum(sizes)) for sizes in sizes_by_source.values())
+            buffer = buffers.reserve(number % ROUNDS_UNDER_WAY, total_bytes, tensors)
+            start = 0
+            for source, sizes in sizes_by_source.items():
+                messages[source] = buffer[start : start + sum(sizes)]
+                buckets[source] = iter(messages[source].split_with_sizes(sizes))
+                start += align_size(sum(sizes))
+
+        receives = {self._peer_by_source[source]: data for source, data in messages.items()}
+        finished = self._group.exchange([], receives.items())
+        self._posted_rounds[number] = _PostedRound(finished, list(receives), buckets)
+        for peer in receives:
+            if follows_pause(number, self._last_rounds.get(peer)):
+                self._resume_lane(peer)
+            self._last_rounds[peer] = number
+
+    def finish_round(self, number: int) -> _BufferedBuckets:
+        """Wait for the buckets of a round, and return those that are still to be unpacked."""
+        posted = self._posted_rounds.pop(number, None)
+        if posted is None:
             return {}
-        # The first round also waits for the group to form.
-        posted = self._posted_rounds.pop(number)
-        self._waiter.wait_for_work(posted, bucket_by_peer.keys(), is_slow=not self._has_received)
-        self._has_received = True
+        # The first message of a source also waits for a connection.
+        is_slow = not self._heard_peers.issuperset(posted.peers)
+        self._waiter.wait_for_work(posted.finished, posted.peers, is_slow=is_slow)
+        self._heard_peers.update(posted.peers)
+        return posted.buckets
 
-        tensors = self._destination.provide_tensors(number)
-        for peer, bucket in bucket_by_peer.items():
-            self._buffers.unpack(tensors, bucket, (peer, number % ROUNDS_UNDER_WAY))
-        return bucket_by_peer
 
-    def _find_buckets(self, number: int) -> dict[str, Bucket]:
-        bucket_by_peer = {}
-        for peer, lane in self._lane_by_peer.items():
-            bucket = lane[number] if number < len(lane) else None
-            if bucket is not None:
-                bucket_by_peer[peer] = bucket
-        return bucket_by_peer
+def _find_bytes_in_place(
+    source: int, runs: list[TensorRun], tensors: LocalTensors, buffers: BucketBuffers
+) -> torch.Tensor | None:
+    """Return the memory in `tensors` that is laid out as a source's bucket, if there is such."""
+    cut, names = runs[0]
+    if len(runs) > 1 or len(names) > 1 or cut.wanted_dtype != cut.offered.dtype:
+        return None
+    view = tensors.find_view(TensorPiece(names[0], cut.pieces[source].box))
+    return view_bytes(view) if buffers.can_travel_in_place(view) else None
 
 
 class IncomingTransfer:
     """Writes all pieces of a plan into `destination`, on the calling thread.
 
-    `note_progress` is called after each bucket, and may end the transfer by raising. With `verify`,
-    `written_pieces` lists afterwards what each source has delivered, in the order of its lane.
+    `mapped` has the tensors of the sources that are read directly. `note_progress` is called after
+    each step, and may end the transfer by raising. With `verify`, `checksums` has afterwards those
+    of what each source has delivered, in the order of `list_checked_pieces`.
     """
 
     def __init__(
-        self, destination: TransferDestination, note_progress: Callable[[], None], *, verify: bool
+        self,
+        plan: TransferPlan,
+        destination: TransferDestination,
+        mapped: Mapping[int, TensorStacks],
+        buffers: BucketBuffers,
+        note_progress: Callable[[], None],
+        *,
+        verify: bool,
     ) -> None:
-        self.written_pieces = defaultdict[str, list[WrittenPiece]](list)
+        self.checksums: dict[int, array[int]] = defaultdict(lambda: array("Q"))
+        self._rounds = plan.rounds
         self._destination = destination
+        self._mapped = mapped
+        self._buffers = buffers
         self._note_progress = note_progress
         self._verify = verify
+        self._group_lanes: GroupLanes | None = None
 
-    def run(
-        self,
-        round_count: int,
-        mapped_lanes: Mapping[str, MappedLane],
-        group_lanes: GroupLanes | None,
-    ) -> None:
-        """Receive all rounds. Mapped pieces are copied while the side group's are on the wire.
+    def post_first_rounds(self, group_lanes: GroupLanes) -> None:
+        """Begin to receive from the sources that are not mapped. Call this before `run`."""
+        self._group_lanes = group_lanes
+        for number in range(ROUNDS_UNDER_WAY):
+            self._post_round(number)
 
-        The first rounds of `group_lanes` must have been posted.
-        """
+    def run(self) -> None:
+        """Receive all rounds."""
         self._destination.complete_rounds(0)
-        for number in range(round_count):
-            for peer, mapped in mapped_lanes.items():
-                self._copy_mapped_bucket(peer, mapped, number)
-            if group_lanes is not None:
-                self._finish_group_round(group_lanes, number)
+        for number in range(len(self._rounds)):
+            self._write_round(number)
             self._destination.complete_rounds(number + 1)
             # This comes last, so that a loaded batch is freed before a new one is allocated.
-            if group_lanes is not None:
-                group_lanes.post_round(number + ROUNDS_UNDER_WAY)
+            self._post_round(number + ROUNDS_UNDER_WAY)
 
-    def _copy_mapped_bucket(self, peer: str, mapped: MappedLane, number: int) -> None:
-        bucket = mapped.lane[number]
-        if bucket is None:
-            return
-        tensors = self._destination.provide_tensors(number)
-        for piece in bucket.pieces:
-            copy_values(tensors.find_view(piece), mapped.tensors.find_view(piece))
-        self._record_bucket(peer, bucket, number)
-
-    def _finish_group_round(self, group_lanes: GroupLanes, number: int) -> None:
-        for peer, bucket in group_lanes.finish_round(number).items():
-            self._record_bucket(peer, bucket, number)
-
-    def _record_bucket(self, peer: str, bucket: Bucket, number: int) -> None:
-        """Count a bucket that has been written as progress, and take its checksums if asked to."""
-        if self._verify:
+    def _post_round(self, number: int) -> None:
+        if self._group_lanes is not None and number < len(self._rounds):
             tensors = self._destination.provide_tensors(number)
-            for piece in bucket.pieces:
-                dtype = name_dtype(tensors.find_view(piece).dtype)
-                checksum = checksum_piece(tensors, piece, dtype)
-                self.written_pieces[peer].append(WrittenPiece(piece, dtype, checksum))
+            self._group_lanes.post_round(number, self._rounds[number], tensors, self._buffers)
+
+    def _write_round(self, number: int) -> None:
+        runs = self._rounds[number]
+        tensors = self._destination.provide_tensors(number)
+        # Mapped pieces are copied while the side group's are on the wire.
+        for run in runs:
+            if not _is_joined(run):
+                self._copy_mapped_pieces(run, tensors)
+
+        buckets = {} if self._group_lanes is None else self._group_lanes.finish_round(number)
+        for run in runs:
+            if _is_joined(run):
+                self._join_and_write(run, tensors, buckets)
+            else:
+                _unpack_pieces(run, tensors, buckets)
+            if self._verify:
+                self._take_checksums(run, tensors)
         self._note_progress()
+
+    def _copy_mapped_pieces(self, run: TensorRun, tensors: LocalTensors) -> None:
+        for source, kind, rows in self._locate_mapped_pieces(run):
+            box = run.cut.pieces[source].box
+            views = self._mapped[source].list_views(kind, box, rows)
+            for name, view in zip(run.names, views, strict=True):
+                copy_values(tensors.find_view(TensorPiece(name, box)), view)
+            self._note_progress()
+
+    def _join_and_write(
+        self, run: TensorRun, tensors: LocalTensors, buckets: _BufferedBuckets
+    ) -> None:
+        """Write small pieces with one copy for each source, and then one for each tensor."""
+        cut, names = run
+        buffer = self._buffers.reserve(_JOINING_SLOT, len(names) * cut.size_bytes, tensors)
+        joined = view_pieces(buffer, cut.offered.dtype, cut.bounds)
+        for source, kind, rows in self._locate_mapped_pieces(run):
+            piece = cut.pieces[source]
+            target = joined[(slice(None), *piece.within_bounds)]
+            self._mapped[source].copy_pieces(kind, piece.box, rows, target)
+        for source, piece in cut.pieces.items():
+            if source not in self._mapped:
+                received = view_pieces(next(buckets[source]), cut.offered.dtype, piece.box)
+                joined[(slice(None), *piece.within_bounds)].copy_(received)
+
+        for name, values in zip(names, joined.unbind(), strict=True):
+            copy_values(tensors.find_view(TensorPiece(name, cut.bounds)), values)
+
+    def _locate_mapped_pieces(self, run: TensorRun) -> Iterator[tuple[int, int, list[int]]]:
+        """Yield each mapped source of a run, with the kind and the rows that it has it in."""
+        rows_by_catalog: dict[int, list[int]] = {}
+        for source in self._mapped.keys() & run.cut.pieces.keys():
+            catalog = self._mapped[source].layout.catalog
+            if id(catalog) not in rows_by_catalog:
+                rows_by_catalog[id(catalog)] = [catalog[name].row for name in run.names]
+            yield source, catalog[run.names[0]].kind, rows_by_catalog[id(catalog)]
+
+    def _take_checksums(self, run: TensorRun, tensors: LocalTensors) -> None:
+        """Read back what a run has written."""
+        cut, names = run
+        if not cut.has_joint_checksums:
+            for source, piece in cut.pieces.items():
+                self.checksums[source].extend(
+                    checksum_piece(tensors, TensorPiece(name, piece.box), cut.wanted_dtype)
+                    for name in names
+                )
+            return
+
+        shape = (len(names), *cut.bounds.shape)
+        written = torch.empty(shape, dtype=get_dtype(cut.wanted_dtype), device="cpu")
+        for name, values in zip(names, written.unbind(), strict=True):
+            values.copy_(tensors.find_view(TensorPiece(name, cut.bounds)))
+        for source, piece in cut.pieces.items():
+            values = written[(slice(None), *piece.within_bounds)]
+            self.checksums[source].append(checksum_values(values, cut.wanted_dtype))
+
+
+def list_checked_pieces(plan: TransferPlan, source: int) -> Iterator[tuple[list[str], Box]]:
+    """Yield for each checksum of a source the tensors that it covers, and their box."""
+    for runs in plan.rounds:
+        for cut, names in runs:
+            if source not in cut.pieces:
+                continue
+            groups = [names] if cut.has_joint_checksums else [[name] for name in names]
+            for group in groups:
+                yield group, cut.pieces[source].box
+
+
+def _is_joined(run: TensorRun) -> bool:
+    return run.cut.is_joinable and len(run.names) > 1
+
+
+def _unpack_pieces(run: TensorRun, tensors: LocalTensors, buckets: _BufferedBuckets) -> None:
+    """Copy each received piece of a run to its place, and convert it to the dtype there."""
+    for source, piece in run.cut.pieces.items():
+        if source not in buckets:
+            continue
+        received = view_pieces(next(buckets[source]), run.cut.offered.dtype, piece.box)
+        for name, values in zip(run.names, received.unbind(), strict=True):
+            tensors.find_view(TensorPiece(name, piece.box)).copy_(values)

@@ -21,9 +21,16 @@ from runtime.base.local_shards import (
 from runtime.base.pickles import pickle_by_public_name
 from runtime.base.tensor_names import get_dtype, name_dtype
 from runtime.errors import MisuseError
-from runtime.weights.layouts import RankLayout, TensorLayout, TensorPiece, digest_layout
+from runtime.weights.layouts import (
+    RankLayout,
+    TensorLayout,
+    TensorPiece,
+    digest_layout,
+    stack_layout,
+)
 from runtime.weights.modules import NamedWeights, list_weights
 from runtime.weights.overlaps import check_no_overlap
+from runtime.weights.stacks import TensorStacks
 from runtime.weights.weak_view import WeakView
 
 
@@ -73,6 +80,17 @@ class LocalTensors:
                 if not view.is_cpu:
                     return view.device
         return torch.device("cpu")
+
+    @cached_property
+    def stacks(self) -> TensorStacks:
+        """Sort the views by kind, as lanes name them."""
+        layout = stack_layout(self.layout)
+        stacks: list[list[list[torch.Tensor]]] = [[[] for _ in kind.boxes] for kind in layout.kinds]
+        for name, entry in layout.catalog.items():
+            if not entry.tied_to:
+                for stack, view in zip(stacks[entry.kind], self.views[name], strict=False):
+                    stack.append(view)
+        return TensorStacks(layout, stacks)
 
     def find_view(self, piece: TensorPiece) -> torch.Tensor:
         """Return the view of a piece. Raises `KeyError` unless it lies in a box of this rank."""

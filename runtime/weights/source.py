@@ -36,16 +36,18 @@ from runtime.control.weights.messages import Participant
 from runtime.errors import MisuseError, PeerLostError
 from runtime.weights import checksums
 from runtime.weights.kept_groups import KeptGroups
-from runtime.weights.lane_sending import LaneSender, check_memory, use_own_stream
-from runtime.weights.layouts import decode_lane, encode_layout
+from runtime.weights.lane_sending import LaneSender, use_own_stream
+from runtime.weights.layouts import drop_catalog, encode_layout
 from runtime.weights.messages import (
     GetChecksums,
     GetOffer,
+    GetSamples,
     MappingAddress,
     Offer,
     Pin,
     PinReceipt,
     RenewPin,
+    ResumeLane,
     SendLanes,
     Unpin,
 )
@@ -63,7 +65,9 @@ T = TypeVar("T")
 _MAX_NAME_LENGTH = 200
 _STOP_POLL_INTERVAL_S = 0.05
 
-_SourceRequest = GetOffer | Pin | RenewPin | SendLanes | GetChecksums | Unpin
+_SourceRequest = (
+    GetOffer | Pin | RenewPin | GetSamples | SendLanes | ResumeLane | GetChecksums | Unpin
+)
 
 
 def check_weights_name(name: object) -> None:
@@ -116,9 +120,12 @@ class _ServedWeights(NamedTuple):
     """Returns the tensors, or None if the user's code has moved or freed a twin's."""
     copy: int
     offer: Offer
+    short_layout: bytes
+    """The offer's layout without its catalog."""
     device: torch.device
     """The device with which the source takes part in side groups."""
-    samples: bytes = b""
+    samples: checksums.Samples
+    sample_digests: list[list[int]]
     fingerprint: int = 0
     """What a twin's tensors were like when they were right."""
 
@@ -163,7 +170,7 @@ class SourceServer:
         copy: int,
         mapping: MappingAddress | None = None,
         model: LocalTensors | None = None,
-    ) -> bytes:
+    ) -> checksums.Samples:
         """Serve `tensors` under the number `copy`. They must not change until `withdraw` returns.
 
         `model` is what the tensors are a copy of. The bytes may leave through its GPU. Return the
@@ -177,16 +184,23 @@ class SourceServer:
         self._last_offer = msgspec.structs.replace(offer, mapping=mapping)
 
         device = (model or tensors).device
-        served = _ServedWeights(lambda: tensors, copy, self._last_offer, device)
+        samples = [] if self._is_twin else checksums.sample_boxes(tensors)
+        served = _ServedWeights(
+            find_tensors=lambda: tensors,
+            copy=copy,
+            offer=self._last_offer,
+            short_layout=drop_catalog(offer.layout),
+            device=device,
+            samples=samples,
+            sample_digests=checksums.digest_samples(samples),
+        )
         if self._is_twin:
             served = served._replace(
                 find_tensors=WeakTensors(tensors).find_tensors,
                 fingerprint=checksums.fingerprint_tensors(tensors),
             )
-        else:
-            served = served._replace(samples=checksums.sample_boxes(tensors))
         self._run_on_loop(self._begin_serving, served)
-        return served.samples
+        return samples
 
     def withdraw(self, should_stop: Callable[[], bool] | None = None) -> bool:
         """Refuse new pins, wait for the old ones to end or stall, and then serve nothing.
@@ -310,18 +324,31 @@ class SourceServer:
         answer: object = None
         match request:
             case GetOffer():
-                answer = self._served.offer if self._served else None
+                answer = self._build_offer(request)
             case Pin():
                 answer = self._pin(receiver, request)
             case RenewPin():
                 answer = self._renew_pin(receiver, request.attempt)
+            case GetSamples():
+                answer = self._select_samples(receiver, request)
             case SendLanes():
                 await self._send_lanes(receiver, request)
+            case ResumeLane():
+                self._get_pinned_tensors(receiver, request.attempt)
+                self._transfers[receiver].resume(receiver)
             case GetChecksums():
                 answer = await self._compute_checksums(receiver, request)
             case Unpin():
                 answer = await self._unpin(receiver, request.attempt)
         return codec.join_payloads(encode(answer))
+
+    def _build_offer(self, request: GetOffer) -> Offer | None:
+        served = self._served
+        if served is None:
+            return None
+        if request.with_catalog:
+            return served.offer
+        return msgspec.structs.replace(served.offer, layout=served.short_layout)
 
     def _pin(self, receiver: str, request: Pin) -> PinReceipt | None:
         served = self._served
@@ -337,7 +364,13 @@ class SourceServer:
         self._end_pin(receiver, f"{get_actor_name(receiver)} has begun anew")
         self._pinned_tensors = tensors
         self._pins.add(receiver, request, time.monotonic())
-        return PinReceipt(served.offer.mapping, served.samples, self._groups.list_open(receiver))
+        open_groups = self._groups.list_open(receiver)
+        return PinReceipt(served.offer.mapping, served.sample_digests, open_groups)
+
+    def _select_samples(self, receiver: str, request: GetSamples) -> dict[int, list[bytes]]:
+        self._get_pinned_tensors(receiver, request.attempt)
+        assert self._served is not None  # There are no pins otherwise.
+        return {kind: self._served.samples[kind] for kind in request.kinds}
 
     def _renew_pin(self, receiver: str, attempt: int) -> bool:
         is_intact = self._pins.renew(receiver, attempt, time.monotonic())
@@ -394,7 +427,8 @@ class SourceServer:
     async def _compute_checksums(self, receiver: str, request: GetChecksums) -> list[int]:
         tensors = self._get_pinned_tensors(receiver, request.attempt)
         renew = partial(self._run_on_loop, self._renew_pin, receiver, request.attempt)
-        return await _read_on_thread(tensors, partial(_checksum_lane, tensors, request, renew))
+        compute = partial(checksums.checksum_lane, tensors, request.lane, renew)
+        return await _read_on_thread(tensors, compute)
 
     async def _unpin(self, receiver: str, attempt: int) -> bool:
         """End a pin, and return whether the tensors have stayed as they were."""
@@ -423,19 +457,6 @@ def _has_changed(tensors: LocalTensors, fingerprint: int) -> bool:
     if not tensors.has_memory():
         return True
     return checksums.fingerprint_tensors(tensors) != fingerprint
-
-
-def _checksum_lane(
-    tensors: LocalTensors, request: GetChecksums, on_progress: Callable[[], None]
-) -> list[int]:
-    """Return the checksum of each piece of the lane that `request` names."""
-    results = []
-    for bucket in filter(None, decode_lane(request.lane)):
-        check_memory(tensors, bucket)
-        for piece in bucket.pieces:
-            results.append(checksums.checksum_piece(tensors, piece, request.dtypes[piece.name]))
-        on_progress()
-    return results
 
 
 async def _read_on_thread(tensors: LocalTensors, read: Callable[[], T]) -> T:

@@ -80,13 +80,15 @@ class SenderChecks(_Checks):
     def __init__(self, name: str) -> None:
         super().__init__(name)
         self._last_version: int | None = None
-        self._last_samples = b""
+        self._last_samples: checksums.Samples = []
         self._last_fingerprint: int | None = None
         self._equal_count = 0
 
-    def check_versions_differ(self, version: int, copy: LocalTensors, samples: bytes) -> None:
+    def check_versions_differ(
+        self, version: int, copy: LocalTensors, samples: checksums.Samples
+    ) -> None:
         """Warn if new versions keep having the same values."""
-        if not samples or version == self._last_version or "equal" in self._warned_kinds:
+        if not any(samples) or version == self._last_version or "equal" in self._warned_kinds:
             return
         self._last_version = version
         if samples != self._last_samples:

@@ -20,10 +20,11 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from runtime.errors import MisuseError
 from runtime.weights import checksums, packing
+from runtime.weights.destinations import ModelDestination
 from runtime.weights.layouts import TensorPiece
-from runtime.weights.plan import make_plan
 from runtime.weights.shards import LocalTensors, TensorShard, locate_tensors
 from tests.support.gpus import are_gpus_real
+from tests.support.played_transfers import plan_for, play_transfer
 
 CPU = torch.device("cpu")
 SIZES = {
@@ -75,18 +76,8 @@ def gather_senders(weights):
 def transfer(senders, weights, device=CPU):
     """Fill `weights` through buckets on `device`, and compare the checksum of each piece."""
     receiver = locate_tensors(weights, writable=True)
-    offers = [sender.layout for sender in senders]
-    plan = make_plan(offers, receiver.layout, source_names=["a", "b"], mapped=(), turn=0)
-    sending = packing.BucketBuffers(device)
-    receiving = packing.BucketBuffers(device)
-    for source, lane in plan.lanes.items():
-        for bucket in filter(None, lane):
-            message = sending.pack(senders[source], bucket, 0)
-            receiving.prepare(receiver, bucket, 0).copy_(message)
-            receiving.unpack(receiver, bucket, 0)
-            for piece in bucket.pieces:
-                sent = checksums.checksum_piece(senders[source], piece, "float32")
-                assert sent == checksums.checksum_piece(receiver, piece, "float32")
+    plan = plan_for([sender.layout for sender in senders], receiver.layout)
+    play_transfer(senders, [plan], [ModelDestination(receiver)], device=device)
     assert plan.size_bytes == sum(view.nbytes for _, view in receiver.list_views())
 
 
@@ -155,13 +146,9 @@ def check_host_copies():
     senders = [locate_tensors({"w": whole}, writable=False)]
     fused = torch.zeros(64, 48, device="cuda")
     receiver = locate_tensors({"w": TensorShard(fused[:, 8:40], (0, 32), (64, 64))}, writable=True)
-    plan = make_plan([senders[0].layout], receiver.layout, source_names=["a"], mapped=(), turn=0)
-    (bucket,) = plan.lanes[0]
-    buffers = packing.BucketBuffers(CPU)
-    message = buffers.prepare(receiver, bucket, 0)
-    assert message.is_pinned()
-    message.copy_(packing.BucketBuffers(CPU).pack(senders[0], bucket, 0))
-    buffers.unpack(receiver, bucket, 0)
+    assert packing.BucketBuffers(CPU).reserve(0, 64, receiver).is_pinned()
+    plan = plan_for([senders[0].layout], receiver.layout)
+    play_transfer(senders, [plan], [ModelDestination(receiver)])
     assert torch.equal(fused[:, 8:40].cpu(), whole[:, 32:])
     assert fused.count_nonzero() == 64 * 32
 

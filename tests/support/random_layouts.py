@@ -20,7 +20,7 @@ from runtime.weights.shards import TensorShard
 
 SCHEMES = ("replicated", "fsdp", "hsdp", "tp", "fsdp_tp", "interleaved", "pipeline", "hand_cut")
 FLOATS = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
-UNCONVERTED = (torch.int64, torch.uint8, torch.bool, torch.float8_e4m3fn)
+UNCONVERTED = (torch.int64, torch.uint8, torch.bool, torch.float8_e4m3fn, torch.complex128)
 
 RankTensors = dict[str, TensorShard | list[TensorShard]]
 
@@ -40,9 +40,12 @@ class RandomTensor(NamedTuple):
 
 
 class RandomCase:
-    """A model and its two layouts. `max_length` bounds each dimension of its tensors."""
+    """A model and its two layouts. `max_length` bounds each dimension of its tensors.
 
-    def __init__(self, seed, sender_count, receiver_count, max_length=9):
+    Further `layers` repeat the tensors of the first, but leave some out and cut some otherwise.
+    """
+
+    def __init__(self, seed, sender_count, receiver_count, max_length=9, layers=1):
         self.seed = seed
         rng = random.Random(seed)
         self.sender_scheme = rng.choice((*SCHEMES, "overlapping"))
@@ -63,6 +66,17 @@ class RandomCase:
                 shard_tensor(rng, self.sender_scheme, shape, sender_count),
                 shard_tensor(rng, self.receiver_scheme, shape, receiver_count),
             )
+
+        for tensor in list(self.tensors.values()) * (layers - 1):
+            if rng.random() < 0.2:
+                continue
+            if rng.random() < 0.2:
+                boxes = shard_tensor(rng, self.sender_scheme, tensor.shape, sender_count)
+                tensor = tensor._replace(sender_boxes=boxes)
+            if rng.random() < 0.2:
+                boxes = shard_tensor(rng, self.receiver_scheme, tensor.shape, receiver_count)
+                tensor = tensor._replace(receiver_boxes=boxes)
+            self.tensors[f"layers.{len(self.tensors)}.weight"] = tensor
 
     def __repr__(self):
         return f"seed {self.seed}: {self.sender_scheme} to {self.receiver_scheme}"
@@ -85,6 +99,8 @@ class RandomCase:
                 continue
             whole = self.make_whole(name, version)
             tensors[name] = make_shards(rng, whole, tensor.sender_boxes[rank])
+        if rng.random() < 0.2:  # Ranks need not have their names in the same order.
+            return dict(rng.sample(list(tensors.items()), len(tensors)))
         return tensors
 
     def make_receiver_tensors(self, rank) -> RankTensors:

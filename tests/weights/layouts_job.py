@@ -1,7 +1,8 @@
 """Move the weights of random pairs of layouts. The roles are `sender`, `near` and `far`."""
 
 import runtime
-from tests.support.random_layouts import RandomCase
+from runtime.weights import plan
+from tests.support.random_layouts import RandomCase, read_bits
 
 SENDERS = 3
 RECEIVERS = 2
@@ -10,7 +11,8 @@ VERSIONS = (0, 1)
 
 def make_case(seed):
     # Some tensors are large enough to travel alone, without a copy.
-    return RandomCase(seed, SENDERS, RECEIVERS, max_length=150 if seed % 10 == 0 else 9)
+    max_length = 150 if seed % 10 == 0 else 9
+    return RandomCase(seed, SENDERS, RECEIVERS, max_length, layers=1 + seed % 4)
 
 
 def send(config):
@@ -26,16 +28,38 @@ def send(config):
 
 
 def receive(config):
-    rank = runtime.current_worker().actor_info.rank
+    # With so small batches, a sender that holds whole tensors has to pause between them.
+    plan.BATCH_BYTES = 500
     for seed in range(config["cases"]):
-        case = make_case(seed)
-        tensors = case.make_receiver_tensors(rank)
-        replica = range(RECEIVERS)
-        with runtime.WeightReceiver(
-            f"case {seed}", tensors, replica=replica, share=False
-        ) as policy:
-            for version in VERSIONS:
-                assert policy.update(min_version=version) == version, case
-                assert case.list_wrong_names(tensors, version) == [], case
-                assert policy.received_bytes == case.count_needed_bytes(rank), case
+        if seed % 3 == 2:
+            receive_by_loader(make_case(seed))
+        else:
+            receive_in_place(make_case(seed))
     print(f"{config['cases']} cases were exact")
+
+
+def open_receiver(case, **destination):
+    name = f"case {case.seed}"
+    verify = case.seed % 2 == 1
+    return runtime.WeightReceiver(
+        name, **destination, replica=range(RECEIVERS), verify=verify, share=False
+    )
+
+
+def receive_in_place(case):
+    rank = runtime.current_worker().actor_info.rank
+    tensors = case.make_receiver_tensors(rank)
+    with open_receiver(case, tensors=tensors) as policy:
+        for version in VERSIONS:
+            assert policy.update(min_version=version) == version, case
+            assert case.list_wrong_names(tensors, version) == [], case
+            assert policy.received_bytes == case.count_needed_bytes(rank), case
+
+
+def receive_by_loader(case):
+    loaded = {}
+    with open_receiver(case, load=loaded.update) as policy:
+        for version in VERSIONS:
+            assert policy.update(min_version=version) == version, case
+            for name in case.tensors:
+                assert read_bits(loaded[name]) == read_bits(case.make_whole(name, version)), case

@@ -8,6 +8,7 @@ from runtime.base.geometry import Box
 from runtime.weights import checksums
 from runtime.weights.layouts import TensorPiece
 from runtime.weights.shards import TensorShard, locate_tensors
+from tests.support.played_transfers import index_offers
 
 
 def locate(**weights):
@@ -19,9 +20,11 @@ def make_weight(seed):
 
 
 def compare(senders, wanted=None):
-    shared = checksums.find_shared_boxes([sender.layout for sender in senders], wanted)
-    samples = dict(enumerate(map(checksums.sample_boxes, senders)))
-    return checksums.find_disagreement(shared, samples, ["t-0", "t-1", "t-2"])
+    index = index_offers([sender.layout for sender in senders])
+    shared = checksums.find_shared_boxes(index, wanted)
+    samples = list(map(checksums.sample_boxes, senders))
+    doubtful = checksums.select_doubtful(shared, list(map(checksums.digest_samples, samples)))
+    return checksums.find_disagreement(doubtful, samples, ["t-0", "t-1", "t-2"])
 
 
 def test_a_checksum_depends_on_the_converted_values_alone(monkeypatch):
@@ -57,6 +60,12 @@ def test_plain_tensors_of_one_name_must_hold_the_same(dtype):
     assert compare(senders[:2]) is None
     assert compare(senders).startswith("t-0 and t-2 offer the same part of 'w'")
     assert compare(senders, wanted=locate(norm=torch.ones(3)).layout) is None
+
+
+def test_equal_values_under_other_names_are_no_agreement():
+    first, second = make_weight(0) * 1000, make_weight(1) * 1000
+    assert compare([locate(a=first, b=second), locate(b=second, a=first)]) is None
+    assert compare([locate(a=first, b=second), locate(b=first, a=second)]) is not None
 
 
 def test_drift_and_values_that_are_not_finite_raise_no_alarm():

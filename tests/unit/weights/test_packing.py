@@ -3,21 +3,24 @@
 import torch
 
 from runtime.base.geometry import Box
-from runtime.weights.layouts import Bucket, TensorPiece
+from runtime.weights.destinations import ModelDestination
+from runtime.weights.lanes import PieceRun, PieceSeries
 from runtime.weights.packing import BucketBuffers
 from runtime.weights.shards import locate_tensors
+from tests.support.played_transfers import CPU, plan_for, play_transfer
 
-CPU = torch.device("cpu")
-ROWS = Bucket("float32", 32, (TensorPiece("w", Box((2, 0), (2, 4))),))
-COLUMNS = Bucket("float32", 32, (TensorPiece("w", Box((0, 2), (4, 2))),))
+COLUMNS = [PieceRun(PieceSeries(0, Box((0, 2), (4, 2)), b"", "float32", False), [0])]
 
 
-def test_a_contiguous_piece_of_the_right_dtype_travels_in_place():
-    weight = torch.zeros(4, 4)
-    tensors = locate_tensors({"w": weight}, writable=True)
-    buffers = BucketBuffers(CPU)
-    assert buffers.pack(tensors, ROWS, 0).data_ptr() == weight[2].data_ptr()
-    assert buffers.prepare(tensors, ROWS, 0).data_ptr() == weight[2].data_ptr()
+def test_large_contiguous_pieces_of_the_right_dtype_travel_without_a_buffer(monkeypatch):
+    monkeypatch.delattr(BucketBuffers, "reserve")
+    sender, receiver = (
+        locate_tensors({name: make(2**19) for name in "ab"}, writable=True)
+        for make in (torch.ones, torch.zeros)
+    )
+    plan = plan_for([sender.layout], receiver.layout)
+    play_transfer([sender], [plan], [ModelDestination(receiver)])
+    assert all(view.all() for _, view in receiver.list_views())
 
 
 def test_each_slot_keeps_one_buffer_also_past_inference_mode():

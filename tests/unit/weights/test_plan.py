@@ -1,5 +1,6 @@
 """Plans deliver each wanted element once, through the real packing, or refuse with the cause."""
 
+import os
 import random
 import re
 
@@ -9,26 +10,27 @@ import torch
 from runtime.base.geometry import Box
 from runtime.base.tensor_names import get_dtype
 from runtime.errors import MisuseError
+from runtime.weights import cuts, stacks
 from runtime.weights import plan as planning
-from runtime.weights.layouts import (
-    EMPTY_BUCKET,
-    TensorLayout,
-    decode_lane,
-    decode_layout,
-    encode_lane,
-    encode_layout,
+from runtime.weights.destinations import LoaderDestination, ModelDestination
+from runtime.weights.lane_sending import LaneSender
+from runtime.weights.lanes import decode_buckets, encode_lane
+from runtime.weights.layouts import TensorLayout
+from runtime.weights.published_copy import PublishedCopy
+from runtime.weights.receiving import list_checked_pieces
+from runtime.weights.shards import locate_tensors
+from tests.support.played_transfers import (
+    CPU,
+    WAIT_S,
+    PlayedGroup,
+    PlayedWire,
+    do_nothing,
+    plan_for,
+    play_transfer,
 )
-from runtime.weights.packing import BucketBuffers, copy_values
-from runtime.weights.plan import make_plan
-from runtime.weights.shards import allocate_tensors, locate_tensors
 from tests.support.random_layouts import RandomCase, read_bits
 
-CPU = torch.device("cpu")
-
-
-def plan_for(offers, wanted, mapped=(), turn=0):
-    names = [f"trainer-{rank}" for rank in range(len(offers))]
-    return make_plan(offers, wanted, source_names=names, mapped=mapped, turn=turn)
+SEEDS = int(os.environ.get("WEIGHTS_SEEDS", "200"))
 
 
 def describe(name="w", shape=(8, 4), rows=None, dtype="float32", **fields):
@@ -40,77 +42,86 @@ def describe(name="w", shape=(8, 4), rows=None, dtype="float32", **fields):
     return TensorLayout(name, shape, dtype, get_dtype(dtype).itemsize, boxes, **fields)
 
 
-def list_pieces(plan):
-    """Return the pieces of each source."""
+def list_boxes(plan):
+    """Return the box of each piece, by source."""
     return {
-        source: [piece for bucket in filter(None, lane) for piece in bucket.pieces]
-        for source, lane in plan.lanes.items()
+        source: [box for names, box in list_checked_pieces(plan, source) for _ in names]
+        for source in plan.lanes
     }
 
 
-def move_rounds(plan, rounds, senders, receiver, mapped=()):
-    """Move some rounds of a plan as sources and a receiver do, and count the bytes."""
-    sending = BucketBuffers(CPU)
-    receiving = BucketBuffers(CPU)
-    moved_bytes = 0
-    for source, lane in plan.lanes.items():
-        assert len(lane) == plan.round_count
-        for bucket in filter(None, decode_lane(encode_lane(lane))[rounds.start : rounds.stop]):
-            if source in mapped:
-                for piece in bucket.pieces:
-                    view = senders[source].find_view(piece)
-                    copy_values(receiver.find_view(piece), view)
-                    moved_bytes += view.nbytes
-                continue
-            message = sending.pack(senders[source], bucket, slot=0)
-            assert len(message) == max(1, bucket.size_bytes) <= planning.BUCKET_BYTES
-            receiving.prepare(receiver, bucket, slot=0).copy_(message)
-            receiving.unpack(receiver, bucket, slot=0)
-            moved_bytes += bucket.size_bytes
-    return moved_bytes
+def measure_buckets(plan, source):
+    """Return the bytes of each bucket of a source of float32, by round."""
+    return {
+        number: sum(4 * len(rows) * series.box.size for series, rows in bucket)
+        for number, bucket in decode_buckets(encode_lane(plan.lanes[source]))
+    }
+
+
+def draw_case(seed, monkeypatch):
+    """Draw a case and the planner's limits. Return it with its senders and the mapped ones."""
+    rng = random.Random(seed)
+    monkeypatch.setattr(planning, "BUCKET_BYTES", rng.choice([32, 256, 2**23]))
+    monkeypatch.setattr(planning, "BATCH_BYTES", rng.choice([200, 2000, 2**27]))
+    monkeypatch.setattr(cuts, "_MAX_PIECES_WITH_OWN_CHECKSUMS", rng.choice([1, 8]))
+    small_bytes = rng.choice([16, 2**17, 2**17])
+    for module in (planning, cuts, stacks):
+        monkeypatch.setattr(module, "SMALL_PIECE_BYTES", small_bytes)
+
+    sender_count = rng.choice([1, 2, 3, 4, 6])
+    case = RandomCase(seed, sender_count, rng.randint(1, 3), 6, layers=rng.choice([1, 3, 6]))
+    senders = []
+    for rank in range(sender_count):
+        tensors = locate_tensors(case.make_sender_tensors(rank), writable=False)
+        if rng.random() < 0.7:  # The others send from their own memory, as twins do.
+            copy = PublishedCopy(tensors.layout)
+            copy.fill(tensors)
+            tensors = copy.tensors
+        senders.append(tensors)
+    share = rng.choice([0, 0.3, 1])
+    return case, senders, [source for source in range(sender_count) if rng.random() < share]
 
 
 def test_random_layouts_arrive_bit_for_bit_and_each_byte_once(monkeypatch):
-    for seed in range(1000):
-        rng = random.Random(seed)
-        monkeypatch.setattr(planning, "BUCKET_BYTES", rng.choice([32, 256, 2**23]))
-        sender_count = rng.choice([1, 2, 3, 4, 6])
-        receiver_count = rng.randint(1, 4)
-        case = RandomCase(seed, sender_count, receiver_count, max_length=7)
-        senders = [
-            locate_tensors(case.make_sender_tensors(rank), writable=False)
-            for rank in range(sender_count)
-        ]
-        offers = [decode_layout(encode_layout(sender.layout)) for sender in senders]
-        for rank in range(receiver_count):
-            tensors = case.make_receiver_tensors(rank)
-            receiver = locate_tensors(tensors, writable=True)
-            mapped = [source for source in range(sender_count) if rng.random() < 0.2]
-            plan = plan_for(offers, receiver.layout, mapped, turn=rank)
-            moved_bytes = move_rounds(plan, range(plan.round_count), senders, receiver, mapped)
-            assert case.list_wrong_names(tensors) == [], case
-            assert moved_bytes == plan.size_bytes == case.count_needed_bytes(rank), case
+    for seed in range(SEEDS):
+        case, senders, mapped = draw_case(seed, monkeypatch)
+        offers = [sender.layout for sender in senders]
+        ranks = range(len(case.tensors["layers.0.weight"].receiver_boxes))
+        models = [case.make_receiver_tensors(rank) for rank in ranks]
+        receivers = [locate_tensors(model, writable=True) for model in models]
+        plans = [plan_for(offers, receivers[rank].layout, mapped, turn=rank) for rank in ranks]
+        wire = play_transfer(senders, plans, list(map(ModelDestination, receivers)), mapped)
+
+        for rank, plan in enumerate(plans):
+            assert case.list_wrong_names(models[rank]) == [], case
+            assert plan.size_bytes == case.count_needed_bytes(rank), case
+            for source in plan.lanes:
+                rounds = list(measure_buckets(plan, source))
+                assert rounds == list(range(len(rounds))), f"a lane has a pause in {case}"
+        assert max(wire.sizes, default=0) <= planning.BUCKET_BYTES
+        if not mapped:
+            assert sum(wire.sizes) == sum(plan.size_bytes for plan in plans), case
 
 
 def test_load_gets_each_tensor_whole_when_the_rounds_of_its_batch_are_over(monkeypatch):
-    monkeypatch.setattr(planning, "BUCKET_BYTES", 64)
-    monkeypatch.setattr(planning, "BATCH_BYTES", 200)
-    for seed in range(100):
-        case = RandomCase(seed, sender_count=4, receiver_count=1)
-        senders = [locate_tensors(case.make_sender_tensors(r), writable=False) for r in range(4)]
+    for seed in range(SEEDS, SEEDS + SEEDS // 2):
+        case, senders, mapped = draw_case(seed, monkeypatch)
         offers = [sender.layout for sender in senders]
-        plan = plan_for(offers, None)
-        assert plan_for(offers, None, turn=1) == plan
+        plans = [plan_for(offers, None, mapped, turn) for turn in range(2)]
+        assert plans[0].lanes == plans[1].lanes
 
         loaded = []
-        for batch in plan.batches:
-            tensors = allocate_tensors(batch.layout, CPU)
-            moved_bytes = move_rounds(plan, batch.rounds, senders, tensors)
-            assert moved_bytes <= 200 or len(batch.layout) == 1
-            for name, (whole,) in tensors.views.items():
-                assert read_bits(whole) == read_bits(case.make_whole(name, 0)), case
-                loaded.append(name)
-        assert sorted(loaded) == sorted(case.tensors)
+
+        def load(batch, loaded=loaded):
+            assert sum(whole.nbytes for _, whole in batch) <= planning.BATCH_BYTES or (
+                len(batch) == 1
+            )
+            loaded.extend((name, read_bits(whole)) for name, whole in batch)
+
+        destinations = [LoaderDestination(load, plan.batches, CPU) for plan in plans]
+        play_transfer(senders, plans, destinations, mapped)
+        expected = [(name, read_bits(case.make_whole(name, 0))) for name in case.tensors]
+        assert sorted(loaded) == sorted(expected * 2), case
 
 
 @pytest.mark.parametrize(
@@ -164,15 +175,15 @@ def test_tied_names_are_fetched_once():
 
 def test_equal_holders_send_equally_much_and_mapped_ones_go_first():
     layout = [describe(f"w{number}", shape=(1 if number % 2 else 100,)) for number in range(40)]
-    for pieces in list_pieces(plan_for([layout] * 2, layout)).values():
-        assert sum(piece.box.size for piece in pieces) == pytest.approx(1010, abs=100)
+    for boxes in list_boxes(plan_for([layout] * 2, layout)).values():
+        assert sum(box.size for box in boxes) == pytest.approx(1010, abs=100)
     firsts = [list(plan_for([layout] * 3, layout[:1], turn=turn).lanes) for turn in range(4)]
     assert firsts == [[0], [1], [2], [0]]
     assert list(plan_for([layout] * 4, layout, mapped=[1, 3]).lanes) == [1, 3]
 
     unequal = [[describe()], [describe(rows=(2, 8))]]
-    pieces = list_pieces(plan_for(unequal, [describe()], mapped=[1]))
-    assert [pieces[source][0].box.shape for source in (0, 1)] == [(2, 4), (6, 4)]
+    boxes = list_boxes(plan_for(unequal, [describe()], mapped=[1]))
+    assert [boxes[source][0].shape for source in (0, 1)] == [(2, 4), (6, 4)]
 
 
 def test_buffers_come_from_the_lowest_holder():
@@ -184,22 +195,42 @@ def test_buffers_come_from_the_lowest_holder():
 
 def test_long_rows_are_cut_unless_the_source_is_mapped():
     layout = [describe(shape=(2, 5 * 2**20))]
-    sizes = [bucket.size_bytes / 2**20 for bucket in plan_for([layout], layout).lanes[0]]
-    assert sizes == [8, 8, 4] * 2
-    assert len(plan_for([layout], layout, mapped=[0]).lanes[0]) == 1
+    sizes = measure_buckets(plan_for([layout], layout), 0).values()
+    assert [size / 2**20 for size in sizes] == [8, 8, 4] * 2
+    assert len(plan_for([layout], layout, mapped=[0]).rounds) == 1
 
 
-def test_buckets_shrink_for_many_sources():
+def test_buckets_shrink_for_the_sources_of_one_batch():
     shape = (256, 2**21)
     offers = [[describe(shape=shape, rows=(rank, rank + 1))] for rank in range(256)]
-    plan = plan_for(offers, [describe(shape=shape)])
-    largest = [max(bucket.size_bytes for bucket in lane) for lane in plan.lanes.values()]
-    assert 2 * sum(largest) == 128 * 2**20
+    offers[0].append(describe("own", shape=(2**25,)))
+    plan = plan_for(offers, None)
+    sizes = [measure_buckets(plan, source) for source in plan.lanes]
+    assert 2 * sum(by_round[0] for by_round in sizes) == 128 * 2**20
+    assert sizes[0][plan.batches[1].rounds[0]] == 8 * 2**20
 
 
-def test_a_source_that_has_to_wait_for_its_batch_sends_empty_buckets_meanwhile():
-    stages = [[describe(f"stage{rank}", shape=(2**25,))] for rank in range(3)]
-    lanes = plan_for(stages, None, mapped=[2]).lanes
-    assert lanes[0][16:] == [None] * 17
-    assert lanes[1][:16] == [EMPTY_BUCKET] * 16
-    assert lanes[2][:32] == [None] * 32
+@pytest.fixture
+def stages(monkeypatch):
+    """Return three senders, and a plan in which each has a batch of four rounds to itself."""
+    monkeypatch.setattr(planning, "BUCKET_BYTES", 64)
+    monkeypatch.setattr(planning, "BATCH_BYTES", 256)
+    senders = [locate_tensors({f"stage{n}": torch.ones(64)}, writable=False) for n in range(3)]
+    return senders, plan_for([sender.layout for sender in senders], None)
+
+
+def test_a_source_sends_nothing_until_its_batch_is_due(stages):
+    senders, plan = stages
+    wire = play_transfer(senders, [plan], [LoaderDestination(len, plan.batches, CPU)])
+    assert wire.sizes == [64] * 12
+    assert wire.early_senders <= {"trainer-0"}
+
+
+def test_a_pause_ends_when_a_receiver_leaves(stages):
+    senders, plan = stages
+    lanes = dict.fromkeys(["engine-0", "engine-1"], encode_lane(plan.lanes[2]))
+    transfer = LaneSender(PlayedGroup(PlayedWire(), "trainer-2"), lanes, do_nothing)
+    transfer.start(senders[2])
+    transfer.stop_if_unserved("engine-1", "it has given up")
+    assert "closed" in transfer.failure.result(WAIT_S)
+    assert transfer.reading_ended.done()

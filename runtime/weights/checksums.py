@@ -239,12 +239,12 @@ def select_doubtful(
 
 def find_disagreement(
     shared_boxes: Sequence[SharedBoxes],
-    samples: Mapping[int, Mapping[int, list[bytes]]],
+    samples: Mapping[int, Samples],
     source_names: Sequence[str],
 ) -> str | None:
     """Describe a box for which two sources hold clearly different values, if there is one.
 
-    `samples` has those of the boxes' stacks, by source, kind and box.
+    `samples` has those of the boxes' stacks, by source.
     """
     for shared in shared_boxes:
         first, second = (

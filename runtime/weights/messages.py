@@ -65,8 +65,11 @@ class RenewPin(Request[bool], tag="renew"):
     attempt: int
 
 
-class GetSamples(Request[dict[int, list[bytes]]], tag="samples"):
-    """Asks for a few values of each box of some kinds. They show whether two senders agree."""
+class GetSamples(Request[list[list[bytes]]], tag="samples"):
+    """Asks for a few values of each box, which show whether two senders agree.
+
+    The answer has them by kind and box. All kinds but `kinds` are left empty.
+    """
 
     attempt: int
     kinds: list[int]

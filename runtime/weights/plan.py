@@ -46,7 +46,7 @@ class TensorRun(NamedTuple):
 
 @dataclass(frozen=True)
 class TransferPlan:
-    """What one receiver fetches in an update."""
+    """All that one receiver fetches in an update."""
 
     rounds: list[list[TensorRun]]
     """The runs of each round, in the order in which buckets have their pieces."""

@@ -367,10 +367,12 @@ class SourceServer:
         open_groups = self._groups.list_open(receiver)
         return PinReceipt(served.offer.mapping, served.sample_digests, open_groups)
 
-    def _select_samples(self, receiver: str, request: GetSamples) -> dict[int, list[bytes]]:
+    def _select_samples(self, receiver: str, request: GetSamples) -> checksums.Samples:
         self._get_pinned_tensors(receiver, request.attempt)
         assert self._served is not None  # There are no pins otherwise.
-        return {kind: self._served.samples[kind] for kind in request.kinds}
+        kinds = set(request.kinds)
+        all_samples = enumerate(self._served.samples)
+        return [samples if kind in kinds else [] for kind, samples in all_samples]
 
     def _renew_pin(self, receiver: str, attempt: int) -> bool:
         is_intact = self._pins.renew(receiver, attempt, time.monotonic())

@@ -1,5 +1,8 @@
 """Move the weights of random pairs of layouts. The roles are `sender`, `near` and `far`."""
 
+import pytest
+import torch
+
 import runtime
 from runtime.weights import plan
 from tests.support.random_layouts import RandomCase, read_bits
@@ -26,15 +29,26 @@ def send(config):
                 assert not report.failed, report
             sender.release()
 
+    # These shards pose as whole tensors.
+    with runtime.WeightSender("unequal", {"w": torch.full([4], 10.0**rank)}) as sender:
+        sender.publish(0)
+        for role in ("near", "far"):
+            next(runtime.kv.watch(f"refused by {role}"))
+
 
 def receive(config):
     # With so small batches, a sender that holds whole tensors has to pause between them.
     plan.BATCH_BYTES = 500
     for seed in range(config["cases"]):
-        if seed % 3 == 2:
+        if seed % 3 == 1:
             receive_by_loader(make_case(seed))
         else:
             receive_in_place(make_case(seed))
+
+    unequal = runtime.WeightReceiver("unequal", load=len, replica=range(RECEIVERS))
+    with pytest.raises(runtime.MisuseError, match="sender-1 offer the same part of 'w'"):
+        unequal.update()
+    runtime.kv.put(f"refused by {runtime.current_worker().actor_info.role}", True)
     print(f"{config['cases']} cases were exact")
 
 

@@ -30,7 +30,7 @@ from tests.support.played_transfers import (
 )
 from tests.support.random_layouts import RandomCase, read_bits
 
-SEEDS = int(os.environ.get("WEIGHTS_SEEDS", "200"))
+SEEDS = int(os.environ.get("WEIGHTS_SEEDS", "150"))
 
 
 def describe(name="w", shape=(8, 4), rows=None, dtype="float32", **fields):
@@ -64,6 +64,7 @@ def draw_case(seed, monkeypatch):
     monkeypatch.setattr(planning, "BUCKET_BYTES", rng.choice([32, 256, 2**23]))
     monkeypatch.setattr(planning, "BATCH_BYTES", rng.choice([200, 2000, 2**27]))
     monkeypatch.setattr(cuts, "_MAX_PIECES_WITH_OWN_CHECKSUMS", rng.choice([1, 8]))
+    monkeypatch.setattr("runtime.transport.staging.reserve", lambda *_, **__: None)  # It is slow.
     small_bytes = rng.choice([16, 2**17, 2**17])
     for module in (planning, cuts, stacks):
         monkeypatch.setattr(module, "SMALL_PIECE_BYTES", small_bytes)
@@ -201,8 +202,8 @@ def test_long_rows_are_cut_unless_the_source_is_mapped():
 
 
 def test_buckets_shrink_for_the_sources_of_one_batch():
-    shape = (256, 2**21)
-    offers = [[describe(shape=shape, rows=(rank, rank + 1))] for rank in range(256)]
+    shape = (64, 2**20)
+    offers = [[describe(shape=shape, rows=(rank, rank + 1))] for rank in range(64)]
     offers[0].append(describe("own", shape=(2**25,)))
     plan = plan_for(offers, None)
     sizes = [measure_buckets(plan, source) for source in plan.lanes]

@@ -52,9 +52,9 @@ def make_offers(mode: str, senders: int, names: list[str]) -> Iterator[bytes]:
         if mode.startswith("experts"):
             box = Box.whole(SHAPE)
             own_names = names[rank::senders]
-        elif first and hasattr(layouts, "drop_catalog"):
+        elif first and hasattr(layouts, "drop_inventory"):
             # This equals the real offer, which would take this one process a minute for all ranks.
-            layout = layouts.decode_layout(layouts.drop_catalog(first))
+            layout = layouts.decode_layout(layouts.drop_inventory(first))
             layout.kinds = [msgspec.structs.replace(layout.kinds[0], boxes=(box,))]
             yield msgspec.msgpack.encode(layout)
             continue

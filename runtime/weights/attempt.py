@@ -198,21 +198,23 @@ class UpdateAttempt:
                 asked[peer] = source
                 asked_digests.add(source.layout_digest)
 
-        # Many sources have the same catalog, so each one that is new is fetched from one of them.
         offers = self._ask_for_offers(asked, GetOffer())
-        peer_by_catalog = {plans.add_offer(offer): peer for peer, offer in offers.items()}
-        peer_by_catalog.pop(None, None)
-        chosen = {peer: asked[peer] for peer in peer_by_catalog.values()}
-        for offer in self._ask_for_offers(chosen, GetOffer(with_catalog=True)).values():
-            plans.add_offer(offer)
-            self._note_progress()
-
         checked_buffers = None
-        for peer, offer in offers.items():
-            plans.add_offer(offer)
+        for offer in offers.values():
             if tensors is not None and offer.unsent_buffers != checked_buffers:
                 checked_buffers = offer.unsent_buffers
                 self._state.checks.check_unsent_buffers(tensors, checked_buffers)
+
+        # Many sources share an inventory, so each new one is fetched from only one of them.
+        peer_by_inventory = {plans.add_offer(offer): peer for peer, offer in offers.items()}
+        peer_by_inventory.pop(None, None)
+        chosen = {peer: asked[peer] for peer in peer_by_inventory.values()}
+        for offer in self._ask_for_offers(chosen, GetOffer(with_inventory=True)).values():
+            plans.add_offer(offer)
+            self._note_progress()
+
+        for peer, offer in offers.items():
+            plans.add_offer(offer)
             if self._may_be_mapped(asked[peer]):
                 self._connections.map(peer, offer.mapping, plans.get_offer(asked[peer]))
             self._note_progress()

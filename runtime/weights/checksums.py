@@ -205,15 +205,15 @@ def find_shared_boxes(index: OfferIndex, wanted: RankLayout | None) -> list[Shar
 
     pairs = []
     for holding, names in names_by_holding.items():
-        rows_by_catalog: dict[int, list[int]] = {}
+        rows_by_inventory: dict[int, list[int]] = {}
         first_by_box: dict[Box, SampledStack] = {}
         for source, kind_number, kind, is_buffer in holding.holders:
             if is_buffer or not _is_sampled(kind):
                 continue
-            catalog = index.offers[source].catalog
-            if id(catalog) not in rows_by_catalog:
-                rows_by_catalog[id(catalog)] = [catalog[name].row for name in names]
-            rows = rows_by_catalog[id(catalog)]
+            inventory = index.offers[source].inventory
+            if id(inventory) not in rows_by_inventory:
+                rows_by_inventory[id(inventory)] = [inventory[name].row for name in names]
+            rows = rows_by_inventory[id(inventory)]
             for box_number, box in enumerate(kind.boxes):
                 stack = SampledStack(source, kind_number, box_number, rows)
                 first = first_by_box.setdefault(box, stack)

@@ -13,10 +13,10 @@ from runtime.control.weights.messages import WeightSource
 from runtime.weights.checksums import SharedBoxes, find_shared_boxes
 from runtime.weights.lanes import encode_lane
 from runtime.weights.layouts import (
-    Catalog,
+    Inventory,
     RankLayout,
     StackedLayout,
-    decode_catalog,
+    decode_inventory,
     decode_layout,
 )
 from runtime.weights.messages import Offer
@@ -56,7 +56,7 @@ class KeptPlans:
 
     def __init__(self) -> None:
         self._layout_by_digest: dict[str, StackedLayout] = {}
-        self._catalog_by_digest: dict[str, Catalog] = {}
+        self._inventory_by_digest: dict[str, Inventory] = {}
         self._plan_by_key: dict[_PlanKey, KeptPlan] = {}
         self._has_warned = False
 
@@ -69,17 +69,17 @@ class KeptPlans:
         return self._layout_by_digest[source.layout_digest]
 
     def add_offer(self, offer: Offer) -> str | None:
-        """Keep the layout of an offer. If its catalog is needed first, return that one's digest."""
+        """Keep the layout of an offer. Return the digest of an inventory that is needed first."""
         if offer.layout_digest in self._layout_by_digest:
             return None
         layout = decode_layout(offer.layout)
-        catalog = self._catalog_by_digest.get(layout.catalog_digest)
-        if catalog is None:
-            if not layout.catalog:
-                return layout.catalog_digest
-            catalog = decode_catalog(layout.catalog)
-            self._catalog_by_digest[layout.catalog_digest] = catalog
-        self._layout_by_digest[offer.layout_digest] = StackedLayout(catalog, layout.kinds)
+        inventory = self._inventory_by_digest.get(layout.inventory_digest)
+        if inventory is None:
+            if not layout.inventory:
+                return layout.inventory_digest
+            inventory = decode_inventory(layout.inventory)
+            self._inventory_by_digest[layout.inventory_digest] = inventory
+        self._layout_by_digest[offer.layout_digest] = StackedLayout(inventory, layout.kinds)
         return None
 
     def provide_plan(
@@ -105,7 +105,7 @@ class KeptPlans:
         """Forget all offers and plans."""
         self._plan_by_key.clear()
         self._layout_by_digest.clear()
-        self._catalog_by_digest.clear()
+        self._inventory_by_digest.clear()
 
     def _make_plan(
         self,
@@ -150,7 +150,7 @@ class KeptPlans:
         used_digests = {digest for key in self._plan_by_key for digest in key.offer_digests}
         for digest in self._layout_by_digest.keys() - used_digests:
             del self._layout_by_digest[digest]
-        used_ids = {id(layout.catalog) for layout in self._layout_by_digest.values()}
-        for digest, catalog in list(self._catalog_by_digest.items()):
-            if id(catalog) not in used_ids:
-                del self._catalog_by_digest[digest]
+        used_ids = {id(layout.inventory) for layout in self._layout_by_digest.values()}
+        for digest, inventory in list(self._inventory_by_digest.items()):
+            if id(inventory) not in used_ids:
+                del self._inventory_by_digest[digest]

@@ -49,7 +49,7 @@ class TensorKind(Payload, frozen=True, array_like=True):  # type: ignore[misc]
     count: int
 
 
-class CatalogEntry(Payload, frozen=True, array_like=True, gc=False):  # type: ignore[misc]
+class InventoryEntry(Payload, frozen=True, array_like=True, gc=False):  # type: ignore[misc]
     """Says that a tensor is number `row` of its kind. Tied names have the same row."""
 
     kind: int
@@ -58,63 +58,63 @@ class CatalogEntry(Payload, frozen=True, array_like=True, gc=False):  # type: ig
     is_buffer: bool = False
 
 
-Catalog = dict[str, CatalogEntry]
+Inventory = dict[str, InventoryEntry]
 """The tensors of a rank by name. It has no boxes, so ranks that shard one model have the same."""
 
 
 class StackedLayout(NamedTuple):
     """A layout as its long part, which many ranks share, and the short one that is their own."""
 
-    catalog: Catalog
+    inventory: Inventory
     kinds: list[TensorKind]
 
 
 class EncodedLayout(Payload):
-    """A `StackedLayout` as it travels. It may lack the catalog, which `catalog_digest` names."""
+    """A `StackedLayout` as it travels. It may have only the digest of its inventory."""
 
     kinds: list[TensorKind]
-    catalog_digest: str
-    catalog: bytes = b""
+    inventory_digest: str
+    inventory: bytes = b""
 
 
 def stack_layout(layout: RankLayout) -> StackedLayout:
     """Sort the tensors of a layout into kinds, which are numbered as they first appear."""
-    catalog: Catalog = {}
+    inventory: Inventory = {}
     kind_by_fields: dict[tuple[tuple[int, ...], str, int, tuple[Box, ...]], int] = {}
     counts = Counter[int]()
     for tensor in layout:
         if tensor.tied_to:
-            owner = catalog[tensor.tied_to]
+            owner = inventory[tensor.tied_to]
             kind, row = owner.kind, owner.row
         else:
             fields = (tensor.shape, tensor.dtype, tensor.item_bytes, tensor.boxes)
             kind = kind_by_fields.setdefault(fields, len(kind_by_fields))
             row = counts[kind]
             counts[kind] += 1
-        catalog[tensor.name] = CatalogEntry(kind, row, tensor.tied_to, tensor.is_buffer)
+        inventory[tensor.name] = InventoryEntry(kind, row, tensor.tied_to, tensor.is_buffer)
     kinds = [TensorKind(*fields, counts[kind]) for fields, kind in kind_by_fields.items()]
-    return StackedLayout(catalog, kinds)
+    return StackedLayout(inventory, kinds)
 
 
 def encode_layout(layout: RankLayout) -> bytes:
     """Convert a layout to the bytes that travel."""
-    catalog, kinds = stack_layout(layout)
-    data = msgspec.msgpack.encode(catalog)
+    inventory, kinds = stack_layout(layout)
+    data = msgspec.msgpack.encode(inventory)
     return msgspec.msgpack.encode(EncodedLayout(kinds, _digest_bytes(data), data))
 
 
-def drop_catalog(data: bytes) -> bytes:
-    """Shorten the result of `encode_layout` for a receiver that may know its catalog."""
-    return msgspec.msgpack.encode(msgspec.structs.replace(decode_layout(data), catalog=b""))
+def drop_inventory(data: bytes) -> bytes:
+    """Shorten the result of `encode_layout` for a receiver that may know its inventory."""
+    return msgspec.msgpack.encode(msgspec.structs.replace(decode_layout(data), inventory=b""))
 
 
 def decode_layout(data: bytes) -> EncodedLayout:
-    """Convert the result of `encode_layout` back, but for its catalog."""
+    """Convert the result of `encode_layout` back, but for its inventory."""
     return msgspec.msgpack.decode(data, type=EncodedLayout)
 
 
-def decode_catalog(data: bytes) -> Catalog:
-    return msgspec.msgpack.decode(data, type=Catalog)
+def decode_inventory(data: bytes) -> Inventory:
+    return msgspec.msgpack.decode(data, type=Inventory)
 
 
 def digest_layout(layout: RankLayout) -> str:

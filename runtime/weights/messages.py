@@ -36,7 +36,7 @@ class Offer(Payload):
 class GetOffer(Request[Offer | None], tag="offer"):
     """Asks for the source's layout. The answer is None if it holds nothing."""
 
-    with_catalog: bool = False
+    with_inventory: bool = False
 
 
 class PinReceipt(Payload):

@@ -15,7 +15,7 @@ from runtime.errors import MisuseError
 from runtime.weights.layouts import RankLayout, StackedLayout, TensorKind, TensorLayout
 
 _Mention = tuple[int, int, bool]
-"""Where a catalog has a name: its team, the number of the kind, and `is_buffer`."""
+"""Where an inventory has a name: its team, the number of the kind, and `is_buffer`."""
 
 
 class TensorHolder(NamedTuple):
@@ -40,7 +40,7 @@ class TensorHolding:
 class OfferIndex:
     """The offers of all sources, by the name of the tensor.
 
-    Sources with equal catalogs should have the same object, which is then read only once.
+    Sources with equal inventories should have the same object, which is then read only once.
     """
 
     def __init__(
@@ -51,17 +51,17 @@ class OfferIndex:
     ) -> None:
         self.offers = offers
         self._source_names = source_names
-        sources_by_catalog = defaultdict[int, list[int]](list)
+        sources_by_inventory = defaultdict[int, list[int]](list)
         for source, offer in enumerate(offers):
-            sources_by_catalog[id(offer.catalog)].append(source)
-        self._teams = list(sources_by_catalog.values())
-        """Each team is the sources that have one catalog."""
+            sources_by_inventory[id(offer.inventory)].append(source)
+        self._teams = list(sources_by_inventory.values())
+        """Each team is the sources that have one inventory."""
 
         mentions_by_name = defaultdict[str, list[_Mention]](list)
         self._tied_to: dict[str, str] = {}
         for team, sources in enumerate(self._teams):
             known: dict[_Mention, _Mention] = {}  # Equal mentions share their memory.
-            for name, entry in offers[sources[0]].catalog.items():
+            for name, entry in offers[sources[0]].inventory.items():
                 mention = (team, entry.kind, entry.is_buffer)
                 mentions_by_name[name].append(known.setdefault(mention, mention))
                 if entry.tied_to:
@@ -150,10 +150,10 @@ class OfferIndex:
         """Return whether some sources hold elements of both names, and all of them tie the two."""
         verdicts = set()
         for sources in self._teams:
-            catalog = self.offers[sources[0]].catalog
-            if name not in catalog or other_name not in catalog:
+            inventory = self.offers[sources[0]].inventory
+            if name not in inventory or other_name not in inventory:
                 continue
-            entry, other = catalog[name], catalog[other_name]
+            entry, other = inventory[name], inventory[other_name]
             all_kinds = (self.offers[source].kinds for source in sources)
             if any(kinds[entry.kind].boxes and kinds[other.kind].boxes for kinds in all_kinds):
                 verdicts.add((entry.kind, entry.row) == (other.kind, other.row))

@@ -146,16 +146,16 @@ class _Planner:
                 all_numbers += [number] * len(names)
             size_bytes += cut.size_bytes * len(all_names)
 
-            encoded_by_catalog: dict[int, bytes] = {}
+            encoded_by_inventory: dict[int, bytes] = {}
             for source, piece in cut.pieces.items():
-                catalog = self._index.offers[source].catalog
-                if id(catalog) not in encoded_by_catalog:
-                    rows = [catalog[name].row for name in all_names]
-                    encoded_by_catalog[id(catalog)] = encode_pieces(all_numbers, rows)
+                inventory = self._index.offers[source].inventory
+                if id(inventory) not in encoded_by_inventory:
+                    rows = [inventory[name].row for name in all_names]
+                    encoded_by_inventory[id(inventory)] = encode_pieces(all_numbers, rows)
                 series = PieceSeries(
-                    kind=catalog[all_names[0]].kind,
+                    kind=inventory[all_names[0]].kind,
                     box=piece.box,
-                    pieces=encoded_by_catalog[id(catalog)],
+                    pieces=encoded_by_inventory[id(inventory)],
                     checksum_dtype=cut.wanted_dtype,
                     has_joint_checksums=cut.has_joint_checksums,
                 )

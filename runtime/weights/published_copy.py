@@ -233,7 +233,7 @@ def _view_tensors(stacks: TensorStacks, layout: RankLayout) -> LocalTensors:
     with torch.inference_mode(False):
         views = {
             name: [stack[entry.row] for stack in stacks.stacks[entry.kind]]
-            for name, entry in stacks.layout.catalog.items()
+            for name, entry in stacks.layout.inventory.items()
         }
     tensors = LocalTensors(layout, views)
     tensors.stacks = stacks

@@ -215,12 +215,12 @@ class IncomingTransfer:
 
     def _locate_mapped_pieces(self, run: TensorRun) -> Iterator[tuple[int, int, list[int]]]:
         """Yield each mapped source of a run, with the kind and the rows that it has it in."""
-        rows_by_catalog: dict[int, list[int]] = {}
+        rows_by_inventory: dict[int, list[int]] = {}
         for source in self._mapped.keys() & run.cut.pieces.keys():
-            catalog = self._mapped[source].layout.catalog
-            if id(catalog) not in rows_by_catalog:
-                rows_by_catalog[id(catalog)] = [catalog[name].row for name in run.names]
-            yield source, catalog[run.names[0]].kind, rows_by_catalog[id(catalog)]
+            inventory = self._mapped[source].layout.inventory
+            if id(inventory) not in rows_by_inventory:
+                rows_by_inventory[id(inventory)] = [inventory[name].row for name in run.names]
+            yield source, inventory[run.names[0]].kind, rows_by_inventory[id(inventory)]
 
     def _take_checksums(self, run: TensorRun, tensors: LocalTensors) -> None:
         """Read back what a run has written."""

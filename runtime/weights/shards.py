@@ -86,7 +86,7 @@ class LocalTensors:
         """Sort the views by kind, as lanes name them."""
         layout = stack_layout(self.layout)
         stacks: list[list[list[torch.Tensor]]] = [[[] for _ in kind.boxes] for kind in layout.kinds]
-        for name, entry in layout.catalog.items():
+        for name, entry in layout.inventory.items():
             if not entry.tied_to:
                 for stack, view in zip(stacks[entry.kind], self.views[name], strict=False):
                     stack.append(view)

@@ -37,7 +37,7 @@ from runtime.errors import MisuseError, PeerLostError
 from runtime.weights import checksums
 from runtime.weights.kept_groups import KeptGroups
 from runtime.weights.lane_sending import LaneSender, use_own_stream
-from runtime.weights.layouts import drop_catalog, encode_layout
+from runtime.weights.layouts import drop_inventory, encode_layout
 from runtime.weights.messages import (
     GetChecksums,
     GetOffer,
@@ -121,7 +121,7 @@ class _ServedWeights(NamedTuple):
     copy: int
     offer: Offer
     short_layout: bytes
-    """The offer's layout without its catalog."""
+    """The offer's layout without its inventory."""
     device: torch.device
     """The device with which the source takes part in side groups."""
     samples: checksums.Samples
@@ -189,7 +189,7 @@ class SourceServer:
             find_tensors=lambda: tensors,
             copy=copy,
             offer=self._last_offer,
-            short_layout=drop_catalog(offer.layout),
+            short_layout=drop_inventory(offer.layout),
             device=device,
             samples=samples,
             sample_digests=checksums.digest_samples(samples),
@@ -346,7 +346,7 @@ class SourceServer:
         served = self._served
         if served is None:
             return None
-        if request.with_catalog:
+        if request.with_inventory:
             return served.offer
         return msgspec.structs.replace(served.offer, layout=served.short_layout)
 

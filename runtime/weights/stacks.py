@@ -82,7 +82,7 @@ class TensorStacks:
         raise KeyError(f"this rank does not hold {box} of {self._find_name(kind, 0)!r}")
 
     def _find_name(self, kind: int, row: int) -> str:
-        entries = self.layout.catalog.items()
+        entries = self.layout.inventory.items()
         return next(name for name, entry in entries if (entry.kind, entry.row) == (kind, row))
 
 

@@ -12,7 +12,7 @@ from runtime.weights import checksums
 from runtime.weights.destinations import LoaderDestination
 from runtime.weights.kept_plans import KeptPlans
 from runtime.weights.lanes import decode_buckets, encode_lane
-from runtime.weights.layouts import TensorLayout, drop_catalog, encode_layout
+from runtime.weights.layouts import TensorLayout, drop_inventory, encode_layout
 from runtime.weights.messages import Offer
 from runtime.weights.packing import BucketBuffers
 from runtime.weights.published_copy import PublishedCopy
@@ -108,7 +108,7 @@ def test_a_sender_packs_further_tensors_without_further_steps():
         ((_, bucket),) = decode_buckets(lane)
         BucketBuffers(CPU).pack(tensors, bucket, 0)  # The first one also finds the device.
         steps = count_lines(lambda: BucketBuffers(CPU).pack(tensors, bucket, 0))
-        offer = drop_catalog(encode_layout(layouts[0]))
+        offer = drop_inventory(encode_layout(layouts[0]))
         return steps, len(lane), len(offer)
 
     assert measure(100) == pytest.approx(measure(10), rel=0.2)

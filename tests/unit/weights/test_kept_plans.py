@@ -1,10 +1,10 @@
-"""A receiver needs each catalog once, reports progress, and warns of what stays behind."""
+"""A receiver needs each inventory once, reports progress, and warns of what stays behind."""
 
 import torch
 
 from runtime.control.weights.messages import Participant, WeightSource
 from runtime.weights.kept_plans import KeptPlans
-from runtime.weights.layouts import drop_catalog, encode_layout
+from runtime.weights.layouts import drop_inventory, encode_layout
 from runtime.weights.messages import Offer
 from runtime.weights.shards import TensorShard, locate_tensors
 
@@ -36,10 +36,10 @@ def test_other_stages_and_heads_stay_behind_without_a_warning(caplog):
     assert not caplog.messages
 
 
-def test_the_shards_of_one_model_need_one_catalog():
+def test_the_shards_of_one_model_need_one_inventory():
     shards = [TensorShard(torch.zeros(size), (start,), (3,)) for start, size in [(0, 3), (3, 0)]]
     first, second = (locate_tensors({"w": shard}, writable=False) for shard in shards)
-    short_offer = Offer(drop_catalog(encode_layout(second.layout)), second.digest)
+    short_offer = Offer(drop_inventory(encode_layout(second.layout)), second.digest)
     plans = KeptPlans()
     assert plans.add_offer(short_offer)
     assert plans.add_offer(Offer(encode_layout(first.layout), first.digest)) is None

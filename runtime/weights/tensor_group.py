@@ -28,7 +28,7 @@ from runtime.calls.endpoint import Endpoint
 from runtime.config import read_config
 from runtime.control.weights.messages import Participant, SideGroupSpec
 from runtime.errors import Closed, MisuseError, PeerLostError
-from runtime.weights.layouts import ROUNDS_UNDER_WAY
+from runtime.weights.lanes import ROUNDS_UNDER_WAY
 from runtime.weights.overlaps import may_overlap_itself
 from runtime.weights.packing import view_bytes
 from runtime.weights.side_group import SideGroup, describe_participant

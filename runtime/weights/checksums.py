@@ -295,5 +295,7 @@ def are_close(first: np.ndarray, second: np.ndarray) -> np.ndarray:
     both = np.concatenate([first, second], axis=1).astype(np.float64)
     scales = np.abs(np.where(np.isfinite(both), both, 0)).max(axis=1, keepdims=True)
     tolerances = _ABSOLUTE_TOLERANCE + _RELATIVE_TOLERANCE * scales
-    close = np.isclose(first.astype(np.float64), second, rtol=0, atol=tolerances, equal_nan=True)
-    return np.asarray(close)
+    # NumPy 1's `isclose` fails for an array of tolerances if any value is not finite.
+    with np.errstate(invalid="ignore"):
+        is_near = np.abs(first.astype(np.float64) - second) <= tolerances
+    return np.asarray(is_near | (first == second) | (np.isnan(first) & np.isnan(second)))

@@ -1,13 +1,17 @@
 """Measure what a job of a thousand hosts costs its single processes, in CPU time.
 
-    python -m bench.scale [PART ...] [--beside COMMIT] [--hosts N]
+    python -m bench.scale [PART ...] [--beside COMMIT] [--quick]
 
 The parts are:
 
-- `master`: each phase of a played job (`scale_master.py`), at 128 × 8 ranks and at `--hosts`.
-  COMMIT is played only at 128, since the releases need tens of gigabytes at 1,000.
-- `agents`: the heartbeats of real, idle agents (`scale_agents.py`).
+- `master`: each phase of a played job (`scale_master.py`), at 128 and at 1,000 hosts of 8 ranks.
+- `agents`: the heartbeats of 1,000 real, idle agents (`scale_agents.py`).
+- `weights`: one receiver's plan for up to 512 senders × 30,000 tensors (`scale_weights.py`).
+- `checkpoint`: a commit of 1,024 ranks × 1,000 tensors, and restores (`scale_checkpoint.py`).
 - `screen`: the lines that the launcher shows for one bug in 384 played ranks.
+
+COMMIT runs only at the smallest size of a part, since the releases need minutes and many gigabytes
+for the others. With `--quick` all sizes are tiny, which only shows that the parts work.
 """
 
 from __future__ import annotations
@@ -17,6 +21,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,35 +34,49 @@ from runtime.launcher.session import LaunchEvent
 from runtime.launcher.tracebacks import TracebackFolder
 from runtime.status.report import Outcome, format_failure_box
 
-SMALL_HOSTS = 128
-MAX_GROWTH = 12 * SMALL_HOSTS / 1000
-"""How much more a host may cost in the large job than in the small one."""
+MAX_GROWTH = 12 * 128 / 1000
+"""How much more a host may cost the master in the large job than in the small one."""
 FAILING_RANKS = 384
 
+Costs = dict[str, dict[str, float]]
+"""By what was done, the value of each metric."""
 
-def run_script(name: str, size: int, package_root: Path = common.ROOT) -> Any:
+
+def run_script(name: str, *size: int, package_root: Path = common.ROOT) -> Any:
     """Run a script of this folder in a new process, and return the JSON that it prints."""
     # With -P this folder stays off the path, where its `queue.py` would hide Python's.
-    argv = [sys.executable, "-P", str(common.ROOT / "bench" / name), str(size)]
+    argv = [sys.executable, "-P", str(common.ROOT / "bench" / name), *map(str, size)]
     env = common.make_environment(PYTHONPATH=str(package_root))
     return json.loads(subprocess.check_output(argv, env=env))
 
 
+def run_script_at_commit(commit: str, name: str, *size: int) -> Any:
+    with common.make_workdir() as earlier:
+        export_package(commit, earlier)
+        return run_script(name, *size, package_root=earlier)
+
+
+def tabulate(title: str, costs: Costs, goals: Sequence[Goal] = ()) -> Figures:
+    figures = Figures(title, goals)
+    for side, values in costs.items():
+        figures.turns[side] = {metric: [value] for metric, value in values.items()}
+    return figures
+
+
 def measure_master(options: argparse.Namespace) -> list[Figures]:
-    small = f"{SMALL_HOSTS} × 8"
-    large = f"{options.hosts:,} × 8"
+    small_hosts, large_hosts = (3, 6) if options.quick else (128, 1000)
+    small = f"{small_hosts} × 8"
+    large = f"{large_hosts:,} × 8"
     costs_by_side = {
-        small: run_script("scale_master.py", SMALL_HOSTS),
-        large: run_script("scale_master.py", options.hosts),
+        small: run_script("scale_master.py", small_hosts),
+        large: run_script("scale_master.py", large_hosts),
     }
     if options.beside:
-        with common.make_workdir() as earlier:
-            export_package(options.beside, earlier)
-            costs = run_script("scale_master.py", SMALL_HOSTS, earlier)
+        costs = run_script_at_commit(options.beside, "scale_master.py", small_hosts)
         costs_by_side[f"{small} at {options.beside}"] = costs
 
     goals = [
-        Goal("CPU, s", large, small, ratio=MAX_GROWTH * options.hosts / SMALL_HOSTS),
+        Goal("CPU, s", large, small, ratio=MAX_GROWTH * large_hosts / small_hosts),
         Goal("longest step, s", large, absolute=ELECTION_S / 3),
     ]
     tables = []
@@ -74,11 +93,53 @@ def measure_master(options: argparse.Namespace) -> list[Figures]:
 
 
 def measure_agents(options: argparse.Namespace) -> list[Figures]:
-    side = f"{options.hosts:,} agents"
-    figures = Figures("the master: idle agents", [Goal("share of a core, %", side, absolute=20)])
-    measured = run_script("scale_agents.py", options.hosts)
-    figures.turns[side] = {metric: [value] for metric, value in measured.items()}
-    return [figures]
+    agent_count = 6 if options.quick else 1000
+    side = f"{agent_count:,} agents"
+    costs = {side: run_script("scale_agents.py", agent_count)}
+    goals = [Goal("share of a core, %", side, absolute=20)]
+    return [tabulate("the master: idle agents", costs, goals)]
+
+
+def measure_weights(options: argparse.Namespace) -> list[Figures]:
+    # The goals at 128 senders are a twentieth of what the release needs.
+    bounds_by_size: dict[tuple[int, int], dict[str, float]] = {
+        (64, 3_000): {},
+        (128, 30_000): {"CPU, s": 49 / 20, "peak, MiB": 4.2 * 1024 / 20},
+        (512, 30_000): {"peak, MiB": 512},
+    }
+    if options.quick:
+        bounds_by_size = {(8, 48): {"peak, MiB": 512}}
+
+    tables = []
+    for size, bounds in bounds_by_size.items():
+        title = f"a receiver's plan for {size[0]} senders × {size[1]:,} tensors"
+        costs = run_script("scale_weights.py", *size)
+        goals = [Goal(metric, side, absolute=bounds[metric]) for side in costs for metric in bounds]
+        tables.append(tabulate(title, costs, goals))
+        if options.beside and size == min(bounds_by_size):
+            costs = run_script_at_commit(options.beside, "scale_weights.py", *size)
+            tables.append(tabulate(f"the same at {options.beside}", costs))
+    return tables
+
+
+def measure_checkpoint(options: argparse.Namespace) -> list[Figures]:
+    small_ranks, large_ranks, tensors = (16, 24, 10) if options.quick else (256, 1024, 1000)
+    # The goals for the commit are a tenth of what the release needs.
+    goals = [
+        Goal("CPU, s", "commit", absolute=3.3),
+        Goal("peak, MiB", "commit", absolute=143),
+        Goal("CPU, s", "restore on 8 ranks fewer", "restore on the same ranks", ratio=5),
+        Goal("peak, MiB", "restore on 8 ranks fewer", "restore on the same ranks", ratio=5),
+    ]
+    costs = run_script("scale_checkpoint.py", large_ranks, tensors)
+    title = f"a checkpoint of {large_ranks:,} ranks × {tensors:,} tensors"
+    tables = [tabulate(title, costs, goals)]
+    if options.beside:
+        costs = run_script("scale_checkpoint.py", small_ranks, tensors)
+        tables.append(tabulate(f"the same of {small_ranks} ranks", costs))
+        costs = run_script_at_commit(options.beside, "scale_checkpoint.py", small_ranks, tensors)
+        tables.append(tabulate(f"the same of {small_ranks} ranks at {options.beside}", costs))
+    return tables
 
 
 def measure_screen(options: argparse.Namespace) -> list[Figures]:
@@ -108,7 +169,13 @@ async def play_one_bug() -> tuple[int, int]:
     return FAILING_RANKS * traceback.count("\n"), sum(len(text.splitlines()) for text in texts)
 
 
-PARTS = {"master": measure_master, "agents": measure_agents, "screen": measure_screen}
+PARTS = {
+    "master": measure_master,
+    "agents": measure_agents,
+    "weights": measure_weights,
+    "checkpoint": measure_checkpoint,
+    "screen": measure_screen,
+}
 
 
 def main() -> int:
@@ -116,7 +183,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=formatter)
     parser.add_argument("parts", nargs="*", metavar="PART", help="by default, all")
     parser.add_argument("--beside", metavar="COMMIT", help="a commit to compare with")
-    parser.add_argument("--hosts", type=int, default=1000, help="the size of the large job")
+    parser.add_argument("--quick", action="store_true", help="use tiny sizes")
     parser.add_argument("--json", action="store_true", help="print the figures as JSON")
     options = parser.parse_args()
     if not set(options.parts) <= PARTS.keys():

@@ -39,6 +39,10 @@ RANKS_PER_HOST = 8
 _FIRST_AGENT = "@agent-0.0"
 _TAKES_RUNS = "known_senders" in weights.BeginUpdate.__struct_fields__
 """False for a release in which the requests about weights list every sender."""
+_LOST_RANK = (
+    "RuntimeError: [/pytorch/third_party/gloo/gloo/transport/tcp/pair.cc:547] Connection closed by "
+    "peer [10.0.0.1]:{}. This is typically caused by a remote worker crashing."
+)
 
 Script = Generator[Any, Any, None]
 """What a client does. It yields its requests, and is sent the answers."""
@@ -223,13 +227,14 @@ class PlayedJob(PlayedMaster):
 
     def fail_everywhere(self) -> None:
         """Let every rank raise an error with a traceback of 3 KB, in a job without restarts."""
-        error = {"type": "ValueError", "message": "bad batch", "traceback": "x" * 3000}
-        for node in range(self.hosts):
-            peers = [self.peers[rank] for rank in _list_ranks(node)]
-            exits = self._report_exits(peers, code=1, cause="exit 1", error=error)
-            self.run(_name_agent(node), exits)
-        self.serve()
-        assert self.master.plane.is_over
+        self._fail_ranks(lambda rank: "ValueError: bad batch")
+
+    def fail_in_last_rank(self) -> None:
+        """Let the last rank raise, and be reported after all others have lost their connection."""
+        last_rank = self.world - 1
+        self._fail_ranks(
+            lambda rank: "ValueError: bad batch" if rank == last_rank else _LOST_RANK.format(rank)
+        )
 
     # -- the clients ------------------------------------------------------------------------------
 
@@ -275,6 +280,20 @@ class PlayedJob(PlayedMaster):
         self.dead_clients.update(peers)
         for peer in peers:
             yield membership.ReportExit(peer, **how)
+
+    def _fail_ranks(self, write_message: Callable[[int], str]) -> None:
+        def report_errors(node: int) -> Script:
+            for rank in _list_ranks(node):
+                message = write_message(rank)
+                type_name, _, _ = message.partition(":")
+                error = {"type": type_name, "message": message, "traceback": "x" * 3000}
+                yield membership.ReportExit(self.peers[rank], code=1, cause="exit 1", error=error)
+
+        self.dead_clients.update(self.peers.values())
+        for node in range(self.hosts):
+            self.run(_name_agent(node), report_errors(node))
+        self.serve()
+        assert self.master.plane.is_over
 
     def _fetch_weights(self, rank: int) -> Script:
         replica = tuple(f"trainer-{each}" for each in _list_ranks(rank // RANKS_PER_HOST))
@@ -363,6 +382,11 @@ _PHASES: dict[str, Callable[[PlayedJob], None]] = {
     "a snapshot for a voter": PlayedJob.copy_state,
     "ranks return in ten waves": PlayedJob.return_in_waves,
 }
+_FAILURES: dict[str, Callable[[PlayedJob], None]] = {
+    "all ranks raise": PlayedJob.fail_everywhere,
+    "one rank raises, and the others lose it": PlayedJob.fail_in_last_rank,
+}
+"""Each of these phases ends a job of its own."""
 
 
 def play_phases(hosts: int) -> Iterator[tuple[str, Callable[[], Cost]]]:
@@ -371,9 +395,10 @@ def play_phases(hosts: int) -> Iterator[tuple[str, Callable[[], Cost]]]:
     for name, phase in _PHASES.items():
         yield name, partial(job.play, phase)
 
-    job = PlayedJob(hosts, max_restarts=0)
-    job.play(PlayedJob.start)
-    yield "all ranks raise", partial(job.play, PlayedJob.fail_everywhere)
+    for name, phase in _FAILURES.items():
+        job = PlayedJob(hosts, max_restarts=0)
+        job.play(PlayedJob.start)
+        yield name, partial(job.play, phase)
 
 
 def main() -> None:

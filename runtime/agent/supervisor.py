@@ -98,6 +98,36 @@ class _ExitedProcess(NamedTuple):
     death: Death
 
 
+class EndedCaptures:
+    """The output of the processes that have ended last on this host."""
+
+    def __init__(self) -> None:
+        self._captures: dict[tuple[str, int], Capture] = {}
+        """By worker name and incarnation, oldest first."""
+        self._most_workers = 0
+
+    def add(self, death: Death, capture: Capture, running_count: int) -> None:
+        """Keep the output of a process that has ended, while `running_count` others still run."""
+        self._captures[death.name, death.incarnation] = capture
+        # The first failure must outlast the ends of all that have run beside it.
+        self._most_workers = max(self._most_workers, running_count + 1)
+        if len(self._captures) > self._most_workers + _EARLIER_CAPTURES_KEPT:
+            oldest = next(iter(self._captures))
+            del self._captures[oldest]
+
+    def discard(self, death: Death) -> None:
+        self._captures.pop((death.name, death.incarnation), None)
+
+    def find(self, death: Death) -> Capture | None:
+        return self._captures.get((death.name, death.incarnation))
+
+    def find_latest(self, name: str) -> Capture | None:
+        for (worker_name, _), capture in reversed(self._captures.items()):
+            if worker_name == name:
+                return capture
+        return None
+
+
 class Supervisor(aio.Service):
     """Supervises the workers of this host. `send_event` gets the events for the launcher."""
 
@@ -139,8 +169,7 @@ class Supervisor(aio.Service):
         """By worker name, the task that is starting it."""
         self._processes: dict[str, SupervisedProcess] = {}
         """By worker name, its running process."""
-        self._ended_captures: dict[tuple[str, int], Capture] = {}
-        """By worker name and incarnation, the output of the processes that have ended last."""
+        self._ended_captures = EndedCaptures()
         self._process_exited = asyncio.Event()
         self._new_exits: list[_ExitedProcess] = []
         """The exits that were seen in this pass of the event loop."""
@@ -237,11 +266,11 @@ class Supervisor(aio.Service):
 
     async def read_last_lines(self, name: str) -> list[str]:
         """Return the last lines of the latest process of the worker `name` that has failed."""
-        for (worker_name, _), capture in reversed(self._ended_captures.items()):
-            if worker_name == name:
-                await capture.wait(_LAST_LINES_TIMEOUT_S)
-                return capture.list_last_lines()
-        return []
+        capture = self._ended_captures.find_latest(name)
+        if capture is None:
+            return []
+        await capture.wait(_LAST_LINES_TIMEOUT_S)
+        return capture.list_last_lines()
 
     # -- starting ---------------------------------------------------------------------------------
 
@@ -476,7 +505,7 @@ class Supervisor(aio.Service):
         if not self._new_exits:
             loop.call_soon(self._queue_new_exits)
         death = process.describe_death(status, self._read_job_clock())
-        self._ended_captures[death.name, death.incarnation] = process.capture
+        self._ended_captures.add(death, process.capture, running_count=len(self._processes))
         self._new_exits.append(_ExitedProcess(process, death))
 
     def _queue_new_exits(self) -> None:
@@ -522,10 +551,7 @@ class Supervisor(aio.Service):
         # A rank that leaves with 0 may yet be named as the cause of the others' failures.
         is_rank = process.spec.job.roles[death.role].kind == "elastic"
         if not is_rank and (not death.exit_code or (was_stopped and death.killed)):
-            self._ended_captures.pop((death.name, death.incarnation), None)
-        elif len(self._ended_captures) > len(self._last_actions) + _EARLIER_CAPTURES_KEPT:
-            oldest = next(iter(self._ended_captures))
-            del self._ended_captures[oldest]
+            self._ended_captures.discard(death)
         self.spawn(self._read_last_output(process.capture), f"last output of {death.name}")
 
         if leftovers_ending is not None and process.dismissed:
@@ -595,7 +621,7 @@ class Supervisor(aio.Service):
 
     async def _add_output_to_failure(self, failure: Death) -> Death:
         """Return `failure` with its last lines and its log folder, if it happened on this host."""
-        capture = self._ended_captures.get((failure.name, failure.incarnation))
+        capture = self._ended_captures.find(failure)
         process = self._processes.get(failure.name)
         if process is not None and process.spec.incarnation == failure.incarnation:
             capture = process.capture  # It hangs, and has not died of SIGKILL.

@@ -259,11 +259,11 @@ class Barrier(StateMachine):
 
     def _build_error_if_broken(self, barrier: _BarrierId) -> BarrierBroken | None:
         """Return the error of a barrier that can no longer complete, or else None."""
-        if not self._gone_members_by_scope[barrier.scope]:
+        gone_names = self._gone_members_by_scope[barrier.scope]
+        if not gone_names:
             return None
-        gone = [
-            member for member in self._get_members_of_scope(barrier.scope).values() if member.gone
-        ]
+        gone = [self._members[name] for name in gone_names]
+        gone.sort(key=lambda member: (member.role, len(member.name), member.name))  # by rank
         causes = [f"{member.name} ({member.cause or 'ended'})" for member in gone]
         return BarrierBroken(
             f"{_describe_barrier(barrier)} cannot complete: gone for good: {join_names(causes)}",

@@ -19,6 +19,7 @@ import signal
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
+from functools import cached_property
 from typing import Any
 
 USAGE = 2
@@ -85,7 +86,7 @@ class Suspicion(IntEnum):
     """The stop found it in its own code, and so not in a collective."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class Death:
     """How a worker has ended.
 
@@ -200,7 +201,7 @@ class Death:
         """Return the error's type, or else the exit code, as a key that groups similar failures."""
         return str(self.error.get("type") or self.exit_code)
 
-    @property
+    @cached_property
     def is_consequence(self) -> bool:
         """Return whether the worker's error only reports that another worker has died or hangs."""
         names_others = bool(self.victim_of or self.exception.get("blames"))
@@ -217,7 +218,7 @@ class Death:
         headlines = [message.partition("\n")[0] for message in _list_messages(self.exception)]
         return any(map(_SERVER_MISSING_PATTERN.search, headlines))
 
-    @property
+    @cached_property
     def kind(self) -> DeathKind:
         """Return how likely this death is to have caused others."""
         if self.lost:
@@ -295,7 +296,7 @@ def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death |
     visited: list[Death] = []
     while death is not None and death.is_consequence:
         visited.append(death)
-        causes = [other for other in failures if other not in visited and death.blames(other.name)]
+        causes = [other for other in failures if death.blames(other.name) and other not in visited]
         if not causes:
             break
         # Of several deaths of the blamed actor, take the last one before this death.

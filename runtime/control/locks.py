@@ -77,6 +77,8 @@ class Locks(StateMachine):
         self._claims_by_lock: dict[str, list[_LockClaim]] = {}
         """The claims on each lock, in order."""
         self._grant_count = 0
+        self._lock_by_call: dict[CallId, str] = {}
+        """The lock of each exclusive claim, so that a look at all waiters needs no search."""
 
     def handle(self, request: LockRequest, call: CallId, now: float) -> list[Effect]:
         """Acquire or release a lock."""
@@ -89,6 +91,8 @@ class Locks(StateMachine):
                 claim.is_exclusive = False
                 if request.is_forced:
                     return [self._grant_claim(claim)]
+            else:
+                self._lock_by_call[call] = request.name
             return self._grant_what_fits(claims)
 
         def is_released(claim: _LockClaim) -> bool:
@@ -106,13 +110,12 @@ class Locks(StateMachine):
 
     def explain_wait(self, call: CallId) -> WaitReason | None:
         """Name the holder of the lock that a caller waits for."""
-        for name, claims in self._claims_by_lock.items():
-            for claim in claims:
-                if claim.call == call and claim.is_exclusive:
-                    holder = get_actor_name(claims[0].call.client)
-                    awaited = AcquireLock(name, claim.token).describe_wait(on=(holder,))
-                    return WaitReason(f"lock {name!r} is held by {holder}", awaited)
-        return None
+        name = self._lock_by_call.get(call)
+        if name is None:
+            return None
+        holder = get_actor_name(self._claims_by_lock[name][0].call.client)
+        awaited = AcquireLock(name, claim="").describe_wait(on=(holder,))
+        return WaitReason(f"lock {name!r} is held by {holder}", awaited)
 
     def dump(self) -> dict[str, Any]:
         """Return all claims as plain data."""
@@ -122,6 +125,9 @@ class Locks(StateMachine):
         """Replace all claims by those that `dump` has returned."""
         self._grant_count = state["grant_count"]
         self._claims_by_lock = decode(state["claims"], dict[str, list[_LockClaim]])
+        self._lock_by_call = {}
+        for name, claims in self._claims_by_lock.items():
+            self._lock_by_call |= {claim.call: name for claim in claims if claim.is_exclusive}
 
     def _remove_claims_on_all_locks(self, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
         effects: list[Effect] = []
@@ -132,7 +138,12 @@ class Locks(StateMachine):
     def _remove_claims(self, name: str, matches: Callable[[_LockClaim], bool]) -> list[Effect]:
         """Remove the matching claims on a lock, and grant what they held to the next."""
         claims = self._claims_by_lock.pop(name, [])
-        remaining = [claim for claim in claims if not matches(claim)]
+        remaining = []
+        for claim in claims:
+            if matches(claim):
+                self._lock_by_call.pop(claim.call, None)
+            else:
+                remaining.append(claim)
         if not remaining:
             return []
         self._claims_by_lock[name] = remaining

@@ -253,6 +253,9 @@ class Master:
             return [Fail(call, error)]
         if not isinstance(effect, Later):
             return [effect]
+        if effect.awaited is not None and effect.awaited.on:
+            # Each of thousands of queries may name thousands of workers. A look asks again anyway.
+            effect = effect._replace(awaited=replace(effect.awaited, on=()))
         query = _WaitingQuery(state_machine, request, effect, now)
         self._waiting_queries.setdefault(call.client, {})[call.id] = query
         self._queries_by_topic.setdefault(effect.topic, {})[call] = None

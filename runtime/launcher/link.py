@@ -59,19 +59,27 @@ class HostsFailed(RuntimeFault):
     @classmethod
     def from_failures(cls, failures: Sequence[HostFailure]) -> HostsFailed:
         """Create the error with one line for each failure, but only a few that are alike."""
-        lines = []
-        hosts_by_kind = defaultdict(list)
-        for failure in failures:
-            # A reason may have the host's name, and its address.
-            kind = re.sub(r"\d+", "", failure.reason.replace(failure.host, ""))
-            hosts_by_kind[kind].append(failure.host)
-            if len(hosts_by_kind[kind]) <= _MAX_SIMILAR_FAILURES:
-                lines.append(f"host {failure.host}: {failure.reason}")
-        for hosts in hosts_by_kind.values():
-            left_out = hosts[_MAX_SIMILAR_FAILURES:]
-            if left_out:
-                lines.append(f"{join_names(left_out)}: the same as host {hosts[0]}")
-        return cls("\n".join(lines), failures)
+        return cls("\n".join(describe_host_failures(failures)), failures)
+
+
+def describe_host_failures(failures: Sequence[HostFailure], consequence: str = "") -> list[str]:
+    """Return a line for each failure, but only for a few that are alike. Count the others.
+
+    `consequence` follows the name of the host.
+    """
+    lines = []
+    hosts_by_kind = defaultdict(list)
+    for failure in failures:
+        # A reason may have the host's name, and its address.
+        kind = re.sub(r"\d+", "", failure.reason.replace(failure.host, ""))
+        hosts_by_kind[kind].append(failure.host)
+        if len(hosts_by_kind[kind]) <= _MAX_SIMILAR_FAILURES:
+            lines.append(f"host {failure.host}{consequence}: {failure.reason}")
+    for hosts in hosts_by_kind.values():
+        left_out = hosts[_MAX_SIMILAR_FAILURES:]
+        if left_out:
+            lines.append(f"{join_names(left_out)}: the same as host {hosts[0]}")
+    return lines
 
 
 class _StderrReader(asyncio.Protocol):

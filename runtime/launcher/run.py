@@ -29,7 +29,7 @@ from runtime.launcher.assigning import (
 from runtime.launcher.dial import StartAgent, dial_all
 from runtime.launcher.first_node import FirstNode
 from runtime.launcher.host_selection import choose_hosts
-from runtime.launcher.link import AgentLink, HostsFailed
+from runtime.launcher.link import AgentLink, HostsFailed, describe_host_failures
 from runtime.launcher.options import LaunchOptions
 from runtime.launcher.prepare import build_dial_settings, prepare_plan
 from runtime.launcher.session import EventListener, LaunchEvent, LaunchSession
@@ -305,8 +305,7 @@ class Launcher:
         if any(host.name not in unused_links for host in plan.hosts):
             raise HostsFailed.from_failures(unreachable)
 
-        for failure in unreachable:
-            text = f"host {failure.host} is lost, and the job starts without it: {failure.reason}"
+        for text in describe_host_failures(unreachable, " is lost, and the job starts without it"):
             await listener(LaunchEvent("message", text))
         used_links = [unused_links.pop(host.name) for host in plan.hosts]
         await asyncio.gather(*(link.close() for link in unused_links.values()))

@@ -98,6 +98,8 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
 
     death = hangs.explain_death(job, actor, death)
     job.failures.append(death)
+    # This searches the error's text once. The step that sorts thousands of deaths has no time to.
+    _ = death.kind
     if not was_to_run or job.stage != "running":
         return  # What follows was decided when the actor was asked to stop.
 

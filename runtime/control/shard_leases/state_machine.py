@@ -50,6 +50,13 @@ class _DatasetClaim(NamedTuple):
     facts: str
 
 
+class _ShardWait(NamedTuple):
+    """The wait for the last shards of an epoch, and the processes that hold them."""
+
+    holders: set[str]
+    later: Later
+
+
 class _DatasetRecord(Payload):
     """One version of a dataset, and the progress of its readers."""
 
@@ -110,11 +117,15 @@ class ShardLeases(StateMachine):
 
     def __init__(self) -> None:
         self._state = _ShardLeasesState()
+        self._shard_waits: dict[tuple[str, int], _ShardWait] = {}
+        """By dataset and epoch, what all readers without a shard share until the next change."""
 
     # -- the interface of a state machine -----------------------------------------------------
 
     def handle(self, request: ShardLeasesRequest, call: CallId, now: float) -> list[Effect]:
         """Answer a request, and wake the queries whose wait it may have ended."""
+        if not request.read_only:
+            self._shard_waits = {}
         answer = self._answer_request(request, call.client)
         if isinstance(answer, Later):
             return [answer]
@@ -129,6 +140,7 @@ class ShardLeases(StateMachine):
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """End the claims, scans and leases of a process that is gone."""
+        self._shard_waits = {}
         state = self._state
         state.claims = {
             name: claim for name, claim in state.claims.items() if claim.process != peer
@@ -149,6 +161,7 @@ class ShardLeases(StateMachine):
     def load(self, state: dict[str, Any]) -> None:
         """Replace the datasets and leases by those that `dump` has returned."""
         self._state = decode(state, _ShardLeasesState)
+        self._shard_waits = {}
 
     # -- dispatching --------------------------------------------------------------------------
 
@@ -164,7 +177,7 @@ class ShardLeases(StateMachine):
                 if shard is not None:
                     shard.holder = ""
             case requests.WaitForFreeShard():
-                return _wait_for_free_shard(self._get_dataset(request), request, client)
+                return self._wait_for_free_shard(request, client)
             case requests.GetLeaseSnapshot():
                 return _take_lease_snapshot(self._get_dataset(request))
             case requests.RestoreLeases():
@@ -214,6 +227,20 @@ class ShardLeases(StateMachine):
                 "since this reader was made"
             )
         return datasets[name]
+
+    def _wait_for_free_shard(self, request: requests.WaitForFreeShard, client: str) -> Later | bool:
+        """Return whether a shard is free. Wait while other processes may still give one back."""
+        dataset = self._get_dataset(request)
+        key = (request.dataset, request.epoch)
+        if key not in self._shard_waits:
+            if dataset.has_free_shard(request.epoch):
+                return True
+            self._shard_waits[key] = _describe_shard_wait(dataset, request)
+        holders, later = self._shard_waits[key]
+        # A caller that has a lease must not wait, since the others might be waiting for it.
+        if not holders or client in holders:
+            return False
+        return later
 
     def _iter_open_shards(self) -> Iterator[_OpenShard]:
         for dataset in self._state.datasets.values():
@@ -332,19 +359,12 @@ def _record_consumed_samples(
     return not open_shards
 
 
-def _wait_for_free_shard(
-    dataset: _DatasetRecord, request: requests.WaitForFreeShard, client: str
-) -> Later | bool:
-    """Return whether a shard is free. Wait while other processes may still give one back."""
-    if dataset.has_free_shard(request.epoch):
-        return True
+def _describe_shard_wait(dataset: _DatasetRecord, request: requests.WaitForFreeShard) -> _ShardWait:
     holders = {shard.holder for shard in dataset.open_shards.get(request.epoch, {}).values()}
-    # A caller that has a lease must not wait, since the others might be waiting for it.
-    if not holders or client in holders:
-        return False
     workers = sorted(map(get_actor_name, holders))
     why = f"the last shards of {request.dataset!r} are leased to {join_names(workers, 5)}"
-    return Later(_SHARD_LEASES_TOPIC, why, request.describe_wait(on=tuple(workers)))
+    later = Later(_SHARD_LEASES_TOPIC, why, request.describe_wait(on=tuple(workers)))
+    return _ShardWait(holders, later)
 
 
 def _compute_lease_statistics(dataset: _DatasetRecord, epoch: int | None) -> LeaseStatistics:

@@ -10,14 +10,30 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from bench.scale_master import Cost, PlayedJob, play_phases
 from runtime.base.messages import decode, decode_answer, encode
 from runtime.base.wait_records import OpenWait
 from runtime.control.commits.messages import BeginSave, GetShare, OfferBlobs
+from runtime.control.locks import AcquireLock
 from runtime.control.master import Master
-from runtime.control.membership.messages import GetDesiredState, GetUpdate, PackedUpdate, WaitForEnd
+from runtime.control.membership.messages import (
+    GetDesiredState,
+    GetUpdate,
+    LeaveJob,
+    PackedUpdate,
+    ReportExit,
+    WaitForEnd,
+)
 from runtime.control.messages import Envelope, ListWaits, SharedWait, index_waits_by_worker
 from runtime.control.plane import ControlPlane, build_state_machines
+from runtime.control.shard_leases.messages import (
+    AckShard,
+    LeaseShard,
+    RegisterDataset,
+    WaitForFreeShard,
+)
 from runtime.control.state_machine import CallId, Fail, Reply
 from runtime.status.outcome import build_outcome
 from runtime.status.report import Outcome, format_failure_box
@@ -186,6 +202,71 @@ def test_each_agent_gets_its_own_failures_and_the_same_box() -> None:
     assert len(end.others) < 16 + 8
     boxes = [format_failure_box(build_outcome(each, Outcome())) for each in (end, whole)]
     assert boxes[0] == boxes[1]
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_every_host_names_a_cause_that_came_last_or_is_a_suspect(has_left: bool) -> None:
+    job = PlayedJob(hosts=5, max_restarts=0)
+    job.play(PlayedJob.start)
+    if has_left:
+        job.send("@agent-4.0", ReportExit(job.peers[39], cause="exit 0"))
+    job.play(PlayedJob.fail_in_last_rank)
+    whole = build_outcome(ask_played(job, WaitForEnd()), Outcome())
+    assert whole.reason.startswith("trainer-39 on gpu-node-0004")
+    assert bool(whole.failures[0].suspicion) == has_left
+
+    for _master in ("first", "next"):
+        for node in range(job.hosts):
+            outcome = build_outcome(ask_played(job, GetDesiredState(node, 0)).end, Outcome())
+            assert outcome.failures[0] == whole.failures[0]
+            assert format_failure_box(outcome) == format_failure_box(whole)
+        job.master.plane.load(job.master.plane.dump())
+        job.master.take_over({}, 1.0)
+
+
+def test_a_master_that_is_elected_again_shares_no_answer_of_a_lost_entry() -> None:
+    job = PlayedJob(hosts=1)
+    job.play(PlayedJob.start)
+    poll = GetUpdate(ask_played(job, GetUpdate(0)).version, wait=True)
+    committed_state = job.master.plane.dump()
+    for peer in list(job.peers.values())[:2]:
+        job.master.plane.load(committed_state)
+        job.master.take_over({}, 1.0)
+        job.send(peer, LeaveJob())
+        assert list(ask_played(job, poll).unpack().ended) == [peer]
+
+
+def wait_for_lock(job: PlayedJob) -> None:
+    for peer in job.peers.values():
+        job.send(peer, AcquireLock("lock", "claim"))
+
+
+def wait_for_last_shards(job: PlayedJob) -> None:
+    job.send(job.peers[0], RegisterDataset("data", "facts", b"index", job.world // 2))
+    for peer in job.peers.values():
+        job.send(peer, LeaseShard(0, dataset="data"))
+        job.send(peer, WaitForFreeShard(0, dataset="data"))
+
+
+@pytest.mark.parametrize("wait", [wait_for_lock, wait_for_last_shards])
+def test_a_look_at_four_times_the_waiters_is_four_times_the_work(wait: Any) -> None:
+    def count_lines_of_look(hosts: int) -> int:
+        job = PlayedJob(hosts)
+        job.play(PlayedJob.start)
+        job.play(wait)
+        return lines_run(lambda _: job.master.list_waits(), hosts)
+
+    assert count_lines_of_look(16) < 4.3 * count_lines_of_look(4)
+
+
+def test_a_look_names_the_readers_that_hold_the_last_shards_at_that_moment() -> None:
+    job = PlayedJob(hosts=1)
+    job.play(PlayedJob.start)
+    job.play(wait_for_last_shards)
+    for rank in range(3):
+        (shared,) = ask_played(job, ListWaits())
+        assert shared.wait.on == tuple(f"trainer-{holder}" for holder in range(rank, 4))
+        job.send(job.peers[rank], AckShard(0, rank, 0, dataset="data"))
 
 
 def test_pollers_take_the_same_steps_and_others_get_the_newest_update() -> None:

@@ -204,7 +204,7 @@ class Supervisor(aio.Service):
         if desired.draining:
             self._ask_workers_to_ignore_job_sigterm()
         if desired.end is not None:
-            self._exit_report_queue.put_nowait(desired.end)
+            self._exit_report_queue.put_nowait(desired.end.unpack())
 
     def _apply_desired_role(self, role_name: str, role: DesiredRole, desired: DesiredState) -> None:
         """Start, stop or kill those workers of a role whose desired state has changed."""

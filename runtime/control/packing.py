@@ -9,16 +9,33 @@ from __future__ import annotations
 import zlib
 from typing import TypeVar
 
-import msgspec
+import msgpack
+
+from runtime.base.messages import decode, encode
 
 T = TypeVar("T")
+
+_UNICODE_ERRORS = "surrogatepass"
+"""The cause of a death may name a file whose name is not UTF-8."""
 
 
 def pack(value: object) -> bytes:
     """Encode and compress plain data or payloads."""
-    return zlib.compress(msgspec.msgpack.encode(value))
+    return zlib.compress(pack_uncompressed(value))
 
 
 def unpack(packed: bytes, expected: type[T]) -> T:
     """Return the value that `pack` was given."""
-    return msgspec.msgpack.decode(zlib.decompress(packed), type=expected)
+    return unpack_uncompressed(zlib.decompress(packed), expected)
+
+
+def pack_uncompressed(value: object) -> bytes:
+    """Encode one of so many values that compressing each would hold up the master."""
+    packed: bytes = msgpack.packb(encode(value), unicode_errors=_UNICODE_ERRORS)
+    return packed
+
+
+def unpack_uncompressed(packed: bytes, expected: type[T]) -> T:
+    """Return the value that `pack_uncompressed` was given."""
+    data = msgpack.unpackb(packed, strict_map_key=False, unicode_errors=_UNICODE_ERRORS)
+    return decode(data, expected)

@@ -11,6 +11,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from runtime.base.messages import decode, encode
 from runtime.control.barrier import ArriveAtBarrier
 from runtime.control.directory import LookUpName, RegisterName
 from runtime.control.kv import DeleteKey, GetKey, PutKey, WatchKey
@@ -24,6 +25,7 @@ from runtime.control.membership.messages import (
     KillJob,
     LeaveJob,
     OfferPort,
+    PackedEnd,
     RegisterAgent,
     RemoveRole,
     ReportExit,
@@ -256,7 +258,8 @@ class Agent:
         kind, wanted = answer
         if kind == "error" or wanted["end"]:
             if kind == "value":
-                self.job.umpire.told_end(wanted["end"])
+                end = decode(wanted["end"], PackedEnd).unpack()
+                self.job.umpire.told_end(encode(end))
             self.die()
             return
         for role in wanted["roles"].values():

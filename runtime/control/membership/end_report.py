@@ -7,7 +7,8 @@ import dataclasses
 from msgspec.structs import replace
 
 from runtime.control.failures import Death
-from runtime.control.membership.messages import JobEnd
+from runtime.control.membership.messages import JobEnd, PackedEnd
+from runtime.control.packing import pack_uncompressed
 
 _LATER_FAILURES_FOR_ALL = 16
 """How many failures after the first every agent gets. The failure box lists no more."""
@@ -18,27 +19,29 @@ class EndReport:
 
     def __init__(self, end: JobEnd) -> None:
         self._end = end
+        self._packed_failures = [pack_uncompressed(death) for death in end.others]
         self._brief_failures = [
-            _drop_traceback(death) for death in end.others[:_LATER_FAILURES_FOR_ALL]
+            pack_uncompressed(_drop_traceback(death))
+            for death in end.others[:_LATER_FAILURES_FOR_ALL]
         ]
-        self._further_by_host: dict[str, list[Death]] = {}
-        for death in end.others[_LATER_FAILURES_FOR_ALL:]:
-            self._further_by_host.setdefault(death.host, []).append(death)
+        self._places_by_host: dict[str, list[int]] = {}
+        for place, death in enumerate(end.others):
+            self._places_by_host.setdefault(death.host, []).append(place)
 
-    def select_for_node(self, number: int, host: str) -> JobEnd:
+    def select_for_node(self, number: int, host: str) -> PackedEnd:
         """Return the end with the first failures and those of one host, and count the rest."""
         end = self._end
         # A launcher that has no link to the master takes the outcome from its first host that is
         # left, so that host gets all.
         is_first_host = all(earlier in end.lost_hosts for earlier in range(number))
-        if is_first_host or not self._further_by_host:
-            return end
-        others = [
-            whole if whole.host == host else brief
-            for whole, brief in zip(end.others, self._brief_failures, strict=False)
-        ]
-        others += self._further_by_host.get(host, [])
-        return replace(end, others=others, unlisted_failures=len(end.others) - len(others))
+        others = self._packed_failures
+        if not is_first_host and len(others) > _LATER_FAILURES_FOR_ALL:
+            others_by_place = dict(enumerate(self._brief_failures))
+            for place in self._places_by_host.get(host, ()):
+                others_by_place[place] = self._packed_failures[place]
+            others = list(others_by_place.values())
+        unlisted_count = len(end.others) - len(others)
+        return PackedEnd(replace(end, others=[], unlisted_failures=unlisted_count), others)
 
 
 def _drop_traceback(death: Death) -> Death:

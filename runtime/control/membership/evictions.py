@@ -79,7 +79,8 @@ def _find_due_restarts(job: JobState) -> list[_DueRestart]:
     """Return each gang and each single actor that has failed and has no processes any more."""
     failed: dict[str, tuple[Role, list[Actor]]] = {}
     for death in job.failures:
-        if death.recovered:
+        is_gang_known = death.role in failed
+        if death.recovered or is_gang_known:
             continue
         actor = job.find_actor(death.name)
         if actor is None or not actor.start_pending:

@@ -10,6 +10,7 @@ from collections.abc import Hashable
 from typing import Any, Self
 
 from msgspec import field
+from msgspec.structs import replace
 
 from runtime.base.messages import Payload
 from runtime.base.wait_records import OpenWait
@@ -23,7 +24,7 @@ from runtime.control.membership.records import (
     JobNode,
     Stage,
 )
-from runtime.control.packing import unpack
+from runtime.control.packing import unpack, unpack_uncompressed
 from runtime.diagnosis.role_state import RoleState
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 
@@ -97,6 +98,18 @@ class JobEnd(Payload, omit_defaults=False):
     """How many failures on other hosts are left out of `others`."""
 
 
+class PackedEnd(Payload):
+    """A `JobEnd` as the agents get it. Each later failure is packed once for all of them."""
+
+    without_others: JobEnd
+    others: list[bytes]
+
+    def unpack(self) -> JobEnd:
+        """Return the end."""
+        others = [unpack_uncompressed(packed, Death) for packed in self.others]
+        return replace(self.without_others, others=others)
+
+
 class DesiredWorker(Payload):
     """One worker process of a host, and what its agent is to do with it."""
 
@@ -151,7 +164,7 @@ class DesiredState(Payload):
     """The job's exit code, once the job has finished or is being stopped from outside."""
     draining: bool
     """Whether the job is stopping, and only its drivers have been asked so far."""
-    end: JobEnd | None
+    end: PackedEnd | None
     """Only the first host that is not lost gets all failures. `WaitForEnd` has them, too."""
 
 

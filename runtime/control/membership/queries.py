@@ -32,6 +32,7 @@ from runtime.control.membership.messages import (
     JobLayout,
     MembershipStatus,
     MembershipUpdate,
+    PackedEnd,
     PackedLayout,
     PackedUpdate,
     RoleStates,
@@ -352,7 +353,7 @@ def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
     return end
 
 
-def _build_job_end_for_node(job: JobState, number: int) -> JobEnd:
+def _build_job_end_for_node(job: JobState, number: int) -> PackedEnd:
     if job.end_report is None:
         job.end_report = EndReport(_build_job_end(job))
     return job.end_report.select_for_node(number, job.nodes[number].name)

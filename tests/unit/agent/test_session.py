@@ -62,7 +62,7 @@ class FakeSupervisor:
         for role in desired.roles.values():
             (worker,) = role.workers
             self.told.append(Instruction(worker.desired.replace("run", "start"), worker, role))
-        end = desired.end
+        end = desired.end and desired.end.unpack()
         if end is not None and not self.ended.done():
             if end.first is not None and end.first.name == f"w-{self.rank}":
                 end.first = replace(end.first, log_dir=f"/on/host/{self.rank}")

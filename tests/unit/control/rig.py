@@ -9,8 +9,9 @@ from typing import Any
 
 import msgpack
 
-from runtime.base.messages import encode
+from runtime.base.messages import decode, encode
 from runtime.control.membership.events import ActorsRestarting, UserNotice
+from runtime.control.membership.messages import PackedEnd
 from runtime.control.membership.state_machine import Membership
 from runtime.control.state_machine import CallId, Emit, Fail, Reply, decode_request
 
@@ -95,7 +96,7 @@ class Rig:
                 self._collect_changes(name, role, changes)
         if desired["end"] and not self._has_ended:
             self._has_ended = True
-            changes["end"] = {"op": "end", **desired["end"]}
+            changes["end"] = {"op": "end", **encode(decode(desired["end"], PackedEnd).unpack())}
         return list(changes.values())
 
     def _collect_changes(self, name, role, changes) -> None:

@@ -16,6 +16,7 @@ from bench.scale_master import Cost, PlayedJob, play_phases
 from runtime.base.messages import decode, decode_answer, encode
 from runtime.base.wait_records import OpenWait
 from runtime.control.commits.messages import BeginSave, GetShare, OfferBlobs
+from runtime.control.failures import Death
 from runtime.control.locks import AcquireLock
 from runtime.control.master import Master
 from runtime.control.membership.messages import (
@@ -27,6 +28,7 @@ from runtime.control.membership.messages import (
     WaitForEnd,
 )
 from runtime.control.messages import Envelope, ListWaits, SharedWait, index_waits_by_worker
+from runtime.control.packing import pack, unpack
 from runtime.control.plane import ControlPlane, build_state_machines
 from runtime.control.shard_leases.messages import (
     AckShard,
@@ -195,9 +197,9 @@ def test_each_agent_gets_its_own_failures_and_the_same_box() -> None:
     job.play(PlayedJob.fail_everywhere)
     whole = ask_played(job, WaitForEnd())
     assert len(whole.others) == 39
-    assert ask_played(job, GetDesiredState(0, since=0)).end == whole
+    assert ask_played(job, GetDesiredState(0, since=0)).end.unpack() == whole
 
-    end = ask_played(job, GetDesiredState(4, since=0)).end
+    end = ask_played(job, GetDesiredState(4, since=0)).end.unpack()
     assert [death.rank for death in end.others if death.host == "gpu-node-0004"] == [*range(32, 40)]
     assert len(end.others) < 16 + 8
     boxes = [format_failure_box(build_outcome(each, Outcome())) for each in (end, whole)]
@@ -217,7 +219,8 @@ def test_every_host_names_a_cause_that_came_last_or_is_a_suspect(has_left: bool)
 
     for _master in ("first", "next"):
         for node in range(job.hosts):
-            outcome = build_outcome(ask_played(job, GetDesiredState(node, 0)).end, Outcome())
+            end = ask_played(job, GetDesiredState(node, since=0)).end.unpack()
+            outcome = build_outcome(end, Outcome())
             assert outcome.failures[0] == whole.failures[0]
             assert format_failure_box(outcome) == format_failure_box(whole)
         job.master.plane.load(job.master.plane.dump())
@@ -234,6 +237,11 @@ def test_a_master_that_is_elected_again_shares_no_answer_of_a_lost_entry() -> No
         job.master.take_over({}, 1.0)
         job.send(peer, LeaveJob())
         assert list(ask_played(job, poll).unpack().ended) == [peer]
+
+
+def test_packed_answers_carry_file_names_that_are_not_utf_8() -> None:
+    death = Death("t-0", "t", 0, cause="no file \udcff")
+    assert unpack(pack(death), Death) == death
 
 
 def wait_for_lock(job: PlayedJob) -> None:

@@ -123,7 +123,7 @@ def measure_weights(options: argparse.Namespace) -> list[Figures]:
 
 
 def measure_checkpoint(options: argparse.Namespace) -> list[Figures]:
-    small_ranks, large_ranks, tensors = (16, 24, 10) if options.quick else (256, 1024, 1000)
+    small_ranks, large_ranks, tensors = (16, 32, 10) if options.quick else (256, 1024, 1000)
     # The goals for the commit are a tenth of what the release needs.
     goals = [
         Goal("CPU, s", "commit", absolute=3.3),

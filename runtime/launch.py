@@ -178,7 +178,7 @@ def _launch(
 
 
 def _parse_or_hand_over(argv: Sequence[str]) -> LaunchOptions:
-    """Parse the command line. If we stand in for torchrun, a line that we refuse goes to that."""
+    """Parse the command line. A line that only torch's torchrun can run goes to that command."""
     from runtime.errors import ConfigError
     from runtime.launcher.options import parse_options
 
@@ -186,10 +186,11 @@ def _parse_or_hand_over(argv: Sequence[str]) -> LaunchOptions:
         return parse_options(argv, os.environ)
     except ConfigError as refusal:
         if argv and argv[0] == "--as-torchrun":
-            from runtime.launcher.torchrun_fallback import hand_over
+            from runtime.launcher.torchrun_fallback import hand_over, is_left_to_torch
 
-            _discard_prestarted_agent()
-            hand_over(argv[1:], refusal)
+            if is_left_to_torch(argv[1:], os.environ):
+                _discard_prestarted_agent()
+                hand_over(argv[1:], refusal)
         raise
 
 

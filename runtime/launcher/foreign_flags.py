@@ -30,6 +30,7 @@ _TORCHRUN_NAMES_BY_VERSION = {
     "2.16": "--log-line-prefix-template --exit-barrier-timeout --print-completion",
 }
 """torchrun's long options, by a version of torch that has them, oldest first."""
+_TORCHRUN_SHORT_NAMES = ("-h", "-m", "-r", "-t")
 
 REASON_BY_IGNORED_FLAG = {
     "--duplicate-stderr-filters": "search the log files instead",
@@ -41,6 +42,13 @@ REASON_BY_IGNORED_FLAG = {
     "--signals-to-handle": "SIGTERM, SIGINT, SIGHUP, SIGQUIT and SIGUSR1 always stop the job",
 }
 """torchrun's options that are accepted with a warning, since no result depends on them."""
+
+
+def is_torchrun_option(name: str) -> bool:
+    """Return whether some version of torchrun has an option of this whole name."""
+    if name in _TORCHRUN_SHORT_NAMES:
+        return True
+    return any(name in names.split() for names in _TORCHRUN_NAMES_BY_VERSION.values())
 
 
 def complete_torchrun_name(name: str) -> list[str]:

@@ -273,6 +273,16 @@ def parse_options(argv: Sequence[str], env: Mapping[str, str]) -> LaunchOptions:
 # The command line
 
 
+def has_flag_that_torchrun_lacks(argv: Sequence[str]) -> bool:
+    """Return whether one of our own flags stands before the program, rightly used or not."""
+    _, program = _scan_command_line(argv, problems=[])
+    for word in argv[: len(argv) - len(program)]:
+        name, _ = _split_flag(word)
+        if name in FLAGS_BY_NAME and not foreign_flags.is_torchrun_option(name):
+            return True
+    return False
+
+
 def _scan_command_line(
     argv: Sequence[str], problems: list[str]
 ) -> tuple[list[_FlagUse], list[str]]:

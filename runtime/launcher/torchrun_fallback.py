@@ -1,6 +1,8 @@
 """Hands a line that our command `torchrun` cannot run to the `torchrun` that it stands in for.
 
-Only the parser's refusals lead here. They are the same on all nodes, so the launchers never mix.
+Only the parser's refusals of a line for torchrun lead here. They are the same on all nodes, so the
+launchers never mix. A mistake in one of our own flags or variables stays a refusal: torch's command
+would reject the flag, or run the job without what the variable asks for.
 """
 
 from __future__ import annotations
@@ -8,11 +10,29 @@ from __future__ import annotations
 import os
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from runtime.errors import ConfigError
+from runtime.launcher.options import has_flag_that_torchrun_lacks, parse_options
 
 _STAND_IN_FOLDER = "torchrun-path"
+
+
+def is_left_to_torch(arguments: Sequence[str], env: Mapping[str, str]) -> bool:
+    """Return whether we refuse a line for torchrun, and none of our own settings is the reason."""
+    if has_flag_that_torchrun_lacks(arguments):
+        return False
+    foreign_env = {name: value for name, value in env.items() if not name.startswith("RUNTIME_")}
+    problems = _find_problems(arguments, env)
+    return bool(problems) and problems <= _find_problems(arguments, foreign_env)
+
+
+def _find_problems(arguments: Sequence[str], env: Mapping[str, str]) -> set[str]:
+    try:
+        parse_options(["--as-torchrun", *arguments], env)
+    except ConfigError as refusal:
+        return set(str(refusal).splitlines())
+    return set()
 
 
 def hand_over(arguments: Sequence[str], refusal: ConfigError) -> None:

@@ -159,12 +159,10 @@ def add_error_file(death: Death, path: str) -> Death:
 
 
 def add_exit_note(death: Death, address: str) -> Death:
-    """Return `death` with the exit note of the worker at `address`, and remove that note."""
-    path = locate_exit_note(address)
+    """Return `death` with the exit note of the worker at `address`."""
     try:
-        with open(path, "rb") as file:
+        with open(locate_exit_note(address), "rb") as file:
             note = json.load(file)
-        os.unlink(path)
     except (OSError, ValueError):  # It has left none, or was killed while it wrote it.
         return death
     death = replace(death, exit_trace=put_real_error_first(note["trace"]))
@@ -175,8 +173,10 @@ def add_exit_note(death: Death, address: str) -> Death:
 
 def add_abort_message(death: Death, last_lines: Sequence[str]) -> Death:
     """Return `death` with the line in which NCCL or gloo has aborted for want of another rank."""
+    if death.exception:
+        return death
     for line in reversed(last_lines):
-        if is_rank_missing_in(line) and not death.exception:
+        if is_rank_missing_in(line):
             return replace(death, exit_trace={"type": "", "message": line})
     return death
 

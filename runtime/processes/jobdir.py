@@ -16,9 +16,9 @@ MAX_SOCKET_PATH_BYTES = 107
 
 _MAX_FILE_NAME_LENGTH = 24
 _ABANDONED_AFTER_S = 600.0
-_WORKER_FILE_SUFFIXES = ("", ".u", ".watch", ".step", ".pulse", ".stack", ".stop")
+_WORKER_FILE_SUFFIXES = ("", ".u", ".watch", ".step", ".pulse", ".stack", ".stop", ".exit")
 """The files of a worker process are named by its address and one of these: its three sockets, its
-progress file, its pulse, its stacks and its stop note.
+progress file, its pulse, its stacks, its stop note and its exit note.
 """
 
 

@@ -149,10 +149,9 @@ class ProcessGroups:
             return []
         group = max(member.state.groups, key=lambda group: len(group.members))
         workers_by_rank = self._get_world(member, group).workers_by_rank
-        is_complete = group.description == DEFAULT_GROUP and len(workers_by_rank) == len(
-            group.members
-        )
-        return workers_by_rank.values() if is_complete else []
+        if group.description != DEFAULT_GROUP or len(workers_by_rank) != len(group.members):
+            return []
+        return workers_by_rank.values()
 
     def _get_world(self, worker: ObservedWorker, group: ProcessGroupState) -> _World:
         role = worker.activity.role if group.world in self._ambiguous_worlds else ""

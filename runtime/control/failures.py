@@ -56,8 +56,8 @@ _RANK_MISSING_PATTERN = re.compile(
 )
 """How torch says that another rank is gone or has not come. Most are a plain `RuntimeError`."""
 _SERVER_MISSING_PATTERN = re.compile(
-    r"Connect\w*Error|Disconnected|BrokenPipeError|RemoteProtocolError|ReadError|IncompleteRead"
-    r"|ClientPayloadError|StatusCode\.UNAVAILABLE"
+    r"Connect\w*Error|Disconnected|BrokenPipeError|RemoteProtocolError|IncompleteRead"
+    r"|http\w+\.ReadError|ClientPayloadError|StatusCode\.UNAVAILABLE"
 )
 """How sockets and the clients of HTTP and gRPC say that a server is gone, in the job or not."""
 

@@ -147,7 +147,7 @@ def _save_twice_and_compare(device: torch.device) -> None:
     checkpoints = CheckpointManager(_locate_checkpoint_folder(), "local", keep_last_n=None)
     steps = (1, 2)
 
-    holder = _TensorHolder(_copy_to_device(_make_random_tensors(seed=0), device))
+    holder = _TensorKeeper(_copy_to_device(_make_random_tensors(seed=0), device))
     for step in steps:
         for name, tensor in _copy_to_device(_make_random_tensors(seed=step), device).items():
             holder.tensors[name].copy_(tensor)
@@ -176,7 +176,7 @@ class _WarningCollector(logging.Handler):
         self.messages.append(record.getMessage())
 
 
-class _TensorHolder:
+class _TensorKeeper:
     """An object that keeps the very tensors that it is given, as an EMA of weights often does."""
 
     def __init__(self, tensors: Tensors) -> None:

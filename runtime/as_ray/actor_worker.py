@@ -59,22 +59,26 @@ class ActorWorker:
         self._class_name = self._info.role
         self._hosted_object: HostedObject | None = None
         self._shutdown_hook: Callable[[], object] | None = None
+        self._constructor_traceback = ""
 
     def setup(self) -> None:
-        """Construct the user's object. If that fails, end the actor for good, with the reason."""
+        """Construct the user's object. If that fails, `teardown` ends the actor for good."""
         os.environ.update(self._setup.late_variables)
         try:
             self._setup.check_python_version()
             self._construct_and_export(self._setup.constructor_call.load())
         except Exception as error:
-            text = failures.format_traceback(f"{self._class_name}.__init__", error)
-            sys.stderr.write(text)
-            sys.stderr.flush()
-            remove_role(self._info.role, kill=True, cause=f"its constructor has failed: {text}")
+            function_name = f"{self._class_name}.__init__"
+            self._constructor_traceback = failures.format_traceback(function_name, error)
             raise
 
     def teardown(self) -> None:
         """Free the user's object, after its last handle is gone."""
+        if self._constructor_traceback:
+            # Only now has the worker printed and stored its error, which the kill would prevent.
+            sys.stderr.flush()
+            cause = f"its constructor has failed: {self._constructor_traceback}"
+            remove_role(self._info.role, kill=True, cause=cause)
         if self._hosted_object is None:
             return
         try:

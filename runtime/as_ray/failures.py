@@ -17,9 +17,11 @@ from runtime.errors import (
     ValueLostError,
     WireError,
 )
+from runtime.job import format_actor_name
 from runtime.wire import codec
 from runtime.wire.value_format import USER_CODE_ERRORS
 from runtime.wire.values import encode_as_pickle
+from runtime.worker.error_report import LOST_WORKER
 
 _Pickled = tuple[bytes, list[bytes]]
 
@@ -124,6 +126,8 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
     if isinstance(error, UserCodeFailure):
         cause = error.restore_original()
         task_error = exceptions.RayTaskError(error.function_name, error.traceback_text, cause)
+        if LOST_WORKER in vars(cause):
+            vars(task_error)[LOST_WORKER] = vars(cause)[LOST_WORKER]
         return task_error.as_instanceof_cause()
     if isinstance(error, exceptions.RayError):
         return copy.deepcopy(error)
@@ -132,7 +136,10 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
         lost.add_note(error.reason)
         return lost
     if isinstance(error, PeerLostError):
-        return exceptions.ActorDiedError(_describe_death(error))
+        died = exceptions.ActorDiedError(_describe_death(error))
+        if error.role:
+            vars(died)[LOST_WORKER] = format_actor_name(error.role, error.rank)
+        return died
     if isinstance(error, RemoteError) and error.type_name in _CANCELLED_TYPE_NAMES:
         return make_cancellation_error()
     if isinstance(error, MisuseError):  # A result cannot be pickled, for example.

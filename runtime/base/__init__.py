@@ -3,7 +3,8 @@
 Nothing here knows about jobs. Begin with `aio.py`, whose `Service` owns every background task.
 
     tasks and threads   aio, threads, serial, loop_thread, executors, futures
-    waits               waits registers them for the watcher, as the data in wait_records
+    waits               waits registers them for the watcher, as the data in wait_records;
+                        thread_errors keeps the exceptions that may explain them
     messages            messages, version; extended_tuple lets a public tuple gain fields
     the user's input    checks, textfile, toml
     the user's program  program, user_code, ranks, imports, alarms, exit_checks, exit_delay,

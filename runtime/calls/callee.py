@@ -18,7 +18,7 @@ from functools import partial
 from itertools import islice
 from typing import Any
 
-from runtime.base import waits
+from runtime.base import thread_errors, waits
 from runtime.base.wait_records import ServedCall
 from runtime.calls.caller import Caller
 from runtime.calls.cycles import PROBE_METHOD, CycleDetector
@@ -188,6 +188,8 @@ class Callee:
         """Answer `call` with the encoded `value` that its handler returned, or with its `error`."""
         if call.method.is_users:
             waits.progress.calls_served += 1
+            if isinstance(error, Exception):
+                thread_errors.record_failed_call(call.method.name, error)
         if call.stream is None:
             self._send_answer(call, value, error)
         elif call.state != CLOSED:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from typing import Any
@@ -37,6 +37,8 @@ EXIT_HEAD_START_S = 0.1
 """How many seconds a death without an error, as by a signal or `sys.exit(3)`, may be recorded later
 than the errors that it has caused. Others see a process's connections close before it is gone.
 """
+_SERVER_OUTAGE_S = 30.0
+"""For how many seconds a restarted server's death explains the connection error of a client."""
 _NATIVE_CRASH_EXIT_CODES = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
 """The exit codes of SIGABRT and SIGPIPE. Native code ends with these when it loses a connection, so
 such a death may be the cause of other deaths or their consequence.
@@ -285,7 +287,9 @@ def find_first_failure(failures: Sequence[Death]) -> Death | None:
     return sort_causes_first(failures)[0] if failures else None
 
 
-def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death | None:
+def find_root_cause(
+    current: Sequence[Death], known: Sequence[Death], server_roles: Collection[str] = ()
+) -> Death | None:
     """Return the first of the `current` deaths, or the one of the `known` that has led to it.
 
     While a death only reports that of another actor, follow it from consequence to cause.
@@ -306,7 +310,11 @@ def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death |
 
     # A server closes its connections before it exits, so its clients may well fail first.
     if death.kind is DeathKind.FAILED and death.misses_server:
-        for other in sort_causes_first(current):
+        # Its restart may have begun already, which is of no use to a client that has given up.
+        outage_began = death.job_time - _SERVER_OUTAGE_S
+        servers = [other for other in failures if other.role in server_roles]
+        restarted = [other for other in servers if other.job_time >= outage_began]
+        for other in sort_causes_first([*current, *restarted]):
             if other.role != death.role and not other.is_consequence and not other.misses_server:
                 return other
     return find_suspect(death, known) or death

@@ -36,6 +36,9 @@ from runtime.job import format_actor_name
 
 logger = logging.getLogger(__name__)
 
+LOST_WORKER = "_runtime_lost_worker"
+"""The attribute by which an error that stands in for a `PeerLostError` names the lost worker."""
+
 _ERROR_FILE_WRITE_TIMEOUT_S = 5.0
 """How long a worker waits for its error file to be written."""
 _MAX_STORED_FRAMES = 8
@@ -189,6 +192,8 @@ def list_blamed_workers(error: BaseException) -> list[str]:
         # the worker that the callee has lost. It may lack some, and so may a user's subclass.
         if isinstance(current, PeerLostError) and getattr(current, "role", None):
             names.append(format_actor_name(current.role, getattr(current, "rank", -1)))
+        elif LOST_WORKER in vars(current):
+            names.append(vars(current)[LOST_WORKER])
         elif isinstance(current, BarrierBroken):
             names += getattr(current, "missing", ())
         elif isinstance(current, BaseExceptionGroup):

@@ -347,7 +347,8 @@ def _build_job_end(job: JobState) -> JobEnd:
     failures = []
     if job.code is None:
         failures = [death for death in job.failures if not death.recovered]
-    first = find_root_cause(failures, job.failures)
+    server_roles = [role.name for role in job.roles.values() if role.is_server]
+    first = find_root_cause(failures, job.failures, server_roles)
     return JobEnd(
         code=job.code if first is None else first.exit_code,
         reason=job.reason,

@@ -90,6 +90,10 @@ def handle_exit(job: JobState, actor: Actor, report: ReportExit) -> None:
         return
     elif not was_to_run:
         is_dismissed = job.stage == "running" and not actor.start_pending
+        # The job does not fail of an actor that it has removed, but that actor's callers may.
+        if role.temporary is not None and role.removing and death.error:
+            _mark_failures_recovered(job, [death])
+            return
         if is_dismissed:
             return
         if _has_ended_on_request(role, report):
@@ -150,6 +154,8 @@ def _reinterpret_temporary_death(role: Role, death: Death, *, was_to_run: bool) 
         return replace(death, ended_early=True)
     if role.removing and death.killed:
         return replace(death, cause=role.removal_cause)
+    if role.removing and death.error and death.signal == signal.SIGKILL:
+        return replace(death, cause=role.removal_cause, signal=0, code=1)  # It had failed before.
     return death
 
 

@@ -7,7 +7,6 @@ Once a second it writes a pulse (`status/pulse.py`), and it answers the agent's 
     hidden_threads   starts threads that `threading` does not list, and that take no signals
     phases           keeps the open `Worker.phase` blocks
     frames           reads the frames of all threads, and notices a debugger
-    thread_errors    finds the exceptions that threads are handling, or have died of
     stack_signal     lets a thread write its own stack while the GIL is held
 
 A worker's start must stay short, so these come from the zygote, or when they are first needed:

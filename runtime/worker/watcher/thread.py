@@ -18,10 +18,10 @@ import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from runtime.base import torch_versions
+from runtime.base import thread_errors, torch_versions
 from runtime.status import watcher_protocol
 from runtime.status.pulse import PULSE_INTERVAL_S, PulseCounters, PulseFile
-from runtime.worker.watcher import frames, thread_errors
+from runtime.worker.watcher import frames
 from runtime.worker.watcher.hidden_threads import HiddenThread, hide_again
 from runtime.worker.watcher.stack_signal import StackSignalHandler
 

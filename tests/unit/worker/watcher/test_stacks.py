@@ -11,10 +11,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
+from runtime.base import thread_errors, waits
 from runtime.base.thread_frames import get_current_frames
 from runtime.base.threads import ThreadRunner
 from runtime.diagnosis.worker_state import ThreadStack
-from runtime.worker.watcher import thread_errors
 from runtime.worker.watcher.source_lines import SourceLines
 from runtime.worker.watcher.stacks import StackReader
 from tests.support.watchers import wait_for
@@ -127,3 +129,15 @@ def test_the_main_stack_names_the_exception_of_a_dead_thread(monkeypatch) -> Non
     thread.join()
     assert read_stacks()[0].error.startswith("has lost its thread prefetch to KeyError: label, ")
     assert len(printed) == 1
+
+
+def test_the_main_stack_names_the_error_of_a_call_until_the_next_is_served(monkeypatch) -> None:
+    monkeypatch.setattr(thread_errors, "_failed_calls", {})
+    with pytest.raises(KeyError) as raised:
+        {}["dtype"]
+    thread_errors.record_failed_call("update", raised.value)
+    expected = "has failed in its last call, update(), with KeyError: dtype, raised at test_stacks"
+    assert read_stacks()[0].error.startswith(expected)
+
+    monkeypatch.setattr(waits.progress, "calls_served", waits.progress.calls_served + 1)
+    assert read_stacks()[0].error == ""

@@ -1,7 +1,8 @@
-"""Find the exceptions that may explain a hang: those being handled, and one that ended a thread.
+"""Find the exceptions that may explain a hang: those being handled, and those that ended some work.
 
 Nothing has printed an exception whose `finally` is stuck. A thread that has died leaves no stack,
-though the main thread may wait for it for ever.
+though the main thread may wait for it for ever. A caller may never read the error of its call,
+because it waits for what that call should have done.
 """
 
 from __future__ import annotations
@@ -10,8 +11,8 @@ import threading
 import traceback
 from typing import NamedTuple
 
+from runtime.base import waits
 from runtime.base.thread_frames import get_handled_errors
-from runtime.worker.watcher.frames import Location
 
 _MAX_TEXT_LENGTH = 120
 _CONTROL_FLOW_ERRORS = (StopIteration, StopAsyncIteration, GeneratorExit)
@@ -22,12 +23,14 @@ class ThreadError(NamedTuple):
 
     text: str
     """A phrase about the thread, such as "is handling KeyError: 'x'"."""
-    locations: list[Location]
-    """Its traceback, with the innermost frame first."""
+    locations: list[tuple[str, int, str]]
+    """The files, lines and functions of its traceback, with the innermost first."""
 
 
 _thread_deaths: list[ThreadError] = []
 """The last uncaught exception of a thread, if there was one."""
+_failed_calls: dict[int, ThreadError] = {}
+"""The last error of a handler, under the number of calls that had been served with it."""
 
 
 def record_thread_deaths() -> None:
@@ -43,11 +46,24 @@ def record_thread_deaths() -> None:
     threading.excepthook = record_and_print
 
 
+def record_failed_call(method: str, error: BaseException) -> None:
+    """Remember the error of the call that has just been served, until the next one is."""
+    is_ours = type(error).__module__.startswith("runtime.")
+    if is_ours and error.__suppress_context__ and error.__context__ is not None:
+        error = error.__context__  # It was wrapped for the caller, as an actor's error is.
+    _failed_calls.clear()
+    phrase = f"has failed in its last call, {method}(), with"
+    _failed_calls[waits.progress.calls_served] = _describe_error(phrase, error)
+
+
 def find_thread_errors() -> dict[int, ThreadError]:
-    """Return each thread's error by its `get_ident()`. A dead thread's goes to the main one."""
+    """Return each thread's error by its `get_ident()`. That of ended work goes to the main one."""
     errors = {}
+    main_thread = threading.main_thread().ident or 0
+    if failed_call := _failed_calls.get(waits.progress.calls_served):
+        errors[main_thread] = failed_call
     if _thread_deaths:
-        errors[threading.main_thread().ident or 0] = _thread_deaths[0]
+        errors[main_thread] = _thread_deaths[0]
     for thread, error in get_handled_errors().items():
         if not isinstance(error, _CONTROL_FLOW_ERRORS):
             errors[thread] = _describe_error("is handling", error)

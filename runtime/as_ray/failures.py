@@ -137,8 +137,7 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
         return lost
     if isinstance(error, PeerLostError):
         died = exceptions.ActorDiedError(_describe_death(error))
-        if error.role:
-            vars(died)[LOST_WORKER] = format_actor_name(error.role, error.rank)
+        note_lost_worker(died, error)
         return died
     if isinstance(error, RemoteError) and error.type_name in _CANCELLED_TYPE_NAMES:
         return make_cancellation_error()
@@ -147,6 +146,12 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
     if isinstance(error, Closed):
         return exceptions.RayError(f"the job has ended before the value came: {error}")
     return exceptions.RayError(str(error))
+
+
+def note_lost_worker(error: exceptions.RayError, loss: BaseException | None) -> None:
+    """Let `error` name the worker of `loss`, so that a failed job's box can begin with that one."""
+    if isinstance(loss, PeerLostError) and loss.role:
+        vars(error)[LOST_WORKER] = format_actor_name(loss.role, loss.rank)
 
 
 def _describe_death(error: PeerLostError) -> str:

@@ -18,7 +18,7 @@ from typing import Any
 from runtime.as_ray import attempts, cancellation, session
 from runtime.as_ray.cpu_budget import CpuBudget, CpuClaim
 from runtime.as_ray.exceptions import WorkerCrashedError
-from runtime.as_ray.failures import UserCodeFailure
+from runtime.as_ray.failures import UserCodeFailure, note_lost_worker
 from runtime.as_ray.placement import RolePlace
 from runtime.as_ray.results import CallResults
 from runtime.as_ray.task_functions import StoredFunction
@@ -189,7 +189,9 @@ class TaskScheduler:
                 task.retries_left -= 1
             elif is_worker_dead:
                 text = f"the worker of {task.results.name}() has died, and no retry is left"
-                task.results.fail(WorkerCrashedError(f"{text}: {error}"))
+                crash = WorkerCrashedError(f"{text}: {error}")
+                note_lost_worker(crash, error)
+                task.results.fail(crash)
             else:
                 attempts.copy_answer(answer, task.results)
 

@@ -4,7 +4,7 @@
 
 Run this once the job has stood still for its limit. It writes `recorded/NAME.json`, and exits with
 1 if the verdict on that is not the expected one. `tests/unit/diagnosis/test_recorded_jobs.py`
-replays all these files.
+replays all these files. Those of jobs that went on after a pause are named `healthy_*`.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Expectation(msgspec.Struct):
     workers: list[str]
     """The workers that are to be named. A deadlock may name its other members as well."""
     line: str
-    """A place such as "train.py:12" at which one of them stands, or "" if there is none."""
+    """A place such as "train.py:12" at which one of them stands or has raised, or else ""."""
 
 
 class Evidence(msgspec.Struct):
@@ -56,6 +56,12 @@ class Evidence(msgspec.Struct):
     worker_counts: list[int]
     workers: PackedLook
     """The workers of all looks in turn, so that equal stacks are stored once."""
+    program: str = ""
+    """One sentence on what the program does."""
+    source: str = ""
+    """The URL of the public report from which it was rebuilt. A healthy job has only its setting
+    from there.
+    """
 
     def list_looks(self) -> list[JobLook]:
         workers = iter(unpack_look(self.workers).workers)
@@ -92,7 +98,8 @@ def list_mistakes(verdict: Verdict, expected: Expectation) -> list[str]:
         mistakes.append(f"it names {[culprit.worker for culprit in verdict.culprits]}")
 
     places = [format_place(frame) for culprit in verdict.culprits for frame in culprit.frames]
-    is_shown = expected.line in places and expected.line in format_verdict(verdict, "job")
+    is_known = expected.line in places or any(expected.line in note for note in verdict.notes)
+    is_shown = is_known and expected.line in format_verdict(verdict, "job")
     if expected.line and not is_shown:
         mistakes.append(f"it does not show {expected.line}")
     return mistakes

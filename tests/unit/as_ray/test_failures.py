@@ -6,7 +6,9 @@ import pytest
 
 from runtime.as_ray import failures
 from runtime.as_ray.results import make_task_error
+from runtime.errors import PeerLostError
 from runtime.wire import remote
+from runtime.worker.error_report import list_blamed_workers
 
 
 class Rebuilt(Exception):
@@ -34,6 +36,12 @@ def test_a_cause_that_the_caller_has_made_is_not_shared_either() -> None:
     first, second = (vars(failures.translate(error, "id"))["cause"] for _ in range(2))
     assert first is not second
     assert first.args == second.args == ("too many values",)
+
+
+def test_the_error_of_a_dead_actor_names_it_also_behind_another_call() -> None:
+    died = failures.translate(PeerLostError("gone", role="Policy.1", rank=0), "id")
+    nested = failures.translate(send(died), "id")
+    assert list_blamed_workers(died) == list_blamed_workers(nested) == ["Policy.1-0"]
 
 
 def test_an_error_that_cannot_be_pickled_keeps_its_class() -> None:

@@ -129,3 +129,13 @@ def test_a_death_after_the_error_that_tells_of_one_is_not_its_cause() -> None:
     after = lost("a-0", 3.0, "c-0")
     told = lost("b-0", 2.0, "a-0")
     assert find_root_cause([told, after], [before, told, after]) is before
+
+
+@pytest.mark.parametrize(
+    ("name", "at", "first"),
+    [("server-0", 99.0, "server-0"), ("server-0", 1.0, "client-0"), ("other-0", 99.0, "client-0")],
+)
+def test_only_a_recent_restart_of_a_server_explains_a_client(name, at, first) -> None:
+    restarted = replace(failure(name, at, kind="KeyError"), recovered=True)
+    client = failure("client-0", 100.0, kind="OSError", text="ConnectionRefusedError")
+    assert find_root_cause([client], [restarted, client], ["server"]).name == first

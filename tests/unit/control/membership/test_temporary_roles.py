@@ -22,7 +22,7 @@ from runtime.errors import (
     PeerLostError,
     ResourceInsufficientError,
 )
-from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, ops, role
+from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role
 
 GPU = {"accelerator": 1}
 
@@ -82,6 +82,16 @@ def test_a_role_is_pending_until_there_is_room_and_holds_nobody_up():
         assert describe(rig, "a.2")["state"] == "pending"  # The process still has its device.
         rig.exits(f"{name}-0", **KILLED)
     assert describe(rig, "a.2")["devices"] == [["0", "1"]]
+
+
+@pytest.mark.parametrize(("error", "first"), [({"type": "KeyError"}, "a.1-0"), ({}, "main-0")])
+def test_a_removed_worker_is_the_first_failure_only_if_it_had_raised(error, first):
+    rig = Rig(role("main", 1, most=0))
+    add(rig, owned=False)
+    send(rig, RemoveRole("a.1", kill=True))
+    rig.exits("a.1-0", **KILLED, error=error)
+    end = end_of(rig.raises("main-0", blames=["a.1-0"]))
+    assert (end["first"]["name"], end["code"]) == (first, 1)
 
 
 def test_a_host_that_offers_fewer_devices_for_a_while_gets_its_own_back():

@@ -11,7 +11,6 @@ import threading
 import traceback
 from typing import NamedTuple
 
-from runtime.base import waits
 from runtime.base.thread_frames import get_handled_errors
 
 _MAX_TEXT_LENGTH = 120
@@ -46,21 +45,21 @@ def record_thread_deaths() -> None:
     threading.excepthook = record_and_print
 
 
-def record_failed_call(method: str, error: BaseException) -> None:
+def record_failed_call(method: str, error: BaseException, calls_served: int) -> None:
     """Remember the error of the call that has just been served, until the next one is."""
     is_ours = type(error).__module__.startswith("runtime.")
     if is_ours and error.__suppress_context__ and error.__context__ is not None:
         error = error.__context__  # It was wrapped for the caller, as an actor's error is.
     _failed_calls.clear()
     phrase = f"has failed in its last call, {method}(), with"
-    _failed_calls[waits.progress.calls_served] = _describe_error(phrase, error)
+    _failed_calls[calls_served] = _describe_error(phrase, error)
 
 
-def find_thread_errors() -> dict[int, ThreadError]:
+def find_thread_errors(calls_served: int) -> dict[int, ThreadError]:
     """Return each thread's error by its `get_ident()`. That of ended work goes to the main one."""
     errors = {}
     main_thread = threading.main_thread().ident or 0
-    if failed_call := _failed_calls.get(waits.progress.calls_served):
+    if failed_call := _failed_calls.get(calls_served):
         errors[main_thread] = failed_call
     if _thread_deaths:
         errors[main_thread] = _thread_deaths[0]

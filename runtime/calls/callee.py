@@ -189,7 +189,9 @@ class Callee:
         if call.method.is_users:
             waits.progress.calls_served += 1
             if isinstance(error, Exception):
-                thread_errors.record_failed_call(call.method.name, error)
+                thread_errors.record_failed_call(
+                    call.method.name, error, waits.progress.calls_served
+                )
         if call.stream is None:
             self._send_answer(call, value, error)
         elif call.state != CLOSED:

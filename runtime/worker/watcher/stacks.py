@@ -13,7 +13,7 @@ from contextlib import suppress
 from types import FrameType
 from typing import Any
 
-from runtime.base import thread_errors, user_code
+from runtime.base import thread_errors, user_code, waits
 from runtime.base.imports import get_imported
 from runtime.base.private_names import PYTHON, Feature
 from runtime.base.program import PACKAGE_FOLDER
@@ -65,7 +65,7 @@ class StackReader:
         threads = threading.enumerate()
         names = {thread.ident: thread.name for thread in threads}
         joined_at_exit = {thread.ident for thread in threads if not thread.daemon}
-        errors = thread_errors.find_thread_errors()
+        errors = thread_errors.find_thread_errors(waits.progress.calls_served)
         stacks = [
             ThreadStack(
                 name=names.get(thread, "a native thread"),

@@ -135,7 +135,7 @@ def test_the_main_stack_names_the_error_of_a_call_until_the_next_is_served(monke
     monkeypatch.setattr(thread_errors, "_failed_calls", {})
     with pytest.raises(KeyError) as raised:
         {}["dtype"]
-    thread_errors.record_failed_call("update", raised.value)
+    thread_errors.record_failed_call("update", raised.value, waits.progress.calls_served)
     expected = "has failed in its last call, update(), with KeyError: dtype, raised at test_stacks"
     assert read_stacks()[0].error.startswith(expected)
 

@@ -22,6 +22,11 @@ from runtime.worker.watcher.stacks import StackReader
 from tests.support.watchers import wait_for
 
 
+@pytest.fixture(autouse=True)
+def forget_the_failed_calls_of_other_tests(monkeypatch) -> None:
+    monkeypatch.setattr(thread_errors, "_failed_calls", {})
+
+
 def read_stacks(*working_threads: int) -> tuple[ThreadStack, ...]:
     return StackReader("", SourceLines(started_at=float("inf"))).read_stacks(working_threads)
 
@@ -132,7 +137,6 @@ def test_the_main_stack_names_the_exception_of_a_dead_thread(monkeypatch) -> Non
 
 
 def test_the_main_stack_names_the_error_of_a_call_until_the_next_is_served(monkeypatch) -> None:
-    monkeypatch.setattr(thread_errors, "_failed_calls", {})
     with pytest.raises(KeyError) as raised:
         {}["dtype"]
     thread_errors.record_failed_call("update", raised.value, waits.progress.calls_served)

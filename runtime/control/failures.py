@@ -38,7 +38,7 @@ EXIT_HEAD_START_S = 0.1
 than the errors that it has caused. Others see a process's connections close before it is gone.
 """
 _SERVER_OUTAGE_S = 30.0
-"""For how many seconds a restarted server's death explains the connection error of a client."""
+"""For how many seconds a server's death explains the connection error of a client."""
 _NATIVE_CRASH_EXIT_CODES = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
 """The exit codes of SIGABRT and SIGPIPE. Native code ends with these when it loses a connection, so
 such a death may be the cause of other deaths or their consequence.
@@ -310,14 +310,20 @@ def find_root_cause(
 
     # A server closes its connections before it exits, so its clients may well fail first.
     if death.kind is DeathKind.FAILED and death.misses_server:
-        # Its restart may have begun already, which is of no use to a client that has given up.
-        outage_began = death.job_time - _SERVER_OUTAGE_S
+        # It may have been restarted already, which is of no use to a client that has given up.
         servers = [other for other in failures if other.role in server_roles]
-        restarted = [other for other in servers if other.job_time >= outage_began]
-        for other in sort_causes_first([*current, *restarted]):
-            if other.role != death.role and not other.is_consequence and not other.misses_server:
-                return other
+        # Any worker may serve by itself. If it had raised before its client, it would be first.
+        servers += [other for other in current if not other.error]
+        for server in sort_causes_first(servers):
+            if _may_explain_broken_connection(server, death) and not server.is_consequence:
+                return server
     return find_suspect(death, known) or death
+
+
+def _may_explain_broken_connection(other: Death, client: Death) -> bool:
+    """Return whether a worker of another role has ended late enough, and is no client itself."""
+    is_recent = other.job_time >= client.job_time - _SERVER_OUTAGE_S
+    return is_recent and other.role != client.role and not other.misses_server
 
 
 def find_suspect(victim: Death, known: Sequence[Death]) -> Death | None:
@@ -329,8 +335,7 @@ def find_suspect(victim: Death, known: Sequence[Death]) -> Death | None:
         suspects = [death for death in suspects if death.role == victim.role]
     elif victim.misses_server:
         with_errors = [death for death in suspects if death.suspicion == Suspicion.HAD_ERROR]
-        others = [death for death in with_errors if death.role != victim.role]
-        suspects = [death for death in others if not death.misses_server]
+        suspects = [death for death in with_errors if _may_explain_broken_connection(death, victim)]
     else:
         return None
     if not suspects:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from runtime.control.failures import Death, Suspicion, find_root_cause
 from tests.unit.control.rig import WELL, Rig, end_of, role
 
 CLOSED = "RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer [::1]:4"
@@ -73,3 +74,17 @@ def test_a_client_is_first_only_if_its_server_was_well(server_end, first) -> Non
     rig = Rig(role("w", 1, most=0), role("s", 1, most=0))
     rig.raises("w-0", "urllib.error.URLError", REFUSED)
     assert end_of(rig.exits("s-0", **server_end))["first"]["name"] == first
+
+
+def test_a_lost_connection_stays_first_before_the_later_error_of_a_role_that_is_no_server() -> None:
+    upload = Death("w-0", "w", 0, code=1, error={"type": "URLError", "message": REFUSED})
+    later = Death("e-0", "e", 0, code=1, job_time=1, error={"type": "KeyError", "message": "x"})
+    assert find_root_cause([upload, later], [upload, later]) == upload
+    assert find_root_cause([upload, later], [upload, later], server_roles=["e"]) == later
+
+
+def test_a_worker_that_left_hours_ago_explains_no_lost_connection() -> None:
+    prepared = Death("p-0", "p", 0, suspicion=Suspicion.HAD_ERROR, **HANDLING)
+    error = {"type": "URLError", "message": REFUSED}
+    upload = Death("w-0", "w", 0, code=1, job_time=9000, error=error)
+    assert find_root_cause([upload], [prepared, upload]) == upload

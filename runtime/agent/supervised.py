@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from runtime.agent.exits import add_abort_message, add_exit_note, is_exiting
+from runtime.agent.exits import add_exit_note, is_exiting
 from runtime.agent.inspected import ServerHealth
 from runtime.control.failures import Death
 from runtime.plan.worker_spec import WorkerSpec
@@ -118,10 +118,7 @@ class SupervisedProcess:
             host_time=host_time,
             ended_early=ended_early,
         )
-        death = add_exit_note(death, self.spec.address)
-        if death.exit_code == 128 + signal.SIGABRT:
-            death = add_abort_message(death, self.capture.list_last_lines())
-        return death
+        return add_exit_note(death, self.spec.address)
 
     def has_ended_after_stop(self, death: Death) -> bool:
         """Return whether the process raised or died only after the stop had reached it."""

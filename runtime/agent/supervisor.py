@@ -31,6 +31,7 @@ import msgspec
 
 from runtime.agent import wrapped_pythons
 from runtime.agent.exits import (
+    add_abort_message,
     add_error_file,
     explain_memory_excess,
     read_wall_clock,
@@ -610,8 +611,12 @@ def _explain_start_error(error: Exception) -> str:
 
 
 async def _add_error_details(seen: _ExitedProcess) -> Death:
-    """Return the death with the contents of the worker's error file, if the worker has failed."""
-    if seen.death.exit_code:
+    """Return the death with the worker's error file and the message of an abort, if it has any."""
+    process, death = seen
+    if death.exit_code:
         with suppress(OSError):
-            return await run_on_disk(add_error_file, seen.death, seen.process.spec.error_file)
-    return seen.death
+            death = await run_on_disk(add_error_file, death, process.spec.error_file)
+    if death.exit_code == 128 + signal.SIGABRT:
+        await process.capture.wait(_PIPE_CLOSE_TIMEOUT_S)  # It may still be in the pipe.
+        death = add_abort_message(death, process.capture.list_last_lines())
+    return death

@@ -17,7 +17,8 @@ UNWATCHED_AFTER_S = 20.0
 """How long a program may prepare before the user is told that it runs no watched Python."""
 UNWATCHED_WARNING = (
     "{name} runs no Python that can be watched so far, so a hang of it would not be noticed. "
-    "That needs Python 3.11 or newer, without -I, -E or -S, and a script that keeps $PYTHONPATH"
+    "That needs Python 3.11 or newer, without -I, -E or -S, and a script that extends "
+    "$PYTHONPATH. If the script has a default or a test for that variable, set it before the launch"
 )
 
 

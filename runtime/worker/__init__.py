@@ -19,6 +19,7 @@ Begin with `main.py`, which follows a worker from its start to its exit code.
     finalization      does what the interpreter does at a normal exit
 
 Behind a shell script or another command, `wrapped.py` gives each Python only a watcher.
+`shell_scripts.py` tells it where that would change what the script does.
 
 A rank that torchrun, srun or mpirun has started becomes a worker in `embedded.py`, with the help of
 `torchrun_env`, `store_rendezvous`, `embedded_plan` and `embedded_agent`.

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 from runtime.base import program
 from runtime.job import Entry
 from runtime.status.watcher_protocol import locate_wrapped_pythons
+from runtime.worker import shell_scripts
 from runtime.worker.exit_note import ExitNote, make_exit_at_caller
 from runtime.worker.watcher.phases import OpenPhases
 from runtime.worker.watcher.thread import import_answer_builder, start_watcher
@@ -38,17 +39,27 @@ def exec_program(spec: WorkerSpec) -> int:
     """Replace this process with the worker's program. Return an exit code if that fails."""
     from runtime.processes import child  # The program's Pythons do not need it.
 
+    command = (spec.entry.target, *spec.entry.args)
+    python_path = os.environ.get("PYTHONPATH", "")
+    scripts = "" if python_path else shell_scripts.read_scripts(command)
+    # The hook's folder would keep `${PYTHONPATH:-src}` from taking its default.
+    if not shell_scripts.tests_for_empty_path(scripts):
+        with suppress(OSError):  # The agent says so if the worker is not watched.
+            os.environ["RUNTIME_WATCHED_SPEC"] = _store_spec(spec)
+            leaves_no_gap = python_path or shell_scripts.avoids_empty_entry(scripts)
+            os.environ["RUNTIME_HOOK_LEAVES_GAP"] = "" if leaves_no_gap else "1"
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (_HOOK_FOLDER, python_path)))
+    return child.exec_program(command)
+
+
+def _store_spec(spec: WorkerSpec) -> str:
+    """Write what the watchers need of `spec` into a new folder for them. Return the file's path."""
     folder = locate_wrapped_pythons(spec)
-    with suppress(OSError):  # The agent says so if the worker is not watched.
-        os.mkdir(folder)
-        with open(f"{folder}/spec", "wb") as file:
-            # The job may hold objects that another Python cannot load, and no watcher reads it.
-            pickle.dump(replace(spec, job=None, actors=(), env={}, security=None), file, protocol=5)  # type: ignore[arg-type]
-        python_path = os.environ.get("PYTHONPATH", "")
-        os.environ["RUNTIME_WATCHED_SPEC"] = file.name
-        os.environ["RUNTIME_HAD_PYTHONPATH"] = "1" if python_path else ""
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (_HOOK_FOLDER, python_path)))
-    return child.exec_program((spec.entry.target, *spec.entry.args))
+    os.mkdir(folder)
+    with open(f"{folder}/spec", "wb") as file:
+        # The job may hold objects that another Python cannot load, and no watcher reads it.
+        pickle.dump(replace(spec, job=None, actors=(), env={}, security=None), file, protocol=5)  # type: ignore[arg-type]
+    return file.name
 
 
 def watch_this_python(spec_file: str) -> None:

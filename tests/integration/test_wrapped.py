@@ -60,7 +60,7 @@ def test_the_program_is_watched_after_a_helper_and_sees_its_own_world(spec, tmp_
     (tmp_path / "runtime.py").write_text("MARK = 'own'")
     source = """\
 import json, os, runtime, sitecustomize
-ours = [name for name in ("RUNTIME_WATCHED_SPEC", "RUNTIME_HAD_PYTHONPATH") if name in os.environ]
+ours = [name for name in ("RUNTIME_WATCHED_SPEC", "RUNTIME_HOOK_LEAVES_GAP") if name in os.environ]
 seen = [os.getpid(), os.environ["PYTHONPATH"], sitecustomize.MARK, runtime.MARK, ours]
 print(json.dumps(seen), flush=True); input()
 """
@@ -74,6 +74,22 @@ print(json.dumps(seen), flush=True); input()
     assert seen == [":own", "own", "own", []]
     assert (python.pid, Path(frame.file).name, frame.line) == (pid, "train.py", 4)
     assert find_watched_python(worker) is worker
+
+
+@pytest.mark.parametrize(
+    ("line", "is_watched"),
+    [("PYTHONPATH=${PYTHONPATH:-src}", False), ("PYTHONPATH=src${PYTHONPATH:+:$PYTHONPATH}", True)],
+)
+def test_a_script_builds_the_same_path_as_without_us(spec, tmp_path, line, is_watched) -> None:
+    (tmp_path / "env.sh").write_text(f"export {line}")
+    source = "import os; print(os.environ['PYTHONPATH'], flush=True); input()"
+    with start(spec, tmp_path, ". ./env.sh; $PY train.py", source) as shell:
+        path = shell.stdout.readline()
+        worker = InspectedWorker(replace(spec, entry=Entry("program", "sh")), shell.pid, 0.0)
+        python = find_watched_python(worker)
+        shell.communicate("\n")
+    assert path == "src\n"
+    assert (python is not worker) == is_watched
 
 
 @pytest.mark.parametrize(

@@ -9,13 +9,13 @@ import sys
 
 _FOLDER = os.path.dirname(os.path.abspath(__file__))
 _SPEC_FILE = os.environ.pop("RUNTIME_WATCHED_SPEC", "")
-_HAD_PYTHON_PATH = os.environ.pop("RUNTIME_HAD_PYTHONPATH", "")
+_LEAVES_GAP = os.environ.pop("RUNTIME_HOOK_LEAVES_GAP", "")
 
 
 def _restore_python_path():
     # type: () -> None
     folders = os.environ.pop("PYTHONPATH", _FOLDER).split(os.pathsep)
-    if _HAD_PYTHON_PATH or folders == [_FOLDER]:
+    if not _LEAVES_GAP or folders == [_FOLDER]:
         folders = [folder for folder in folders if folder != _FOLDER]
         sys.path[:] = [folder for folder in sys.path if folder != _FOLDER]
     else:

@@ -61,9 +61,9 @@ def test_weights_go_by_gloo_with_one_warning_if_nccl_cannot_connect(write, launc
     assert job.err.count("come by gloo from now on") == 1
 
 
-def test_a_hang_behind_a_collective_names_the_late_rank(launch, env):
+def test_a_hang_behind_a_collective_names_the_late_rank_although_it_spins(launch, env):
     options = ["--hang-timeout", "8", "--on-hang", "fail", "--shutdown-timeout", "1"]
-    job = launch("-n", "2", *options, PROGRAMS / "hanging.py", env=env)
+    job = launch("-n", "2", *options, PROGRAMS / "hanging.py", env=env | {"MOCK_CUDA_SPIN": "1"})
     assert job.wait(300) != 0
     assert "waited for  default-1" in job.err, job.describe()
     assert "all_reduce #" in job.err, job.describe()

@@ -1,5 +1,6 @@
-"""A script for torchrun, which reports no steps. Rank 1 hangs in its loader."""
+"""A script for torchrun, which reports no steps. A kernel in rank 1's loader never ends."""
 
+import ctypes
 import os
 import time
 
@@ -8,7 +9,10 @@ import torch.distributed as dist
 
 
 def load_batch(step):
-    time.sleep(1000 if (step, dist.get_rank()) == (30, 1) else 0.1)
+    time.sleep(0.1)
+    if (step, dist.get_rank()) == (30, 1):
+        ctypes.CDLL(None).mock_queue_kernel(None, ctypes.c_double(1000))
+        torch.cuda.synchronize()
 
 
 torch.cuda.set_device(int(os.environ["LOCAL_RANK"]))

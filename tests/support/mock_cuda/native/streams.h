@@ -28,6 +28,10 @@ struct CUstream_st {
   }
 
   void wait_until_done(long count) {
+    // Runtime API, `cudaSetDeviceFlags`: by default a thread spins, unless cores are scarce.
+    const bool spins = mock::read_setting("MOCK_CUDA_SPIN") != 0;
+    while (spins && done_count < count) {
+    }
     std::unique_lock guard(mutex_);
     changed_.wait(guard, [&] { return done_count >= count; });
   }

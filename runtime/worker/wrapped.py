@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from runtime.base import program
 from runtime.job import Entry
+from runtime.processes.jobdir import locate_exit_note
 from runtime.status.watcher_protocol import locate_wrapped_pythons
 from runtime.worker import shell_scripts
 from runtime.worker.exit_note import ExitNote, make_exit_at_caller
@@ -72,6 +73,7 @@ def watch_this_python(spec_file: str) -> None:
         _start_own_watcher(spec)
         # A script probes with `python -c`, and goes on if that fails.
         if sys.argv[0] != "-c":
+            _withhold_earlier_note(spec)
             _note_failures(ExitNote(spec))
     finally:
         _hide_package_unless_importable()
@@ -110,8 +112,29 @@ def _start_own_watcher(spec: WorkerSpec) -> None:
                 os.unlink(path)
 
 
+def _withhold_earlier_note(spec: WorkerSpec) -> None:
+    """Hide the note of an earlier Python while this one runs, and put it back if it ends well.
+
+    The script has gone on after that failure. If this Python is killed, the old error is not the
+    cause. But this one may only clean up, before the script exits with the earlier one's code.
+    """
+    pid = os.getpid()
+    path = locate_exit_note(spec.address)
+    withheld_path = f"{locate_wrapped_pythons(spec)}/{pid}.exit"
+    try:
+        os.rename(path, withheld_path)
+    except FileNotFoundError:
+        return
+
+    @atexit.register
+    def put_back() -> None:
+        if os.getpid() == pid and not os.path.exists(path):
+            with suppress(OSError):
+                os.rename(withheld_path, path)
+
+
 def _note_failures(note: ExitNote) -> None:
-    """Write `note` if the program fails. One that ends well leaves that of an earlier Python."""
+    """Write `note` if the program fails."""
     previous_hook = sys.excepthook
     original_exit = sys.exit
 

@@ -110,3 +110,15 @@ def test_no_finally_hides_the_first_error(spec, tmp_path, clean_up, cause) -> No
     assert cause in box
     assert 'train.py", line 3' in box
     assert not death.is_consequence
+
+
+@pytest.mark.parametrize(
+    ("source", "is_cause"), [("pass", True), ("import os; os.kill(os.getpid(), 9)", False)]
+)
+def test_an_earlier_error_is_not_the_cause_of_a_kill(spec, tmp_path, source, is_cause) -> None:
+    (tmp_path / "earlier.py").write_text("{}['label']")
+    with start(spec, tmp_path, "$PY earlier.py; $PY train.py && exit 1", source) as shell:
+        code = shell.wait()
+    death = add_exit_note(Death("w-0", "w", 0, pid=7, code=code), spec.address)
+    box = format_failure_box(Outcome(code, "failed", failures=(death,)))
+    assert ("KeyError" in box) == is_cause

@@ -57,6 +57,8 @@ _MAX_LOOKING_S = 3.5
 """No further look begins after this time. Each look waits for the hosts that do not answer."""
 
 _MASTER_TIMEOUT_S = 2.0
+_OLD_VERDICT_S = 10.0
+"""Looks at a standstill get rarer. From this age on, a verdict says how old its times are."""
 _VERDICT_TIMEOUT_S = 7.5
 """How long the master's agent may take for a verdict that a command has asked for."""
 
@@ -117,6 +119,7 @@ class HangMonitor(aio.Service):
         self._job = RoleStates(is_running=False, roles={}, timeout_in_s=None)
         self._standstill: Standstill | None = None
         self._standing_verdict: Verdict | None = None
+        self._judged_at = 0.0
         self._activities: Sequence[WorkerActivity] = ()
         """The activity of all workers at the last check."""
         self._killed_processes: set[tuple[str, int]] = set()
@@ -146,6 +149,9 @@ class HangMonitor(aio.Service):
         verdict = self._standing_verdict
         if verdict is None:
             verdict = mention_pause(_NOTHING_STANDS_STILL, self._activities, self._job.roles)
+        elif self._clock() - self._judged_at >= _OLD_VERDICT_S:
+            age = format_duration(self._clock() - self._judged_at)
+            verdict = replace(verdict, summary=f"{verdict.summary}, as seen {age} ago")
         return self._complete(verdict)
 
     async def judge_now(self) -> Verdict:
@@ -325,6 +331,7 @@ class HangMonitor(aio.Service):
         if not self._standstill.has_shown_anything:
             return
         self._standing_verdict = None if verdict.verdict == "none" else verdict
+        self._judged_at = self._clock()
 
         is_certain = verdict.verdict in DEADLOCK_KINDS
         is_over_limit = stalls[0].announcement == "box" and verdict.verdict != "none"

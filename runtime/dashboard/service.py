@@ -45,6 +45,7 @@ class Dashboard:
         self._reader = JobReader(job)
         self._logins = LoginPool()
         self._page_read_at = -math.inf
+        self._is_end_shown = False
         self._outcome_read = threading.Event()
         self._server = PageServer(port, token, self._fetch_document)
         self._loop_thread = LoopThread(self._keep_logins(), "runtime-dashboard")
@@ -89,12 +90,14 @@ class Dashboard:
             case "/overview.json":
                 snapshot = await reader.snapshot.read()
                 self._page_read_at = time.monotonic()
-                if snapshot.value is not None and snapshot.value.has_ended:
-                    self._outcome_read.set()
+                self._is_end_shown = snapshot.value is not None and snapshot.value.has_ended
                 answered_at = datetime.now(UTC).timestamp() - snapshot.age_s
                 return encode_answer(snapshot, lambda value: build_overview(value, answered_at))
             case "/events.json":
-                return encode_answer(await reader.events.read(), history.build_events)
+                events = await reader.events.read()
+                if self._is_end_shown:  # A page that has learned of the end asks for these last.
+                    self._outcome_read.set()
+                return encode_answer(events, history.build_events)
             case "/curves.json":
                 return encode_answer(await reader.curves.read(), history.build_charts)
             case "/stack.json":

@@ -157,8 +157,9 @@ def test_a_hung_job_is_explained_and_can_still_be_read_after_its_end(
     assert job.wait() == 3, job.describe()
     job.assert_nothing_left()
     browser.wait_for_text("#verdict h2", "Failed")
-    browser.wait_for_text("#stale", "The dashboard's server does not answer")
-    assert browser.read("#stale")[0].startswith("This is the state of ")
+    browser.wait_for_text("#events", "has failed")
+    browser.wait_for_text("#freshness", "The dashboard's server does not answer")
+    assert browser.read("#stale", "hidden") == [True]
     browser.open("about:blank")
     browser.list_errors()
 

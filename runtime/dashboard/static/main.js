@@ -17,15 +17,27 @@ const STALE_AFTER_S = 30;
 /** When the job has given the overview that is shown, in milliseconds since the epoch. */
 let answeredAt = null;
 let overviewProblem = "";
+let lastOverview = null;
 
 async function refreshOverview() {
   const answer = await fetchDocument("overview.json");
   overviewProblem = answer.problem;
+  const hadEnded = hasEnded();
   if (answer.data !== null) {
     answeredAt = Date.now() - answer.age_s * 1000;
+    lastOverview = answer.data;
     renderOverview(answer.data);
   }
   renderFreshness();
+  if (hasEnded() && !hadEnded) {
+    // A launcher's server ends as soon as it has sent the last events.
+    await refreshPart("curves", renderCurves);
+    await refreshPart("events", renderEvents);
+  }
+}
+
+function hasEnded() {
+  return lastOverview !== null && lastOverview.job.has_ended;
 }
 
 function renderOverview(overview) {
@@ -41,7 +53,7 @@ function renderHeader({ job, workers, headline }) {
   const hosts = new Set(workers.map((worker) => worker.host));
   let stage = job.was_stopped ? "stopped" : job.stage;
   if (job.stage_age_s !== null) {
-    const duration = formatDuration(job.stage_age_s);
+    const duration = formatDuration(job.stage_age_s + (Date.now() - answeredAt) / 1000);
     stage += job.has_ended ? ` ${duration} ago` : ` for ${duration}`;
   }
   const facts = [
@@ -60,6 +72,14 @@ function renderHeader({ job, workers, headline }) {
 function renderFreshness() {
   if (answeredAt === null) {
     setTextOrHide(byId("stale"), overviewProblem);
+    return;
+  }
+  if (hasEnded()) {
+    // An outcome does not go stale, although the launcher's server ends with the job.
+    renderHeader(lastOverview);
+    setText(byId("freshness"), overviewProblem || "up to date");
+    setTextOrHide(byId("stale"), "");
+    byId("page").classList.remove("is-stale");
     return;
   }
   const ageSeconds = (Date.now() - answeredAt) / 1000;

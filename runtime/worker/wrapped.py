@@ -21,7 +21,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 from runtime.base import program
 from runtime.job import Entry
+from runtime.processes.jobdir import locate_exit_note
 from runtime.status.watcher_protocol import locate_wrapped_pythons
+from runtime.worker import shell_scripts
 from runtime.worker.exit_note import ExitNote, make_exit_at_caller
 from runtime.worker.watcher.phases import OpenPhases
 from runtime.worker.watcher.thread import import_answer_builder, start_watcher
@@ -38,17 +40,27 @@ def exec_program(spec: WorkerSpec) -> int:
     """Replace this process with the worker's program. Return an exit code if that fails."""
     from runtime.processes import child  # The program's Pythons do not need it.
 
+    command = (spec.entry.target, *spec.entry.args)
+    python_path = os.environ.get("PYTHONPATH", "")
+    scripts = "" if python_path else shell_scripts.read_scripts(command)
+    # The hook's folder would keep `${PYTHONPATH:-src}` from taking its default.
+    if not shell_scripts.tests_for_empty_path(scripts):
+        with suppress(OSError):  # The agent says so if the worker is not watched.
+            os.environ["RUNTIME_WATCHED_SPEC"] = _store_spec(spec)
+            leaves_no_gap = python_path or shell_scripts.avoids_empty_entry(scripts)
+            os.environ["RUNTIME_HOOK_LEAVES_GAP"] = "" if leaves_no_gap else "1"
+            os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (_HOOK_FOLDER, python_path)))
+    return child.exec_program(command)
+
+
+def _store_spec(spec: WorkerSpec) -> str:
+    """Write what the watchers need of `spec` into a new folder for them. Return the file's path."""
     folder = locate_wrapped_pythons(spec)
-    with suppress(OSError):  # The agent says so if the worker is not watched.
-        os.mkdir(folder)
-        with open(f"{folder}/spec", "wb") as file:
-            # The job may hold objects that another Python cannot load, and no watcher reads it.
-            pickle.dump(replace(spec, job=None, actors=(), env={}, security=None), file, protocol=5)  # type: ignore[arg-type]
-        python_path = os.environ.get("PYTHONPATH", "")
-        os.environ["RUNTIME_WATCHED_SPEC"] = file.name
-        os.environ["RUNTIME_HAD_PYTHONPATH"] = "1" if python_path else ""
-        os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, (_HOOK_FOLDER, python_path)))
-    return child.exec_program((spec.entry.target, *spec.entry.args))
+    os.mkdir(folder)
+    with open(f"{folder}/spec", "wb") as file:
+        # The job may hold objects that another Python cannot load, and no watcher reads it.
+        pickle.dump(replace(spec, job=None, actors=(), env={}, security=None), file, protocol=5)  # type: ignore[arg-type]
+    return file.name
 
 
 def watch_this_python(spec_file: str) -> None:
@@ -61,6 +73,7 @@ def watch_this_python(spec_file: str) -> None:
         _start_own_watcher(spec)
         # A script probes with `python -c`, and goes on if that fails.
         if sys.argv[0] != "-c":
+            _withhold_earlier_note(spec)
             _note_failures(ExitNote(spec))
     finally:
         _hide_package_unless_importable()
@@ -99,8 +112,29 @@ def _start_own_watcher(spec: WorkerSpec) -> None:
                 os.unlink(path)
 
 
+def _withhold_earlier_note(spec: WorkerSpec) -> None:
+    """Hide the note of an earlier Python while this one runs, and put it back if it ends well.
+
+    The script has gone on after that failure. If this Python is killed, the old error is not the
+    cause. But this one may only clean up, before the script exits with the earlier one's code.
+    """
+    pid = os.getpid()
+    path = locate_exit_note(spec.address)
+    withheld_path = f"{locate_wrapped_pythons(spec)}/{pid}.exit"
+    try:
+        os.rename(path, withheld_path)
+    except FileNotFoundError:
+        return
+
+    @atexit.register
+    def put_back() -> None:
+        if os.getpid() == pid and not os.path.exists(path):
+            with suppress(OSError):
+                os.rename(withheld_path, path)
+
+
 def _note_failures(note: ExitNote) -> None:
-    """Write `note` if the program fails. One that ends well leaves that of an earlier Python."""
+    """Write `note` if the program fails."""
     previous_hook = sys.excepthook
     original_exit = sys.exit
 

@@ -433,9 +433,11 @@ class Supervisor(aio.Service):
     async def _warn_if_unwatched(self, process: SupervisedProcess) -> None:
         await asyncio.sleep(wrapped_pythons.UNWATCHED_AFTER_S)
         worker = InspectedWorker(process.spec, process.exit_watcher.pid, process.started_at)
-        is_running = process.exit_watcher.exit is None and not process.dismissed
-        if is_running and wrapped_pythons.find_watched_python(worker) is worker:
-            self._warn_user(wrapped_pythons.UNWATCHED_WARNING.format(name=process.spec.info.name))
+        if process.exit_watcher.exit is not None or process.dismissed:
+            return
+        warning = wrapped_pythons.explain_unwatched(worker)
+        if warning:
+            self._warn_user(warning)
 
     def _warn_user(self, text: str) -> None:
         self._send_event(MessageEvent(text))

@@ -157,6 +157,14 @@ def read_command_line(pid: int) -> bytes:
         return b""
 
 
+def read_start_variable(pid: int, name: str) -> str | None:
+    """Return the value with which a process has got a variable, or None if that is not known."""
+    for assignment in _read_text(f"/proc/{pid}/environ").split("\0"):
+        if assignment.startswith(f"{name}="):
+            return assignment.partition("=")[2]
+    return None
+
+
 def is_resource_tracker(pid: int) -> bool:
     """Return whether a process is the resource tracker of `multiprocessing`.
 

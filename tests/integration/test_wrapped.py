@@ -15,7 +15,7 @@ import pytest
 
 from runtime.agent.exits import add_exit_note
 from runtime.agent.inspected import InspectedWorker
-from runtime.agent.wrapped_pythons import find_watched_python
+from runtime.agent.wrapped_pythons import explain_unwatched, find_watched_python
 from runtime.base.pythons import ROOT
 from runtime.control.failures import Death
 from runtime.job import Entry
@@ -122,3 +122,21 @@ def test_an_earlier_error_is_not_the_cause_of_a_kill(spec, tmp_path, source, is_
     death = add_exit_note(Death("w-0", "w", 0, pid=7, code=code), spec.address)
     box = format_failure_box(Outcome(code, "failed", failures=(death,)))
     assert ("KeyError" in box) == is_cause
+
+
+@pytest.mark.parametrize(
+    ("script", "words"),
+    [
+        ("$PY train.py", ""),
+        ("$PY -I train.py", "runs no Python that can be watched"),
+        ("TORCHELASTIC_RUN_ID=other $PY train.py; true", "through torch's torchrun"),
+    ],
+)
+def test_a_program_that_cannot_be_watched_is_explained(spec, tmp_path, script, words) -> None:
+    spec = replace(spec, entry=Entry("program", "sh"), env={})
+    with start(spec, tmp_path, script, "print(flush=True); input()") as process:
+        process.stdout.readline()
+        warning = explain_unwatched(InspectedWorker(spec, process.pid, 0.0))
+        process.communicate("\n")
+    assert words in warning
+    assert bool(warning) == bool(words)

@@ -96,7 +96,7 @@ def explain_death(job: JobState, actor: Actor, death: Death) -> Death:
             return replace(death, hung_at=hung.place, step=hung.step)
 
     # NCCL's watchdog aborts the process at a timeout, and everything else raises.
-    has_given_up = bool(death.error) or death.signal == signal.SIGABRT
+    has_given_up = bool(death.exception) or death.signal == signal.SIGABRT
     if not has_given_up or actor.name not in hang.waiting:
         return death
     incarnation, step = hang.waiting[actor.name]

@@ -35,12 +35,15 @@ def test_the_third_hang_in_one_line_at_one_step_is_final() -> None:
     assert end_of(changes)["reason"] == reason
 
 
-@pytest.mark.parametrize("is_aborted", [False, True], ids=["raises", "is aborted by NCCL"])
-def test_the_rank_that_gives_up_waiting_is_a_victim(is_aborted) -> None:
+@pytest.mark.parametrize("way", ["raises", "exits in its except", "is aborted by NCCL"])
+def test_the_rank_that_gives_up_waiting_is_a_victim(way) -> None:
+    is_aborted = way == "is aborted by NCCL"
     rig = Rig(role("w", 2, most=0))
     report_hang(rig)
     if is_aborted:
         rig.exits("w-0", code=0, signal=6, cause="SIGABRT")
+    elif way == "exits in its except":
+        rig.exits("w-0", code=1, signal=0, exit_trace={"type": "TimeoutError", "message": ""})
     else:
         rig.raises("w-0", "RuntimeError", "Timed out", step=5)
     end = end_of(rig.exits("w-1", **STOPPED))

@@ -65,10 +65,15 @@ def make_room_for_table(data: bytes) -> memoryview:
     return memoryview(bytearray(data.ljust(compute_stored_size(len(data)))))
 
 
+def strip_table(stored: memoryview) -> memoryview:
+    """Return the data of a stored blob, without copying it."""
+    return stored[: _compute_data_size(len(stored))]
+
+
 def seal(stored: memoryview) -> str:
     """Write the digest of each block behind a blob's data, and return the blob's id."""
-    size = _compute_data_size(len(stored))
-    data = stored[:size]
+    data = strip_table(stored)
+    size = len(data)
     checksum = CHECKSUMS[FORMAT]
     blocks = (data[start : start + BLOCK_BYTES] for start in range(0, size, BLOCK_BYTES))
     stored[size:] = b"".join(map(checksum, blocks))

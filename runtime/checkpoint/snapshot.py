@@ -34,7 +34,6 @@ from runtime.base.tensor_names import name_dtype
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.blobs import compute_stored_size
 from runtime.checkpoint.index import INDEX, LOCATED, Path, format_path
-from runtime.checkpoint.summaries import summarize_index
 from runtime.checkpoint.tensors import list_parts, shard_of
 from runtime.errors import MisuseError
 
@@ -119,8 +118,7 @@ class Snapshot:
         self._record_optimizer_parameter_names()
         if not prefix:
             index = json.dumps(self.tree, separators=(",", ":")).encode()
-            for name, text in {**summarize_index(self.tree), INDEX: index}.items():
-                self._assign_blob_offset(name, np.frombuffer(text, np.uint8))
+            self._assign_blob_offset(INDEX, np.frombuffer(index, np.uint8))
 
         # Now that their sizes are known, lay the blobs out one after the other.
         self.blobs: dict[str, tuple[int, int]] = {}

@@ -1,8 +1,8 @@
 """Summarize which ranks hold which chunks, so that nobody has to read the indexes of all ranks.
 
-A model has many tensors, but cuts them in few ways. So each rank sorts its tensors into *groups*
-of one geometry, and saves two more blobs: `GEOMETRIES` describes each group, and `NAMES` lists
-their paths. The first is small, and the second is equal on the ranks that have the same tensors.
+A model has many tensors, but cuts them in few ways. So each rank's writer sorts its tensors into
+*groups* of one geometry, and saves two more blobs: `GEOMETRIES` describes each group, and `NAMES`
+lists their paths. The first is small, and the second is equal on ranks with the same tensors.
 The commit merges these into the step's *summary*, which grows with ranks × groups + tensors.
 
 All of this follows from the indexes, which is how an older step gets its summary. The formats are

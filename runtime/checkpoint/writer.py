@@ -28,10 +28,11 @@ from runtime.agent.save_messages import (
 )
 from runtime.base.messages import AnswerT, find_answer_type
 from runtime.checkpoint import manifests
-from runtime.checkpoint.blobs import seal
+from runtime.checkpoint.blobs import make_room_for_table, seal, strip_table
+from runtime.checkpoint.index import INDEX
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.role_folders import open_role_folder
-from runtime.checkpoint.summaries import GEOMETRIES, NAMES
+from runtime.checkpoint.summaries import summarize_index
 from runtime.control.commits.messages import (
     BeginSave,
     GetSaveOutcome,
@@ -97,6 +98,15 @@ def _write_save(order: SaveOrder, memory_fd: int, parent: _ParentConnection) -> 
     os.close(memory_fd)
     ask = parent.ask if order.has_agent else _LocalCommits(order.begin).ask
     return PartWriter(order, memory, ask, open_store(order.address)).run(parent.send)
+
+
+def make_summary_blobs(stored_index: memoryview) -> dict[str, memoryview]:
+    """Return the blobs that summarize a rank's index, by their names and ready for `seal`.
+
+    The writer makes them, since the trainer would stand still meanwhile.
+    """
+    tree = json.loads(bytes(strip_table(stored_index)))
+    return {name: make_room_for_table(data) for name, data in summarize_index(tree).items()}
 
 
 class _ParentConnection:
@@ -236,15 +246,20 @@ class PartWriter:
 
         Return the bytes of each blob by its id.
         """
+        stored_by_name = {
+            name: self._memory[offset : offset + size]
+            for name, (offset, size) in self._order.blobs.items()
+        }
+        # The index of a single rank says it all.
+        if self._order.begin.world > 1:
+            stored_by_name |= make_summary_blobs(stored_by_name[INDEX])
+
         bytes_by_id = {}
         offers = {}
-        for name, (offset, size) in self._order.blobs.items():
-            if name in (GEOMETRIES, NAMES) and self._order.begin.world == 1:
-                continue  # The index of a single rank says it all.
-            stored = self._memory[offset : offset + size]
+        for name, stored in stored_by_name.items():
             blob_id = seal(stored)
             bytes_by_id[blob_id] = stored
-            offers[name] = OfferedBlob(blob_id, size)
+            offers[name] = OfferedBlob(blob_id, len(stored))
         self._ask_commits(OfferBlobs(self._token, self._rank, offers, self._order.metadata))
         return bytes_by_id
 

@@ -22,6 +22,7 @@ from runtime.checkpoint.layout import name_manifest
 from runtime.checkpoint.reading import read_whole
 from runtime.checkpoint.restoring import StateRestorer
 from runtime.checkpoint.saved import SavedStep
+from runtime.checkpoint.snapshot import Snapshot
 from runtime.storage.folder import FolderStore
 from tests.unit.checkpoint.test_writer import save
 
@@ -360,3 +361,7 @@ def test_a_restore_in_the_same_layout_reads_one_index_and_no_summary(tmp_path, w
     work.clear()
     restore(tmp_path, 3, 8, {("w",): make_rows(3, 8)})
     assert list(work) == [manifests.read(FolderStore(tmp_path), 1)["ranks"][3][INDEX]]
+
+
+def test_the_trainer_leaves_the_summary_to_the_writer():
+    assert Snapshot({"w": make_rows(0, 2)}).blobs.keys() == {"'w' shards 0", INDEX}

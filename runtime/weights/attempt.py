@@ -339,7 +339,7 @@ class UpdateAttempt:
 
         if group is not None:
             # If memory is short, this fails before any source waits in NCCL for its first message.
-            lanes = GroupLanes(group_peers, group, self._waiter, self._resume_lane)
+            lanes = GroupLanes(group_peers, group, self._waiter, self._resume_lanes)
             transfer.post_first_rounds(lanes)
             for peer in group_peers.values():
                 sending = self._pins.ask(peer, SendLanes(self._order.attempt, group.spec))
@@ -351,8 +351,15 @@ class UpdateAttempt:
             destination.wait_for_gpus()
         return transfer.checksums
 
-    def _resume_lane(self, peer: str) -> None:
-        self._waiter.fail_on_error(self._pins.ask(peer, ResumeLane(self._order.attempt)), peer)
+    def _resume_lanes(self, peers: list[str], number: int) -> None:
+        """Wait until the sources `peers` send round `number`, which slower ranks may put off."""
+        request = ResumeLane(self._order.attempt, number)
+        while peers:
+            requests = {peer: self._pins.ask(peer, request) for peer in peers}
+            answers = self._waiter.wait_for_answers(requests)
+            peers = [peer for peer, has_resumed in answers.items() if not has_resumed]
+            # A source refuses if the rank that it waits for has stalled.
+            self._note_progress()
 
     def _note_progress(self) -> None:
         """Keep the hang monitor, the sources and the master from taking this rank for stalled."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
+import math
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
@@ -33,12 +34,16 @@ class LaneSender:
         """Gives, when the transfer has ended, why it has failed, or "" if it has not."""
         self.reading_ended: SafeFuture[None] = SafeFuture()
         """Is done when nothing more will be packed from the source's tensors."""
+        self.awaited_receiver: str | None = None
+        """The receiver that has yet to reach the end of its pause, while that holds up a round."""
         self._group = group
         self._encoded_lanes = lanes
         self._on_progress = on_progress
         self._served_receivers: set[str] = set()
         """The receivers whose last bucket has been handed to the group."""
-        self._resumptions = {receiver: SimpleQueue[None]() for receiver in lanes}
+        self._resumptions = {receiver: SimpleQueue[float]() for receiver in lanes}
+        """The rounds that each receiver has asked for."""
+        self._pause_ends: dict[int, SafeFuture[None]] = {}
 
     def start(self, tensors: LocalTensors) -> None:
         """Begin to send from `tensors`."""
@@ -47,16 +52,17 @@ class LaneSender:
         except RuntimeError as error:
             self._fail(error)
 
-    def resume(self, receiver: str) -> None:
-        """End the next pause in the lane of `receiver`."""
-        self._resumptions[receiver].put(None)
+    def resume(self, receiver: str, number: int) -> SafeFuture[None]:
+        """Note that `receiver` is ready for round `number`. The future tells when all are."""
+        self._resumptions[receiver].put(number)
+        return self._provide_pause_end(number)
 
     def stop_if_unserved(self, receiver: str, reason: str) -> None:
         """Stop the whole transfer if `receiver`, which has left it, is still to get buckets."""
         if receiver not in self._served_receivers:
             self._group.close(reason)
-            for other in self.receivers:
-                self.resume(other)
+            for resumptions in self._resumptions.values():
+                resumptions.put(math.inf)
 
     def _run(self, tensors: LocalTensors) -> None:
         try:
@@ -87,10 +93,10 @@ class LaneSender:
         while upcoming:
             number = min(due for due, _ in upcoming.values())
             buckets = {peer: bucket for peer, (due, bucket) in upcoming.items() if due == number}
-            for peer in buckets:
-                if follows_pause(number, last_rounds.get(peer)):
-                    self._wait_for_resumption(peer)
-                last_rounds[peer] = number
+            paused = [peer for peer in buckets if follows_pause(number, last_rounds.get(peer))]
+            if paused:
+                self._end_pause(paused, number)
+            last_rounds.update(dict.fromkeys(buckets, number))
             # The buffers of a round are free again when it has been sent.
             if len(under_way) == ROUNDS_UNDER_WAY:
                 self._wait_for_round(under_way.popleft())
@@ -112,11 +118,21 @@ class LaneSender:
         while under_way:
             self._wait_for_round(under_way.popleft())
 
-    def _wait_for_resumption(self, receiver: str) -> None:
-        # This needs no time limit, since the end of the receiver's pin ends it too.
-        self._resumptions[receiver].get()
-        if not self._group.is_open:
-            raise RuntimeError("its side group was closed")
+    def _end_pause(self, receivers: list[str], number: int) -> None:
+        """Wait until all `receivers` are ready for round `number`, and let them know."""
+        for receiver in receivers:
+            self.awaited_receiver = receiver
+            # This needs no time limit, since the end of the receiver's pin ends it too.
+            while self._resumptions[receiver].get() < number:
+                pass  # It has repeated its request for an earlier round.
+            if not self._group.is_open:
+                raise RuntimeError("its side group was closed")
+        self.awaited_receiver = None
+        self._provide_pause_end(number).settle()
+
+    def _provide_pause_end(self, number: int) -> SafeFuture[None]:
+        # Two threads call this, and `setdefault` gives both the same future.
+        return self._pause_ends.setdefault(number, SafeFuture())
 
     def _wait_for_round(self, sent: SafeFuture[None]) -> None:
         sent.result()

@@ -85,10 +85,15 @@ class SendLanes(Request[None], tag="send"):
     group: SideGroupSpec
 
 
-class ResumeLane(Request[None], tag="resume"):
-    """Says that the receiver has reached the end of the next pause in its lane."""
+class ResumeLane(Request[bool], tag="resume"):
+    """Says that the receiver has reached the pause that its lane has before round `number`.
+
+    The answer is True once all receivers of that round have, so that the source sends it. False
+    says that a slower receiver is still on its way, and that the request is to be repeated.
+    """
 
     attempt: int
+    number: int
 
 
 class GetChecksums(Request[list[int]], tag="checksums"):

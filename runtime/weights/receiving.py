@@ -39,7 +39,8 @@ class _PostedRound(NamedTuple):
 class GroupLanes:
     """The buckets that reach this rank through a side group, from the sources `peer_by_source`.
 
-    `resume_lane` is called with the peer of a source whose pause ends.
+    `resume_lanes` is called with the peers whose lanes pause before a round, and its number. It
+    returns when those sources are about to send.
     """
 
     def __init__(
@@ -47,12 +48,12 @@ class GroupLanes:
         peer_by_source: Mapping[int, str],
         group: SideGroup,
         waiter: AttemptWaiter,
-        resume_lane: Callable[[str], None],
+        resume_lanes: Callable[[list[str], int], None],
     ) -> None:
         self._peer_by_source = peer_by_source
         self._group = group
         self._waiter = waiter
-        self._resume_lane = resume_lane
+        self._resume_lanes = resume_lanes
         self._posted_rounds: dict[int, _PostedRound] = {}
         self._last_rounds: dict[str, int] = {}
         self._heard_peers: set[str] = set()
@@ -91,12 +92,13 @@ class GroupLanes:
                 start += align_size(sum(sizes))
 
         receives = {self._peer_by_source[source]: data for source, data in messages.items()}
+        paused = [peer for peer in receives if follows_pause(number, self._last_rounds.get(peer))]
+        if paused:
+            # This comes first, since the group's time limit runs as soon as a round is posted.
+            self._resume_lanes(paused, number)
+        self._last_rounds.update(dict.fromkeys(receives, number))
         finished = self._group.exchange([], receives.items())
         self._posted_rounds[number] = _PostedRound(finished, list(receives), buckets)
-        for peer in receives:
-            if follows_pause(number, self._last_rounds.get(peer)):
-                self._resume_lane(peer)
-            self._last_rounds[peer] = number
 
     def finish_round(self, number: int) -> _BufferedBuckets:
         """Wait for the buckets of a round, and return those that are still to be unpacked."""

@@ -64,6 +64,8 @@ T = TypeVar("T")
 
 _MAX_NAME_LENGTH = 200
 _STOP_POLL_INTERVAL_S = 0.05
+_LONGEST_SILENCE_S = 1.0
+"""How long a receiver that waits for a slower one goes without an answer."""
 
 _SourceRequest = (
     GetOffer | Pin | RenewPin | GetSamples | SendLanes | ResumeLane | GetChecksums | Unpin
@@ -279,10 +281,13 @@ class SourceServer:
 
     def _break_stalled_pins(self) -> None:
         for receiver in self._pins.list_stalled(time.monotonic()):
-            seconds = self._pins.get_request(receiver).stall_timeout_s
-            reason = f"{get_actor_name(receiver)} has made no progress for {seconds:g} s"
+            reason = self._describe_stall(receiver)
             logger.warning("a transfer of the weights %r is given up: %s", self._name, reason)
             self._drop_receiver(receiver, reason)
+
+    def _describe_stall(self, receiver: str) -> str:
+        seconds = self._pins.get_request(receiver).stall_timeout_s
+        return f"{get_actor_name(receiver)} has made no progress for {seconds:g} s"
 
     def _stop_serving(self, reason: str) -> None:
         """Break all pins at once, and let go of the tensors."""
@@ -334,8 +339,7 @@ class SourceServer:
             case SendLanes():
                 await self._send_lanes(receiver, request)
             case ResumeLane():
-                self._get_pinned_tensors(receiver, request.attempt)
-                self._transfers[receiver].resume(receiver)
+                answer = await self._resume_lane(receiver, request)
             case GetChecksums():
                 answer = await self._compute_checksums(receiver, request)
             case Unpin():
@@ -425,6 +429,22 @@ class SourceServer:
             lambda _: self._run_on_loop(self._reading_transfers.discard, transfer)
         )
         transfer.start(tensors)
+
+    async def _resume_lane(self, receiver: str, request: ResumeLane) -> bool:
+        """Return whether a receiver's pause has ended. Refuse if a stalled one prolongs it."""
+        self._get_pinned_tensors(receiver, request.attempt)
+        transfer = self._transfers[receiver]
+        pause_end = transfer.resume(receiver, request.number)
+        stall_timeout_s = self._pins.get_request(receiver).stall_timeout_s
+        silence_s = min(_LONGEST_SILENCE_S, stall_timeout_s / 4)
+        await wait_at_most(silence_s, _wait_without_cancelling(pause_end))
+        if pause_end.done():
+            return True
+
+        awaited = transfer.awaited_receiver
+        if awaited is not None and awaited in self._pins.list_stalled(time.monotonic()):
+            raise self._build_refusal(self._describe_stall(awaited))
+        return False
 
     async def _compute_checksums(self, receiver: str, request: GetChecksums) -> list[int]:
         tensors = self._get_pinned_tensors(receiver, request.attempt)

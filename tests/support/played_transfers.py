@@ -52,10 +52,7 @@ class PlayedWire:
         self.device = device
         self.sizes = []
         """The bytes of each message that has moved."""
-        self.early_senders = set()
-        """The sources whose first message came before its receiver had posted it."""
         self._lock = threading.Lock()
-        self._used_links = set()
         self._posted = defaultdict(lambda: (deque(), deque()))
 
     def post(self, messages):
@@ -66,13 +63,15 @@ class PlayedWire:
             for link, end, tensor in messages:
                 assert tensor.device == self.device
                 assert tensor.is_contiguous()
-                if link not in self._used_links and end == 0:
-                    self.early_senders.add(link[0])
-                self._used_links.add(link)
                 self._posted[link][end].append((tensor, open_links, finished))
                 if all(self._posted[link]):
                     self._move(link)
         return finished
+
+    def count_unmatched(self, source, receiver, end):
+        """Count the messages of a link that only one end has posted, which is 0 for the source."""
+        with self._lock:
+            return len(self._posted[source, receiver][end])
 
     def _move(self, link):
         ends = [queue.popleft() for queue in self._posted[link]]
@@ -131,8 +130,13 @@ def play_transfer(senders, plans, destinations, mapped=(), device=CPU):
         )
         peers = {source: f"trainer-{source}" for source in plan.lanes if source not in mapped}
         group = PlayedGroup(wire, name)
-        lanes = GroupLanes(peers, group, group, lambda peer: lane_senders[peer].resume(name))
-        transfer.post_first_rounds(lanes)
+
+        def resume_lanes(paused, number):
+            assert not any(wire.count_unmatched(peer, name, end=1) for peer in paused)
+            for pause_end in [lane_senders[peer].resume(name, number) for peer in paused]:
+                pause_end.result(WAIT_S)
+
+        transfer.post_first_rounds(GroupLanes(peers, group, group, resume_lanes))
         transfer.run()
         for source, lane in plan.lanes.items():
             expected = checksum_lane(senders[source], encode_lane(lane), do_nothing)

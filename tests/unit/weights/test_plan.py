@@ -220,11 +220,32 @@ def stages(monkeypatch):
     return senders, plan_for([sender.layout for sender in senders], None)
 
 
-def test_a_source_sends_nothing_until_its_batch_is_due(stages):
+def test_a_source_sends_nothing_in_the_batches_of_others(stages):
     senders, plan = stages
     wire = play_transfer(senders, [plan], [LoaderDestination(len, plan.batches, CPU)])
     assert wire.sizes == [64] * 12
-    assert wire.early_senders <= {"trainer-0"}
+
+
+def test_a_pause_lasts_until_the_slowest_receiver_is_ready(stages):
+    senders, plan = stages
+    wire = PlayedWire()
+    lanes = dict.fromkeys(["engine-0", "engine-1"], encode_lane(plan.lanes[2]))
+    transfer = LaneSender(PlayedGroup(wire, "trainer-2"), lanes, do_nothing)
+    pause_end = transfer.resume("engine-0", 8)
+    transfer.resume("engine-1", 4)  # This stands for a repeated request of an earlier pause.
+    transfer.start(senders[2])
+    while transfer.awaited_receiver != "engine-1":
+        assert not pause_end.done()
+    assert not wire.count_unmatched("trainer-2", "engine-0", end=0)
+
+    assert transfer.resume("engine-1", 8) is pause_end
+    pause_end.result(WAIT_S)
+    for _ in range(4):
+        for receiver in lanes:
+            received = torch.empty(64, dtype=torch.uint8)
+            last_round = PlayedGroup(wire, receiver).exchange([], [("trainer-2", received)])
+        last_round.result(WAIT_S)
+    assert transfer.failure.result(WAIT_S) == ""
 
 
 def test_a_pause_ends_when_a_receiver_leaves(stages):

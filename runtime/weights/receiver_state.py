@@ -122,8 +122,8 @@ class ReceiverState:
         self.backend_name = group.backend_name
         if group.backend_name != "NCCL":
             return
-        # NCCL connects two members only at their first message.
-        if group.has_finished_round:
+        # NCCL connects two members only at their first message, which may come in a late round.
+        if group.has_reached_members:
             self._failed_connects = 0
             return
         if any(member.peer in self._cause_by_ended_peer for member in group.spec.members):

@@ -121,7 +121,6 @@ class SideGroup:
         self.device = torch.device("cpu")
         """Where the tensors of `exchange` must lie."""
         self.backend_name = "NCCL" if uses_nccl(spec.members) else "gloo"
-        self.has_finished_round = False
         self._endpoint = context.endpoint
         self._stall_timeout_s = stall_timeout_s
         self._ranks = {member.peer: rank for rank, member in enumerate(spec.members)}
@@ -137,6 +136,9 @@ class SideGroup:
         self._destroyed: SafeFuture[None] = SafeFuture()
         """Is done when all threads have left torch for good."""
         self._open_rounds: dict[_ExchangeRound, None] = {}
+        self._tried_ranks: set[int] = set()
+        self._reached_ranks: set[int] = set()
+        """The members with which a round has begun, and those with which one has finished."""
         self._rounds_to_post: SimpleQueue[_ExchangeRound | None] = SimpleQueue()
         self._rounds_to_await: SimpleQueue[_ExchangeRound | None] = SimpleQueue()
         self._wait_ends_at = 0.0
@@ -163,6 +165,11 @@ class SideGroup:
         """Return whether this end is open. It notices a closed other end only in a round."""
         return not self._closed.done()
 
+    @property
+    def has_reached_members(self) -> bool:
+        """Return whether a round has finished, and one with each member that was in any."""
+        return bool(self._reached_ranks) and self._reached_ranks == self._tried_ranks
+
     def exchange(
         self,
         sends: Iterable[tuple[str, torch.Tensor]],
@@ -184,6 +191,7 @@ class SideGroup:
         round_ = _ExchangeRound(messages, ready)
         round_.finished.set_running_or_notify_cancel()
 
+        self._tried_ranks.update(round_.list_ranks())
         self._open_rounds[round_] = None
         if self.is_open:
             self._rounds_to_await.put(round_)
@@ -293,7 +301,7 @@ class SideGroup:
             if not self.is_open:
                 return
         self._open_rounds.pop(round_, None)
-        self.has_finished_round = True
+        self._reached_ranks.update(round_.list_ranks())
         round_.finished.settle()
 
     def _await_poster(self, step: SafeFuture[Any], ranks: Iterable[int], problem: str) -> None:

@@ -102,11 +102,24 @@ def check_rounds_arrive_in_order():
     runtime.barrier("ring")
     assert has_key("ring")
     runtime.barrier("ring")
+    assert group.has_reached_members
     group.close("the test is over")
     assert not group.is_open
     with pytest.raises(runtime.PeerLostError, match="the test is over"):
         group.exchange([(right, fill(1, 0, device))], []).result()
     until(lambda: not has_key("ring"))
+
+
+def check_a_late_link_that_fails_is_noticed():
+    group = join("late link")
+    assert not group.has_reached_members
+    if RANK < 2:
+        greet(group, 1 - RANK)
+        assert group.has_reached_members
+        group.exchange([], [(PEERS[2], fill(1, 0, group.device))])
+        assert not group.has_reached_members
+    runtime.barrier("late link")
+    group.close("the test is over")
 
 
 def has_key(group_id):

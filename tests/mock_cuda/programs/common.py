@@ -27,7 +27,7 @@ def queue_kernel(seconds):
 
 def make_weights(version):
     generator = torch.Generator().manual_seed(version)
-    sizes = [20_000, 30, 70, 6_000, 8]
+    sizes = [12_000, 20_000, 30, 70, 6_000, 8]
     return {f"w{size}": torch.randn(size, generator=generator) for size in sizes}
 
 

@@ -12,12 +12,18 @@ import torch
 import torch.distributed as dist
 
 import runtime
+import runtime.weights.plan
 from runtime.weights.attempt import UpdateAttempt
 from runtime.worker.watcher.flight_recorder import FlightRecorder
 
 VERSIONS = int(os.environ["VERSIONS"])
 KILLS = int(os.environ["KILLS"])
 common.fetch_as_from_another_host()
+
+# Only trainer 0 has the first tensor, which is a batch of three rounds. So the engine with `load=`
+# first connects to trainer 1 in the middle of a transfer.
+FIRST_STAGE = "w12000"
+runtime.weights.plan.BATCH_BYTES = 64 * 1024
 
 
 def train():
@@ -26,11 +32,16 @@ def train():
     for name, whole in common.make_weights(0).items():
         half = len(whole) // 2
         shards[name] = runtime.TensorShard(whole[:half].cuda(), (rank * half,), whole.shape)
-    sender = runtime.WeightSender("policy", shards)
+    del shards[FIRST_STAGE]
+    first_stage = {FIRST_STAGE: common.make_gpu_weights(0)[FIRST_STAGE]} if rank == 0 else {}
+    sender = runtime.WeightSender("policy", first_stage | shards)
 
     def set_shards(version):
-        for name, whole in common.make_weights(version).items():
-            shards[name].local.copy_(whole.chunk(2)[rank].pin_memory(), non_blocking=True)
+        weights = common.make_weights(version)
+        for name, tensor in first_stage.items():
+            tensor.copy_(weights[name].pin_memory(), non_blocking=True)
+        for name, shard in shards.items():
+            shard.local.copy_(weights[name].chunk(2)[rank].pin_memory(), non_blocking=True)
 
     def train_until(condition):
         """Run collectives and empty the cache, until `condition` holds on both ranks."""

@@ -31,6 +31,7 @@ import msgspec
 
 from runtime.agent import wrapped_pythons
 from runtime.agent.exits import (
+    add_abort_message,
     add_error_file,
     explain_memory_excess,
     read_wall_clock,
@@ -461,9 +462,11 @@ class Supervisor(aio.Service):
     async def _warn_if_unwatched(self, process: SupervisedProcess) -> None:
         await asyncio.sleep(wrapped_pythons.UNWATCHED_AFTER_S)
         worker = InspectedWorker(process.spec, process.exit_watcher.pid, process.started_at)
-        is_running = process.exit_watcher.exit is None and not process.dismissed
-        if is_running and wrapped_pythons.find_watched_python(worker) is worker:
-            self._warn_user(wrapped_pythons.UNWATCHED_WARNING.format(name=process.spec.info.name))
+        if process.exit_watcher.exit is not None or process.dismissed:
+            return
+        warning = wrapped_pythons.explain_unwatched(worker)
+        if warning:
+            self._warn_user(warning)
 
     def _warn_user(self, text: str) -> None:
         self._send_event(MessageEvent(text))
@@ -636,8 +639,12 @@ def _explain_start_error(error: Exception) -> str:
 
 
 async def _add_error_details(seen: _ExitedProcess) -> Death:
-    """Return the death with the contents of the worker's error file, if the worker has failed."""
-    if seen.death.exit_code:
+    """Return the death with the worker's error file and the message of an abort, if it has any."""
+    process, death = seen
+    if death.exit_code:
         with suppress(OSError):
-            return await run_on_disk(add_error_file, seen.death, seen.process.spec.error_file)
-    return seen.death
+            death = await run_on_disk(add_error_file, death, process.spec.error_file)
+    if death.exit_code == 128 + signal.SIGABRT:
+        await process.capture.wait(_PIPE_CLOSE_TIMEOUT_S)  # It may still be in the pipe.
+        death = add_abort_message(death, process.capture.list_last_lines())
+    return death

@@ -17,9 +17,11 @@ from runtime.errors import (
     ValueLostError,
     WireError,
 )
+from runtime.job import format_actor_name
 from runtime.wire import codec
 from runtime.wire.value_format import USER_CODE_ERRORS
 from runtime.wire.values import encode_as_pickle
+from runtime.worker.error_report import LOST_WORKER
 
 _Pickled = tuple[bytes, list[bytes]]
 
@@ -124,6 +126,8 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
     if isinstance(error, UserCodeFailure):
         cause = error.restore_original()
         task_error = exceptions.RayTaskError(error.function_name, error.traceback_text, cause)
+        if LOST_WORKER in vars(cause):
+            vars(task_error)[LOST_WORKER] = vars(cause)[LOST_WORKER]
         return task_error.as_instanceof_cause()
     if isinstance(error, exceptions.RayError):
         return copy.deepcopy(error)
@@ -132,7 +136,9 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
         lost.add_note(error.reason)
         return lost
     if isinstance(error, PeerLostError):
-        return exceptions.ActorDiedError(_describe_death(error))
+        died = exceptions.ActorDiedError(_describe_death(error))
+        note_lost_worker(died, error)
+        return died
     if isinstance(error, RemoteError) and error.type_name in _CANCELLED_TYPE_NAMES:
         return make_cancellation_error()
     if isinstance(error, MisuseError):  # A result cannot be pickled, for example.
@@ -140,6 +146,12 @@ def translate(error: BaseException, reference_id: str) -> exceptions.RayError:
     if isinstance(error, Closed):
         return exceptions.RayError(f"the job has ended before the value came: {error}")
     return exceptions.RayError(str(error))
+
+
+def note_lost_worker(error: exceptions.RayError, loss: BaseException | None) -> None:
+    """Let `error` name the worker of `loss`, so that a failed job's box can begin with that one."""
+    if isinstance(loss, PeerLostError) and loss.role:
+        vars(error)[LOST_WORKER] = format_actor_name(loss.role, loss.rank)
 
 
 def _describe_death(error: PeerLostError) -> str:

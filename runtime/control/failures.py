@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 import signal
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from functools import cached_property
@@ -38,6 +38,8 @@ EXIT_HEAD_START_S = 0.1
 """How many seconds a death without an error, as by a signal or `sys.exit(3)`, may be recorded later
 than the errors that it has caused. Others see a process's connections close before it is gone.
 """
+_SERVER_OUTAGE_S = 30.0
+"""For how many seconds a server's death explains the connection error of a client."""
 _NATIVE_CRASH_EXIT_CODES = (128 + signal.SIGABRT, 128 + signal.SIGPIPE)
 """The exit codes of SIGABRT and SIGPIPE. Native code ends with these when it loses a connection, so
 such a death may be the cause of other deaths or their consequence.
@@ -57,8 +59,8 @@ _RANK_MISSING_PATTERN = re.compile(
 )
 """How torch says that another rank is gone or has not come. Most are a plain `RuntimeError`."""
 _SERVER_MISSING_PATTERN = re.compile(
-    r"Connect\w*Error|Disconnected|BrokenPipeError|RemoteProtocolError|ReadError|IncompleteRead"
-    r"|ClientPayloadError|StatusCode\.UNAVAILABLE"
+    r"Connect\w*Error|Disconnected|BrokenPipeError|RemoteProtocolError|IncompleteRead"
+    r"|http\w+\.ReadError|ClientPayloadError|StatusCode\.UNAVAILABLE"
 )
 """How sockets and the clients of HTTP and gRPC say that a server is gone, in the job or not."""
 
@@ -286,7 +288,9 @@ def find_first_failure(failures: Sequence[Death]) -> Death | None:
     return sort_causes_first(failures)[0] if failures else None
 
 
-def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death | None:
+def find_root_cause(
+    current: Sequence[Death], known: Sequence[Death], server_roles: Collection[str] = ()
+) -> Death | None:
     """Return the first of the `current` deaths, or the one of the `known` that has led to it.
 
     While a death only reports that of another actor, follow it from consequence to cause.
@@ -307,10 +311,20 @@ def find_root_cause(current: Sequence[Death], known: Sequence[Death]) -> Death |
 
     # A server closes its connections before it exits, so its clients may well fail first.
     if death.kind is DeathKind.FAILED and death.misses_server:
-        for other in sort_causes_first(current):
-            if other.role != death.role and not other.is_consequence and not other.misses_server:
-                return other
+        # It may have been restarted already, which is of no use to a client that has given up.
+        servers = [other for other in failures if other.role in server_roles]
+        # Any worker may serve by itself. If it had raised before its client, it would be first.
+        servers += [other for other in current if not other.error]
+        for server in sort_causes_first(servers):
+            if _may_explain_broken_connection(server, death) and not server.is_consequence:
+                return server
     return find_suspect(death, known) or death
+
+
+def _may_explain_broken_connection(other: Death, client: Death) -> bool:
+    """Return whether a worker of another role has ended late enough, and is no client itself."""
+    is_recent = other.job_time >= client.job_time - _SERVER_OUTAGE_S
+    return is_recent and other.role != client.role and not other.misses_server
 
 
 def find_suspect(victim: Death, known: Sequence[Death]) -> Death | None:
@@ -322,8 +336,7 @@ def find_suspect(victim: Death, known: Sequence[Death]) -> Death | None:
         suspects = [death for death in suspects if death.role == victim.role]
     elif victim.misses_server:
         with_errors = [death for death in suspects if death.suspicion == Suspicion.HAD_ERROR]
-        others = [death for death in with_errors if death.role != victim.role]
-        suspects = [death for death in others if not death.misses_server]
+        suspects = [death for death in with_errors if _may_explain_broken_connection(death, victim)]
     else:
         return None
     if not suspects:

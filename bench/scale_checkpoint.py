@@ -26,7 +26,7 @@ from torch.distributed.tensor import DTensor, Shard, init_device_mesh
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from runtime.base.local_shards import LocalShard
-from runtime.checkpoint import CheckpointManager, manifests
+from runtime.checkpoint import CheckpointManager, manifests, writer
 from runtime.checkpoint.blobs import seal
 from runtime.checkpoint.layout import name_part, name_parts_folder
 from runtime.checkpoint.snapshot import Snapshot
@@ -68,10 +68,16 @@ def write_part(parts: Path, world: int, mesh: str, names: list[str], rank: int) 
     snapshot = Snapshot({"model": dict.fromkeys(names, shard)})
     memory = memoryview(bytearray(snapshot.size))
     snapshot.copy_into(memory)
+    blobs = {name: memory[start : start + size] for name, (start, size) in snapshot.blobs.items()}
+    if hasattr(writer, "make_summary_blobs"):  # The release has no summaries.
+        blobs |= writer.make_summary_blobs(blobs["index"])
+
     written = {}
-    for name, (offset, size) in snapshot.blobs.items():
-        written[name] = seal(memory[offset : offset + size]), [rank, offset, size]
-    (parts / name_part(rank)).write_bytes(memory)
+    offset = 0
+    for name, stored in blobs.items():
+        written[name] = seal(stored), [rank, offset, len(stored)]
+        offset += len(stored)
+    (parts / name_part(rank)).write_bytes(b"".join(blobs.values()))
     return written
 
 

@@ -437,7 +437,8 @@ class SourceServer:
         pause_end = transfer.resume(receiver, request.number)
         stall_timeout_s = self._pins.get_request(receiver).stall_timeout_s
         silence_s = min(_LONGEST_SILENCE_S, stall_timeout_s / 4)
-        await wait_at_most(silence_s, _wait_without_cancelling(pause_end))
+        ending = _wait_without_cancelling(pause_end)
+        await wait_at_most(silence_s, ending)
         if pause_end.done():
             return True
 

@@ -21,6 +21,7 @@ import asyncio
 import json
 import subprocess
 import sys
+from collections import defaultdict
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -36,6 +37,7 @@ from runtime.status.report import Outcome, format_failure_box
 
 MAX_GROWTH = 12 * 128 / 1000
 """How much more a host may cost the master in the large job than in the small one."""
+MASTER_TURNS = 3
 FAILING_RANKS = 384
 
 Costs = dict[str, dict[str, float]]
@@ -67,26 +69,26 @@ def measure_master(options: argparse.Namespace) -> list[Figures]:
     small_hosts, large_hosts = (3, 6) if options.quick else (128, 1000)
     small = f"{small_hosts} × 8"
     large = f"{large_hosts:,} × 8"
-    costs_by_side = {
-        small: run_script("scale_master.py", small_hosts),
-        large: run_script("scale_master.py", large_hosts),
-    }
+    turns_by_side: dict[str, list[Any]] = defaultdict(list)
+    for _ in range(1 if options.quick else MASTER_TURNS):
+        turns_by_side[small].append(run_script("scale_master.py", small_hosts))
+        turns_by_side[large].append(run_script("scale_master.py", large_hosts))
     if options.beside:
         costs = run_script_at_commit(options.beside, "scale_master.py", small_hosts)
-        costs_by_side[f"{small} at {options.beside}"] = costs
+        turns_by_side[f"{small} at {options.beside}"].append(costs)
 
     goals = [
         Goal("CPU, s", large, small, ratio=MAX_GROWTH * large_hosts / small_hosts),
         Goal("longest step, s", large, absolute=ELECTION_S / 3),
     ]
     tables = []
-    for phase in costs_by_side[small]:
+    for phase in turns_by_side[small][0]:
         figures = Figures(f"the master: {phase}", goals)
-        for side, costs in costs_by_side.items():
+        for side, turns in turns_by_side.items():
             figures.turns[side] = {
-                "CPU, s": [costs[phase]["cpu_s"]],
-                "longest step, s": [costs[phase]["longest_step_s"]],
-                "answers, MB": [costs[phase]["answer_bytes"] / 1e6],
+                "CPU, s": [turn[phase]["cpu_s"] for turn in turns],
+                "longest step, s": [turn[phase]["longest_step_s"] for turn in turns],
+                "answers, MB": [turn[phase]["answer_bytes"] / 1e6 for turn in turns],
             }
         tables.append(figures)
     return tables

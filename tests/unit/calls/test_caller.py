@@ -227,8 +227,8 @@ async def test_whatever_the_network_does_no_call_runs_twice_and_each_ends_once(s
         await asyncio.sleep(5)
         assert a.statistics().outstanding == b.statistics().running == 0, f"seed {seed}"
         assert a.caller._calls == {}, f"seed {seed}: something is kept"
-        route = a.caller.routes._routes["b-0"]
-        assert route.bytes_in_flight == route.bytes_waiting == 0, f"seed {seed}"
+        for route in a.caller.routes._routes.values():  # One that has lost its link is dropped.
+            assert route.bytes_in_flight == route.bytes_waiting == 0, f"seed {seed}"
 
 
 async def test_a_call_that_no_peer_accepts_fails_alone_when_it_had_to_wait(

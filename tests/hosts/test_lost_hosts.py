@@ -196,4 +196,4 @@ def test_with_static_ranks_every_node_ends_as_the_job_does(start, tmp_path):
         start(f"--nnodes 3 --node-rank {n} --master-addr host1 t.py", host)
         for host, n in order.items()
     ]:
-        assert (job.wait(60), "-2 on host2" in job.box) == (7, True)
+        assert (job.wait(60), "rank 2 on host2" in job.box) == (7, True)

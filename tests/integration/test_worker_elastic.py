@@ -140,7 +140,7 @@ def test_a_rank_that_fails_does_not_wait_for_the_group(elastic: Callable[[str], 
     job = elastic("one_fails")
     assert job.wait() == 1
     assert "ValueError: rank 1 fails" in job.err
-    assert "-1 on " in job.err.partition("first ")[2].splitlines()[0], job.describe()
+    assert "rank 1 on " in job.err.partition("first ")[2].splitlines()[0], job.describe()
     assert not FRAME_OF_OURS.search(job.err), job.describe()
     job.assert_nothing_left()
 

@@ -273,7 +273,7 @@ def test_the_agent_outlives_the_rank_that_started_it_and_ranks_outlive_the_agent
     assert outside.lines("LOST") == ["LOST 0 SIGKILL"]
     assert outside.lines("BROKEN") == ["BROKEN ['default-0'] here"], outside.output()
     (cut,) = outside.lines("CUT")
-    assert "control plane" in cut
+    assert "the master cannot be reached" in cut
     outside.assert_nothing_left()
 
 

@@ -145,7 +145,7 @@ def test_the_last_report_outlives_its_worker_and_is_not_taken_for_a_later_jobs(
     assert "loss\\x1b[2J became inf at step 3 in default-0" in job.err
     terminal = Terminal(job)
     [culprit] = terminal.json("why")["culprits"]
-    assert (culprit["state"], culprit["file"], culprit["line"]) == ("exited", None, None)
+    assert (culprit["state"], Path(culprit["file"]).name, culprit["line"]) == ("exited", "t.py", 3)
     monkeypatch.setenv("HOME", str(job.home))
     [curve] = asyncio.run(job_client.fetch_metrics(jobs.read("same"))).curves
     assert (curve.steps, curve.values) == ([3], [math.inf])

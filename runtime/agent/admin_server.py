@@ -40,7 +40,7 @@ from runtime.control.membership.messages import (
     StopJob,
 )
 from runtime.control.membership.records import JobNode
-from runtime.control.messages import GetHeartbeats
+from runtime.control.messages import GetHeartbeats, ListVersions
 from runtime.diagnosis.look_packing import pack_look
 from runtime.errors import MisuseError, RuntimeFault
 from runtime.plan.assignment import Assignment
@@ -195,6 +195,7 @@ class AdminServer(aio.Service):
             voters = master_host.voters
             verdict = master_host.verdict
         heartbeats = await self._control.ask(GetHeartbeats())
+        weights = await self._control.ask(ListVersions()) if with_details else []
         # The job is asked for again, since a silent host may have held this up for a while.
         job = await self._control.ask(GetMembershipStatus())
         return messages.StatusAnswer(
@@ -206,6 +207,7 @@ class AdminServer(aio.Service):
             voters=voters,
             waits=waits,
             verdict=verdict,
+            weights=weights,
         )
 
     async def _fetch_host_processes(

@@ -19,6 +19,7 @@ The state machines:
 
 `plane.py` imports and starts `shard_leases/` and `weights/` only at their first request.
 `packing.py` packs the large parts of answers that many processes get.
+`summaries.py` declares what a job's status learns about weights and checkpoints.
 
 The way of a request, from any process to its state machine:
 

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Hashable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, ClassVar, NamedTuple
+from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, cast
 
 from runtime.base.messages import encode
 from runtime.base.wait_records import OpenWait
@@ -26,6 +26,7 @@ from runtime.control.messages import (
     Heartbeat,
     HeartbeatAnswer,
     Heartbeats,
+    ListVersions,
     ListWaits,
     MasterRequest,
     SharedWait,
@@ -48,7 +49,11 @@ from runtime.control.state_machine import (
     decode_request,
     is_query,
 )
+from runtime.control.summaries import WeightsStatus
 from runtime.errors import RuntimeFault
+
+if TYPE_CHECKING:
+    from runtime.control.weights.state_machine import WeightUpdates
 
 _MAX_SHARED_ANSWERS = 64
 
@@ -219,8 +224,8 @@ class Master:
 
     def _answer_own_request(
         self, request: MasterRequest, call: CallId, now: float
-    ) -> HeartbeatAnswer | Heartbeats | list[SharedWait]:
-        """Record a heartbeat, or report the heartbeats or the waits."""
+    ) -> HeartbeatAnswer | Heartbeats | list[SharedWait] | list[WeightsStatus]:
+        """Record a heartbeat, or report the heartbeats, the waits or the versions of weights."""
         match request:
             case Heartbeat():
                 self._progress_by_actor |= request.steps
@@ -233,6 +238,9 @@ class Master:
                 return Heartbeats(quiet_s, self._progress_by_actor)
             case ListWaits():
                 return self.list_waits()
+            case ListVersions():
+                weights = cast("WeightUpdates | None", self.plane.state_machines.get("weights"))
+                return [] if weights is None else weights.list_versions()
 
     def _run_query(
         self, state_machine: StateMachine, request: ControlRequest[Any], call: CallId, now: float

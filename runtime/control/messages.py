@@ -16,6 +16,7 @@ from runtime import errors
 from runtime.base.messages import AnswerT, Message, Payload, decode, get_tag
 from runtime.base.wait_records import OpenWait
 from runtime.control.state_machine import ControlRequest
+from runtime.control.summaries import WeightsStatus
 from runtime.errors import RuntimeFault
 
 # -- commands -------------------------------------------------------------------------------------
@@ -186,7 +187,14 @@ class ListWaits(_MasterRequest[list[SharedWait]], tag="waits"):
     """
 
 
-MasterRequest = Heartbeat | GetHeartbeats | ListWaits
+class ListVersions(_MasterRequest[list[WeightsStatus]], tag="versions"):
+    """Asks which version of which weights each replica has.
+
+    A request to the state machine for weights would start that, also in a job that has none.
+    """
+
+
+MasterRequest = Heartbeat | GetHeartbeats | ListWaits | ListVersions
 
 _HEARTBEAT_TAG = get_tag(Heartbeat)
 

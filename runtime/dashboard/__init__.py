@@ -6,6 +6,7 @@ Begin with `service.py`, which puts the parts together.
     starting it           command has `peer-runtime dashboard` and the launcher's `--dashboard`
     HTTP                  server; access decides who may read
     asking the job        reader; cache keeps that from loading the job
-    what is served        overview, history and details for the page; prometheus for `/metrics`
+    what is served        overview (with usage), history and details for the page;
+                          prometheus for `/metrics`
     the page              the folder static, whose scripts begin with main.js
 """

@@ -10,9 +10,11 @@ from typing import Any
 
 from runtime.base.phrases import fold_names
 from runtime.base.wait_records import QueueLevel
+from runtime.dashboard.usage import UsageDescriber
 from runtime.diagnosis.slow_ranks import describe_slow_rank
 from runtime.diagnosis.stall_notices import describe_state
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
+from runtime.status.highlights import describe_call, describe_version, list_highlights
 from runtime.status.records import JobStatus, WorkerStatus
 from runtime.status.report import SIGNAL_EXIT_CODES
 
@@ -76,8 +78,16 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
     }
     waits = _list_waits(snapshot)
     conditions = _choose_conditions(snapshot, waits)
+    usage = UsageDescriber(status)
+    versions = _list_versions_by_worker(status)
     workers = [
-        {**worker._as_full_dict(), "condition": conditions[worker.name]}
+        {
+            **worker._as_full_dict(),
+            "condition": conditions[worker.name],
+            "gpu_bars": usage.describe_gpus(worker),
+            "versions": versions.get(worker.name, []),
+            "oldest_call": describe_call(worker),
+        }
         for worker in snapshot.workers
     ]
     return {
@@ -85,6 +95,8 @@ def build_overview(snapshot: JobSnapshot, now: float) -> dict[str, Any]:
         "headline": _build_headline(snapshot),
         "culprits": snapshot.verdict.culprits,
         "workers": workers,
+        "usage": usage.build_table(),
+        "highlights": list_highlights(status),
         "waits": _group_waits(waits),
         "queues": [_describe_queue(queue) for queue in snapshot.queues],
     }
@@ -115,6 +127,16 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
     notes += snapshot.problems
     summary = "" if verdict.summary == title.lower() else verdict.summary
     return {"title": title, "tone": tone, "summary": summary, "notes": notes}
+
+
+def _list_versions_by_worker(status: JobStatus) -> dict[str, list[str]]:
+    """Return a text for each model that a worker receives, by the worker's name."""
+    versions = defaultdict[str, list[str]](list)
+    for weights in status.weights:
+        for replica in weights.replicas:
+            for name in replica.workers:
+                versions[name].append(f"{weights.name!r}: {describe_version(replica)}")
+    return versions
 
 
 def _list_waits(snapshot: JobSnapshot) -> list[WorkerWait]:

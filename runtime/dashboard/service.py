@@ -31,7 +31,9 @@ from runtime.status.screens import to_json_data
 
 _SHUTDOWN_POLL_S = 0.1
 _OPEN_PAGE_S = 5.0
-"""A page that is open asks for the overview at least this often."""
+"""A page that is open asks for the overview or for the end at least this often."""
+_END_WAIT_S = 3.0
+"""How long a request for `end.json` is held while the job runs."""
 
 
 class Dashboard:
@@ -46,6 +48,7 @@ class Dashboard:
         self._logins = LoginPool()
         self._page_read_at = -math.inf
         self._is_end_shown = False
+        self._job_ended = threading.Event()
         self._outcome_read = threading.Event()
         self._server = PageServer(port, token, self._fetch_document)
         self._loop_thread = LoopThread(self._keep_logins(), "runtime-dashboard")
@@ -58,6 +61,7 @@ class Dashboard:
 
     def wait_until_outcome_is_read(self) -> None:
         """Give a page that is open a moment to learn how the job has ended."""
+        self._job_ended.set()
         is_page_open = time.monotonic() - self._page_read_at < _OPEN_PAGE_S
         if is_page_open and self._outcome_read.wait(_OPEN_PAGE_S):
             time.sleep(_SHUTDOWN_POLL_S)  # The answer is still on its way.
@@ -76,6 +80,10 @@ class Dashboard:
 
     def _fetch_document(self, path: str, query: Mapping[str, str]) -> HttpResponse | None:
         """Build a document on the event loop, and wait for it. The server's threads call this."""
+        if path == "/end.json":
+            # A hidden tab's timers may run only once a minute, but an answer wakes it at once.
+            self._page_read_at = time.monotonic()
+            self._job_ended.wait(_END_WAIT_S)
         try:
             future = self._loop_thread.submit(self._build_document(path, query.get("worker", "")))
             response: HttpResponse | None = future.result()
@@ -93,6 +101,11 @@ class Dashboard:
                 self._is_end_shown = snapshot.value is not None and snapshot.value.has_ended
                 answered_at = datetime.now(UTC).timestamp() - snapshot.age_s
                 return encode_answer(snapshot, lambda value: build_overview(value, answered_at))
+            case "/end.json":
+                has_ended = self._job_ended.is_set()
+                if has_ended:
+                    reader.snapshot.expire()
+                return encode_answer(CachedAnswer(has_ended))
             case "/events.json":
                 events = await reader.events.read()
                 if self._is_end_shown:  # A page that has learned of the end asks for these last.

@@ -215,6 +215,7 @@ class ActivityTracker:
             is_waiting=pulse.is_waiting,
             waiting_for="" if is_pulse_stale(pulse_age_s) else pulse.waiting_for,
             serving_s=self._measure_age(call_arrived_at),
+            serving_method=pulse.serving_method,
             phase=pulse.phase,
             phase_s=self._clock.measure(pulse.phase_since, now) if pulse.phase else 0.0,
             phase_timeout_s=pulse.phase_timeout_s,

@@ -71,6 +71,8 @@ class WorkerActivity(Payload):
     """How long ago the oldest unanswered call arrived, or None if there is no such call."""
     held_bytes: int = 0
     """The size of the values that the worker holds for futures."""
+    serving_method: str = ""
+    """The method of the oldest unanswered call."""
     server_address: tuple[str, int] | None = None
     """The IP address and the port, if the worker is a server that has become ready."""
     unanswered_s: float = 0.0

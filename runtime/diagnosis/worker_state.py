@@ -45,6 +45,8 @@ class Pulse:
     """How long before `at` the oldest unanswered call arrived, or None if there is no such call."""
     held_bytes: int = 0
     """The size of the values that the worker holds for futures."""
+    serving_method: str = ""
+    """The method of the oldest unanswered call."""
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,8 @@ through which commands and programs reach a job on one of its hosts.
     its history           event_log, metric_history (it records curves), and their history_files;
                           non_finite and explaining say what the events mean, why_screen shows that
     its end               outcome builds and stores it, and report formats the failure box
-    text for terminals    screens; worker_table makes the cells of a status
+    text for terminals    screens; worker_table makes the cells of a status, and highlights its
+                          lines on weights, calls and checkpoints. The dashboard shows both, too
 
 The client of the admin endpoint is `launcher/job_client.py`.
 """

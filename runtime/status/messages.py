@@ -18,6 +18,7 @@ from runtime.base.messages import Payload, Request
 from runtime.base.version import UNSTATED
 from runtime.control.membership.messages import MembershipStatus
 from runtime.control.membership.records import JobNode
+from runtime.control.summaries import WeightsStatus
 from runtime.diagnosis.look_packing import PackedLook
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
@@ -205,13 +206,14 @@ class StatusAnswer(Payload):
     waits: list[WorkerWait] = field(default_factory=list)
     """The oldest wait of each worker that stands still."""
     verdict: Verdict | None = None
+    weights: list[WeightsStatus] = field(default_factory=list)
 
 
 class StatusRequest(Request[StatusAnswer], tag="status"):
     """Ask for the status of the whole job."""
 
     with_details: bool = False
-    """Also ask `nvidia-smi`, and the workers that stand still. That can take a second."""
+    """Also ask for weights, `nvidia-smi` and the workers that stand still. It can take a second."""
 
 
 class LookRequest(Request[PackedLook], tag="look"):

@@ -44,6 +44,8 @@ def build_job_status(record: JobRecord, answer: StatusAnswer, now: float) -> Job
         log_dir=record.log_dir,
         verdict=answer.verdict.verdict if answer.verdict else "none",
         verdict_line=_describe_verdict(answer.verdict),
+        weights=tuple(answer.weights),
+        checkpoints=tuple(job.checkpoints),
     )
 
 
@@ -134,6 +136,7 @@ def _build_worker_status(
         cause=actor.cause,
         metrics=process.metrics if process else {},
         alias=answer.job.aliases.get(actor.role),
+        gpu_count=len(actor.devices),
     )
 
 
@@ -151,6 +154,8 @@ def _add_activity(
         cpu_percent=activity.cpu_percent,
         memory_bytes=activity.memory_bytes,
         held_bytes=activity.held_bytes,
+        call=activity.serving_method,
+        call_s=activity.serving_s,
     )
     if long_wait is None:
         return worker

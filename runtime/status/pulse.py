@@ -43,6 +43,7 @@ class PulseCounters(NamedTuple):
     waiting_for: str = ""
     serving_s: float | None = None
     held_bytes: int = 0
+    serving_method: str = ""
 
 
 class PulseFile:

@@ -12,6 +12,7 @@ from runtime.base.extended_tuple import ExtendedTuple
 from runtime.base.pickles import pickle_by_public_name
 from runtime.base.version import VERSION, describe_mismatch
 from runtime.control.quorum import VOTER_COUNT
+from runtime.control.summaries import CheckpointStatus, WeightsStatus
 from runtime.status.report import Outcome
 
 
@@ -171,10 +172,12 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
     - `phase` is the name of the open `Worker.phase`, and `phase_s` how long it has been open.
     - `waits_for` says what the worker waits for. Once that has lasted a few seconds, `wait_s` says
       how long, and `waits_on` names the workers that can end the wait.
+    - `call` is the method of the oldest call that it has not answered, and `call_s` its age.
     - `cpu_percent` (100 is one core) and `memory_bytes` are those of the worker's own process.
     - `held_bytes` is the size of the values that it holds for futures, such as those of `put`.
     - `gpus` has the numbers that `nvidia-smi` gives to the worker's GPUs. `gpu_percent` is how busy
       they are, with anybody's work. `gpu_memory_bytes` is what the worker and its children hold.
+      `gpu_count` is how many GPUs the job has given it, whatever `nvidia-smi` says.
     """
 
     alias: str | None = None
@@ -191,6 +194,9 @@ class WorkerStatus(ExtendedTuple, _WorkerStatusTuple):
     gpu_percent: float | None = None
     gpu_memory_bytes: int | None = None
     held_bytes: int | None = None
+    gpu_count: int = 0
+    call: str = ""
+    call_s: float | None = None
 
 
 class GpuStatus(NamedTuple):
@@ -246,9 +252,16 @@ class JobStatus(ExtendedTuple, _JobStatusTuple):
     is gone and has left no outcome) or "unknown" (no host that would know can be reached). `since`
     is when that stage began, in seconds since the epoch, or 0 if that is not known.
 
-    Two attributes are no items of the tuple. While the job runs, `verdict` is "none", "busy",
-    "slow", "stall", "hang", "mismatch" or "deadlock", and `verdict_line` says the same in words.
+    These attributes are no items of the tuple, and are known only while the job runs:
+
+    - `verdict` is "none", "busy", "slow", "stall", "hang", "mismatch" or "deadlock", and
+      `verdict_line` says the same in words.
+    - `weights` has the `name`, the newest `version` and the `replicas` of each model that is sent
+      with a `WeightSender`. Each replica has its `workers`, its `version` and its `lag`.
+    - `checkpoints` has the `role`, `step`, `path` and `age_s` of each role's last checkpoint.
     """
 
     verdict: str = "none"
     verdict_line: str = ""
+    weights: tuple[WeightsStatus, ...] = ()
+    checkpoints: tuple[CheckpointStatus, ...] = ()

@@ -21,6 +21,7 @@ from runtime.base.phrases import format_count, format_duration
 from runtime.diagnosis.escaping import escape_for_terminal
 from runtime.errors import join_names
 from runtime.status import report, worker_table
+from runtime.status.highlights import list_highlights
 from runtime.status.records import (
     EndedJob,
     HostStatus,
@@ -101,11 +102,10 @@ def format_status(status: JobStatus, now: float, width: int = 80, *, colour: boo
     for label, text in details.items():
         if text:
             lines.append(f"{label:<{_LABEL_WIDTH}}{sanitize(text)}")
+    for label, texts in list_highlights(status).items():
+        lines += _format_labelled(label, texts, width)
     if status.verdict_line:
-        label = status.verdict
-        for line in wrap(escape_for_terminal(status.verdict_line), max(20, width - _LABEL_WIDTH)):
-            lines.append(f"{label:<{_LABEL_WIDTH}}{line}")
-            label = ""
+        lines += _format_labelled(status.verdict, [status.verdict_line], width)
 
     if status.roles:
         workers = list(chain.from_iterable(status.roles.values()))
@@ -211,6 +211,16 @@ def _format_headline(status: JobStatus, now: float, colour: bool) -> str:
     if status.stage in ("finished", "failed", _STOPPED):
         return f"{headline} {duration} ago"
     return f"{headline} for {duration}"
+
+
+def _format_labelled(label: str, texts: Iterable[str], width: int) -> list[str]:
+    """Return texts as wrapped and indented lines, with `label` before the first."""
+    lines = []
+    for text in texts:
+        for line in wrap(escape_for_terminal(text), max(20, width - _LABEL_WIDTH)):
+            lines.append(f"{label:<{_LABEL_WIDTH}}{line}")
+            label = ""
+    return lines
 
 
 def _group_into_rows(

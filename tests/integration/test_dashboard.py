@@ -47,6 +47,7 @@ class Grader:
 def train():
     queue = runtime.DataQueue("<i>samples</i>", is_master=True, size=8)
     queue.put(1, 2, 3)
+    runtime.notify_checkpoint(7, ODD_NAME)
     for step in range(13):
         loss = 1 / (step + 1) if step < 9 else float("nan")
         runtime.current_worker().report(step=step, loss=loss, **{{ODD_NAME: step}})
@@ -100,6 +101,10 @@ def check_hung_job(browser: Browser) -> None:
     assert labels[1].startswith("trainer-0 · waiting · step 12")
     assert sorted(browser.read(".square .sign")) == ["!", "⋯"], "colour is not the only sign"
     assert browser.read("#waits .worker-link") == ["trainer-0", "grader-0"]
+    assert browser.read("#usage td:first-child") == ["trainer-0", "grader-0"]
+    checkpoint, call = browser.read("#highlights dd")
+    assert re.fullmatch(rf"trainer: step 7, .+ s ago, in {re.escape(SHOWN_ODD_NAME)}", checkpoint)
+    assert call.startswith("grader-0: score() for ")
     browser.wait_for_text("#queues", "<i>samples</i>\n3 of 8")
     browser.wait_for_text("#curves .problem", "NaN at step")
     assert sorted(browser.read("#curves .names")) == [SHOWN_ODD_NAME, "loss"]
@@ -152,9 +157,10 @@ def test_a_hung_job_is_explained_and_can_still_be_read_after_its_end(
     check_hung_job(browser)
     check_documents(url)
 
-    # The launcher's page shows the outcome, and then says that its server has ended.
-    (job.cwd / "enough").touch()
-    assert job.wait() == 3, job.describe()
+    # The launcher's page gets the outcome though it is hidden, and says that its server has ended.
+    with browser.hide_tab():
+        (job.cwd / "enough").touch()
+        assert job.wait() == 3, job.describe()
     job.assert_nothing_left()
     browser.wait_for_text("#verdict h2", "Failed")
     browser.wait_for_text("#events", "has failed")
@@ -176,6 +182,10 @@ def test_512_workers_fit_the_page_and_are_reached_by_keyboard(browser: Browser) 
         assert len(browser.read(".square")) == 512
         assert browser.read("#workers", "offsetHeight")[0] < 600
         assert browser.read("html", "scrollWidth") == browser.read("html", "clientWidth")
+        assert len(browser.read(".gpu-bars .is-unknown")) == 2 * 8, "one host is silent"
+        labels = browser.read('.square[data-worker="rollout-96"]', "ariaLabel")
+        assert labels[0].endswith("GPU memory unknown · 'policy': version 9115, lag 5")
+        assert len(browser.read("#usage tr, #highlights p")) < 15
 
         browser.press("TAB")
         assert browser.get_focused_worker() == "trainer-205", "the culprit comes first"

@@ -21,6 +21,9 @@ class Trainer:
 """
 ROLLOUT = """
 import asyncio
+import os
+import subprocess
+import sys
 from functools import partial
 
 import msgspec
@@ -52,6 +55,12 @@ def check_updates(llm, publish):
     with pytest.raises(Timeout):
         receiver.update(min_version=2, timeout=0.1)
     assert (receiver.version, generate(llm)) == (1, [11, 11])
+
+
+def check_status():
+    command = [sys.executable, "-m", "runtime", "status", os.environ["RUNTIME_JOB_ID"]]
+    screen = subprocess.check_output(command, text=True)
+    assert "rollout-0: version 1, lag 0" in screen, screen
 
 
 def check_sleep(llm):
@@ -140,6 +149,7 @@ if __name__ == "__main__":
     llm = Llm("fork", "spawn")
     publish = partial(runtime.RoleGroup("trainer")[0].call, "publish")
     check_updates(llm, publish)
+    check_status()
     check_sleep(llm)
     check_failure_in_one_rank(llm)
     check_async_engine(llm, publish)

@@ -85,6 +85,17 @@ class Browser:
 
         ActionChains(self.driver).send_keys(*(getattr(Keys, key) for key in keys)).perform()
 
+    @contextmanager
+    def hide_tab(self) -> Iterator[None]:
+        """Have another tab in front during the block."""
+        tab = self.driver.current_window_handle
+        self.driver.switch_to.new_window("tab")
+        try:
+            yield
+        finally:
+            self.driver.close()
+            self.driver.switch_to.window(tab)
+
     def get_focused_worker(self) -> str | None:
         return self.driver.execute_script("return document.activeElement.dataset.worker")
 

@@ -6,10 +6,12 @@ import math
 import random
 import threading
 import time
+from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 from runtime.base.wait_records import QueueLevel
+from runtime.control.summaries import CheckpointStatus, ReplicaStatus, WeightsStatus
 from runtime.dashboard import history
 from runtime.dashboard.cache import CachedAnswer
 from runtime.dashboard.overview import JobSnapshot, build_overview
@@ -19,11 +21,13 @@ from runtime.diagnosis.verdicts import Culprit, SlowRank, Verdict, WorkerWait
 from runtime.diagnosis.worker_state import StackFrame
 from runtime.status.curves import Curve, JobCurves
 from runtime.status.event_log import JobEvent
-from runtime.status.records import HostStatus, JobStatus, WorkerStatus
+from runtime.status.records import GpuStatus, HostStatus, JobStatus, WorkerStatus
 
 TOKEN = "a-token-for-tests"
 _SIZE_BY_ROLE = {"trainer": 384, "rollout": 120, "reward": 8}
 _WORKERS_PER_HOST = 8
+_SILENT_HOST = "node-60"
+_GIB = 2**30
 
 
 def make_worker(role: str, rank: int, host: str = "h1", **fields: object) -> WorkerStatus:
@@ -35,13 +39,27 @@ def make_worker(role: str, rank: int, host: str = "h1", **fields: object) -> Wor
 def make_large_snapshot() -> JobSnapshot:
     """Return a job in which all trainers wait for trainer-205, and one host does not answer."""
     roles: dict[str, list[WorkerStatus]] = {role: [] for role in _SIZE_BY_ROLE}
+    gpus_by_host = defaultdict[str, list[GpuStatus]](list)
+    noise = random.Random(0)
     count = 0
     for role, size in _SIZE_BY_ROLE.items():
         for rank in range(size):
             host = f"node-{count // _WORKERS_PER_HOST:02}"
-            roles[role].append(make_worker(role, rank, host, step=9120))
+            worker = make_worker(role, rank, host, step=9120, gpu_count=1)
+            if host != _SILENT_HOST:
+                percent = noise.randint(90, 100) if role == "trainer" else noise.randint(0, 80)
+                used_bytes = noise.randint(55, 70) * _GIB
+                gpu = GpuStatus(count % _WORKERS_PER_HOST, percent, used_bytes, 80 * _GIB)
+                gpus_by_host[host].append(gpu)
+                worker = worker._replace(gpus=(gpu.number,), gpu_percent=percent)
+            roles[role].append(worker)
             count += 1
-    silent_host = HostStatus("node-60", None, None, problem="its agent does not answer")
+    hosts = [HostStatus(host, 7, 0.0, gpus=tuple(gpus)) for host, gpus in gpus_by_host.items()]
+    hosts.append(HostStatus(_SILENT_HOST, None, None, problem="its agent does not answer"))
+    engines = [
+        ReplicaStatus((worker.name,), 9120 - worker.rank % 7, worker.rank % 7)
+        for worker in roles["rollout"]
+    ]
     status = JobStatus(
         stage="running",
         exit_code=None,
@@ -50,7 +68,9 @@ def make_large_snapshot() -> JobSnapshot:
         job_id="20261226-091500-7f3a",
         name="grpo-70b",
         since=time.time() - 31_000,
-        hosts=(silent_host,),
+        hosts=tuple(hosts),
+        weights=(WeightsStatus("policy", 9120, tuple(engines)),),
+        checkpoints=(CheckpointStatus("trainer", 9000, "s3://runs/grpo-70b", 470.0),),
     )
 
     stuck = StackFrame("/data/data.py", 88, "load_batch", "raw = sock.recv(size)", True)

@@ -1,15 +1,17 @@
-"""Keep track of each role's last checkpoint, for the last screen of a stopped job."""
+"""Keep track of each role's last checkpoint, for the status and a stopped job's last screen."""
 
 from __future__ import annotations
 
 from runtime.control.membership.state import JobState, LastSave
+from runtime.control.summaries import CheckpointStatus
 
 
-def record_committed_save(job: JobState, role: str, step: int, path: str) -> None:
+def record_committed_save(job: JobState, role: str, step: int, path: str, now: float) -> None:
     """Remember that a role has committed a checkpoint."""
     save = job.last_saves.setdefault(role, LastSave())
     save.step = step
     save.path = path
+    save.committed_at = now
     save.is_of_stop = job.stage != "running"
 
 
@@ -18,6 +20,15 @@ def record_failed_save(job: JobState, role: str, error: str) -> None:
     if job.stage != "running":
         save = job.last_saves.setdefault(role, LastSave())
         save.error = save.error or error
+
+
+def list_checkpoints(job: JobState) -> list[CheckpointStatus]:
+    """Return the last checkpoint of each role that has committed one."""
+    return [
+        CheckpointStatus(role, save.step, save.path, job.now - save.committed_at)
+        for role, save in job.last_saves.items()
+        if save.step is not None
+    ]
 
 
 def describe_last_saves(job: JobState) -> list[str]:

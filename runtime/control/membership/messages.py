@@ -25,6 +25,7 @@ from runtime.control.membership.records import (
     Stage,
 )
 from runtime.control.packing import unpack, unpack_uncompressed
+from runtime.control.summaries import CheckpointStatus
 from runtime.diagnosis.role_state import RoleState
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 
@@ -229,6 +230,7 @@ class MembershipStatus(Payload):
     """By name, the wait of each server that is not ready and of each client that is held back."""
     aliases: dict[str, str] = field(default_factory=dict)
     """The alias of each temporary role that has one, by the role's name."""
+    checkpoints: list[CheckpointStatus] = field(default_factory=list)
 
 
 class RoleStates(Payload):

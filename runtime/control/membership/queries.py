@@ -287,6 +287,7 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
         nodes=job.nodes,
         server_waits=servers.describe_server_waits(job),
         aliases=temporary_roles.collect_aliases(job),
+        checkpoints=last_saves.list_checkpoints(job),
     )
 
 

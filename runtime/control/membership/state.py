@@ -85,6 +85,7 @@ class LastSave(Payload):
 
     step: int | None = None
     path: str = ""
+    committed_at: float = 0.0
     is_of_stop: bool = False
     """Whether it was committed while the job was being stopped."""
     error: str = ""

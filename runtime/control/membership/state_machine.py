@@ -87,7 +87,7 @@ class Membership(StateMachine):
         """Record the outcome of a save, so that a stopped job can report its last checkpoints."""
         match event:
             case SaveCommitted():
-                last_saves.record_committed_save(self._job, event.role, event.step, event.path)
+                last_saves.record_committed_save(self._job, event.role, event.step, event.path, now)
             case SaveFailed():
                 last_saves.record_failed_save(
                     self._job, event.role, f"step {event.step}: {event.error}"

@@ -10,4 +10,5 @@ with the job's workers in `roster.py`.
 - `sender_lists.py` and `name_runs.py` keep the messages that name all senders short.
 - `deliveries.py` holds the senders that wait for the replicas.
 - `explanations.py` puts every wait into words.
+- `versions.py` tells a job's status which version each replica has.
 """

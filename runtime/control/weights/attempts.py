@@ -169,6 +169,7 @@ def _finish_attempt(
     del weights.stall_times[replica.name]
     ranks = [attempt.confirmed[worker] for worker in replica.workers]
     replica.publication = attempt.publication
+    replica.version = attempt.version
     replica.received_bytes = sum(rank.received_bytes for rank in ranks)
     replica.last_failure = None
     replica.failure_count = 0
@@ -192,6 +193,7 @@ def fail_attempt(weights: Weights, replica: ReplicaRecord, report: AttemptReport
     if attempt.is_transferring:
         # Half a round may be left in a group, though no member has closed it yet.
         replica.groups = {}
+        replica.version = None
 
     effects: list[Effect] = []
     effects += [Reply(rank.call, TransferOrder(report)) for rank in attempt.pinned.values()]

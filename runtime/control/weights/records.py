@@ -97,6 +97,8 @@ class ReplicaRecord(Payload):
     stall_timeout_s: float = 0.0
     publication: int = 0
     """The last publication that all ranks have had, or 0 if one of them has come without it."""
+    version: int | None = None
+    """The version of `publication`, or None if a transfer has broken off since."""
     received_bytes: int = 0
     declined_publication: int = 0
     """The publication whose version was too low for the replica's last update, or 0."""

@@ -115,6 +115,7 @@ def _record_need(weights: Weights, replica: ReplicaRecord) -> None:
     first = arrivals[0]
     if first.held and all(arrival.held == first.held for arrival in arrivals):
         replica.publication = first.held
+        replica.version = first.held_version
         need.may_keep = first.held_version is not None and need.accepts(first.held_version)
     weights.needs[replica.name] = need
 

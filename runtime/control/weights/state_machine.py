@@ -7,7 +7,8 @@ from typing import Any
 from runtime.base.messages import decode, encode
 from runtime.control.events import MemberChanged
 from runtime.control.state_machine import CallId, Effect, Fail, Reply, StateMachine, WaitReason
-from runtime.control.weights import attempts, deliveries, orders, replicas, senders
+from runtime.control.summaries import WeightsStatus
+from runtime.control.weights import attempts, deliveries, orders, replicas, senders, versions
 from runtime.control.weights import messages as requests
 from runtime.control.weights.explanations import Explainer
 from runtime.control.weights.records import ReplicaRecord, Weights
@@ -130,6 +131,10 @@ class WeightUpdates(StateMachine):
             if call in explainer.delivery_reasons:
                 return explainer.delivery_reasons[call]
         return None
+
+    def list_versions(self) -> list[WeightsStatus]:
+        """Return the newest version of each model, and those of its replicas."""
+        return [versions.summarize_versions(weights) for weights in self._weights.values()]
 
     def dump(self) -> dict[str, Any]:
         """Return the workers, and all that is known about each model, as plain data."""

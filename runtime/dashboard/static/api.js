@@ -25,8 +25,12 @@ export async function repeatWhileVisible(refresh, pauseSeconds) {
   for (;;) {
     await waitUntilVisible();
     await refresh().catch(reportError);
-    await new Promise((resolve) => setTimeout(resolve, pauseSeconds * 1000));
+    await sleep(pauseSeconds);
   }
+}
+
+export function sleep(seconds) {
+  return new Promise((resolve) => setTimeout(resolve, seconds * 1000));
 }
 
 async function waitUntilVisible() {

@@ -4,7 +4,7 @@ import { fetchDocument } from "./api.js";
 import { byId, makeBox, makeText, renderIfChanged, setText, setTextOrHide } from "./dom.js";
 import { formatBytes, formatCount, formatDuration, formatFrame } from "./format.js";
 import { formatNumber, formatTime, joinFacts } from "./format.js";
-import { CONDITIONS, focusSquare, listSquares } from "./workers.js";
+import { CONDITIONS, describeGpus, focusSquare, listSquares } from "./workers.js";
 
 let workersByName = new Map();
 /** The name of the worker whose panel is open, or null. */
@@ -54,8 +54,8 @@ function listFacts(worker) {
     worker.cpu_percent !== null && `CPU ${Math.round(worker.cpu_percent)} %`,
     worker.memory_bytes && `memory ${formatBytes(worker.memory_bytes)}`,
     worker.held_bytes && `held values ${formatBytes(worker.held_bytes)}`,
-    worker.gpu_percent !== null && `GPU ${Math.round(worker.gpu_percent)} %`,
-    worker.gpu_memory_bytes && `GPU memory ${formatBytes(worker.gpu_memory_bytes)}`,
+    describeGpus(worker),
+    worker.gpu_memory_bytes && `own GPU memory ${formatBytes(worker.gpu_memory_bytes)}`,
   ];
   const metrics = Object.entries(worker.metrics).map(
     ([name, value]) => `${name} = ${formatNumber(value)}`,
@@ -68,6 +68,8 @@ function listFacts(worker) {
     ["step", worker.step === null ? "" : joinFacts([String(worker.step), stepAge])],
     ["phase", worker.phase],
     ["waits for", worker.waits_for],
+    ["oldest call", worker.oldest_call],
+    ["weights", joinFacts(worker.versions)],
     ["uses", joinFacts(usage)],
     ["metrics", joinFacts(metrics)],
   ];

@@ -1,11 +1,12 @@
 // Keep the page up to date. Each other script draws one part of it.
 
-import { fetchDocument, repeatWhileVisible } from "./api.js";
+import { fetchDocument, repeatWhileVisible, sleep } from "./api.js";
 import { renderCurves } from "./curves.js";
 import { closeDetails, openDetails, refreshLog, refreshStack, updateDetails } from "./details.js";
 import { byId, setText, setTextOrHide } from "./dom.js";
 import { renderEvents } from "./events.js";
 import { formatCount, formatDuration, joinFacts } from "./format.js";
+import { renderGlance } from "./glance.js";
 import { renderVerdict } from "./verdict.js";
 import { renderQueues, renderWaits } from "./waits.js";
 import { moveFocusByKey, renderWorkers } from "./workers.js";
@@ -36,6 +37,18 @@ async function refreshOverview() {
   }
 }
 
+/** Fetch the outcome before the launcher ends, also in a hidden tab. */
+async function watchForEnd() {
+  while (!hasEnded()) {
+    const answer = await fetchDocument("end.json"); // The server holds this for some seconds.
+    if (answer.data === true) {
+      await refreshOverview();
+    } else if (answer.data === null) {
+      await sleep(HISTORY_PAUSE_S);
+    }
+  }
+}
+
 function hasEnded() {
   return lastOverview !== null && lastOverview.job.has_ended;
 }
@@ -44,6 +57,7 @@ function renderOverview(overview) {
   renderHeader(overview);
   renderVerdict(overview);
   renderWorkers(overview.workers);
+  renderGlance(overview);
   renderWaits(overview.waits, overview.job.has_ended);
   renderQueues(overview.queues);
   updateDetails(overview);
@@ -121,4 +135,5 @@ repeatWhileVisible(refreshOverview, OVERVIEW_PAUSE_S);
 repeatWhileVisible(() => refreshPart("curves", renderCurves), HISTORY_PAUSE_S);
 repeatWhileVisible(() => refreshPart("events", renderEvents), HISTORY_PAUSE_S);
 repeatWhileVisible(refreshLog, HISTORY_PAUSE_S);
+watchForEnd();
 setInterval(renderFreshness, 1000);

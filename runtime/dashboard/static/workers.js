@@ -38,6 +38,7 @@ export function renderWorkers(workers) {
     updateSquare(square, workersByName.get(square.dataset.worker));
   }
   updateHeldBytes(container, workers);
+  byId("bars-legend").hidden = workers.every((worker) => worker.gpu_bars === null);
   if (squares.length > 0 && !squares.some((square) => square.tabIndex === 0)) {
     squares[0].tabIndex = 0;
   }
@@ -96,6 +97,7 @@ function buildSquare(worker) {
     makeText("span", "rank", worker.rank),
     makeText("span", "sign", ""),
     makeText("span", "step", ""),
+    makeBox("span", "gpu-bars", [makeBox("span", "busy", []), makeBox("span", "full", [])]),
   ]);
   square.dataset.worker = worker.name;
   square.tabIndex = -1; // All squares together are one stop of the Tab key.
@@ -108,10 +110,32 @@ function updateSquare(square, worker) {
   square.dataset.condition = worker.condition;
   setText(square.querySelector(".sign"), sign);
   setText(square.querySelector(".step"), hasStep ? `step ${worker.step}` : "");
+  square.querySelector(".gpu-bars").hidden = worker.gpu_bars === null;
+  for (const [name, percent] of Object.entries(worker.gpu_bars ?? {})) {
+    const bar = square.querySelector(`.${name}`);
+    bar.classList.toggle("is-unknown", percent === null);
+    bar.style.setProperty("--percent", `${percent ?? 0}%`);
+  }
 
-  const facts = [worker.name, label, hasStep && `step ${worker.step}`, worker.waits_for];
+  const facts = [
+    worker.name,
+    label,
+    hasStep && `step ${worker.step}`,
+    worker.waits_for,
+    describeGpus(worker),
+    ...worker.versions,
+  ];
   square.title = escapeInvisible(joinFacts(facts));
   square.setAttribute("aria-label", square.title);
+}
+
+/** Put a worker's two bars into words. Return "" if it has no GPUs. */
+export function describeGpus({ gpu_bars }) {
+  if (gpu_bars === null) {
+    return "";
+  }
+  const format = (percent) => (percent === null ? "unknown" : `${Math.round(percent)} %`);
+  return `GPU use ${format(gpu_bars.busy)}, GPU memory ${format(gpu_bars.full)}`;
 }
 
 function countConditions(workers) {

@@ -15,6 +15,9 @@ from runtime.worker.watcher.stacks import StackReader
 if TYPE_CHECKING:
     from runtime.plan.worker_spec import WorkerSpec
 
+_MAX_METHOD_LENGTH = 60
+"""A pulse has little room for the name of a method."""
+
 
 class AnswerBuilder:
     """Reads the state of this process. It imports no library, and never starts CUDA."""
@@ -59,13 +62,15 @@ class AnswerBuilder:
             waiting_for = oldest_wait.what
         elif is_in_collective:
             waiting_for = SOME_COLLECTIVE
+        oldest_call = max(waits.list_served_calls(), key=lambda call: call.seconds, default=None)
         return PulseCounters(
             calls_served=calls_served,
             items_moved=items_moved,
             collectives_done=collectives_done,
             is_waiting=oldest_wait is not None or is_in_collective,
             waiting_for=waiting_for,
-            serving_s=max((call.seconds for call in waits.list_served_calls()), default=None),
+            serving_s=None if oldest_call is None else oldest_call.seconds,
+            serving_method="" if oldest_call is None else oldest_call.method[:_MAX_METHOD_LENGTH],
             held_bytes=held_values.count_bytes(),
         )
 

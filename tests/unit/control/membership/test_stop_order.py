@@ -122,6 +122,18 @@ def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
     assert rig.ask("end")["checkpoints"] == lines
 
 
+def test_the_status_has_the_last_committed_checkpoint_and_its_age():
+    rig = Rig(role("trainer", 1))
+    assert not rig.ask("status").get("checkpoints")
+    for step in (4, 2):
+        rig.now += 30
+        rig.machine.handle_event(SaveCommitted("trainer", step, "/ckpt"), rig.now)
+    rig.machine.handle_event(SaveFailed("trainer", 6, "disk full"), rig.now)
+    rig.now += 5
+    (checkpoint,) = rig.ask("status")["checkpoints"]
+    assert tuple(checkpoint) == ("trainer", 2, "/ckpt", 5)
+
+
 def test_the_plane_tells_the_actors_of_a_save_that_fails():
     plane = ControlPlane(build_state_machines("driver"))
     begin = {"op": "begin", "token": "t", "path": "/ckpt", "role": "w", "step": 6, "world": 1}

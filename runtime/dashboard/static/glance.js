@@ -1,0 +1,36 @@
+// Draw what each role uses, and the job's weights, oldest calls and last checkpoints.
+
+import { byId, makeBox, makeText, renderIfChanged } from "./dom.js";
+
+export function renderGlance({ job, usage, highlights }) {
+  byId("usage-section").hidden = usage.length === 0;
+  byId("highlights-section").hidden = job.has_ended;
+  renderIfChanged(byId("usage"), usage, buildUsage);
+
+  // The ages change all the time, and drawing them would end the selection of a path.
+  const selection = document.getSelection();
+  if (selection.isCollapsed || !byId("highlights").contains(selection.anchorNode)) {
+    renderIfChanged(byId("highlights"), highlights, buildHighlights);
+  }
+}
+
+function buildUsage(rows) {
+  return rows.map((cells, index) => {
+    const [tag, className] = index === 0 ? ["th", "muted"] : ["td", ""];
+    return makeBox("tr", "", cells.map((cell) => makeText(tag, className, cell)));
+  });
+}
+
+function buildHighlights({ weights, call, checkpoint }) {
+  return [
+    ...(weights.length > 0 ? buildSubject("weights", weights) : []),
+    ...buildSubject("checkpoint", checkpoint, "none reported"),
+    ...buildSubject("oldest calls", call, "none seen"),
+  ];
+}
+
+function buildSubject(title, lines, textForNone = "") {
+  const paragraphs = lines.map((line) => makeText("p", "", line));
+  const content = lines.length > 0 ? paragraphs : [makeText("p", "muted", textForNone)];
+  return [makeText("dt", "muted", title), makeBox("dd", "", content)];
+}

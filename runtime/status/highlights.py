@@ -1,0 +1,86 @@
+"""Put a running job's weights, oldest calls and checkpoints into words, for `status` and the page.
+
+Each subject gets only a few lines, however large the job is. Users' text is not escaped here.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from math import inf
+
+from runtime.base.phrases import fold_names, format_duration
+from runtime.control.summaries import CheckpointStatus, ReplicaStatus, WeightsStatus
+from runtime.status.records import JobStatus, WorkerStatus
+
+_MAX_LINES = 4
+_MAX_NAME_RANGES = 4
+
+
+def list_highlights(status: JobStatus) -> dict[str, list[str]]:
+    """Return the lines about each subject by its label. Of an unused feature there are none."""
+    newest_checkpoints = sorted(status.checkpoints, key=lambda checkpoint: checkpoint.age_s)
+    weights_lines = []
+    for weights in status.weights[:_MAX_LINES]:
+        weights_lines += _describe_weights(weights)
+    return {
+        "weights": weights_lines + _count_omitted(status.weights),
+        "checkpoint": _shorten([_describe_checkpoint(each) for each in newest_checkpoints]),
+        "call": _describe_oldest_calls(status),
+    }
+
+
+def describe_version(replica: ReplicaStatus) -> str:
+    """Return a text such as "version 10, lag 2"."""
+    if replica.version is None:
+        return "version unknown"
+    lag = "unknown" if replica.lag is None else replica.lag
+    return f"version {replica.version}, lag {lag}"
+
+
+def describe_call(worker: WorkerStatus) -> str:
+    """Return a text such as "score() for 12 s", or "" if the worker serves no call."""
+    if worker.call_s is None:
+        return ""
+    return f"{worker.call}() for {format_duration(worker.call_s)}"
+
+
+def _describe_weights(weights: WeightsStatus) -> list[str]:
+    """Return a line for the senders, and one for each version that replicas have, oldest first."""
+    replicas = sorted(weights.replicas, key=lambda each: -inf if each.lag is None else -each.lag)
+    workers_by_version = defaultdict[str, list[str]](list)
+    for replica in replicas:
+        workers_by_version[describe_version(replica)] += replica.workers
+    replica_lines = [
+        f"{fold_names(workers, _MAX_NAME_RANGES)}: {version}"
+        for version, workers in workers_by_version.items()
+    ]
+    newest = "no version" if weights.version is None else f"version {weights.version}"
+    return [f"{weights.name!r}: {newest} is published", *_shorten(replica_lines)]
+
+
+def _describe_oldest_calls(status: JobStatus) -> list[str]:
+    """Describe the oldest call of each role, so that one that never returns hides no other."""
+
+    def get_age(worker: WorkerStatus) -> float:
+        return -inf if worker.call_s is None else worker.call_s
+
+    oldest = [max(workers, key=get_age) for workers in status.roles.values() if workers]
+    oldest.sort(key=get_age, reverse=True)
+    serving = [worker for worker in oldest if worker.call_s is not None]
+    return _shorten([f"{worker.name}: {describe_call(worker)}" for worker in serving])
+
+
+def _describe_checkpoint(checkpoint: CheckpointStatus) -> str:
+    text = f"{checkpoint.role}: step {checkpoint.step}, {format_duration(checkpoint.age_s)} ago"
+    return f"{text}, in {checkpoint.path}" if checkpoint.path else text
+
+
+def _shorten(lines: list[str]) -> list[str]:
+    return lines[:_MAX_LINES] + _count_omitted(lines)
+
+
+def _count_omitted(items: Sequence[object]) -> list[str]:
+    if len(items) <= _MAX_LINES:
+        return []
+    return [f"… {len(items) - _MAX_LINES} more, which `status --json` lists"]

@@ -1,0 +1,56 @@
+"""The lines about weights, checkpoints and calls, which `status` and the page share."""
+
+from runtime.control.summaries import CheckpointStatus, ReplicaStatus, WeightsStatus
+from runtime.status import screens
+from runtime.status.highlights import list_highlights
+from runtime.status.records import JobStatus
+from tests.support.simulated_job import make_worker
+
+
+def test_status_shows_what_lags_most_first_and_keeps_text_as_text():
+    replicas = (
+        ReplicaStatus(("rollout-0",), 11, 0),
+        ReplicaStatus(("rollout-1",), 11, 0),
+        ReplicaStatus(("rollout-2",), 0, 11),
+        ReplicaStatus(("rollout-3", "rollout-4"), None, None),
+        ReplicaStatus(("rollout-5",), 12, None),
+    )
+    calls = [("rank", 0.0), ("score", 75.0), ("", None)]
+    rewards = [
+        make_worker("reward", rank, call=call, call_s=seconds)
+        for rank, (call, seconds) in enumerate(calls)
+    ]
+    status = JobStatus("running", None, 0, {"reward": rewards, "idle": [make_worker("idle", 0)]})
+    status = status._replace(
+        weights=(WeightsStatus("policy", 11, replicas), WeightsStatus("critic", None, ())),
+        checkpoints=(CheckpointStatus("trainer", 0, "/run\x1b[2J", 48.0),),
+    )
+    assert screens.format_status(status, 0.0).split("\n\n")[0].splitlines()[1:] == [
+        "weights    'policy': version 11 is published",
+        "           rollout-[3-4]: version unknown",
+        "           rollout-5: version 12, lag unknown",
+        "           rollout-2: version 0, lag 11",
+        "           rollout-[0-1]: version 11, lag 0",
+        "           'critic': no version is published",
+        "checkpoint trainer: step 0, 48 s ago, in /run\\x1b[2J",
+        "call       reward-1: score() for 1 min 15 s",
+    ]
+    assert screens.to_json_data(status)["weights"][0]["replicas"][2] == {
+        "workers": ["rollout-2"],
+        "version": 0,
+        "lag": 11,
+    }
+
+
+def test_hundreds_of_engines_and_roles_take_a_few_lines():
+    roles = {f"actor.{n}": [make_worker(f"actor.{n}", 0, call="f", call_s=n)] for n in range(500)}
+    replicas = tuple(ReplicaStatus((f"rollout-{n}",), 500 - n, n) for n in range(500))
+    status = JobStatus("running", None, 0, roles)._replace(
+        weights=(WeightsStatus("policy", 500, replicas),),
+        checkpoints=tuple(CheckpointStatus(role, 1, "", 9.0) for role in roles),
+    )
+    highlights = list_highlights(status)
+    assert [len(lines) for lines in highlights.values()] == [6, 5, 5]
+    assert highlights["weights"][1] == "rollout-499: version 1, lag 499"
+    assert highlights["call"][0] == "actor.499-0: f() for 8 min 19 s"
+    assert highlights["call"][-1].startswith("… 496 more")

@@ -133,8 +133,14 @@ def _add_status_command(subparsers: _Subparsers) -> None:
 
 
 def _add_why_command(subparsers: _Subparsers) -> None:
-    summary = "say why a job stands still, is slow, or has failed"
-    _add_job_arguments(_add_command(subparsers, "why", why_command.show_why, summary))
+    summary = "say why a job stands still, is slow, or has failed, and where its time went"
+    parser = _add_command(subparsers, "why", why_command.show_why, summary)
+    _add_job_arguments(parser)
+    parser.add_argument(
+        "--timeline",
+        metavar="FILE",
+        help="also write what each worker did when, as a trace for Perfetto",
+    )
 
 
 def _add_logs_command(subparsers: _Subparsers) -> None:

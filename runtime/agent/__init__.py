@@ -41,7 +41,7 @@ What the workers are doing:
 
 The whole job, while this agent is the master:
     monitor.py              notices that the job stands still, says why, and follows `--on-hang`
-    slow_ranks.py           finds slow ranks, and how much of their time roles spend waiting
+    slow_ranks.py           finds slow ranks
     last_look.py            looks at the job just before `--timeout` ends it
 
 The agent and the user's commands:
@@ -49,6 +49,7 @@ The agent and the user's commands:
     long_waits.py           adds the workers' waits to a status, and `gpu_usage.py` their GPUs
     record.py               keeps the job's record up to date
     history.py              logs the job's events; `reports.py` follows the workers' metrics
+    history_writer.py       stores the curves, and the accounts of the workers' time
     non_finite.py           tells the user of the first NaN in a metric
 """
 

@@ -1,25 +1,30 @@
 """Keep this host's part of the job's history, which `peer-runtime why` and the dashboard read.
 
 Each agent logs the starts and exits of its own workers. The master's agent also logs what the
-control plane decides: restarts, changes of hosts, and the job's end. `reports.py` adds the metrics.
+control plane decides: restarts, changes of hosts, and the job's end. `reports.py` adds the metrics,
+and the inspector's samples tell where the workers' time goes.
 """
 
 from __future__ import annotations
 
+import functools
 import socket
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack, suppress
 
+from runtime.agent.history_writer import HistoryWriter
 from runtime.agent.messages import AgentEvent, MessageEvent
 from runtime.agent.non_finite import NonFiniteAnnouncer
 from runtime.agent.reports import ReportRecorder
 from runtime.agent.session import AgentSession
-from runtime.base import aio
+from runtime.base import aio, gpu
 from runtime.calls.endpoint import Endpoint
 from runtime.control.events import MasterElected
 from runtime.control.failures import Death
 from runtime.control.membership.events import ActorsRestarting, HostsChanged
 from runtime.control.state_machine import Event
+from runtime.diagnosis.activity import Sample
 from runtime.errors import RuntimeFault
 from runtime.plan.assignment import Assignment
 from runtime.plan.worker_spec import WorkerSpec
@@ -27,6 +32,7 @@ from runtime.processes import proctable
 from runtime.status.event_log import EventLog, JobEvent
 from runtime.status.history_files import HistoryFiles, locate_history_files, name_agent
 from runtime.status.report import Outcome, describe_cause, describe_restart
+from runtime.status.time_ledger import TimeLedger, find_gpu_claims
 
 _CLOCK_METHOD = "agent.read_job_clock"
 _CLOCK_TIMEOUT_S = 2.0
@@ -48,13 +54,13 @@ def make_end_event(outcome: Outcome) -> JobEvent:
 def _locate_own_files(assignment: Assignment) -> HistoryFiles:
     # No command can find a traceless job, and adopted ranks have no log folder.
     if assignment.traceless or assignment.embedded:
-        return HistoryFiles("", "")
+        return HistoryFiles("", "", "")
     agent = name_agent(socket.gethostname(), proctable.identify_own_process())
     return locate_history_files(assignment.log_folder, agent)
 
 
 class HostHistory(aio.Service):
-    """Turns what this agent sees into events and curves. `send_event` reaches the user's screen."""
+    """Turns what this agent sees into its history. `send_event` reaches the user's screen."""
 
     def __init__(
         self,
@@ -72,15 +78,22 @@ class HostHistory(aio.Service):
         self._announcer = NonFiniteAnnouncer(
             endpoint, session.control.get_master, lambda text: send_event(MessageEvent(text))
         )
+        self._files = _locate_own_files(assignment)
         self._reports = ReportRecorder(
-            _locate_own_files(assignment).curves, event_log, self._announcer
+            event_log, self._announcer, keeps_curves=bool(self._files.curves)
         )
+        self._ledger = TimeLedger()
         self._parts = AsyncExitStack()
         self._logged_host_changes: set[tuple[str, int | None]] = set()
         endpoint.export(_CLOCK_METHOD, self._read_job_clock)
 
     async def _on_start(self) -> None:
-        for part in (self._announcer, self._reports):
+        # The parts close in the opposite order, so the writers store the last reports.
+        parts: list[aio.Service] = []
+        if self._files.curves:
+            parts.append(HistoryWriter(self._files.curves, self._reports.encode_news))
+            parts.append(HistoryWriter(self._files.times, self._ledger.encode_news))
+        for part in (*parts, self._announcer, self._reports):
             await part.start()
             self._parts.push_async_callback(part.close)
         # The launcher has compared the clocks of all hosts but those that join later.
@@ -96,15 +109,29 @@ class HostHistory(aio.Service):
 
     # -- this host's workers ----------------------------------------------------------------------
 
-    def note_start(self, spec: WorkerSpec, pid: int) -> None:
-        """Log the start of a worker's process, and begin to follow its reports."""
+    def note_start(
+        self, spec: WorkerSpec, pid: int, role_devices: Sequence[Sequence[str]] = ()
+    ) -> None:
+        """Log the start of a worker's process, and begin to follow its reports and its time.
+
+        `role_devices` has the devices of each worker of its role on this host, by local rank.
+        """
         self._reports.follow(spec)
+        if self._files.times:
+            claims = find_gpu_claims(spec, role_devices, _count_installed_gpus())
+            job_time = self._event_log.read_job_clock()
+            self._ledger.open_account(spec, claims, time.monotonic(), job_time)
         text = f"{spec.info.name} has started on {spec.info.host}, pid {pid}"
         self._event_log.append(_make_worker_event("start", text, spec))
+
+    def note_sample(self, worker: str, sample: Sample) -> None:
+        """Count a worker's time up to a sample that the inspector has taken."""
+        self._ledger.add_sample(worker, sample)
 
     def note_exit(self, spec: WorkerSpec, death: Death, *, was_stopped: bool) -> None:
         """Log the exit of a worker's process. `was_stopped` says that it had been asked to end."""
         step = self._reports.finish(spec)
+        self._ledger.close_account(spec.info.name, time.monotonic(), step)
         cause = describe_cause(death) if death.error else death.cause
         if death.exit_code and not was_stopped:
             event = _make_worker_event("death", f"{death.name} has failed: {cause}", spec)
@@ -161,6 +188,11 @@ class HostHistory(aio.Service):
             job_time = await self._endpoint.call(master, _CLOCK_METHOD, timeout=_CLOCK_TIMEOUT_S)
             # The error is the time that the answer has travelled.
             self._event_log.set_job_clock(job_time)
+
+
+@functools.cache
+def _count_installed_gpus() -> int:
+    return gpu.count_installed()
 
 
 def _make_restart_event(restart: ActorsRestarting) -> JobEvent:

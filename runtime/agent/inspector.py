@@ -51,9 +51,16 @@ tenth of the agent's time, also on a host with a thousand workers."""
 class HostInspector(aio.Service):
     """Knows what the workers of this host are doing, and tells the agents that ask."""
 
-    def __init__(self, endpoint: Endpoint, owner: WorkerOwner) -> None:
+    def __init__(
+        self,
+        endpoint: Endpoint,
+        owner: WorkerOwner,
+        on_sample: Callable[[str, Sample], None] | None = None,
+    ) -> None:
         super().__init__("inspector")
         self._owner = owner
+        self._on_sample = on_sample
+        """This gets each sample, with the name of its worker."""
         self._clock = AwakeClock()
         self._trackers: dict[tuple[str, int], ActivityTracker] = {}
         """The tracker of each running process, by its peer name and its pid."""
@@ -136,7 +143,10 @@ class HostInspector(aio.Service):
             tracker = known_tracker or self._make_tracker(worker)
             trackers[worker.spec.peer, worker.pid] = tracker
             if known_tracker is None or not is_paused:
-                tracker.add(_take_sample(worker))
+                sample = _take_sample(worker)
+                tracker.add(sample)
+                if self._on_sample is not None:
+                    self._on_sample(worker.spec.info.name, sample)
             sampled.append((worker, tracker.describe()))
         self._trackers = trackers
 

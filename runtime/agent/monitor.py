@@ -181,7 +181,6 @@ class HangMonitor(aio.Service):
         """Return `verdict` with the slow ranks. They are its culprits if nothing stands still."""
         slow_ranks = self._slow_rank_finder.slow_ranks
         notes = list(verdict.notes)
-        # In a job that hangs, the shares of time spent waiting only measure the hang.
         if verdict.verdict == "none":
             notes += self._slow_rank_finder.notes
         verdict = replace(verdict, slow_ranks=list(slow_ranks), notes=notes)

@@ -224,7 +224,7 @@ class _Agent:
             history=history,
             send_event=self._launcher.send_event,
         )
-        host_inspector = HostInspector(endpoint, supervisor)
+        host_inspector = HostInspector(endpoint, supervisor, history.note_sample)
         job_inspector = JobInspector(endpoint, session.client, host_inspector)
         outlets = MonitorOutlets(
             self._launcher.send_event, self._event_log, self._launcher.is_launcher_suspended

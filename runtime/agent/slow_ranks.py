@@ -1,16 +1,14 @@
-"""Find slow ranks and waiting roles while the job runs. Only the master's agent does this.
+"""Find slow ranks while the job runs. Only the master's agent does this.
 
-Once a minute it reads the flight recorders of all ranks, and every few seconds it notes what each
-worker waits for. The findings are only reported. Slowness never restarts anything.
+Once a minute it reads the flight recorders of all ranks. The findings are only reported. Slowness
+never restarts anything.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import random
 import time
-from collections import deque
 from collections.abc import Callable, Sequence
 
 from runtime.agent.job_looks import JobInspector
@@ -19,7 +17,6 @@ from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.rank_waits import measure_steps
 from runtime.diagnosis.slow_ranks import SlowRankHistory, describe_slow_rank
 from runtime.diagnosis.verdicts import SlowRank
-from runtime.diagnosis.waiting_shares import WaitSample, describe_waiting_shares, sample_waits
 from runtime.errors import RuntimeFault
 from runtime.status.event_log import JobEvent
 
@@ -27,7 +24,8 @@ logger = logging.getLogger(__name__)
 
 WINDOW_S = 55.0
 """A rank that becomes slow early in one window is named two windows later, within 3 minutes."""
-_SAMPLES_PER_WINDOW = 25
+_CHECKS_PER_WINDOW = 5
+"""How often the ranks are listed, so that a finding does not outlive their restart for long."""
 
 
 class SlowRankFinder(aio.Service):
@@ -44,7 +42,6 @@ class SlowRankFinder(aio.Service):
         self._is_master = is_master
         self._append_event = append_event
         self._history = SlowRankHistory()
-        self._wait_samples: deque[WaitSample] = deque(maxlen=2 * _SAMPLES_PER_WINDOW)
         self._ranks: set[tuple[str, int]] = set()
         """The name and incarnation of each worker that has completed a collective."""
 
@@ -55,8 +52,8 @@ class SlowRankFinder(aio.Service):
 
     @property
     def notes(self) -> list[str]:
-        """Return sentences on uneven work, and on the time that roles spend waiting."""
-        return self._history.slowness.notes + describe_waiting_shares(self._wait_samples)
+        """Return sentences on uneven work."""
+        return self._history.slowness.notes
 
     async def _on_start(self) -> None:
         self.serve(self._watch_job(), "watch")
@@ -64,12 +61,11 @@ class SlowRankFinder(aio.Service):
     async def _watch_job(self) -> None:
         window_begin = time.monotonic()
         while True:
-            # Samples at a fixed interval could always hit the same part of a step.
-            await asyncio.sleep(random.uniform(0.5, 1.5) * WINDOW_S / _SAMPLES_PER_WINDOW)
+            await asyncio.sleep(WINDOW_S / _CHECKS_PER_WINDOW)
             if not self._is_master():
                 continue
             try:
-                self._take_sample(await self._inspector.fetch_activity())
+                self._update_ranks(await self._inspector.fetch_activity())
                 if self._ranks and time.monotonic() - window_begin >= WINDOW_S:
                     window_begin = time.monotonic()
                     await self._close_window()
@@ -78,9 +74,8 @@ class SlowRankFinder(aio.Service):
             except Exception:
                 logger.exception("the search for slow ranks has failed")
 
-    def _take_sample(self, activities: Sequence[WorkerActivity]) -> None:
-        """Note what the workers wait for, and forget the steps of ranks that have ended."""
-        self._wait_samples.append(sample_waits(activities))
+    def _update_ranks(self, activities: Sequence[WorkerActivity]) -> None:
+        """Note which workers are ranks, and forget the steps so far if one has ended."""
         ranks = {(each.name, each.incarnation) for each in activities if each.collectives_done}
         if not self._ranks <= ranks:
             self._history = SlowRankHistory()

@@ -340,7 +340,7 @@ class Supervisor(aio.Service):
             exit_watcher = ChildWatcher(pid, self._handle_exit)
             process = SupervisedProcess(spec, capture, exit_watcher, Family(pid), oom_kills)
             self._processes[name] = process
-            self._history.note_start(spec, pid)
+            self._history.note_start(spec, pid, role.devices)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
             if spec.entry.form == "program" and role.drives and spec.info.rank == 0:

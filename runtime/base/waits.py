@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterator, Sequence
@@ -91,13 +92,15 @@ class Wait:
         """Return whether the wait has not ended yet."""
         return self._reference in _open_waits
 
+    @property
+    def _is_in_handler(self) -> bool:
+        # A task or a thread that a handler has started may outlive it.
+        return self._handler is not None and bool(self._handler.is_handler_running)
+
     def describe(self) -> list[OpenWait]:
         """Return what is awaited, with the age of this wait and with who is waiting."""
         seconds = time.monotonic() - self._started_at
-        serving = ""
-        # A task or a thread that a handler has started may outlive it.
-        if self._handler is not None and self._handler.is_handler_running:
-            serving = self._handler.method.name
+        serving = self._handler.method.name if self._is_in_handler else ""
         return [
             replace(awaited, seconds=seconds, thread=self._thread, serving=serving)
             for awaited in self._list_awaited()
@@ -226,9 +229,18 @@ class ProgressCounts:
     """The items that this process has put into queues, or got from them."""
 
 
+@dataclass(slots=True)
+class MainThreadState:
+    """What the main thread of a worker is for."""
+
+    only_serves: bool = False
+    """Whether the worker has no program of its own, and only answers calls."""
+
+
 served_call_sources = Sources[ServedCall]()
 queue_level_sources = Sources[QueueLevel]()
 progress = ProgressCounts()
+main_thread = MainThreadState()
 
 
 def list_open_waits() -> list[OpenWait]:
@@ -243,6 +255,31 @@ def list_open_waits() -> list[OpenWait]:
 def find_oldest_wait() -> OpenWait | None:
     """Return the wait of the user's code that has begun first, without describing the others."""
     return next(_describe_users_waits(), None)
+
+
+def find_wait_of_program() -> OpenWait | None:
+    """Return the oldest wait of the main thread or of a task, apart from those of handlers.
+
+    Other threads prefetch or log, and hold nothing up by waiting.
+    """
+    threads = (0, threading.main_thread().ident)
+    for wait in _iterate_living(_open_waits):
+        if wait._thread in threads and not (wait._is_background or wait._is_in_handler):
+            for awaited in wait._list_awaited():
+                return awaited
+    return None
+
+
+def find_wait_of_all_handlers(running_count: int) -> OpenWait | None:
+    """Return the oldest wait of a handler, or None if one of the running handlers does not wait."""
+    handler_waits = [
+        wait
+        for wait in _iterate_living(_open_waits)
+        if wait._is_in_handler and not wait._is_background
+    ]
+    if len({wait._handler for wait in handler_waits}) < running_count:
+        return None
+    return next((awaited for wait in handler_waits for awaited in wait._list_awaited()), None)
 
 
 def list_served_calls() -> list[ServedCall]:

@@ -192,7 +192,8 @@ class CheckpointManager:
         self._warn_if_another_actor_saves_here()
         agreement.note_save(self._path, step)
         run_in_background = partial(self._submit_save_and_log_failure, step, snapshot.size)
-        return self._stager.save(snapshot, step, options, alone, run_in_background)
+        with waits.Wait(lambda: [OpenWait("checkpoint", "the copy of its state")]):
+            return self._stager.save(snapshot, step, options, alone, run_in_background)
 
     def restore(self, state: Any = None, step: int | None = None) -> Any:
         """Read a step that any number of ranks saved, by default the highest.
@@ -213,7 +214,8 @@ class CheckpointManager:
         step = _check_optional_step(step)
         agreement.check_ranks_agree(self._catalog, takes_newest=step is None)
         rank, world = self._get_rank_and_world()
-        state = self._catalog.restore(state, step, rank, world)
+        with waits.Wait(lambda: [OpenWait("other", "the restore of a checkpoint")]):
+            state = self._catalog.restore(state, step, rank, world)
         self._warn_if_rank_is_unknown()
         self._add_to_statistics(loads=1)
         return state

@@ -48,6 +48,8 @@ class JobSnapshot:
     queues: Sequence[QueueLevel] = ()
     problems: Sequence[str] = ()
     """Sentences that say which parts could not be fetched."""
+    time_notes: Sequence[str] = ()
+    """Sentences that say where each role's time has gone."""
 
     @property
     def workers(self) -> list[WorkerStatus]:
@@ -113,6 +115,7 @@ def _build_headline(snapshot: JobSnapshot) -> dict[str, Any]:
         notes.append(status.reason)
     notes += [f"{host.host}: {host.problem}" for host in status.hosts if host.problem]
     notes += snapshot.problems
+    notes += snapshot.time_notes
     summary = "" if verdict.summary == title.lower() else verdict.summary
     return {"title": title, "tone": tone, "summary": summary, "notes": notes}
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -16,13 +17,16 @@ from runtime.errors import RuntimeFault
 from runtime.launcher import job_client
 from runtime.launcher.host_search import load_learned_hosts
 from runtime.status import screens
+from runtime.status.event_log import JobEvent
 from runtime.status.explaining import explain_end
 from runtime.status.logfiles import LogPiece, LogQuery
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob, WorkerStatus
+from runtime.status.time_shares import describe_times
 
 _STATUS_PAUSE_S = 1.5
 _QUEUE_PAUSE_S = 4.0
 _HISTORY_PAUSE_S = 4.0
+_TIMES_PAUSE_S = 10.0
 _DETAILS_PAUSE_S = 2.0
 _MAX_QUEUE_SEARCH_PAUSE_S = 60.0
 _ENDED_JOB_PAUSE_S = 20.0
@@ -39,13 +43,15 @@ class JobReader:
     def __init__(self, job: JobRecord) -> None:
         self._job = job
         self.snapshot = AnswerCache(self._fetch_snapshot, _STATUS_PAUSE_S)
-        self.events = AnswerCache(lambda: job_client.fetch_events(self._job), _HISTORY_PAUSE_S)
+        self.events = AnswerCache(self._fetch_history, _HISTORY_PAUSE_S)
         self.curves = AnswerCache(lambda: job_client.fetch_metrics(self._job), _HISTORY_PAUSE_S)
         self._verdict = AnswerCache(
             lambda: job_client.fetch_verdict(self._job, fresh=False), _STATUS_PAUSE_S
         )
         self._queue_owners = AnswerCache(self._find_queue_owners, _QUEUE_PAUSE_S)
         self._queues = AnswerCache(self._fetch_queues, _QUEUE_PAUSE_S)
+        self._times = AnswerCache(self._fetch_time_notes, _TIMES_PAUSE_S)
+        self._time_notes: list[str] = []
         self._detail_caches: dict[tuple[_FetchDetail, str], AnswerCache[Any]] = {}
         self._workers_by_name: dict[str, WorkerStatus] = {}
         self._final_verdict: Verdict | None = None
@@ -83,7 +89,7 @@ class JobReader:
         else:
             snapshot = await self._complete_ended_job(state)
         self._workers_by_name = {worker.name: worker for worker in snapshot.workers}
-        return snapshot
+        return replace(snapshot, time_notes=self._time_notes)
 
     async def _complete_running_job(self, status: JobStatus) -> JobSnapshot:
         """Add the verdict and the queues to the status of a job that runs."""
@@ -104,7 +110,7 @@ class JobReader:
     async def _complete_ended_job(self, end: EndedJob | MissingJob) -> JobSnapshot:
         """Rebuild the last state of a job from the files that it has left."""
         if self._final_verdict is None:
-            for cache in (self.events, self.curves):
+            for cache in (self.events, self.curves, self._times):
                 cache.expire()
                 cache.pause_s = _ENDED_JOB_PAUSE_S
         events = (await self.events.read()).value or []
@@ -112,6 +118,21 @@ class JobReader:
         status = screens.build_ended_status(self._job, end)._replace(roles=roles)
         self._final_verdict = explain_end(end, events)
         return JobSnapshot(status, self._final_verdict, self._final_verdict.queues)
+
+    # Its history
+
+    async def _fetch_history(self) -> list[JobEvent]:
+        """Return the events, and renew the sentences on the roles' time for the next snapshot.
+
+        Both come from the files of all hosts. A snapshot must not wait for a host that is lost.
+        """
+        events, notes = await asyncio.gather(job_client.fetch_events(self._job), self._times.read())
+        self._time_notes = notes.value or []
+        return events
+
+    async def _fetch_time_notes(self) -> list[str]:
+        times = await job_client.fetch_times(self._job)
+        return [f"{label}: {text}" for label, text in describe_times(times)]
 
     # Its queues
 

@@ -34,5 +34,4 @@ A job that is only slow is judged from the times at which its ranks enter their 
     step_boundaries  where the steps begin
     rank_waits       how long each rank has delayed the others in each step
     slow_ranks       which ranks do that step after step
-    waiting_shares   how much of its time each role spends waiting for others
 """

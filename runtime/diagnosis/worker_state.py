@@ -6,7 +6,7 @@ These are dataclasses and not messages, since a plain script must not have to im
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeVar
 
 from runtime.base.wait_records import OpenWait, QueueLevel, ServedCall
@@ -45,6 +45,8 @@ class Pulse:
     """How long before `at` the oldest unanswered call arrived, or None if there is no such call."""
     held_bytes: int = 0
     """The size of the values that the worker holds for futures."""
+    seconds_by_use: dict[tuple[str, str], float] = field(default_factory=dict)
+    """How much time the worker has spent so far on each of its recent `pulse.TimeUse`s."""
 
 
 @dataclass(frozen=True)

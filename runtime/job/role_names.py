@@ -21,6 +21,15 @@ def make_role_name(class_name: str, alias: str | None = None) -> str:
     return allowed_text[:_MAX_LENGTH]
 
 
+def generalize_role(role: str) -> str:
+    """Return the class of an actor's role, and the name of any other role as it is."""
+    stem, _, number = role.rpartition(".")
+    if not stem or not number.isdecimal():
+        return role
+    class_name, _, _ = stem.partition(".")
+    return class_name
+
+
 def is_name_of_role(text: str, role: str) -> bool:
     """Return whether a user means `role` by `text`: its name, or its actor's class, alias or both.
 

@@ -1,4 +1,4 @@
-"""Collect a job's events and curves from the files of its agents, also after the job's end.
+"""Collect a job's events, curves and times from the files of its agents, also after its end.
 
 Hosts may share their log folder or not. So each file is looked for on this machine, then on a host
 that knows the job, and only then on its own host. `job_client.py` offers these functions.
@@ -26,10 +26,18 @@ from runtime.status import jobs
 from runtime.status.curves import JobCurves, join_curves, select_curves
 from runtime.status.event_log import JobEvent, merge_events, parse_events
 from runtime.status.history_files import name_agent
-from runtime.status.messages import CurvesAnswer, CurvesRequest, EventsAnswer, EventsRequest
+from runtime.status.messages import (
+    CurvesAnswer,
+    CurvesRequest,
+    EventsAnswer,
+    EventsRequest,
+    TimesAnswer,
+    TimesRequest,
+)
 from runtime.status.records import JobHost, JobRecord
+from runtime.status.time_records import JobTimes
 
-T = TypeVar("T", EventsAnswer, CurvesAnswer)
+T = TypeVar("T", EventsAnswer, CurvesAnswer, TimesAnswer)
 
 _MAX_CONCURRENT_LOGINS = 8
 
@@ -69,6 +77,18 @@ async def fetch_metrics(job: JobRecord) -> JobCurves:
         for host, problem in collector.list_problems()
     ]
     return JobCurves(curves, omitted_count, problems)
+
+
+async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
+    """Return the accounts of the workers' time. Only a timeline needs their runs."""
+    collector = _FileCollector(job, lambda agent: TimesRequest(agent, with_runs))
+    await collector.run()
+    files = [answer.times for answer in collector.answers.values() if answer.times is not None]
+    problems = [
+        f"the times of {host.name} cannot be read: {problem}"
+        for host, problem in collector.list_problems()
+    ]
+    return JobTimes(files, problems)
 
 
 class _FileCollector(Generic[T]):

@@ -30,6 +30,7 @@ from runtime.launcher.admin_client import AdminConnection, connect_admin
 from runtime.launcher.dial import build_remote_shell, derive_remote_shell
 from runtime.launcher.history_client import fetch_events as fetch_events
 from runtime.launcher.history_client import fetch_metrics as fetch_metrics
+from runtime.launcher.history_client import fetch_times as fetch_times
 from runtime.launcher.host_search import (
     fetch_record,
     find_admin_host,

@@ -15,7 +15,7 @@ from dataclasses import replace
 from runtime.base import aio
 from runtime.base.logs import configure_logging
 from runtime.base.phrases import format_count, format_duration
-from runtime.errors import join_names
+from runtime.errors import RuntimeFault, join_names
 from runtime.launcher.cause_first import CauseFirstQueue
 from runtime.launcher.console import Console
 from runtime.launcher.options import LaunchOptions
@@ -40,6 +40,9 @@ _REMAINING_WORKERS_INTERVAL_S = 2.0
 _ERASE_BARS_S = 0.1
 """The time that the console's thread gets to erase the bars before Ctrl-Z stops the process."""
 _CTRL_C_EXIT_CODE = 128 + signal.SIGINT
+_LONG_JOB_S = 600.0
+"""The last screen of a longer job says where its time went."""
+_TIMES_TIMEOUT_S = 5.0
 _DEFAULT_WIDTH = 100
 _MAX_WIDTH = 120
 
@@ -80,6 +83,7 @@ class _Terminal:
         self._events = CauseFirstQueue(self._show_event)
         self._tracebacks = TracebackFolder(self._events.put)
         self._running_workers: set[str] = set()
+        self._has_job_begun = False
         self._signal_count = 0
         self._has_scheduler_warning = False
         self._signal_received = asyncio.Event()
@@ -101,7 +105,10 @@ class _Terminal:
                 return 0
             if not self._launcher.shows_outcome:
                 return outcome.code
-            duration = format_duration(loop.time() - started_at)
+            duration_s = loop.time() - started_at
+            if duration_s > _LONG_JOB_S and self._has_job_begun:
+                await self._show_times()
+            duration = format_duration(duration_s)
             self._print(report.format_failure_box(outcome, _measure_failure_box_width(), duration))
             if not outcome.code:
                 self._print_unless_quiet(_describe_finished_job(outcome, duration))
@@ -115,6 +122,22 @@ class _Terminal:
             for number in _STOP_SIGNALS:
                 loop.add_signal_handler(number, self._signal_received.set)
             await self._console.close(hurry=self._signal_received)
+
+    async def _show_times(self) -> None:
+        """Print where each role's time has gone, unless the hosts take long to tell."""
+        from runtime.launcher.history_client import fetch_times  # Short jobs do not need these.
+        from runtime.status.why_screen import format_times
+
+        if self._launcher.options.verbosity < 0 or self._signal_count > 1:
+            return
+        job = self._launcher.job
+        try:
+            async with asyncio.timeout(_TIMES_TIMEOUT_S):
+                lines = format_times(await fetch_times(job))
+        except (TimeoutError, RuntimeFault):
+            lines = [f"`{report.get_own_command()} why {job.job_id}` says where the time went"]
+        if lines:
+            self._print("runtime: " + "\n".join(lines) + "\n")
 
     def _install_signal_handlers(self, loop: asyncio.AbstractEventLoop) -> None:
         is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
@@ -151,6 +174,7 @@ class _Terminal:
             self._print(event.text)
         elif event.text:
             self._print_unless_quiet(f"runtime: {event.text}\n")
+        self._has_job_begun |= event.kind == "begun"
 
         # A host that joins a job hears only that its workers have started.
         if event.kind in ("begun", "started") and self._on_begun is not None:

@@ -11,6 +11,8 @@ through which commands and programs reach a job on one of its hosts.
     its logs              logfiles reads them, logprint prints them, and bar_area draws their bars
     its history           event_log, metric_history (it records curves), and their history_files;
                           non_finite and explaining say what the events mean, why_screen shows that
+    where its time went   time_ledger keeps a host's accounts, which time_records declares;
+                          time_shares adds them up by role, and timeline makes a trace of them
     its end               outcome builds and stores it, and report formats the failure box
     text for terminals    screens; worker_table makes the cells of a status
 

@@ -40,8 +40,11 @@ from runtime.status.messages import (
     ProcessesRequest,
     RecordAnswer,
     RecordRequest,
+    TimesAnswer,
+    TimesRequest,
 )
 from runtime.status.metric_history import read_curves
+from runtime.status.time_records import read_times
 
 _AGENT_TIMEOUT_S = 8.0
 _REAPER_TIMEOUT_S = 2.0
@@ -166,6 +169,8 @@ def _answer_from_files(
             return EventsAnswer(is_found=content is not None, content=content or b"")
         case CurvesRequest():
             return _answer_with_curves(_locate_history(envelope, request.agent))
+        case TimesRequest():
+            return _answer_with_times(_locate_history(envelope, request.agent), request.with_runs)
 
 
 def _locate_history(envelope: AdminEnvelope, agent: str) -> history_files.HistoryFiles:
@@ -182,6 +187,16 @@ def _answer_with_curves(files: history_files.HistoryFiles) -> Payload:
     except WireError as error:
         return Problem(f"{files.curves}: {error}")
     return CurvesAnswer(is_found=True, curves=curves, omitted=omitted_count)
+
+
+def _answer_with_times(files: history_files.HistoryFiles, with_runs: bool) -> Payload:
+    content = history_files.read_file(files.times)
+    if content is None:
+        return TimesAnswer(is_found=os.path.exists(files.events))
+    try:
+        return TimesAnswer(is_found=True, times=read_times(content, with_runs=with_runs))
+    except WireError as error:
+        return Problem(f"{files.times}: {error}")
 
 
 def _find_agent_process_tree(pid: int, start_time: int) -> list[ProcessInfo]:

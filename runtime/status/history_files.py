@@ -1,4 +1,4 @@
-"""Name the files in which each agent stores its part of a job's history: events and curves.
+"""Name the files in which each agent stores its part of a job's history.
 
 They lie in the folder `history` of the job's log folder, and are named after the agent's process.
 So hosts may share the log folder, and a job is not mixed up with an earlier one that had its id.
@@ -19,6 +19,7 @@ class HistoryFiles(NamedTuple):
 
     events: str
     curves: str
+    times: str
 
 
 def name_agent(machine: str, process: tuple[int, int]) -> str:
@@ -30,7 +31,11 @@ def name_agent(machine: str, process: tuple[int, int]) -> str:
 def locate_history_files(log_folder: str, agent: str) -> HistoryFiles:
     """Return the files of the agent to which `name_agent` has given the name `agent`."""
     stem = os.path.join(log_folder, "history", quote(agent, safe=""))
-    return HistoryFiles(events=f"{stem}.events.jsonl", curves=f"{stem}.curves.msgpack")
+    return HistoryFiles(
+        events=f"{stem}.events.jsonl",
+        curves=f"{stem}.curves.msgpack",
+        times=f"{stem}.times.msgpack",
+    )
 
 
 def make_history_folder(path: str) -> None:

@@ -24,6 +24,7 @@ from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.curves import Curve
 from runtime.status.logfiles import LogBatch, LogQuery
 from runtime.status.records import GpuStatus
+from runtime.status.time_records import HostTimes
 
 
 class SenderVersion(Payload):
@@ -143,7 +144,23 @@ class CurvesRequest(Request[CurvesAnswer], tag="curves"):
     agent: str
 
 
-FileRequest = OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest
+class TimesAnswer(Payload):
+    """One agent's accounts of its workers' time. An agent that has had no worker has none."""
+
+    is_found: bool = False
+    times: HostTimes | None = None
+
+
+class TimesRequest(Request[TimesAnswer], tag="times"):
+    """Ask for the accounts of an agent, which is named as in an `EventsRequest`."""
+
+    agent: str
+    with_runs: bool = False
+
+
+FileRequest = (
+    OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest | TimesRequest
+)
 HostRequest = FileRequest | ProcessesRequest
 
 

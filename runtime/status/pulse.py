@@ -1,8 +1,8 @@
 """Pass each worker's *pulse* to its agent through a small memory-mapped file.
 
-The file has two records. The watcher thread overwrites the counters once a second. The thread that
-begins or ends a phase overwrites the phases itself, since it may not let the watcher run again for
-a long time.
+The file has two records. The watcher thread overwrites the counters once a second, and with them
+its sums of where the worker's time has gone. The thread that begins or ends a phase overwrites the
+phases itself, since it may not let the watcher run again for a long time.
 
 Every worker imports this module as it starts, so it must stay light.
 """
@@ -28,9 +28,19 @@ _MAX_WAIT_DESCRIPTION_LENGTH = 80
 PhaseRecord = tuple[str, float, float | None]
 """A phase's name, the `time.monotonic()` at which it began, and its timeout in seconds."""
 
+TimeUse = tuple[str, str]
+"""What time is spent on: a kind, and for a "wait" or a "phase" also what is awaited or its name."""
+
+WORK: TimeUse = ("work", "")
+IDLE: TimeUse = ("idle", "")
+SAVE: TimeUse = ("save", "")
+UNKNOWN: TimeUse = ("unknown", "")
+MAX_TIME_USES = 16
+"""So many sums fit beside the counters, if their texts have been through `shorten_description`."""
+
 _COUNTERS_OFFSET = 0
-_PHASES_OFFSET = 1024
-_PULSE_FILE_BYTES = 4096
+_PHASES_OFFSET = 6144
+_PULSE_FILE_BYTES = 8192
 
 
 class PulseCounters(NamedTuple):
@@ -54,10 +64,13 @@ class PulseFile:
         self.write_phases(None, None)
         self.write_counters(PulseCounters())
 
-    def write_counters(self, counters: PulseCounters) -> None:
-        """Store the counters, together with the present time."""
+    def write_counters(
+        self, counters: PulseCounters, seconds_by_use: dict[TimeUse, float] | None = None
+    ) -> None:
+        """Store the counters and the sums, together with the present time."""
         fields = counters._asdict()
-        fields["waiting_for"] = counters.waiting_for[:_MAX_WAIT_DESCRIPTION_LENGTH]
+        fields["waiting_for"] = shorten_description(counters.waiting_for)
+        fields["seconds_by_use"] = seconds_by_use or {}
         fields["at"] = time.monotonic()
         write_record(self._mapped_file, _COUNTERS_OFFSET, marshal.dumps(fields))
 
@@ -88,11 +101,15 @@ def read_pulse(spec: WorkerSpec) -> Pulse | None:
         return None
 
     counters = marshal.loads(counters_record)
-    counters["waiting_for"] = _replace_surrogates(counters["waiting_for"])
     name, since, timeout_s = _choose_phase(*marshal.loads(phases_record))
     return Pulse(
         **counters, phase=_replace_surrogates(name), phase_since=since, phase_timeout_s=timeout_s
     )
+
+
+def shorten_description(text: str) -> str:
+    """Return what a pulse can hold of the text of a wait or a use of time."""
+    return _replace_surrogates(text[:_MAX_WAIT_DESCRIPTION_LENGTH])
 
 
 def _choose_phase(innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> PhaseRecord:

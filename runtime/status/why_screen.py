@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from runtime.base.columns import clip, wrap
+from runtime.base.columns import clip, count_columns, wrap
 from runtime.base.messages import encode
 from runtime.base.phrases import fold_names
 from runtime.diagnosis.escaping import escape_for_terminal
@@ -18,12 +18,15 @@ from runtime.diagnosis.verdicts import Verdict
 from runtime.status.event_log import JobEvent
 from runtime.status.non_finite import fold_non_finite_events
 from runtime.status.records import EndedJob, JobRecord, MissingJob
+from runtime.status.time_records import JobTimes
+from runtime.status.time_shares import build_time_document, describe_times
 
 _ROUTINE_KINDS = ("start", "exit", "end", "gap")
 _MAX_SHOWN_EVENTS = 10
 _MAX_SHOWN_GAPS = 3
 _MAX_LINES_PER_EVENT = 2
 _MAX_NAME_RANGES = 4
+_MAX_ROLE_WIDTH = 24
 
 
 class WhyAnswer(NamedTuple):
@@ -34,6 +37,7 @@ class WhyAnswer(NamedTuple):
     events: Sequence[JobEvent]
     end: EndedJob | MissingJob | None = None
     """How the job has ended, or None if it runs."""
+    times: JobTimes = JobTimes([], [])
 
 
 def build_document(answer: WhyAnswer) -> dict[str, Any]:
@@ -57,6 +61,7 @@ def build_document(answer: WhyAnswer) -> dict[str, Any]:
         "stage": "running" if end is None else end.stage,
         "exit_code": end.code if isinstance(end, EndedJob) else None,
         "non_finite": non_finite,
+        "time": build_time_document(answer.times),
         "events": [encode(_drop_waits(event)) for event in answer.events],
     }
 
@@ -72,6 +77,10 @@ def format_answer(answer: WhyAnswer) -> str:
     """Return the text of `why`, without a line break at its end."""
     lines = [format_why(answer.verdict, f"job {answer.job.job_id} ({answer.job.name})")]
 
+    time_lines = format_times(answer.times)
+    if time_lines:
+        lines += ["", *time_lines]
+
     events = _list_notable_events(answer.events)
     if events:
         lines += ["", "events"]
@@ -85,6 +94,24 @@ def format_answer(answer: WhyAnswer) -> str:
     if len(gaps) > _MAX_SHOWN_GAPS:
         lines += _format_row("incomplete  ", _describe_hidden(len(gaps) - _MAX_SHOWN_GAPS))
     return "\n".join(lines)
+
+
+def format_times(times: JobTimes) -> list[str]:
+    """Return the lines that say where each role's time has gone, or none if that is not known."""
+    rows = [
+        (clip(escape_for_terminal(label), _MAX_ROLE_WIDTH), escape_for_terminal(text))
+        for label, text in describe_times(times)
+    ]
+    if not rows:
+        return []
+    label_width = max(count_columns(label) for label, _ in rows)
+    lines = ["where the time went"]
+    for label, text in rows:
+        for line in wrap(text, WIDTH - label_width - 4):
+            padding = " " * (label_width - count_columns(label))
+            lines.append(f"  {label}{padding}  {line}")
+            label = ""
+    return lines
 
 
 def _list_notable_events(events: Sequence[JobEvent]) -> list[JobEvent]:

@@ -46,6 +46,9 @@ class HandlerRunner:
 
     def serve(self, after_each: Callable[[], None]) -> None:
         """Run handlers on the calling thread, up to those that were queued before `stop`."""
+        from runtime.base import waits  # A script that makes no calls does not need it.
+
+        waits.main_thread.only_serves = True
         after_each()
         while (work := self._queue.get()) is not None:
             try:
@@ -56,6 +59,7 @@ class HandlerRunner:
                 logger.exception("a handler failed after it was answered")
             del work  # It holds the arguments, and the next call may be long in coming.
             after_each()
+        waits.main_thread.only_serves = False
 
     def stop(self) -> None:
         """Make `serve` return. A signal handler may call this."""

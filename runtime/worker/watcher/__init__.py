@@ -6,6 +6,7 @@ Once a second it writes a pulse (`status/pulse.py`), and it answers the agent's 
     thread           starts the watcher, writes the pulses and accepts the questions
     hidden_threads   starts threads that `threading` does not list, and that take no signals
     phases           keeps the open `Worker.phase` blocks
+    time_sampler     adds up what the worker spends its time on
     frames           reads the frames of all threads, and notices a debugger
     stack_signal     lets a thread write its own stack while the GIL is held
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import re
 from typing import TYPE_CHECKING
 
 from runtime.base import held_values, waits
 from runtime.base.imports import get_imported
 from runtime.diagnosis.worker_state import SOME_COLLECTIVE, Arrivals, WorkerState
-from runtime.status.pulse import PulseCounters
+from runtime.status.pulse import IDLE, SAVE, WORK, PulseCounters, TimeUse, shorten_description
 from runtime.worker.watcher.flight_recorder import FlightRecorder
 from runtime.worker.watcher.source_lines import SourceLines
 from runtime.worker.watcher.stacks import StackReader
 
 if TYPE_CHECKING:
     from runtime.plan.worker_spec import WorkerSpec
+
+_NUMBER_PATTERN = r"\b\d+\b"
+"""Waits that differ only in a number, such as that of a step or an actor, are summed as one."""
 
 
 class AnswerBuilder:
@@ -68,6 +72,21 @@ class AnswerBuilder:
             serving_s=max((call.seconds for call in waits.list_served_calls()), default=None),
             held_bytes=held_values.count_bytes(),
         )
+
+    def find_time_use(self) -> TimeUse:
+        """Return what the worker spends this moment on. A collective counts as work."""
+        if waits.main_thread.only_serves:
+            calls = waits.list_served_calls()
+            if not calls:
+                return IDLE
+            wait = waits.find_wait_of_all_handlers(sum(call.has_begun for call in calls))
+        else:
+            wait = waits.find_wait_of_program()
+        if wait is None:
+            return WORK
+        if wait.kind == "checkpoint":
+            return SAVE
+        return "wait", shorten_description(re.sub(_NUMBER_PATTERN, "N", wait.what))
 
 
 def _has_started_cuda() -> bool:

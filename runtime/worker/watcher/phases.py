@@ -49,6 +49,11 @@ class OpenPhases:
         del self._records[key]
         self._publish()
 
+    def find_innermost_name(self) -> str:
+        """Return the name of the innermost phase, or "" if none is open."""
+        innermost, _ = self._choose_shown_phases()
+        return innermost[0] if innermost else ""
+
     def set_debugging(self, *, is_debugging: bool) -> None:
         """Say whether a debugger has stopped the program. That time counts for no other phase."""
         since = self._debugger_since

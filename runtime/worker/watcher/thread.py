@@ -20,10 +20,19 @@ from typing import TYPE_CHECKING
 
 from runtime.base import thread_errors, torch_versions
 from runtime.status import watcher_protocol
-from runtime.status.pulse import PULSE_INTERVAL_S, PulseCounters, PulseFile
+from runtime.status.pulse import (
+    PULSE_INTERVAL_S,
+    UNKNOWN,
+    WORK,
+    PulseCounters,
+    PulseFile,
+    TimeUse,
+    shorten_description,
+)
 from runtime.worker.watcher import frames
 from runtime.worker.watcher.hidden_threads import HiddenThread, hide_again
 from runtime.worker.watcher.stack_signal import StackSignalHandler
+from runtime.worker.watcher.time_sampler import TimeSampler, draw_chance
 
 if TYPE_CHECKING:
     from runtime.plan.worker_spec import WorkerSpec
@@ -89,9 +98,7 @@ def _identify_file(fd: int) -> tuple[int, int] | None:
 
 def _choose_pulse_interval() -> float:
     """Return the time until the next pulse. A fixed one may always hit one part of a step."""
-    # Drawing from `random` would change the numbers that a seeded program gets.
-    chance = os.urandom(1)[0] / 255
-    return PULSE_INTERVAL_S * (1 - _PULSE_JITTER * chance)
+    return PULSE_INTERVAL_S * (1 - _PULSE_JITTER * draw_chance())
 
 
 @functools.cache
@@ -115,6 +122,7 @@ class Watcher:
         self._threads: list[HiddenThread] = []
         """The watcher's own thread, and then those that answer."""
         self._counters = PulseCounters()
+        self._time_sampler = TimeSampler(time.monotonic(), time.process_time())
         self._started_at = time.time()  # noqa: TID251 - it is compared with the times of files
         self._is_stopped = False
         self._has_warned = False
@@ -188,14 +196,17 @@ class Watcher:
         return import_answer_builder()(self._spec, self._started_at)
 
     def _watch(self, poller: select.poll) -> None:
-        """Write pulses and accept questions, until the watcher is stopped."""
+        """Take samples, write pulses and accept questions, until the watcher is stopped."""
         next_pulse_at = time.monotonic() + PULSE_INTERVAL_S
         while not self._is_stopped:
             self._abandon_closed_descriptors()
-            wait_s = min(next_pulse_at - time.monotonic(), PULSE_INTERVAL_S)
+            due_at = min(next_pulse_at, self._time_sampler.due_at)
+            wait_s = min(due_at - time.monotonic(), PULSE_INTERVAL_S)
             if wait_s <= 0:
-                self._write_pulse()
-                next_pulse_at = time.monotonic() + _choose_pulse_interval()
+                self._sample_time_use(late_s=-wait_s)
+                if time.monotonic() >= next_pulse_at:
+                    self._write_pulse()
+                    next_pulse_at = time.monotonic() + _choose_pulse_interval()
             elif self._listener is None:
                 time.sleep(wait_s)
             elif poller.poll(wait_s * 1000) and not self._is_stopped:
@@ -213,12 +224,30 @@ class Watcher:
         # Old counters are better than none, which would mean that Python cannot run here.
         pulse_file = self._pulse_file
         if pulse_file is not None:
-            pulse_file.write_counters(self._counters)
+            pulse_file.write_counters(self._counters, self._time_sampler.seconds_by_use)
 
     def _read_counters(self) -> PulseCounters:
         if _has_something_to_count():
             return self._answer_builder.read_counters()
         return PulseCounters()  # The program has used nothing that could be counted.
+
+    def _sample_time_use(self, late_s: float) -> None:
+        cpu_s_before = time.thread_time()
+        try:
+            use = self._find_time_use()
+        except Exception:  # noqa: BLE001 - it is logged
+            self._log_failure("tell what its time is spent on")
+            use = UNKNOWN
+        cost_s = time.thread_time() - cpu_s_before
+        self._time_sampler.add(use, time.monotonic(), time.process_time(), late_s, cost_s)
+
+    def _find_time_use(self) -> TimeUse:
+        phase = self._phases.find_innermost_name()
+        if phase:
+            return "phase", shorten_description(phase)
+        if _has_something_to_count():
+            return self._answer_builder.find_time_use()
+        return WORK
 
     # -- questions ----------------------------------------------------------------------------
 

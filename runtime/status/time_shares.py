@@ -200,7 +200,9 @@ def describe_use(kind: str, what: str) -> str:
 def describe_times(times: JobTimes) -> list[tuple[str, str]]:
     """Return a label and a sentence for each role, and then for whatever is left out."""
     roles = sum_job(times)
-    rows = [(role.role, _describe_role_time(role)) for role in roles[:_MAX_SHOWN_ROLES]]
+    # By size, roles that have run equally long would keep changing places on the page.
+    shown = sorted(roles[:_MAX_SHOWN_ROLES], key=lambda role: (not role.has_gpus, role.role))
+    rows = [(role.role, _describe_role_time(role)) for role in shown]
     if len(roles) > _MAX_SHOWN_ROLES:
         hidden = format_count(len(roles) - _MAX_SHOWN_ROLES, "more role")
         rows.append(("not shown", f"{hidden}, which `why --json` lists"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from datetime import datetime
 from itertools import groupby
@@ -107,11 +108,24 @@ def format_times(times: JobTimes) -> list[str]:
     label_width = max(count_columns(label) for label, _ in rows)
     lines = ["where the time went"]
     for label, text in rows:
-        for line in wrap(text, WIDTH - label_width - 4):
+        for line in _wrap_between_shares(text, WIDTH - label_width - 4):
             padding = " " * (label_width - count_columns(label))
             lines.append(f"  {label}{padding}  {line}")
             label = ""
     return lines
+
+
+def _wrap_between_shares(text: str, width: int) -> list[str]:
+    """Break a sentence into lines, so that each share stays beside its words."""
+    first, *shares = re.split(r"(?<=,) (?=\d+ % )", text)
+    lines = [first]
+    for share in shares:
+        longer = f"{lines[-1]} {share}"
+        if count_columns(longer) <= width:
+            lines[-1] = longer
+        else:
+            lines.append(share)
+    return [part for line in lines for part in wrap(line, width)]
 
 
 def _list_notable_events(events: Sequence[JobEvent]) -> list[JobEvent]:

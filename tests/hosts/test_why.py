@@ -70,6 +70,10 @@ def test_the_events_of_all_hosts_are_merged_after_the_master_was_lost(
     assert set(hosts_by_kind["master"]) <= {"host2", "host3"}
     assert len(hosts_by_kind["restart"]) == len(hosts_by_kind["end"]) == 1
 
+    [role] = document["time"]["roles"]
+    assert (role["role"], role["restarts"]) == ("default", 1)
+    assert ["host1" in problem for problem in document["time"]["problems"]] == [True]
+
     last_values, [problem] = json.loads(run_python("-c", PRINT_CURVES))
     assert (last_values["default-0"], last_values["default-1"]) == (0, 1)
     assert "host1" in problem

@@ -5,8 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import os
 import shutil
 import signal
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 
@@ -45,6 +48,67 @@ DIES_AFTER_NAN = """\
 import os, runtime
 runtime.current_worker().report(3, **{"loss\\x1b[2J": float("inf")})
 os._exit(7)
+"""
+
+SPENDS_ITS_TIME = """\
+import glob, threading, time
+import runtime
+from runtime.checkpoint import CheckpointManager
+from runtime.status.time_records import read_times
+
+class Generator:
+    def setup(self):
+        self.released = threading.Event()
+
+    @runtime.rpc
+    async def release(self):
+        self.released.set()
+
+    @runtime.rpc
+    def generate(self):
+        self.released.wait()
+
+class SlowState:
+    def state_dict(self):
+        return {"a": 1}
+
+    def load_state_dict(self, state):
+        stay_until_counted(("trainer", "wait", "the restore of a checkpoint"))
+
+def stay_until_counted(*uses):
+    while True:
+        time.sleep(0.2)
+        for path in glob.glob("logs/*/history/*.times.msgpack"):
+            times = read_times(open(path, "rb").read(), with_runs=False)
+            seen = {(each.role, *use[:2]) for each in times.processes for use in each.seconds}
+            if seen >= set(uses):
+                return
+
+def train():
+    worker = runtime.current_worker()
+    generator = runtime.RoleGroup("generator")
+    worker.report(1)
+    with worker.phase("evaluation"):
+        stay_until_counted(("trainer", "phase", "evaluation"), ("generator", "idle", ""))
+
+    def release():
+        stay_until_counted(("trainer", "wait", "generator.generate()"), ("generator", "work", ""))
+        generator.call("release").result()
+
+    threading.Thread(target=release).start()
+    generator.call("generate").result()
+
+    manager = CheckpointManager("checkpoints")
+    manager.save({"slow": SlowState(), "step": 1}, 1)
+    manager.restore({"slow": SlowState()})
+"""
+
+TWO_ROLES = """\
+[roles.generator]
+entry = "roles:Generator"
+
+[roles.trainer]
+entry = "roles:train"
 """
 
 WAITS_FOR_RANK_1 = """\
@@ -113,9 +177,16 @@ def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(
     kinds = [event["kind"] for event in document["events"]]
     assert [kinds.count(kind) for kind in ("start", "restart", "end", "gap")] == [4, 1, 1, 0]
 
-    code, out, _ = terminal.run("why")
+    [role] = document["time"]["roles"]
+    assert (role["role"], role["restarts"], document["time"]["problems"]) == ("default", 1, [])
+    assert "start" in [share["kind"] for share in role["shares"]]
+
+    code, out, _ = terminal.run("why", "--timeline", str(job.cwd / "trace.json"))
     assert code == 0
+    trace = json.loads((job.cwd / "trace.json").read_text())["traceEvents"]
+    assert [event["name"] for event in trace].count("starts") == 4
     for words in (
+        "% starts",
         "failed after 1 restart",
         "t.py:8 in parse    return json.loads(text)",
         "loss became NaN at step 42 in default-[0-1]",
@@ -135,6 +206,28 @@ def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(
     shutil.rmtree(Path(record.log_dir, "history"))
     code, out, _ = terminal.run("why")
     assert (code, "t.py:8 in parse" in out, "cannot be read" in out) == (0, True, True), out
+
+
+def test_the_last_screen_of_a_long_job_says_where_the_time_went(tmp_path: Path) -> None:
+    (tmp_path / "roles.py").write_text(SPENDS_ITS_TIME)
+    (tmp_path / "job.toml").write_text(TWO_ROLES)
+    launch_as_long_job = (
+        "import runpy; from runtime.launcher import terminal; terminal._LONG_JOB_S = 0; "
+        "runpy.run_module('runtime.launch', run_name='__main__')"
+    )
+    result = subprocess.run(
+        [sys.executable, "-c", launch_as_long_job, "--log-dir", "logs", "--job", "job.toml"],
+        cwd=tmp_path,
+        env=os.environ | {"HOME": str(tmp_path)},
+        capture_output=True,
+        text=True,
+        timeout=180,
+        check=False,
+    )
+    assert result.returncode == 0, result.stderr
+    _, _, shares = result.stderr.partition("runtime: where the time went")
+    for words in ("% has no calls", "% evaluation", "% waits for generator.generate()"):
+        assert words in shares, result.stderr
 
 
 def test_the_last_report_outlives_its_worker_and_is_not_taken_for_a_later_jobs(

@@ -21,7 +21,8 @@ _INTERVAL_PER_AGE = 1 / 2000
 _INTERVAL_PER_SAMPLING_SECOND = 500
 """A worker with thousands of open calls is sampled less often, since each sample lists them."""
 
-_FREQUENT_CHANGE_COUNT = 3
+_FREQUENT_CHANGE_COUNT = 4
+"""An actor that starts and answers one call makes three changes."""
 _FREQUENT_CHANGE_WINDOW_S = 60.0
 
 _MAX_WAKING_DELAY_S = 0.05

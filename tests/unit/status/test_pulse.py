@@ -3,7 +3,14 @@
 from pathlib import Path
 
 from runtime.job import Entry
-from runtime.status.pulse import MAX_PHASE_NAME_LENGTH, PulseCounters, PulseFile, read_pulse
+from runtime.status.pulse import (
+    MAX_PHASE_NAME_LENGTH,
+    MAX_TIME_USES,
+    PulseCounters,
+    PulseFile,
+    read_pulse,
+    shorten_description,
+)
 from tests.support.worker_process import worker_spec
 
 
@@ -12,7 +19,9 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path) -> None:
     file = PulseFile(spec)
     name = "\U0001f600" * (MAX_PHASE_NAME_LENGTH - 1)
     file.write_phases((name + "\udc80", 1.0, None), (name + "x", 1.0, 1e8))
-    file.write_counters(PulseCounters(1, 2, 3, True, "\udc80" + "\U0001f600" * 999, 4.0))
+    texts = [shorten_description(chr(0x1F600 + number) * 999) for number in range(MAX_TIME_USES)]
+    sums = {("phase", text): float(len(text)) for text in texts}
+    file.write_counters(PulseCounters(1, 2, 3, True, "\udc80" + "\U0001f600" * 999, 4.0), sums)
 
     pulse = read_pulse(spec)
     assert pulse is not None
@@ -20,6 +29,7 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path) -> None:
     assert (pulse.is_waiting, pulse.serving_s) == (True, 4.0)
     assert pulse.waiting_for == "?" + "\U0001f600" * 79
     assert pulse.phase == name + "?"
+    assert pulse.seconds_by_use == sums
 
 
 def test_a_missing_empty_or_half_written_file_gives_no_pulse(tmp_path: Path) -> None:

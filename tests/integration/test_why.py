@@ -106,6 +106,7 @@ def train():
 TWO_ROLES = """\
 [roles.generator]
 entry = "roles:Generator"
+driver = false
 
 [roles.trainer]
 entry = "roles:train"
@@ -221,7 +222,7 @@ def test_the_last_screen_of_a_long_job_says_where_the_time_went(tmp_path: Path) 
         env=os.environ | {"HOME": str(tmp_path)},
         capture_output=True,
         text=True,
-        timeout=180,
+        timeout=100,
         check=False,
     )
     assert result.returncode == 0, result.stderr

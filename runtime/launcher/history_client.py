@@ -88,6 +88,10 @@ async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
         f"the times of {host.name} cannot be read: {problem}"
         for host, problem in collector.list_problems()
     ]
+    for host in collector.list_hosts():
+        answer = collector.answers.get(_name_agent_of(host))
+        if host.ranks and answer is not None and answer.times is None:
+            problems.append(f"{host.name} has stored no times")
     return JobTimes(files, problems)
 
 
@@ -113,6 +117,10 @@ class _FileCollector(Generic[T]):
                 await self._ask_host_that_knows_job()
         missing = self._list_missing_hosts()
         await asyncio.gather(*map(self._ask_for_own_file, missing))
+
+    def list_hosts(self) -> Sequence[JobHost]:
+        """Return the job's hosts, with those that were learned of on the way."""
+        return self._job.hosts
 
     def list_problems(self) -> list[tuple[JobHost, str]]:
         """Return each host whose file was not found, with the reason."""

@@ -97,6 +97,11 @@ class Launcher:
         return self._session.job
 
     @property
+    def knows_whole_job(self) -> bool:
+        """Return whether `job` is available, and is not just the part of a host that has joined."""
+        return self.is_first and self._session is not None
+
+    @property
     def shows_outcome(self) -> bool:
         """Return False if another launcher shows the job's outcome in the same output of `srun`."""
         if not self.options.slurm_step or self._session is None:

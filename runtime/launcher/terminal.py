@@ -83,7 +83,6 @@ class _Terminal:
         self._events = CauseFirstQueue(self._show_event)
         self._tracebacks = TracebackFolder(self._events.put)
         self._running_workers: set[str] = set()
-        self._has_job_begun = False
         self._signal_count = 0
         self._has_scheduler_warning = False
         self._signal_received = asyncio.Event()
@@ -106,7 +105,7 @@ class _Terminal:
             if not self._launcher.shows_outcome:
                 return outcome.code
             duration_s = loop.time() - started_at
-            if duration_s > _LONG_JOB_S and self._has_job_begun:
+            if duration_s > _LONG_JOB_S and self._launcher.knows_whole_job:
                 await self._show_times()
             duration = format_duration(duration_s)
             self._print(report.format_failure_box(outcome, _measure_failure_box_width(), duration))
@@ -174,7 +173,6 @@ class _Terminal:
             self._print(event.text)
         elif event.text:
             self._print_unless_quiet(f"runtime: {event.text}\n")
-        self._has_job_begun |= event.kind == "begun"
 
         # A host that joins a job hears only that its workers have started.
         if event.kind in ("begun", "started") and self._on_begun is not None:

@@ -20,6 +20,9 @@ _INTERVAL_PER_AGE = 1 / 2000
 """Intervals that grow at this rate keep the standard error of a share below one point."""
 _INTERVAL_PER_SAMPLING_SECOND = 500
 """A worker with thousands of open calls is sampled less often, since each sample lists them."""
+_MAX_COUNTED_COST_S = PULSE_INTERVAL_S / _INTERVAL_PER_SAMPLING_SECOND
+_COST_SMOOTHING = 0.02
+"""If the interval followed the cost of each sample, the uses that are cheap to see would gain."""
 
 _FREQUENT_CHANGE_COUNT = 4
 """An actor that starts and answers one call makes three changes."""
@@ -41,6 +44,7 @@ class TimeSampler:
         self._started_at = now
         self._sampled_at = now
         self._cpu_s = cpu_s
+        self._usual_cost_s = 0.0
         self._use = WORK
         self._change_times: deque[float] = deque(maxlen=_FREQUENT_CHANGE_COUNT)
 
@@ -63,7 +67,9 @@ class TimeSampler:
         self._use = use
         self._sampled_at = now
         self._cpu_s = cpu_s
-        self.due_at = now + self._choose_interval(now, cost_s)
+        cost_s = min(cost_s, _MAX_COUNTED_COST_S)
+        self._usual_cost_s += _COST_SMOOTHING * (cost_s - self._usual_cost_s)
+        self.due_at = now + self._choose_interval(now)
 
     def _credit(self, use: TimeUse, seconds: float) -> None:
         sums = self.seconds_by_use
@@ -71,7 +77,7 @@ class TimeSampler:
         if len(sums) > MAX_TIME_USES:
             del sums[next(iter(sums))]
 
-    def _choose_interval(self, now: float, cost_s: float) -> float:
+    def _choose_interval(self, now: float) -> float:
         changes_often = (
             len(self._change_times) == _FREQUENT_CHANGE_COUNT
             and now - self._change_times[0] < _FREQUENT_CHANGE_WINDOW_S
@@ -79,7 +85,7 @@ class TimeSampler:
         mean_s = max(
             _MIN_INTERVAL_S,
             (now - self._started_at) * _INTERVAL_PER_AGE,
-            cost_s * _INTERVAL_PER_SAMPLING_SECOND,
+            self._usual_cost_s * _INTERVAL_PER_SAMPLING_SECOND,
         )
         if not changes_often or mean_s > PULSE_INTERVAL_S:
             return math.inf

@@ -204,6 +204,9 @@ class _ProcessAccount:
 
     def _end_start(self) -> None:
         """Count all the time so far as the start."""
+        if self._use == START:  # No pulse has been counted yet.
+            self._count(self._sampled_at, {WORK: 1.0})
+            self._use = WORK
         self._ready_at = self._counted_until
         self._seconds.clear()
         self._loop_s = 0.0

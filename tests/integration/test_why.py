@@ -185,7 +185,8 @@ def test_a_failed_job_is_explained_with_its_line_its_nan_and_its_restart(
     code, out, _ = terminal.run("why", "--timeline", str(job.cwd / "trace.json"))
     assert code == 0
     trace = json.loads((job.cwd / "trace.json").read_text())["traceEvents"]
-    assert [event["name"] for event in trace].count("starts") == 4
+    starts = [event for event in trace if event["name"] == "starts"]
+    assert len({(event["tid"], event["args"]["incarnation"]) for event in starts}) == 4
     for words in (
         "% starts",
         "failed after 1 restart",

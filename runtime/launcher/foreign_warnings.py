@@ -15,8 +15,8 @@ from runtime.job import LOCAL_RANK_MACRO, Entry
 from runtime.launcher import slurm
 from runtime.launcher.foreign_flags import REASON_BY_IGNORED_FLAG
 from runtime.launcher.options import LaunchOptions
-from runtime.plan.entries import find_module_files
 from runtime.plan.plan import Facts
+from runtime.plan.sources import find_module_files
 
 log = logging.getLogger(__name__)
 

@@ -1,7 +1,7 @@
 """Find the file of each role's entry before the start, without importing it.
 
-That catches a missing script or module. It also shows whether torch can be imported once, before
-the workers are forked. Everything else about an entry is checked by the worker that runs it.
+That catches a missing script or module. Those files also show what can be imported once, before the
+workers are forked. Everything else about an entry is checked by the worker that runs it.
 """
 
 from __future__ import annotations
@@ -10,10 +10,7 @@ import os
 import re
 import shutil
 import sys
-from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from importlib.machinery import ModuleSpec, PathFinder
-from typing import Literal, NamedTuple
 
 from msgspec import structs
 
@@ -21,34 +18,8 @@ from runtime.job import Entry, JobSpec, RoleSpec
 from runtime.job.entry_text import PYTHON_FILE_SUFFIXES
 from runtime.job.validation import raise_problems
 from runtime.plan.plan import Plan
-
-_MAX_SCANNED_FILES = 64
-"""How many of a project's files are read for one entry."""
-_MAX_SCANNED_BYTES_PER_FILE = 1 << 20
-"""How much of each file is read."""
-
-_IMPORT_PATTERN = (
-    r"(?:^|;)[ \t]*"
-    r"(?:from[ \t]+(?P<package>[\w.]+)[ \t]+)?"
-    r"import[ \t]*(?P<names>\([^)]*|[ \t][\w., ]*)"
-)
-_SETS_ENV_VARIABLE_PATTERN = (
-    r"environ(?:\[[^\]\n]*\] *\+?=[^=]| *\|=|\.(?:setdefault|update|pop)\()"
-    r"|del \S*environ"
-    r"|(?:putenv|load_dotenv)\("
-)
-_COMMENT_PATTERN = r"(?P<comment>^[ \t]*#.*)"
-_RELEVANT_STATEMENT_PATTERN = (
-    f"(?m){_IMPORT_PATTERN}|{_SETS_ENV_VARIABLE_PATTERN}|{_COMMENT_PATTERN}"
-)
-"""This matches an import, or a statement that sets an environment variable.
-
-It also matches comment lines, so that their content is skipped.
-"""
-_TORCH_IMPORTING_PACKAGE_PATTERN = (
-    r"(torch\w*|transformers|\w*lightning|accelerate|deepspeed|trl|peft)\b"
-)
-"""This matches the packages that import torch."""
+from runtime.plan.preloads import EntrySources, choose_preload
+from runtime.plan.sources import find_module_files, read_source
 
 _ADVICE_BY_TYPO = {
     r"\r$": "the shell script has Windows line ends: convert it with dos2unix",
@@ -59,16 +30,6 @@ _ADVICE_BY_TYPO = {
     ),
 }
 """The advice for a script that is not found, by a pattern that its mistyped name matches."""
-
-_PreloadRelevantAction = Literal["imports torch", "sets variable"]
-
-
-class _SourceFinding(NamedTuple):
-    """Something that a line of source does, and that matters for preloading torch."""
-
-    action: _PreloadRelevantAction
-    is_certain: bool
-    """Whether the line surely runs. An indented one may not."""
 
 
 def check_plan(plan: Plan, cwd: str) -> Plan:
@@ -99,12 +60,12 @@ def check_entries(job: JobSpec, cwd: str) -> JobSpec:
         folder = os.path.join(cwd, given_role.workdir or "")
         try:
             role = replace(given_role, entry=_recognize_program(given_role, folder))
-            actions = _inspect_entry(role, folder)
+            sources = _find_entry_sources(role, folder)
         except LookupError as error:
             problems.append(f"role {name}: {error}")
             continue
         if role.preload is None:
-            role = replace(role, preload=_choose_preload(role, actions))
+            role = replace(role, preload=choose_preload(role, sources))
         roles[name] = role
     raise_problems(problems)
     return replace(job, roles=roles)
@@ -119,7 +80,7 @@ def _recognize_program(role: RoleSpec, folder: str) -> Entry:
     if entry.form != "script" or path.endswith(PYTHON_FILE_SUFFIXES) or not os.path.isfile(path):
         return entry
 
-    source = _read_source(path)
+    source = read_source(path)
     first_line, _, _ = source.partition("\n")
     is_executable = os.access(path, os.X_OK) and source.startswith(("#!", "\x7fELF"))
     if not is_executable:
@@ -149,20 +110,8 @@ def _is_python_source(source: str) -> bool:
     return True
 
 
-def _choose_preload(role: RoleSpec, actions: set[_PreloadRelevantAction]) -> tuple[str, ...]:
-    """Return the modules that the zygote is to import for a role."""
-    is_forked = role.python is None and role.start_method == "fork"
-    # A torch that is loaded already would miss the variables that the entry sets.
-    if not is_forked or "sets variable" in actions:
-        return ()
-    if "imports torch" in actions or role.sets_up_process_group or role.checks_node:
-        return ("torch",)
-    return ()
-
-
-def _inspect_entry(role: RoleSpec, folder: str) -> set[_PreloadRelevantAction]:
-    """Guess whether a role's program imports torch, and whether it sets environment variables
-    before that.
+def _find_entry_sources(role: RoleSpec, folder: str) -> EntrySources | None:
+    """Return the files that a role's entry runs, or None if it has none that are known here.
 
     Raise `LookupError` if the program is not found.
     """
@@ -172,14 +121,14 @@ def _inspect_entry(role: RoleSpec, folder: str) -> set[_PreloadRelevantAction]:
     if _lacks_script_suffix(role, folder):
         raise LookupError(f'{entry.target}: no such command; say "{entry.target}.py"')
     if entry.form == "program" or role.python is not None:
-        return set()  # The path on which it is looked for is not known here.
+        return None  # The path on which it is looked for is not known here.
     if entry.code:
-        return _inspect_pickled_code(entry.code)
+        return None
     if entry.form == "script":
         script = _find_script(entry.target, folder)
-        return _collect_actions_before_torch_import([script], os.path.dirname(script))
+        return EntrySources([script], os.path.dirname(script))
     module, _, _ = entry.target.partition(":")
-    return _collect_actions_before_torch_import(_find_entry_module(module, folder), folder)
+    return EntrySources(_find_entry_module(module, folder), folder)
 
 
 def _lacks_script_suffix(role: RoleSpec, folder: str) -> bool:
@@ -190,18 +139,6 @@ def _lacks_script_suffix(role: RoleSpec, folder: str) -> bool:
     if shutil.which(name) or shutil.which(name, path=os.path.dirname(sys.executable)):
         return False
     return os.path.isfile(os.path.join(folder, f"{name}.py"))
-
-
-def _inspect_pickled_code(code: bytes) -> set[_PreloadRelevantAction]:
-    """Guess from the names in a pickled function or class whether it imports torch or sets
-    environment variables.
-    """
-    actions: set[_PreloadRelevantAction] = set()
-    if re.search(_TORCH_IMPORTING_PACKAGE_PATTERN.encode(), code):
-        actions.add("imports torch")
-    if b"environ" in code:
-        actions.add("sets variable")
-    return actions
 
 
 # -- finding files ------------------------------------------------------------------------------
@@ -245,108 +182,3 @@ def _find_entry_module(module: str, folder: str) -> list[str]:
             "(--workdir names another folder), nor installed"
         )
     return files
-
-
-def find_module_files(module: str, path: Sequence[str], *, installed: bool = True) -> list[str]:
-    """Return the files that importing `module` from `path` runs.
-
-    There is one for each part of its name that is found, and it is "" for a part without a file.
-    With `installed`, editable installs and built-in modules are found too.
-    """
-    files: list[str] = []
-    for part in module.split("."):
-        spec = PathFinder.find_spec(part, path)
-        if spec is None and installed and not files:
-            spec = _find_installed_module(part)
-        if spec is None:
-            break
-        files.append(spec.origin or "")
-        path = list(spec.submodule_search_locations or ())
-    return files
-
-
-def _find_installed_module(name: str) -> ModuleSpec | None:
-    """Ask each of this interpreter's finders for a top-level module."""
-    for finder in sys.meta_path:
-        spec = finder.find_spec(name, None)
-        if spec is not None:
-            return spec
-    return None
-
-
-# -- reading source -----------------------------------------------------------------------------
-
-
-def _collect_actions_before_torch_import(
-    files: list[str], folder: str
-) -> set[_PreloadRelevantAction]:
-    """Return whether these files import torch or set environment variables, as a set of actions.
-
-    The scan ends where torch is certainly imported.
-    """
-    actions: set[_PreloadRelevantAction] = set()
-    for finding in _scan_files(files, folder, visited=set()):
-        actions.add(finding.action)
-        if finding.action == "imports torch" and finding.is_certain:
-            break
-    return actions
-
-
-def _scan_files(files: list[str], folder: str, visited: set[str]) -> Iterator[_SourceFinding]:
-    """Yield the torch imports and the settings of environment variables in these files, in source
-    order.
-
-    Imports are followed within `folder`.
-    """
-    for file in files:
-        if file in visited or len(visited) >= _MAX_SCANNED_FILES:
-            continue
-        visited.add(file)
-        for statement in re.finditer(_RELEVANT_STATEMENT_PATTERN, _read_source(file)):
-            if statement["comment"] is not None:
-                continue
-            is_certain = not statement[0][0].isspace()
-            if statement["names"] is None:
-                yield _SourceFinding("sets variable", is_certain)
-                continue
-            for finding in _scan_import(statement, file, folder, visited):
-                yield _SourceFinding(finding.action, is_certain and finding.is_certain)
-
-
-def _scan_import(
-    statement: re.Match[str], file: str, folder: str, visited: set[str]
-) -> Iterator[_SourceFinding]:
-    """Yield the torch imports and the settings of environment variables in the modules that one
-    import statement of `file` names.
-    """
-    package = statement["package"] or ""
-    leading_dots = len(package) - len(package.lstrip("."))
-    for item in re.sub(r"\(|#.*", "", statement["names"]).split(","):
-        name, _, _ = item.strip().partition(" ")  # The rest is "as ...".
-        if package:
-            name = f"{package}.{name}"
-
-        if re.match(_TORCH_IMPORTING_PACKAGE_PATTERN, name):
-            yield _SourceFinding("imports torch", is_certain=True)
-        elif name.partition(".")[0] != "runtime":
-            if leading_dots:
-                path = [os.path.normpath(file + "/.." * leading_dots)]
-            else:
-                path = _list_project_folders(folder)
-            imported_files = find_module_files(name.lstrip("."), path, installed=False)
-            yield from _scan_files(imported_files, folder, visited)
-
-
-def _list_project_folders(folder: str) -> list[str]:
-    """Return the folders in which a project's own modules are found."""
-    python_path = os.environ.get("PYTHONPATH", "").split(":")
-    return [folder, *map(os.path.abspath, python_path)]
-
-
-def _read_source(file: str) -> str:
-    """Return the beginning of a file, or "" if it cannot be read."""
-    try:
-        with open(file, encoding="utf-8-sig", errors="replace") as source:
-            return source.read(_MAX_SCANNED_BYTES_PER_FILE)
-    except OSError:
-        return ""

@@ -34,6 +34,13 @@ _VERSION_CHECK_CODE = (
     "sys.exit('peer-runtime needs Python 3.11 or newer, and ' + sys.executable + ' is older')"
 )
 
+_RANDOM_GENERATORS = (
+    ("torch", "default_generator"),
+    ("sympy.core.random", "rng"),
+    ("datasets.fingerprint", "fingerprint_rng"),  # It names the cache files of `Dataset.map`.
+)
+"""The module and the name of each generator that the default preloads seed at their import."""
+
 
 class ChildSpec(NamedTuple):
     """The agent's instructions for a new process."""
@@ -272,14 +279,15 @@ def _start_logging() -> str:
 
 
 def _reseed_random_generators() -> None:
-    """Give numpy and torch fresh seeds, so that forked workers do not share the zygote's."""
+    """Give libraries fresh seeds, so that forked workers do not share the zygote's."""
     # `random` reseeds itself after a fork. Any other generator belongs to the program.
     numpy_random = sys.modules.get("numpy.random")
     if numpy_random:
         numpy_random.seed()
-    torch = sys.modules.get("torch")
-    if torch:
-        torch.default_generator.seed()
+    for module_name, attribute in _RANDOM_GENERATORS:
+        generator = getattr(sys.modules.get(module_name), attribute, None)
+        if generator is not None:
+            generator.seed()
 
 
 def _set_torch_threads() -> None:

@@ -1,10 +1,11 @@
 """Start worker processes: by fork from a zygote where that is possible, and else by exec.
 
-One zygote serves all workers that have the same preload list, and the same values for the variables
-that libraries read while they are imported. A zygote that must not be forked, or that crashes or
-hangs, is given up with one line in the log, and its workers are started by exec. A zygote that is
-killed later, or was ended since it had no workers for a while, is replaced at the next start. The
-caller sees none of this. It passes specs and gets pids, each of which is a child of this process.
+A zygote serves all workers that have the same preload list, and the same values for the variables
+that its imports have read. If a module makes it unfit to be forked, or crashes or hangs in it, then
+another zygote imports only the modules before that one, and one line in the log says so. Workers
+are started by exec only if not even a zygote without modules works. A zygote that is killed later,
+or was ended since it had no workers for a while, is replaced at the next start. The caller sees
+none of this. It passes specs and gets pids, each of which is a child of this process.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from runtime.base import pythons
+from runtime.base.start_variables import apply_changes
 from runtime.errors import RuntimeFault
 from runtime.job.validation import IDENTITY_ENV
 from runtime.processes import child, spawn, zygote
@@ -43,8 +45,16 @@ _ENV_PREFIXES_READ_AT_IMPORT = (
     *READ_AT_START,
     *("OMP_", "GOMP_", "KMP_", "MKL_", "OPENBLAS_", "BLIS_", "NUMEXPR_", "ATEN_"),
     *("TORCH_", "TORCHINDUCTOR_", "TORCHDYNAMO_", "PYTORCH_", "TRITON_", "HF_", "TRANSFORMERS_"),
+    *("TQDM_", "FSSPEC_"),
 )
-"""The prefixes of the variables that take effect before or while a zygote imports its modules."""
+"""The prefixes of the variables that may take effect in a zygote without being seen to be read:
+C code reads them, or a library finds them by going through all variables.
+"""
+
+_SUBMODULE_PREFIXES_LEFT_TO_PROGRAM = ("torch.", "transformers.")
+"""A worker imports the preloads that its zygote lacks before it runs the program, except these.
+They only save time, and might initialize CUDA sooner than the program would.
+"""
 
 
 class NewWorker(NamedTuple):
@@ -70,6 +80,14 @@ class _ZygoteKey(NamedTuple):
     preload: tuple[str, ...]
 
 
+class _PreloadFailure(NamedTuple):
+    """Why a zygote was given up during its imports, and what to try instead."""
+
+    reason: str
+    fallback: tuple[str, ...] | None
+    """The modules that another zygote may import, or None if there can be no zygote."""
+
+
 class _ZygoteClient:
     """The agent's connection to one zygote. It sends one request at a time."""
 
@@ -83,6 +101,11 @@ class _ZygoteClient:
         """The workers that were forked from it, and are not known to have ended."""
         self.used_at = time.monotonic()
         """When it was last asked for, or seen to have a worker."""
+        self._modules: list[str] = []
+        self._read_variables: dict[str, str | None] = {}
+        """The variables that its imports have read, with the values that it was given."""
+        self._changed_variables: dict[str, str | None] = {}
+        """The variables that its imports have set or deleted."""
 
     def is_alive(self) -> bool:
         return self.watcher.poll() is None
@@ -97,18 +120,68 @@ class _ZygoteClient:
         """
         return _select_env_vars(env, READ_AT_START) == self._start_env
 
-    async def preload(self, spec: child.ChildSpec, timeout: float) -> None:
-        """Have the zygote import the spec's modules. Raise `_ZygoteLost` if it is then unusable."""
+    def can_serve(self, specs: Sequence[child.ChildSpec]) -> bool:
+        """Return whether these workers have the values that the zygote's imports have read."""
+        return all(
+            spec.env.get(name) == value
+            for spec in specs
+            for name, value in self._read_variables.items()
+        )
+
+    async def preload(
+        self, modules: tuple[str, ...], specs: Sequence[child.ChildSpec], timeout: float
+    ) -> _PreloadFailure | None:
+        """Have the zygote import `modules` for these workers. If it is then unusable, close it and
+        return why.
+        """
+        env = _find_common_env(specs)
+        individual_variables = IDENTITY_ENV.union(*(spec.env for spec in specs)) - env.keys()
+
+        # Each module gets a request of its own, which shows the one that is to blame.
+        for step in [(name,) for name in modules] or [()]:
+            fallback = tuple(self._modules) if step else None
+            spec = specs[0]._replace(env=apply_changes(env, self._changed_variables), preload=step)
+            try:
+                answer = await self._ask_to_import(spec, timeout)
+            except _ZygoteLost as error:
+                return _PreloadFailure(error.reason, fallback)
+
+            hazard = answer.fork_hazard
+            misread = answer.read_variables & individual_variables
+            if misread:
+                hazard = f"the import reads {min(misread)}, which is set for each worker"
+            if hazard is not None:
+                self.close()
+                if fallback is not None and answer.has_torch and "torch" not in (*fallback, *step):
+                    fallback += ("torch",)
+                return _PreloadFailure(hazard, fallback)
+
+            self._modules += step
+            self._read_variables |= {name: env.get(name) for name in answer.read_variables}
+            self._changed_variables.update(answer.changed_variables)
+        return None
+
+    async def _ask_to_import(self, spec: child.ChildSpec, timeout: float) -> zygote.PreloadAnswer:
         spec_fd = child.pack_spec(spec)
         try:
-            answer = await self._ask_zygote(
+            return await self._ask_zygote(
                 zygote.PreloadRequest(), [spec_fd], zygote.PreloadAnswer, timeout, "importing"
             )
         finally:
             os.close(spec_fd)
-        if answer.fork_hazard is not None:
-            self.close()
-            raise _ZygoteLost(answer.fork_hazard)
+
+    def _adapt_spec(self, spec: child.ChildSpec) -> child.ChildSpec:
+        """Return a worker's spec with the variables that the zygote's imports have set, and with
+        only the preloads that are left for the worker to import.
+        """
+        remaining = [
+            name
+            for name in _list_role_preloads(spec)
+            if name not in self._modules
+            and not name.startswith(_SUBMODULE_PREFIXES_LEFT_TO_PROGRAM)
+        ]
+        env = apply_changes(spec.env, self._changed_variables)
+        return spec._replace(env=env, preload=tuple(remaining))
 
     async def fork(self, workers: Sequence[NewWorker]) -> list[int]:
         """Fork workers and return their pids, which are fewer if the system refuses more processes.
@@ -121,7 +194,7 @@ class _ZygoteClient:
         try:
             fds: list[int] = []
             for worker in workers:
-                spec_fd = child.pack_spec(worker.spec)
+                spec_fd = child.pack_spec(self._adapt_spec(worker.spec))
                 spec_fds.append(spec_fd)
                 fds += [spec_fd, worker.stdin or null, worker.stdout, worker.stderr]
             fds.append(begin_read)
@@ -183,9 +256,9 @@ class Starter:
         self._preload_timeout_s = preload_timeout_s
         self._spare_zygote: _ZygoteClient | None = None
         """The zygote that was started before the job was known, until a role uses it."""
-        self._zygotes: dict[_ZygoteKey, _ZygoteClient] = {}
+        self._zygotes: dict[_ZygoteClient, _ZygoteKey] = {}
         self._locks: dict[_ZygoteKey, asyncio.Lock] = {}
-        self._unusable_zygote_keys: set[_ZygoteKey] = set()
+        self._failures: dict[_ZygoteKey, _PreloadFailure] = {}
 
     def adopt(self, started: zygote.StartedZygote) -> None:
         """Take over the zygote that `zygote.start_first` has started early, to use it for the first
@@ -206,7 +279,7 @@ class Starter:
         try:
             await self._ensure_zygote(specs)
         except _ZygoteLost as error:
-            _warn_of_exec_fallback(specs[0], error)
+            _warn_of_exec_fallback(error)
 
     async def fork(self, workers: Sequence[NewWorker]) -> list[int]:
         """Fork the workers of one role, or exec them if that fails. Return their pids in order.
@@ -220,7 +293,7 @@ class Starter:
                     batch = workers[first : first + zygote.WORKERS_PER_REQUEST]
                     pids += await self._fork_batch(batch)
             except _ZygoteLost as error:
-                _warn_of_exec_fallback(workers[0].spec, error)
+                _warn_of_exec_fallback(error)
             return pids + _exec_workers(sys.executable, workers[len(pids) :])
         finally:
             close_streams(workers)
@@ -238,14 +311,14 @@ class Starter:
         """
         now = time.monotonic()
         running = set(worker_pids)
-        for key, client in list(self._zygotes.items()):
+        for client, key in list(self._zygotes.items()):
             client.worker_pids &= running
             is_importing = self._locks[key].locked()
             if client.worker_pids or is_importing:
                 client.used_at = now
             elif now - client.used_at >= idle_s:
                 client.close()
-                del self._zygotes[key]
+                del self._zygotes[client]
 
     def close(self) -> None:
         """Kill all zygotes. This is idempotent."""
@@ -255,7 +328,7 @@ class Starter:
         self._zygotes = {}
 
     def _list_zygote_clients(self) -> list[_ZygoteClient]:
-        clients = list(self._zygotes.values())
+        clients = list(self._zygotes)
         if self._spare_zygote is not None:
             clients.append(self._spare_zygote)
         return clients
@@ -273,28 +346,45 @@ class Starter:
 
     async def _ensure_zygote(self, specs: Sequence[child.ChildSpec]) -> _ZygoteClient:
         """Return a zygote that is ready for these workers. Raise `_ZygoteLost` if none can be."""
-        key = _ZygoteKey(
-            _select_env_vars(specs[0].env, _ENV_PREFIXES_READ_AT_IMPORT), specs[0].preload
-        )
-        if key in self._unusable_zygote_keys:
-            raise _ZygoteLost("")
-        async with self._locks.setdefault(key, asyncio.Lock()):
-            existing = self._zygotes.get(key)
-            if existing is not None:
-                if existing.is_usable():
-                    existing.used_at = time.monotonic()
-                    return existing
-                existing.close()
+        env = _select_env_vars(specs[0].env, _ENV_PREFIXES_READ_AT_IMPORT)
+        wanted = _list_role_preloads(specs[0])
+        modules: tuple[str, ...] | None = wanted
+        new_reason = ""
+        while modules is not None:
+            key = _ZygoteKey(env, modules)
+            async with self._locks.setdefault(key, asyncio.Lock()):
+                if key not in self._failures:
+                    outcome = self._find_zygote(key, specs) or await self._start_zygote(key, specs)
+                    if isinstance(outcome, _ZygoteClient):
+                        if new_reason:
+                            _warn_of_dropped_preloads(wanted, modules, new_reason)
+                        return outcome
+                    self._failures[key] = outcome
+                    new_reason = new_reason or outcome.reason
+            modules = self._failures[key].fallback
+        raise _ZygoteLost(new_reason)
 
-            env = _find_common_env(specs)
-            client = self._take_spare_zygote(env) or _ZygoteClient(zygote.start(env), env)
-            self._zygotes[key] = client
-            try:
-                await client.preload(specs[0]._replace(env=env), self._preload_timeout_s)
-            except _ZygoteLost:
-                self._unusable_zygote_keys.add(key)
-                raise
-            return client
+    def _find_zygote(
+        self, key: _ZygoteKey, specs: Sequence[child.ChildSpec]
+    ) -> _ZygoteClient | None:
+        """Return a running zygote that can serve these workers, and forget those that have died."""
+        candidates = [client for client, its_key in self._zygotes.items() if its_key == key]
+        for client in candidates:
+            if not client.is_usable():
+                client.close()
+                del self._zygotes[client]
+            elif client.can_serve(specs):
+                client.used_at = time.monotonic()
+                return client
+        return None
+
+    async def _start_zygote(
+        self, key: _ZygoteKey, specs: Sequence[child.ChildSpec]
+    ) -> _ZygoteClient | _PreloadFailure:
+        env = _find_common_env(specs)
+        client = self._take_spare_zygote(env) or _ZygoteClient(zygote.start(env), env)
+        self._zygotes[client] = key
+        return await client.preload(key.preload, specs, self._preload_timeout_s) or client
 
     def _take_spare_zygote(self, env: Mapping[str, str]) -> _ZygoteClient | None:
         spare = self._spare_zygote
@@ -320,6 +410,11 @@ def _select_env_vars(
         for name, value in sorted(env.items())
         if name.startswith(prefixes) and name not in _ENV_VARS_APPLIED_BY_WORKER
     )
+
+
+def _list_role_preloads(spec: child.ChildSpec) -> tuple[str, ...]:
+    """Return a worker's preloads, without those that every zygote imports by itself."""
+    return tuple(name for name in dict.fromkeys(spec.preload) if name not in zygote.WORKER_MODULES)
 
 
 def _find_common_env(specs: Sequence[child.ChildSpec]) -> dict[str, str]:
@@ -353,10 +448,15 @@ def _exec_workers(python: str, workers: Sequence[NewWorker]) -> list[int]:
     return pids
 
 
-def _warn_of_exec_fallback(spec: child.ChildSpec, error: _ZygoteLost) -> None:
+def _warn_of_dropped_preloads(wanted: Sequence[str], imported: Sequence[str], reason: str) -> None:
+    dropped = [name for name in wanted if name not in imported]
+    logger.warning(
+        "%s cannot be imported before the workers are forked, so they start more slowly: %s",
+        dropped[0],
+        reason,
+    )
+
+
+def _warn_of_exec_fallback(error: _ZygoteLost) -> None:
     if error.reason:
-        logger.warning(
-            "workers are started by exec, not forked from one that has imported %s: %s",
-            ", ".join(spec.preload) or "nothing",
-            error,
-        )
+        logger.warning("workers are started by exec, not forked: %s", error)

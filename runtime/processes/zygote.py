@@ -11,8 +11,8 @@ in a pipe signals. So if the zygote is killed halfway, no worker of the request 
 request can be repeated.
 
 A fork copies only one thread. After the imports the zygote therefore looks for what must not be
-forked: OpenMP threads, CUDA, a zmq context, a connection, or any other thread. If it finds one, it
-says so, and the agent starts the workers by exec instead.
+forked: OpenMP threads, CUDA, a zmq context, a connection, or any other thread. It reports that, and
+the variables that the imports have read and set. The agent decides which workers it can serve.
 
 The zygote exits when its socket closes. Its death does not affect the workers. The reaper imports
 this module, so its messages are pickled named tuples, which need no library.
@@ -30,10 +30,11 @@ import stat
 import sys
 import threading
 import warnings
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
+from runtime.base.start_variables import VariableChanges, find_changes
 from runtime.processes import child, exit_handlers, spawn, titles
 from runtime.processes.tunables import make_zygote_variables
 
@@ -61,6 +62,8 @@ _MODULES_SHARED_WITH_AGENT = (
 )
 """The modules that both the agent and its workers import. This list affects only the speed."""
 
+_ARROW_ALLOCATOR_VARIABLE = "JE_ARROW_MALLOC_CONF"
+
 MAX_MESSAGE_BYTES = 64 * 1024
 
 FDS_PER_WORKER = 4
@@ -79,6 +82,9 @@ class PreloadAnswer(NamedTuple):
 
     fork_hazard: str | None
     """Why the zygote must not be forked, or None if it may be."""
+    read_variables: set[str]
+    changed_variables: VariableChanges
+    has_torch: bool
 
 
 class ForkRequest(NamedTuple):
@@ -219,15 +225,21 @@ class _ZygoteServer:
 
     def _preload_modules(self, spec: child.ChildSpec) -> None:
         child.replace_environment(spec.env)
-        for name in spec.preload:
-            child.try_to_import(name)
-        has_foreign_modules = any(name not in WORKER_MODULES for name in spec.preload)
-        if has_foreign_modules:
+        env_before = dict(os.environ)
+        with _prevent_arrow_thread(), _record_read_variables() as read_variables:
+            for name in spec.preload:
+                child.try_to_import(name)
+        if spec.preload:
             exit_handlers.leave_out_existing_handlers()
-        fork_hazard = find_fork_hazard({self._control_socket.fileno()})
+        answer = PreloadAnswer(
+            fork_hazard=find_fork_hazard({self._control_socket.fileno()}),
+            read_variables=read_variables,
+            changed_variables=find_changes(env_before, os.environ),
+            has_torch="torch" in sys.modules,
+        )
         # The collector does not touch frozen objects, so workers go on sharing their pages.
         gc.freeze()
-        self._send_answer(PreloadAnswer(fork_hazard))
+        self._send_answer(answer)
 
     def _fork_via_intermediate_process(
         self, count: int, fds: Sequence[int]
@@ -279,10 +291,54 @@ class _ZygoteServer:
         # The intermediate process has exited by now, so the agent, as subreaper, is our parent.
         if not spawn.die_with_parent(self._agent_pid):
             os._exit(1)
-        return child.read_spec(spec_fd)._replace(preload=())
+        return child.read_spec(spec_fd)
 
     def _send_answer(self, answer: PreloadAnswer | ForkAnswer) -> None:
         self._control_socket.sendall(pickle.dumps(answer))
+
+
+@contextmanager
+def _prevent_arrow_thread() -> Iterator[None]:
+    """Keep pyarrow's allocator from starting its background thread, which no fork would have."""
+    if _ARROW_ALLOCATOR_VARIABLE in os.environ:
+        yield
+        return
+    # Only C code sees this, so it does not count as a variable that the imports have set.
+    os.putenv(_ARROW_ALLOCATOR_VARIABLE, "background_thread:false")
+    try:
+        yield
+    finally:
+        os.unsetenv(_ARROW_ALLOCATOR_VARIABLE)
+
+
+@contextmanager
+def _record_read_variables() -> Iterator[set[str]]:
+    """Collect the names of the variables that Python code asks `os.environ` for, set or not.
+
+    Going through all variables, as tqdm does in search of its own, asks for none of them.
+    """
+    read_names: set[str] = set()
+    listed_names_by_id: dict[int, str] = {}
+    plain_class = type(os.environ)
+
+    class RecordingEnviron(plain_class):  # type: ignore[valid-type,misc]
+        def __iter__(self) -> Iterator[str]:
+            for name in super().__iter__():
+                listed_names_by_id[id(name)] = name
+                yield name
+
+        def __getitem__(self, name: str) -> str:
+            if id(name) not in listed_names_by_id:
+                read_names.add(str(name))
+            value: str = super().__getitem__(name)
+            return value
+
+    # The object stays the same, since modules keep references to it.
+    os.environ.__class__ = RecordingEnviron
+    try:
+        yield read_names
+    finally:
+        os.environ.__class__ = plain_class
 
 
 def find_fork_hazard(own_fds: set[int]) -> str | None:
@@ -303,8 +359,9 @@ def find_fork_hazard(own_fds: set[int]) -> str | None:
         return "a zmq context is open"
 
     # Some libraries stop their threads before a fork, as numpy's OpenBLAS does. Only the threads
-    # that remain after a trial fork are a hazard.
-    _fork_throwaway_child()
+    # that remain after this trial fork are a hazard.
+    if not _can_fork_use_cuda():
+        return "CUDA's driver is initialized, as by torch.cuda.is_available()"
     native_threads = len(os.listdir("/proc/self/task")) - 1
     if native_threads > 0:
         return (
@@ -314,14 +371,17 @@ def find_fork_hazard(own_fds: set[int]) -> str | None:
     return _find_unsafe_descriptor(own_fds)
 
 
-def _fork_throwaway_child() -> None:
+def _can_fork_use_cuda() -> bool:
+    """Fork a throwaway child, and return whether torch would let it use CUDA."""
+    is_in_bad_fork = getattr(sys.modules.get("torch.cuda"), "_is_in_bad_fork", lambda: False)
     with warnings.catch_warnings():
         # Python warns of a fork beside native threads, which is just what is being tested.
         warnings.simplefilter("ignore", DeprecationWarning)
         pid = os.fork()
     if pid == 0:
-        os._exit(0)
-    spawn.reap(pid)
+        os._exit(int(is_in_bad_fork()))
+    _, status = os.waitpid(pid, 0)
+    return status == 0
 
 
 def _has_open_zmq_context() -> bool:

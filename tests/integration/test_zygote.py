@@ -191,7 +191,7 @@ print("python", random.random())
     assert found == ["numpy"] * 3 + ["python"] * 3 + ["torch"] * 3, job.describe()
 
 
-def test_a_preload_that_runs_a_parallel_operation_is_exec_with_one_line(
+def test_a_preload_that_runs_a_parallel_operation_is_left_to_the_workers(
     write: Write, launch: Launch
 ) -> None:
     write("warm.py", "import torch\nx = torch.randn(900, 900)\nx @ x\n")
@@ -207,7 +207,7 @@ print(how, (x @ x).sum().item())
     options = ("-x", "OMP_NUM_THREADS=2", "--preload", "torch,warm")
     job = launch("--nproc-per-node", "1", *options, script)
     assert job.wait(120) == 0, job.describe()
-    assert said(job) == {f"execed {900.0**3}"}, job.describe()
+    assert said(job) == {f"forked {900.0**3}"}, job.describe()
     told = [
         line
         for line in job.err.splitlines()
@@ -217,7 +217,7 @@ print(how, (x @ x).sum().item())
     assert "native thread" in told[0]
 
 
-def test_a_preload_with_a_thread_of_its_own_is_exec_with_one_line(
+def test_a_preload_with_a_thread_of_its_own_is_left_to_the_workers(
     write: Write, launch: Launch
 ) -> None:
     write(
@@ -227,7 +227,7 @@ def test_a_preload_with_a_thread_of_its_own_is_exec_with_one_line(
     )
     job = launch(*TWO, "--preload", "warm", write("train.py", FORKED + "print(how)\n"))
     assert job.wait() == 0, job.describe()
-    assert said(job) == {"execed"}
+    assert said(job) == {"forked"}
     told = [
         line
         for line in job.err.splitlines()
@@ -237,13 +237,13 @@ def test_a_preload_with_a_thread_of_its_own_is_exec_with_one_line(
     assert "mine" in told[0]
 
 
-def test_a_preload_that_kills_its_process_is_exec_with_one_line(
+def test_a_preload_that_kills_its_process_is_left_to_the_workers(
     write: Write, launch: Launch
 ) -> None:
-    write("warm.py", FORKED + "if how == 'forked': os.kill(os.getpid(), 9)\n")
+    write("warm.py", "import os\nif 'RANK' not in os.environ: os.kill(os.getpid(), 9)\n")
     job = launch(*TWO, "--preload", "warm", write("train.py", FORKED + "print(how)\n"))
     assert job.wait() == 0, job.describe()
-    assert said(job) == {"execed"}
+    assert said(job) == {"forked"}
     told = [
         line
         for line in job.err.splitlines()

@@ -16,7 +16,7 @@ from typing import Any
 import cloudpickle
 
 from runtime.base import program, pythons
-from runtime.plan.entries import find_module_files
+from runtime.plan.sources import find_module_files
 
 PYTHON_LIBRARY_FOLDERS = (
     os.path.dirname(os.__file__),

@@ -202,7 +202,7 @@ async def test_a_cancelled_start_leaves_the_next_one_a_zygote(
         each.printed()
 
 
-async def test_a_preload_that_hangs_is_given_up_and_workers_are_exec(
+async def test_a_preload_that_hangs_is_given_up(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     spawn.become_subreaper()
@@ -216,10 +216,8 @@ async def test_a_preload_that_hangs_is_given_up_and_workers_are_exec(
     group.watch(pids)
     await group.ends(pids)
     group.printed()
-    assert [record.message for record in caplog.records] == [
-        "workers are started by exec, not forked from one that has imported stuck: "
-        "importing took longer than 0.5 s"
-    ]
+    (record,) = caplog.records
+    assert record.message.endswith(": importing took longer than 0.5 s")
     starter.close()
     spawn.kill_descendants()
 

@@ -23,6 +23,9 @@ DEFAULT_FILE = "runtime.toml"
 GROUP_LIMIT_VARIABLE = "RUNTIME_PROCESS_GROUP_START_TIMEOUT_S"
 """The variable that sets `ProcessGroupConfig.start_timeout_s`."""
 
+_HEARTBEAT_TIMEOUT_WITH_SPARES_MS = 10_000
+"""The default in a job with spares, where a false verdict costs only a restart and a spare."""
+
 
 @dataclass(frozen=True)
 class CoordinatorConfig:
@@ -127,18 +130,21 @@ class Config:
         return replace(self, log=replace(self.log, level=level))
 
 
-def read_config(path: str | None = None, env: Mapping[str, str] | None = None) -> Config:
+def read_config(
+    path: str | None = None, env: Mapping[str, str] | None = None, *, has_spares: bool = False
+) -> Config:
     """Read the settings of this process. Raise `ConfigError` if any is wrong.
 
     The file is `path`, else `RUNTIME_CONFIG`, else `./runtime.toml` if there is one.
+    `has_spares` chooses the defaults of a job with spares.
     """
     if env is None:
         env = os.environ
     path = path or env.get("RUNTIME_CONFIG")
     if not path and not os.path.exists(DEFAULT_FILE):
-        return load_config("", "", env)
+        return load_config("", "", env, has_spares=has_spares)
     path = path or DEFAULT_FILE
-    return load_config(_read_file(path), path, env)
+    return load_config(_read_file(path), path, env, has_spares=has_spares)
 
 
 def _read_file(name: str) -> str:
@@ -178,7 +184,9 @@ _ALLOWED_VALUES_BY_SECTION: dict[str, dict[str, type | tuple[str, ...]]] = {
 """
 
 
-def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
+def load_config(
+    document: str, source: str, env: Mapping[str, str], *, has_spares: bool = False
+) -> Config:
     """Build the settings from a file's text and an environment.
 
     `source` names the file in messages. Raise one `ConfigError` that lists all mistakes.
@@ -189,6 +197,9 @@ def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
     reader.read_variables(env)
 
     values = reader.values
+    # Whoever has set the interval has counted on the usual timeout.
+    if has_spares and "heartbeat_interval_ms" not in values["coordinator"]:
+        values["coordinator"].setdefault("heartbeat_timeout_ms", _HEARTBEAT_TIMEOUT_WITH_SPARES_MS)
     config = Config(
         coordinator=CoordinatorConfig(**values["coordinator"]),
         checkpoint=CheckpointConfig(**values["checkpoint"]),

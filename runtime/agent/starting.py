@@ -191,7 +191,7 @@ class WorkerFactory:
         If this is cancelled, it kills the workers that have been started by then.
         """
         workers = [worker.new_worker for worker in prepared]
-        is_forked = role.start_method == "fork" and role.python is None
+        is_forked = _is_forked(role)
         try:
             with suppress(OSError):
                 await run_on_disk(_remove_old_error_files, prepared)
@@ -217,6 +217,35 @@ class WorkerFactory:
         if isinstance(result, OSError):
             raise result
         return result
+
+    async def prepare_zygotes(self, layout: JobLayout) -> None:
+        """Have the preloads of the launch's roles imported on a host that has no workers yet.
+
+        A zygote depends on its workers' variables. Each role's last rank stands in for them.
+        """
+        assignment = self._assignment
+        job = assignment.job
+        actors = [
+            actor for actor in list_actors(job, layout.roles) if actor.role != job.driver_role
+        ]
+        last_ranks = {actor.role: actor.name for actor in actors if actor.role in job.roles}
+        masks = dict.fromkeys(last_ranks.values(), assignment.mask)
+        envs = plan_worker_envs(job, actors, masks, Facts(assignment.job_id, env=assignment.env))
+        for role_name, worker_name in last_ranks.items():
+            role = job.roles[role_name]
+            if not role.preload or not _is_forked(role):
+                continue
+            start = WorkerStart(rank_variables=role.rank_variables)
+            spec = child.ChildSpec(
+                function=_PYTHON_WORKER_ENTRY_POINT,
+                argument=b"",
+                env=make_worker_env(envs[worker_name], assignment.env, start),
+                workdir=role.workdir or assignment.workdir,
+                agent_pid=os.getpid(),
+                preload=role.preload,
+            )
+            with suppress(OSError):  # A real start tries again, and reports the error.
+                await self._starter.prepare([spec])
 
     def release(self, spec: WorkerSpec) -> None:
         """Free the shared memory of a worker that has exited, or is not started after all."""
@@ -275,6 +304,10 @@ def make_basic_spec(
         changed_variables=assignment.changed_variables,
         home=control.home,
     )
+
+
+def _is_forked(role: RoleSpec) -> bool:
+    return role.start_method == "fork" and role.python is None
 
 
 def _list_actors_with_local_ranks(

@@ -177,6 +177,7 @@ class Supervisor(aio.Service):
         self._exit_report_queue: asyncio.Queue[list[_ExitedProcess] | JobEnd] = asyncio.Queue()
         """Batches of exits to report, and finally the job's end."""
         self._has_left_job = False
+        self._stands_by = False
         self.ended: asyncio.Future[JobEnd] = asyncio.get_running_loop().create_future()
         """The job's end, with what only this host knows about its failures."""
 
@@ -202,6 +203,10 @@ class Supervisor(aio.Service):
         if not self._has_left_job:
             for role_name, role in desired.roles.items():
                 self._apply_desired_role(role_name, role, desired)
+            if desired.stands_by and not self._stands_by:
+                assert desired.layout is not None
+                self.spawn(self._worker_factory.prepare_zygotes(desired.layout.unpack()), "zygotes")
+        self._stands_by = desired.stands_by
         if desired.draining:
             self._ask_workers_to_ignore_job_sigterm()
         if desired.end is not None:
@@ -479,7 +484,7 @@ class Supervisor(aio.Service):
             # A worker that exits while others are still being forked would look like an orphan.
             if not self._start_tasks:
                 spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
-            self._starter.end_idle_zygotes(worker_pids)
+            self._starter.end_idle_zygotes(worker_pids, keep_all=self._stands_by)
             for process in self._processes.values():
                 excess = explain_memory_excess(process.spec, process.exit_watcher.pid)
                 if excess:

@@ -152,6 +152,8 @@ class LaunchOptions:
     """The `--role` of this node, if that is not the name of the job's role."""
     is_spare: bool = False
     """This node of a per-node launch stays idle until it replaces another one."""
+    step_has_spares: bool = False
+    """Some nodes of `slurm_step` are spares."""
 
     @property
     def has_job(self) -> bool:

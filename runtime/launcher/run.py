@@ -72,7 +72,9 @@ class Launcher:
         start_local_agent: StartAgent = spawn.start_agent,
     ) -> None:
         self.options = options
-        self.config = read_config(options.config_file).louder(options.verbosity)
+        has_spares = options.spares > 0 or options.step_has_spares
+        config = read_config(options.config_file, has_spares=has_spares)
+        self.config = config.louder(options.verbosity)
         unused.warn_of_settings(self.config)
         self.is_first = True
         """This is False after joining a job. `stop` then takes only this host out of the job."""

@@ -154,6 +154,7 @@ def _complete_for_one_step(
         nnodes=(fewest, most),
         node_rank=None if is_spare else place,
         is_spare=is_spare,
+        step_has_spares=task_count > most,
         spares=0,
         rdzv_backend="static",
         rdzv_endpoint=f"{first_node}:{port}",

@@ -7,7 +7,7 @@ Begin with `spawn.py`, and then follow a worker's start through `starter.py`, `z
 Starting and ending processes:
     spawn.py        starts a program in a session of its own, and signals or kills processes
     starter.py      starts workers by fork or by exec; it is the agent's side of the zygote
-    zygote.py       the fork server, which imports torch once
+    zygote.py       the fork server, which imports torch and other slow modules once
     child.py        what a new worker process does before its `main`
     exit_handlers.py  runs the exit handlers of C libraries when a worker ends
     titles.py       what `ps` and `top` show for our processes

@@ -254,7 +254,7 @@ class Starter:
 
     def __init__(self, *, preload_timeout_s: float = 120.0) -> None:
         self._preload_timeout_s = preload_timeout_s
-        self._spare_zygote: _ZygoteClient | None = None
+        self._first_zygote: _ZygoteClient | None = None
         """The zygote that was started before the job was known, until a role uses it."""
         self._zygotes: dict[_ZygoteClient, _ZygoteKey] = {}
         self._locks: dict[_ZygoteKey, asyncio.Lock] = {}
@@ -264,7 +264,7 @@ class Starter:
         """Take over the zygote that `zygote.start_first` has started early, to use it for the first
         role whose environment it fits.
         """
-        self._spare_zygote = _ZygoteClient(started, zygote.guess_worker_env())
+        self._first_zygote = _ZygoteClient(started, zygote.guess_worker_env())
 
     @property
     def zygote_pids(self) -> list[int]:
@@ -305,16 +305,18 @@ class Starter:
         finally:
             close_streams(workers)
 
-    def end_idle_zygotes(self, worker_pids: Collection[int], idle_s: float = _MAX_IDLE_S) -> None:
+    def end_idle_zygotes(
+        self, worker_pids: Collection[int], idle_s: float = _MAX_IDLE_S, *, keep_all: bool = False
+    ) -> None:
         """End the zygotes that have had no worker for `idle_s`. Call this regularly, with the pids
-        of all workers that run.
+        of all workers that run. With `keep_all`, as on a spare, each zygote counts as in use.
         """
         now = time.monotonic()
         running = set(worker_pids)
         for client, key in list(self._zygotes.items()):
             client.worker_pids &= running
             is_importing = self._locks[key].locked()
-            if client.worker_pids or is_importing:
+            if client.worker_pids or is_importing or keep_all:
                 client.used_at = now
             elif now - client.used_at >= idle_s:
                 client.close()
@@ -324,13 +326,13 @@ class Starter:
         """Kill all zygotes. This is idempotent."""
         for client in self._list_zygote_clients():
             client.close()
-        self._spare_zygote = None
+        self._first_zygote = None
         self._zygotes = {}
 
     def _list_zygote_clients(self) -> list[_ZygoteClient]:
         clients = list(self._zygotes)
-        if self._spare_zygote is not None:
-            clients.append(self._spare_zygote)
+        if self._first_zygote is not None:
+            clients.append(self._first_zygote)
         return clients
 
     async def _fork_batch(self, workers: Sequence[NewWorker]) -> list[int]:
@@ -382,16 +384,16 @@ class Starter:
         self, key: _ZygoteKey, specs: Sequence[child.ChildSpec]
     ) -> _ZygoteClient | _PreloadFailure:
         env = _find_common_env(specs)
-        client = self._take_spare_zygote(env) or _ZygoteClient(zygote.start(env), env)
+        client = self._take_first_zygote(env) or _ZygoteClient(zygote.start(env), env)
         self._zygotes[client] = key
         return await client.preload(key.preload, specs, self._preload_timeout_s) or client
 
-    def _take_spare_zygote(self, env: Mapping[str, str]) -> _ZygoteClient | None:
-        spare = self._spare_zygote
-        if spare is None or not spare.is_alive() or not spare.has_compatible_env(env):
+    def _take_first_zygote(self, env: Mapping[str, str]) -> _ZygoteClient | None:
+        first = self._first_zygote
+        if first is None or not first.is_alive() or not first.has_compatible_env(env):
             return None
-        self._spare_zygote = None
-        return spare
+        self._first_zygote = None
+        return first
 
 
 def close_streams(workers: Sequence[NewWorker]) -> None:

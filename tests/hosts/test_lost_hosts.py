@@ -87,6 +87,22 @@ def test_a_queue_a_barrier_and_a_broadcast_outlive_a_host(hosts, start, tmp_path
     job.assert_nothing_left()
 
 
+def test_a_spare_has_imported_the_preloads_before_it_is_needed(hosts, start, tmp_path):
+    (tmp_path / "heavy.py").write_text(
+        "import socket\n"
+        f"with open('{tmp_path}/imports', 'a') as file:\n"
+        "    print(socket.gethostname(), file=file)\n"
+    )
+    imports = tmp_path / "imports"
+    job = start("--hosts host[1-3] --spares 1 --nproc-per-node 2 --preload heavy t.py")
+    says(job, "attempt 0: 3 of 4")
+    job.wait_until(lambda: "host3" in imports.read_text(), "the spare's import", 120)
+    hosts.kill("host2")
+    says(job, "attempt 1: 3 of 4")
+    finish(job)
+    assert sorted(imports.read_text().split()) == ["host1", "host2", "host3"]
+
+
 @pytest.mark.parametrize("seed", range(1 + int(os.environ.get("RUNTIME_TEST_MOMENTS", "0"))))
 def test_the_power_may_fail_at_any_moment(hosts, start, tmp_path, seed):
     draw = random.Random(seed + 1)

@@ -30,6 +30,19 @@ def test_nothing_said_gives_the_defaults() -> None:
     assert Config().log == LogSpec(30)
 
 
+@pytest.mark.parametrize(
+    ("setting", "timeout_ms"),
+    [
+        ("", 10_000),
+        ("heartbeat_timeout_ms = 30000", 30_000),
+        ("heartbeat_interval_ms = 9000", 30_000),
+    ],
+)
+def test_a_job_with_spares_gives_a_silent_host_up_sooner(setting: str, timeout_ms: int) -> None:
+    config = load_config(f"[coordinator]\n{setting}", "f.toml", {}, has_spares=True)
+    assert config.coordinator.heartbeat_timeout_ms == timeout_ms
+
+
 def test_environment_beats_file_beats_default() -> None:
     text = (
         "[coordinator]\nheartbeat_interval_ms = 500\n[checkpoint]\nkeep_last_n = 2\n"

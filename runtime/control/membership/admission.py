@@ -98,6 +98,9 @@ def start_job_when_hosts_are_ready(job: JobState) -> None:
     if settings.timeout_s is not None:
         job.deadline = job.now + settings.timeout_s
     job.emit(JobBegun())
+    for number in range(len(job.nodes)):
+        if job.is_standing_by(number):
+            job.wake_agent(number)
 
 
 def _wait_for_more_hosts(job: JobState, hosts: list[str]) -> None:
@@ -149,6 +152,8 @@ def register_agent(job: JobState, request: RegisterAgent, agent: str) -> int:
 
     if request.joins is not None and job.stage == "running":
         _assign_work_to_new_host(job)
+        if job.is_standing_by(number):
+            job.wake_agent(number)
     return number
 
 

@@ -159,13 +159,17 @@ class DesiredState(Payload):
     version: int
     roles: dict[str, DesiredRole]
     layout: PackedLayout | None
-    """The hosts of all the job's actors. It is set only if a worker is to run on this host."""
+    """The hosts of all the job's actors. It is set only if this host is to run a worker or stands
+    by.
+    """
     code: int | None
     """The job's exit code, once the job has finished or is being stopped from outside."""
     draining: bool
     """Whether the job is stopping, and only its drivers have been asked so far."""
     end: PackedEnd | None
     """Only the first host that is not lost gets all failures. `WaitForEnd` has them, too."""
+    stands_by: bool = False
+    """Whether the host is idle, and would take over the workers of a lost one."""
 
 
 class AttachedIdentity(Payload):

@@ -122,9 +122,10 @@ def _describe_desired_state(job: JobState, node: int, since: int) -> DesiredStat
         if any(actor.desired == "run" for actor in actors):
             is_any_to_run = True
 
-    layout = _pack_layout(job) if is_any_to_run else None
+    stands_by = job.is_standing_by(node)
+    layout = _pack_layout(job) if is_any_to_run or stands_by else None
     end = _build_job_end_for_node(job, node) if job.stage == "ended" else None
-    return DesiredState(version, roles, layout, job.code, job.draining is not None, end)
+    return DesiredState(version, roles, layout, job.code, job.draining is not None, end, stands_by)
 
 
 def _runs_as_desired(actor: Actor) -> bool:

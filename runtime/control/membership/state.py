@@ -33,7 +33,7 @@ from runtime.control.membership.records import (
 from runtime.control.membership.role_index import RoleIndex
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
 from runtime.errors import Closed, MisuseError
-from runtime.job import format_actor_name
+from runtime.job import WITNESS, format_actor_name
 from runtime.plan.job_setup import JobSettings
 
 _EXIT_HISTORY_LENGTH = 8192
@@ -195,6 +195,13 @@ class JobState:
     def list_actors_on_node(self, role: Role, node: int) -> list[Actor]:
         """Return those actors of a role that are on a node."""
         return self.index_role(role).actors_by_node.get(node, [])
+
+    def is_standing_by(self, number: int) -> bool:
+        """Return whether a node of the running job is a spare, or has joined and got no work."""
+        node = self.nodes[number]
+        if self.stage != "running" or node.role == WITNESS or not (node.spare or node.joined):
+            return False
+        return not any(self.list_actors_on_node(role, number) for role in self.roles.values())
 
     def iter_actors(self) -> Iterator[Actor]:
         """Yield the actors of all roles."""

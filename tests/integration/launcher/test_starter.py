@@ -127,10 +127,53 @@ async def test_a_zygote_ends_when_it_has_been_idle_and_is_replaced(
         starter.end_idle_zygotes(pids, idle_s=0)
         await group.ends(pids)
         starter.end_idle_zygotes([], idle_s=3600)
+        starter.end_idle_zygotes([], idle_s=0, keep_all=True)
         assert starter.zygote_pids == [zygote_pid]
         starter.end_idle_zygotes([], idle_s=0)
         await until(lambda pid=zygote_pid: proctable.read_process(pid) is None, 20)
         group.printed()
+
+
+async def run_with_preloads(
+    starter: Starter, folder: Path, *modules: str, **env: str
+) -> list[dict[str, Any]]:
+    """Fork two workers that may preload the modules in `folder`, and return their facts."""
+    group = Group(folder, 2, "describe", PYTHONPATH=f"{ROOT}:{folder}", **env).preloading(*modules)
+    pids = await starter.fork(group.workers)
+    group.watch(pids)
+    facts = await group.ends(pids)
+    group.printed()
+    return facts
+
+
+async def test_roles_share_a_zygote_only_if_they_agree_in_what_its_imports_have_read(
+    starter: Starter, tmp_path: Path
+) -> None:
+    (tmp_path / "paint.py").write_text(
+        "import os\nos.environ['PAINT'] = os.getenv('COLOUR', 'none')\ndel os.environ['GONE']"
+    )
+    roles = [({}, 1), ({"COLOUR": "red"}, 2), ({"COLOUR": "red", "UNREAD": "1"}, 2), ({}, 2)]
+    for env, zygote_count in roles:
+        for fact in await run_with_preloads(starter, tmp_path, "paint", GONE="1", **env):
+            assert fact["env"]["PAINT"] == env.get("COLOUR", "none")
+            assert "GONE" not in fact["env"]
+        assert len(starter.zygote_pids) == zygote_count
+
+
+async def test_a_module_that_reads_the_rank_is_left_to_the_workers_and_earlier_ones_are_not(
+    starter: Starter, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "early.py").write_text("import os\nos.environ['IMPORTER'] = str(os.getpid())")
+    (tmp_path / "ranked.py").write_text("import os\nos.environ['SEEN'] = os.getenv('RANK', '0')")
+    for _ in range(2):
+        facts = await run_with_preloads(starter, tmp_path, "early", "ranked")
+        assert [fact["env"]["SEEN"] for fact in facts] == ["0", "1"]
+        (importer,) = {fact["env"]["IMPORTER"] for fact in facts}
+        assert int(importer) in starter.zygote_pids
+    assert caplog.messages == [
+        "ranked cannot be imported before the workers are forked, so they start more slowly: "
+        "the import reads RANK, which is set for each worker"
+    ]
 
 
 async def test_the_python_may_be_a_command_line(starter: Starter, tmp_path: Path) -> None:

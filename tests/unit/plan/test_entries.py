@@ -39,6 +39,94 @@ def test_torch_is_preloaded_where_the_entry_leads_to_it(tmp_path, entry, files, 
     assert check_entries(job(r=entry), str(tmp_path)).roles["r"].preload == ("torch",) * preloads
 
 
+def write_files(folder, files):
+    for name, text in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_text(text)
+
+
+def choose_preload(folder):
+    return check_entries(job(r="t.py"), str(folder)).roles["r"].preload
+
+
+COMPILER = ("torch", "torch._dynamo")
+MODELS = (*COMPILER, "transformers.modeling_utils", "transformers.modeling_layers")
+USES_MODEL = "from transformers import AutoModel"
+
+
+@pytest.mark.parametrize(
+    ("source", "preload"),
+    [
+        ("import torch\n# torch.optim.SGD(...)\noptimal = Trainer(Model())", ("torch",)),
+        ("from transformers import AutoTokenizer", ("torch",)),
+        ("import torch\ndef f():\n    torch.optim.SGD(p)", COMPILER),
+        ("from torch.nn.parallel import DistributedDataParallel", COMPILER),
+        ("from torch.distributed.fsdp import fully_shard", COMPILER),
+        ("import torch, model", MODELS),
+        ("import transformers\ntransformers.LlamaForCausalLM(config)", MODELS),
+        ("from trl import SFTTrainer", (*MODELS, "transformers.trainer")),
+        (f"os.environ['TOKENIZERS_PARALLELISM'] = 'false'\n{USES_MODEL}", MODELS),
+        (f"{USES_MODEL}\nos.environ.setdefault(\n    'WANDB_PROJECT', 'p')", MODELS),
+        (f"{USES_MODEL}\ntorch.backends.cudnn.benchmark = True\nos.environ['HF_HOME']", MODELS),
+        (f"import datasets, numpy, json\n{USES_MODEL}", MODELS),
+    ],
+)
+def test_slow_modules_are_preloaded_where_the_source_shows_their_use(tmp_path, source, preload):
+    files = {"t.py": source, "model.py": USES_MODEL, "datasets/train.jsonl": ""}
+    write_files(tmp_path, files)
+    assert choose_preload(tmp_path) == preload
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "os.environ['HF_HOME'] = '/data'",
+        "def main():\n    os.environ['TORCHINDUCTOR_CACHE_DIR'] = '/data'",
+        "os.environ['CUDA_VISIBLE_DEVICES'] = '1'",
+        "os.environ['WANDB_MODE'] = 'offline'",
+        "os.environ[names[0]] = '1'",
+        "os.environ['NCCL_DEBUG' if a else 'HF_HOME'] = '1'",
+        "os.environ.update(settings)",
+        "del os.environ['HF_HOME']",
+        "env = os.environ",
+        "import unsloth",
+        "import torch_setup",
+        "import kernels",
+        "import library",
+        "import editable",
+        "sys.path.insert(0, 'vendor')",
+        "sys.modules['torchao'] = None",
+        "sys.stderr = Tee()",
+        "torch.compile = lambda function: function",
+        "mock.patch('torch.cuda.is_available').start()",
+    ],
+)
+def test_only_torch_is_preloaded_if_the_program_prepares_the_other_imports(
+    tmp_path, monkeypatch, line
+):
+    sets = "os.environ['HF_HOME'] = '/data'"
+    files = {
+        "job/t.py": f"import torch\n{line}\n{USES_MODEL}",
+        "job/torch_setup.py": sets,
+        "job/kernels.py": "",
+        "site-packages/kernels.py": "",
+        "site-packages/library/__init__.py": sets,
+        "src/editable/__init__.py": "from . import setup",
+        "src/editable/setup.py": sets,
+    }
+    write_files(tmp_path, files)
+    monkeypatch.syspath_prepend(tmp_path / "site-packages")
+    monkeypatch.syspath_prepend(tmp_path / "src")
+    assert choose_preload(tmp_path / "job") == ("torch",)
+
+
+def test_only_torch_is_preloaded_for_a_program_that_is_too_large_to_read(tmp_path):
+    modules = {f"m{number}.py": "" for number in range(300)}
+    imports = "".join(f"\nimport {name.removesuffix('.py')}" for name in modules)
+    write_files(tmp_path, {"t.py": USES_MODEL + imports, **modules})
+    assert choose_preload(tmp_path) == ("torch",)
+
+
 @pytest.mark.parametrize(
     ("script", "advice"),
     [

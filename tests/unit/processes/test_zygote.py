@@ -36,6 +36,16 @@ def test_an_order_comes_back_from_its_descriptor() -> None:
         os.fstat(fd)
 
 
+def test_variables_count_as_read_if_they_are_asked_for_by_name() -> None:
+    with zygote._record_read_variables() as names:
+        os.getenv("ABSENT")
+        assert "ALSO_ABSENT" not in os.environ
+        assert dict(os.environ) == dict(os.environ.items()) == os.environ.copy()
+        assert os.environ["PATH"]
+    os.getenv("LATER")
+    assert names == {"ABSENT", "ALSO_ABSENT", "PATH"}
+
+
 def test_a_python_thread_makes_a_process_unsafe_and_is_named() -> None:
     done = threading.Event()
     thread = threading.Thread(target=done.wait, name="mine")

@@ -63,6 +63,17 @@ def test_an_unfit_spare_makes_way_for_the_next(policy):
     assert (rig.where(), rig.ask("status")["stage"]) == ("w-0@h3 w-1@h3", "running")
 
 
+def test_a_spare_is_told_to_stand_by_until_it_has_workers():
+    rig = Rig(spread("t", most=0), nodes=[{}, {}, SPARE])
+    assert not rig.ask("wanted", node=1, since=0).get("stands_by")
+    desired = rig.ask("wanted", node=2, since=0)
+    assert desired["stands_by"]
+    assert desired["layout"] is not None
+    rig.loses(1)
+    stop_the_others(rig)
+    assert not rig.ask("wanted", node=2, since=desired["version"]).get("stands_by")
+
+
 def test_without_another_host_the_job_ends_with_what_the_spare_lacked():
     rig = Rig(spread("t", most=0), nodes=[{}, {}, SPARE])
     rig.loses(1)

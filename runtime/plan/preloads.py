@@ -27,7 +27,7 @@ _TORCH_IMPORTING_PACKAGE_PATTERN = (
     r"(torch\w*|transformers|\w*lightning|accelerate|deepspeed|trl|peft)\b"
 )
 _TRANSFORMERS_IMPORTING_PACKAGES = frozenset(("transformers", "trl", "peft"))
-_PATCHING_PACKAGE_PATTERN = r"(unsloth\w*|vllm|sglang|comet_ml|gevent|eventlet)\b"
+_PATCHING_PACKAGE_PATTERN = r"(unsloth\w*|comet_ml|gevent|eventlet)\b"
 """These packages set variables or patch modules, and count on doing so before the slow imports."""
 
 
@@ -39,7 +39,6 @@ class _SlowImport(NamedTuple):
     needs_transformers: bool
 
 
-_MODEL_USE_PATTERN = r"Model|[a-z0-9]For[A-Z]|Trainer|\bpipeline\("
 _SLOW_IMPORTS = (
     # torch imports its compiler at the first use of any of these. That brings FSDP and DTensor.
     _SlowImport(
@@ -50,21 +49,27 @@ _SLOW_IMPORTS = (
     ),
     _SlowImport(
         ("torch._dynamo", "transformers.modeling_utils", "transformers.modeling_layers"),
-        _MODEL_USE_PATTERN,
+        r"Model|[a-z0-9]For[A-Z]|Trainer|\bpipeline\(",
         needs_transformers=True,
     ),
-    _SlowImport(("transformers.trainer",), r"Trainer\b", needs_transformers=True),
+    _SlowImport(
+        ("transformers.trainer",),
+        r"\b(transformers|trl)[\w.]*( import (\([^)]*|.*))?Trainer\b",
+        needs_transformers=True,
+    ),
 )
 
 _UNREAD_VARIABLE_PATTERN = (
     r"TOKENIZERS_PARALLELISM|MASTER_(ADDR|PORT)|CUBLAS_WORKSPACE_CONFIG|PYTHONHASHSEED"
-    r"|(NCCL|GLOO|VLLM|RUNTIME)_\w+|WANDB_(?!MODE|DISABLED)\w+"
+    r"|(NCCL|GLOO|RUNTIME)_\w+|WANDB_(?!MODE|DISABLED)\w+|VLLM_(?!\w*CUDA_COMPATIBILITY)\w+"
 )
 """The variables that scripts often set, and that no preloaded module reads at its import.
 
 Those modules read hundreds of others, which differ between versions. So any other counts as read.
 """
 _VARIABLE_READ_ONLY_BY_TORCH_PATTERN = r"(OMP|KMP|MKL)_\w+"
+_LIBRARY_VARIABLE_PREFIXES = ("TORCH", "PYTORCH_", "CUDA_", "TRITON_", "HF_", "TRANSFORMERS_")
+"""Of the variables that an installed library sets, only these count. Most others are its own."""
 
 _IMPORT_PATTERN = (
     r"(?:^|;)[ \t]*"
@@ -174,10 +179,12 @@ class _ProgramScan:
 
     def _note_variable(self, name: str) -> None:
         """Record that the program sets a variable. `name` is "" if it cannot be seen."""
-        if _is_read_by_slow_imports(name):
-            self.may_prepare_imports = True
-        if not self._has_surely_imported_torch and not re.fullmatch(_UNREAD_VARIABLE_PATTERN, name):
+        if re.fullmatch(_UNREAD_VARIABLE_PATTERN, name):
+            return
+        if not self._has_surely_imported_torch:
             self.sets_variable_before_torch = True
+        if not re.fullmatch(_VARIABLE_READ_ONLY_BY_TORCH_PATTERN, name):
+            self.may_prepare_imports = True
 
     def _follow_import(self, name: str, importer: str, *, is_certain: bool) -> None:
         """Scan what an import of `name` in the file `importer` runs."""
@@ -219,7 +226,8 @@ class _ProgramScan:
                 continue
             self._seen_files.add(file)
             for statement in re.finditer(_SETS_VARIABLE_PATTERN, _read_code(file)):
-                self.may_prepare_imports |= _is_read_by_slow_imports(statement["variable"] or "")
+                if (statement["variable"] or "").startswith(_LIBRARY_VARIABLE_PREFIXES):
+                    self.may_prepare_imports = True
 
     def _hides_installed_module(self, package: str) -> bool:
         """Return whether the program has a module of its own, such as `kernels.py`, where a zygote
@@ -236,11 +244,6 @@ class _ProgramScan:
 def _read_code(file: str) -> str:
     """Return the source of a file without its comment lines."""
     return re.sub(_COMMENT_LINE_PATTERN, "", read_source(file))
-
-
-def _is_read_by_slow_imports(variable: str) -> bool:
-    unread = f"{_UNREAD_VARIABLE_PATTERN}|{_VARIABLE_READ_ONLY_BY_TORCH_PATTERN}"
-    return not re.fullmatch(unread, variable)
 
 
 def _list_imported_names(statement: re.Match[str]) -> list[str]:

@@ -380,7 +380,7 @@ def _can_fork_use_cuda() -> bool:
         pid = os.fork()
     if pid == 0:
         os._exit(int(is_in_bad_fork()))
-    _, status = os.waitpid(pid, 0)
+    _, status = spawn.reap(pid)
     return status == 0
 
 

@@ -64,11 +64,13 @@ USES_MODEL = "from transformers import AutoModel"
         ("from torch.distributed.fsdp import fully_shard", COMPILER),
         ("import torch, model", MODELS),
         ("import transformers\ntransformers.LlamaForCausalLM(config)", MODELS),
+        (f"{USES_MODEL}\nclass Trainer: ...", MODELS),
+        ("from transformers import (\n    Trainer,\n)", (*MODELS, "transformers.trainer")),
         ("from trl import SFTTrainer", (*MODELS, "transformers.trainer")),
         (f"os.environ['TOKENIZERS_PARALLELISM'] = 'false'\n{USES_MODEL}", MODELS),
         (f"{USES_MODEL}\nos.environ.setdefault(\n    'WANDB_PROJECT', 'p')", MODELS),
         (f"{USES_MODEL}\ntorch.backends.cudnn.benchmark = True\nos.environ['HF_HOME']", MODELS),
-        (f"import datasets, numpy, json\n{USES_MODEL}", MODELS),
+        (f"import datasets, matplotlib, numpy, vllm\n{USES_MODEL}", MODELS),
     ],
 )
 def test_slow_modules_are_preloaded_where_the_source_shows_their_use(tmp_path, source, preload):

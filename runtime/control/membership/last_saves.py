@@ -1,16 +1,19 @@
-"""Keep track of each role's last checkpoint, for the last screen of a stopped job."""
+"""Keep track of each role's last checkpoint, for the last screen and as proof of progress."""
 
 from __future__ import annotations
 
 from runtime.control.membership.state import JobState, LastSave
 
 
-def record_committed_save(job: JobState, role: str, step: int, path: str) -> None:
-    """Remember that a role has committed a checkpoint."""
+def record_committed_save(job: JobState, role: str, step: int, path: str) -> bool:
+    """Remember that a role has committed a checkpoint. Return whether it is its highest step."""
     save = job.last_saves.setdefault(role, LastSave())
     save.step = step
     save.path = path
     save.is_of_stop = job.stage != "running"
+    is_progress = step > save.highest_step
+    save.highest_step = max(step, save.highest_step)
+    return is_progress
 
 
 def record_failed_save(job: JobState, role: str, error: str) -> None:

@@ -7,7 +7,8 @@
 The decision has two steps. `handle_exit` records the failure and marks actors as `start_pending`.
 Once their processes have ended and they have hosts, `start_pending_actors` starts them, or gives
 up if `_find_reason_not_to_restart` finds one. Each gang, or single actor, may be restarted `max`
-times. A lost host uses up none of these restarts.
+times. A lost host uses up none of these restarts, and `give_restarts_back` returns them to a job
+that makes progress.
 
 What a worker does after it was asked to stop is no failure, unless it loses a save in a job that
 would count as finished. Which failure was the first is decided in `control/failures.py`.
@@ -51,6 +52,8 @@ RESTART_GRACE_S = 2.0
 """How many seconds the surviving ranks of a gang have to stop. It is short, because they cannot
 save a whole step without the failed rank.
 """
+_HEALTHY_RUN_S = 3600.0
+"""How long a process must have run before its predecessors' failures can be forgiven."""
 _MAX_IDENTICAL_FAILURES = 3
 """After this many equal errors at the same step, a restart is taken to be hopeless."""
 _MAX_FAILURES_KEPT = 256
@@ -374,6 +377,29 @@ def _charge_restart_budget(role: Role, leader: Actor, failure: Death) -> None:
     leader.restarts += 1
     role.counted_failures.append(CountedFailure(failure.name, failure.host, failure.category))
     del role.counted_failures[:-_MAX_FAILURES_KEPT]
+
+
+def give_restarts_back(job: JobState, saving_role: str) -> None:
+    """Give all their restarts back to the actors that have run for an hour, since `saving_role`
+    has committed a higher step than ever before.
+
+    Time alone is not enough, or a job that fails every two hours at the same step would never end.
+    """
+    for role in job.roles.values():
+        # A role that saves must get further itself. One that does not, as an engine, serves others.
+        saves_itself = role.name != saving_role and role.name in job.last_saves
+        # A temporary role's limit holds for its whole life, as `max_restarts` does in Ray.
+        if saves_itself or role.temporary is not None or role.restarting:
+            continue
+        for actor in role.actors:
+            is_healthy = actor.desired == "run" and job.now >= actor.started_at + _HEALTHY_RUN_S
+            if actor.restarts and is_healthy:
+                actor.restarts = 0
+                name = role.name if role.policy == "gang" else actor.name
+                job.notify_user(
+                    f"{name} has its restarts back (max = {role.max}): "
+                    "it has run for an hour, and the job has saved a new step"
+                )
 
 
 def _fail_job_or_role(job: JobState, role: Role, actors: list[Actor], reason: str) -> None:

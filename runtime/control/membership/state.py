@@ -89,6 +89,8 @@ class LastSave(Payload):
     """Whether it was committed while the job was being stopped."""
     error: str = ""
     """Why a save has failed during the stop."""
+    highest_step: int = -1
+    """The highest step that the role has committed in this job. A restart may go back behind it."""
 
 
 class EndedProcess(NamedTuple):

@@ -84,15 +84,16 @@ class Membership(StateMachine):
         return job.take_effects()
 
     def handle_event(self, event: Event, now: float) -> list[Effect]:
-        """Record the outcome of a save, so that a stopped job can report its last checkpoints."""
+        """Record the outcome of a save. A stopped job reports it, and progress earns restarts."""
+        job = self._job
+        job.now = now
         match event:
             case SaveCommitted():
-                last_saves.record_committed_save(self._job, event.role, event.step, event.path)
+                if last_saves.record_committed_save(job, event.role, event.step, event.path):
+                    restart.give_restarts_back(job, event.role)
             case SaveFailed():
-                last_saves.record_failed_save(
-                    self._job, event.role, f"step {event.step}: {event.error}"
-                )
-        return []
+                last_saves.record_failed_save(job, event.role, f"step {event.step}: {event.error}")
+        return job.take_effects()
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Take the host of a lost agent out of the job."""

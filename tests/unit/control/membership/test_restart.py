@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 
 import pytest
 
 from runtime.base.messages import decode, encode
+from runtime.control.commits.events import SaveCommitted
 from runtime.control.membership.events import ActorsRestarting
 from runtime.errors import MisuseError
 from runtime.job import Entry, JobSpec, Restart, RoleSpec
 from runtime.plan.job_setup import make_role_descriptions
-from tests.unit.control.rig import KILLED, WELL, Rig, end_of, ops, role, spread
+from tests.unit.control.rig import KILLED, STOPPED, WELL, Rig, end_of, ops, role, spread
 
 
 def test_begin_starts_every_role_at_its_first_incarnation() -> None:
@@ -402,3 +404,66 @@ def test_who_raised_first_is_the_first_failure_whichever_clock_is_ahead(cause, c
     rig = Rig(spread("a", "never"))
     rig.raises(consequence, at=100.5)
     assert end_of(rig.raises(cause, at=100.4))["first"]["name"] == cause
+
+
+# -- earning restarts back ----------------------------------------------------------------------
+
+HOUR_S = 3600.0
+
+
+def commit_after(rig: Rig, seconds: float, step: int, role_name: str = "trainer") -> None:
+    rig.now += seconds
+    rig.sent(rig.machine.handle_event(SaveCommitted(role_name, step, "/ckpt"), rig.now))
+
+
+def count_restarts_until_the_end(rig: Rig, name: str, run: Callable[[int], None]) -> int | None:
+    """Kill a worker after each `run`. Return None if the job outlives 20 such deaths."""
+    for attempt in range(20):
+        run(attempt)
+        if ops(rig.exits(name, **KILLED)) != ["start"]:
+            return attempt
+    return None
+
+
+@pytest.mark.parametrize(
+    ("run_s", "steps", "restarts"),
+    [
+        pytest.param(HOUR_S, range(20), None, id="long-runs-that-get-further"),
+        pytest.param(HOUR_S - 1, range(20), 3, id="short-runs-that-get-further"),
+        pytest.param(5 * HOUR_S, [100] * 20, 3, id="long-runs-to-the-same-step"),
+        pytest.param(5 * HOUR_S, [100, 50, 90] * 7, 3, id="long-runs-that-begin-anew"),
+    ],
+)
+def test_restarts_are_earned_back_by_an_hour_and_a_new_checkpoint(run_s, steps, restarts) -> None:
+    rig = Rig(role("trainer", 1))
+
+    def run(attempt: int) -> None:
+        commit_after(rig, run_s, steps[attempt])
+
+    assert count_restarts_until_the_end(rig, "trainer-0", run) == restarts
+    assert any("trainer has its restarts back" in line for line in rig.said) == (restarts is None)
+
+
+@pytest.mark.parametrize(("saves_itself", "restarts"), [(False, None), (True, 3)])
+def test_only_a_role_that_never_saves_lives_on_the_progress_of_another(
+    saves_itself, restarts
+) -> None:
+    rig = Rig(role("trainer", 1), role("other", 2, policy="one"))
+    if saves_itself:
+        commit_after(rig, 0, 7, "other")
+
+    def run(attempt: int) -> None:
+        commit_after(rig, HOUR_S, attempt)
+
+    assert count_restarts_until_the_end(rig, "other-1", run) == restarts
+
+
+def test_the_save_that_follows_a_failure_earns_nothing() -> None:
+    rig = Rig(role("trainer", 2, most=1))
+    rig.exits("trainer-1", **KILLED)
+    rig.exits("trainer-0", **STOPPED)
+    rig.now += HOUR_S
+    rig.exits("trainer-1", **KILLED)
+    commit_after(rig, 0, 100)
+    assert rig.said == []
+    assert end_of(rig.exits("trainer-0", **STOPPED))["code"] == 137

@@ -81,6 +81,7 @@ def _build_parser() -> argparse.ArgumentParser:
     _add_logs_command(subparsers)
     _add_stack_command(subparsers)
     _add_dashboard_command(subparsers)
+    _add_restart_command(subparsers)
     _add_stop_command(subparsers)
     _add_list_command(subparsers)
     _add_join_command(subparsers)
@@ -102,12 +103,16 @@ def _add_command(
 
 
 def _add_job_arguments(
-    parser: argparse.ArgumentParser, default_job: str = "newest", *, has_json: bool = True
+    parser: argparse.ArgumentParser,
+    default_job: str = "newest",
+    *,
+    has_json: bool = True,
+    is_job_an_option: bool = False,
 ) -> None:
     """Add the arguments that all commands about one existing job have."""
     parser.add_argument(
-        "job",
-        nargs="?",
+        "--job" if is_job_an_option else "job",
+        nargs=None if is_job_an_option else "?",
         metavar="JOB",
         help="the job's name, its id, or the beginning of its id "
         f"(default: the {default_job} one that runs)",
@@ -220,6 +225,21 @@ async def _run_dashboard_command(arguments: argparse.Namespace) -> int:
     from runtime.dashboard.command import serve_dashboard
 
     return await serve_dashboard(arguments)
+
+
+def _add_restart_command(subparsers: _Subparsers) -> None:
+    summary = "run a role's edited code, while the other roles stay up"
+    parser = _add_command(subparsers, "restart", _run_restart_command, summary)
+    parser.add_argument(
+        "role", nargs="?", metavar="ROLE", help="the role to restart (default: all roles)"
+    )
+    _add_job_arguments(parser, default_job="only", has_json=False, is_job_an_option=True)
+
+
+async def _run_restart_command(arguments: argparse.Namespace) -> int:
+    from runtime.launcher.restart_command import restart_roles
+
+    return await restart_roles(arguments)
 
 
 def _add_stop_command(subparsers: _Subparsers) -> None:

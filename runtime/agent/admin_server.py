@@ -47,6 +47,7 @@ from runtime.plan.assignment import Assignment
 from runtime.plan.planning import list_actors
 from runtime.plan.worker_spec import WorkerSpec
 from runtime.processes.channel import Channel, FrameKind
+from runtime.processes.disks import STUCK_S, run_on_disk
 from runtime.processes.jobdir import locate_admin_socket
 from runtime.processes.ports import PortReservations
 from runtime.status import messages
@@ -79,6 +80,7 @@ class AdminServer(aio.Service):
         self._gpu_meter = GpuMeter()
         self._wait_lister = LongWaitLister(self._job_inspector)
         endpoint.export("agent.processes", self._answer_process_query)
+        endpoint.export("agent.files", self._prepare_own_files)
         endpoint.export(peer_messages.METHOD, self._serve_peer_request)
 
     async def _on_start(self) -> None:
@@ -135,6 +137,8 @@ class AdminServer(aio.Service):
                 return messages.NodesAnswer(await self._fetch_nodes())
             case messages.StopJobRequest():
                 return await self._stop_job(request)
+            case messages.PrepareRestartRequest():
+                return await self._prepare_restart(request.role)
             case messages.RestartRequest():
                 await self._control.ask(RestartRoles(request.role))
                 return messages.RestartAnswer()
@@ -155,6 +159,42 @@ class AdminServer(aio.Service):
         await self._control.ask(request_class(request.reason, STOPPED))
         lost = [number for number, node in enumerate(nodes) if node.state == "lost"]
         return messages.StopAnswer(lost)
+
+    # -- before a restart with edited code --------------------------------------------------------
+
+    async def _prepare_restart(self, role: str) -> messages.PrepareRestartAnswer:
+        """Have each host that runs a role, or may take it over as a spare, prepare its files."""
+        status = await self._control.ask(GetMembershipStatus())
+        numbers = {actor.node for actor in status.members if actor.role == role}
+        nodes = [
+            node
+            for number, node in enumerate(status.nodes)
+            if node.state == "up" and (number in numbers or node.spare)
+        ]
+        answers = await asyncio.gather(*(self._fetch_host_files(node, role) for node in nodes))
+        hosts = {node.name: answer for node, answer in zip(nodes, answers, strict=True)}
+        return messages.PrepareRestartAnswer(hosts)
+
+    async def _fetch_host_files(self, node: JobNode, role: str) -> messages.HostFiles:
+        agent = PeerAddress(node.agent, node.address, "@agent", host=node.name)
+        timeout_s = STUCK_S + _AGENT_ANSWER_TIMEOUT_S
+        try:
+            data = await self._endpoint.call(agent, "agent.files", (role,), timeout=timeout_s)
+        except RuntimeFault as error:
+            return messages.HostFiles(problem=f"the agent cannot check the files: {error}")
+        return decode(data, messages.HostFiles)
+
+    async def _prepare_own_files(self, role: str) -> Any:
+        """Prepare a role's files on this host, and return the encoded `HostFiles`."""
+        from runtime.plan.role_files import prepare_own_files  # Few jobs need it.
+
+        try:
+            hashes = await run_on_disk(prepare_own_files, self._assignment, role)
+        except MisuseError as error:
+            return encode(messages.HostFiles(problem=str(error)))
+        except OSError as error:
+            return encode(messages.HostFiles(problem=f"cannot read its files: {error.strerror}"))
+        return encode(messages.HostFiles(hashes))
 
     # -- attached programs ------------------------------------------------------------------------
 

@@ -13,7 +13,8 @@ which talks to the agents while the job runs.
     while the job runs       session, agent_state
     showing the job          terminal, tracebacks, cause_first, console
     one launcher per host    per_node, joining, first_node; under srun also slurm_step and step_key
-    a job from outside       commands, stack_command, job_client, host_search, admin_client
+    a job from outside       commands, stack_command, restart_command; job_client, host_search,
+                             admin_client
     its history              why_command, history_client
 
 To *dial* a host is to start an agent there and complete the handshake. A *link* is the connection

@@ -66,6 +66,7 @@ def build_assignments(
     remote_env: dict[str, str] = {}
     remote_default_env: dict[str, str] = {}
     if not all(link.local for link in links):
+        common = replace(common, is_synced=options.sync is not None)
         remote_env = select_variables(common.env, VariableKind.OVERRIDE) | make_tunables(common.env)
         remote_default_env = select_variables(common.env, VariableKind.DEFAULT)
     ports_by_host = _collect_master_ports(plan)

@@ -276,7 +276,7 @@ async def find_job(arguments: Namespace, *, must_be_unique: bool = False) -> Job
     if arguments.host is None:
         return await job_client.find_job(arguments.job, must_be_unique=must_be_unique)
     if must_be_unique and arguments.job is None:
-        raise MisuseError("with --host, say which job is to stop")
+        raise MisuseError("with --host, say which job you mean")
     job = await job_client.find_job_via(arguments.job, arguments.host)
     if must_be_unique:
         # That host's record is stored here now, so this compares it with the jobs that we know.

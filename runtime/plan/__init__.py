@@ -5,7 +5,8 @@ Begin with `plan.py`, which declares it, and `planning.py`, which makes it.
 
     the hosts             hosts (lists and host files), hostinfo (this host)
     making a plan         planning, placement (hosts of ranks), devices (their GPUs), worker_env
-    checking the job      entries (scripts and modules), unused (settings without effect)
+    checking the job      entries (scripts and modules), unused (settings without effect),
+                          role_files (edited files, before a restart)
     showing a plan        dry_run
     passing it on         job_setup (to the control plane), assignment (to an agent),
                           worker_spec (to a worker), hang_policy (to the monitor)

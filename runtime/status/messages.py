@@ -252,6 +252,27 @@ class StopJobRequest(Request[StopAnswer], tag="stop"):
     force: bool
 
 
+class HostFiles(Payload):
+    """A role's own files on one host (`plan/role_files.py`)."""
+
+    hashes: dict[str, str] = field(default_factory=dict)
+    """The hash of each file, by its path."""
+    problem: str = ""
+    """Why new workers would not run these files, or why that is not known."""
+
+
+class PrepareRestartAnswer(Payload):
+    """What each host of a role, and each spare, has found."""
+
+    hosts: dict[str, HostFiles]
+
+
+class PrepareRestartRequest(Request[PrepareRestartAnswer], tag="prepare restart"):
+    """Have the hosts compile a role's own files, and remove their cached bytecode."""
+
+    role: str
+
+
 class RestartAnswer(Payload):
     """The confirmation that a restart has begun."""
 
@@ -297,6 +318,7 @@ AgentRequest = (
     | VerdictRequest
     | NodesRequest
     | StopJobRequest
+    | PrepareRestartRequest
     | RestartRequest
     | WelcomeRequest
     | AttachRequest

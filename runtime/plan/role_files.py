@@ -1,0 +1,194 @@
+"""Check that new workers of a role would run its files as they are now, for `restart`.
+
+A role's *own files* are its entry, and what that imports from the project's folders or from the
+entry's package. They are found by reading their source. Nothing is imported.
+"""
+
+from __future__ import annotations
+
+import ast
+import glob
+import hashlib
+import importlib.util
+import os
+import warnings
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+
+from runtime.base.user_code import is_user_file
+from runtime.errors import MisuseError
+from runtime.job import RoleSpec
+from runtime.plan.assignment import Assignment
+from runtime.plan.entries import find_module_files
+
+_BINARY_SUFFIXES = (".pyc", ".pyz", ".so", ".zip")
+"""The endings of the scripts and modules that are no source text."""
+
+
+def prepare_own_files(assignment: Assignment, role_name: str) -> dict[str, str]:
+    """Compile a role's own files on this host, and remove their cached bytecode. This blocks.
+
+    Return the hash of each file by its path. Raise `MisuseError` if the role's new workers would
+    run old code, or could not be loaded.
+    """
+    role = _get_role_that_loads_files(assignment, role_name)
+    workdir = os.path.join(assignment.workdir, role.workdir or "")
+    folders = _list_project_folders(assignment, role, workdir)
+    _refuse_own_preloads(role, folders)
+
+    hashes = {}
+    unread = _find_entry_files(role, workdir, folders)
+    while unread:
+        path = os.path.normpath(unread.pop())
+        if path in hashes:
+            continue
+        try:
+            with open(path, "rb") as file:
+                source = file.read()
+        except OSError as error:
+            raise MisuseError(f"cannot read {path}: {error.strerror}") from None
+        hashes[path] = hash_source(source)
+        if path.endswith(_BINARY_SUFFIXES) or not is_user_file(path, role.entry.target):
+            continue
+
+        _remove_bytecode(path)
+        try:
+            tree = _compile_source(source, path)
+        except SyntaxError as error:
+            if role.python is not None:
+                continue  # That Python may know a newer syntax than ours.
+            place = f"{path}:{error.lineno}" if error.lineno else path
+            raise MisuseError(f"{place}: {type(error).__name__}: {error.msg}") from None
+        unread += _find_imported_files(tree, path, role, folders)
+    return hashes
+
+
+def hash_source(source: bytes) -> str:
+    """Return the text by which machines compare their copies of a file."""
+    return hashlib.sha256(source).hexdigest()
+
+
+def _get_role_that_loads_files(assignment: Assignment, name: str) -> RoleSpec:
+    """Return a role's spec. Raise `MisuseError` if its code is a copy that no edit reaches."""
+    if assignment.embedded is not None:
+        raise MisuseError("its ranks belong to torchrun, srun or mpirun; launch the job again")
+    role = assignment.job.roles.get(name)
+    if role is None:
+        raise MisuseError(
+            "a program has added it to the job, and says what it runs; "
+            "restart that program's role, or run the program again"
+        )
+    if role.entry.code:
+        raise MisuseError(
+            f"{role.entry.target} was pickled at the launch, so no edit reaches it; "
+            "define it at the top level of a module that the program imports, and launch again"
+        )
+    if assignment.is_synced:
+        raise MisuseError(
+            "--sync has copied the files at the launch, so no edit reaches the other hosts; "
+            "launch the job again, or run it without --sync from a folder that the hosts share"
+        )
+    return role
+
+
+def _list_project_folders(assignment: Assignment, role: RoleSpec, workdir: str) -> list[str]:
+    """Return the folders that a worker searches for modules, without those of Python itself."""
+    first_folder = workdir
+    if role.entry.form == "script":
+        script = os.path.realpath(os.path.join(workdir, role.entry.target))
+        first_folder = script if os.path.isdir(script) else os.path.dirname(script)
+    env = {**assignment.env, **assignment.job.global_env, **role.env}
+    others = [*assignment.path, *env.get("PYTHONPATH", "").split(os.pathsep)]
+    return [first_folder, *(os.path.join(workdir, folder) for folder in others if folder)]
+
+
+def _refuse_own_preloads(role: RoleSpec, folders: Sequence[str]) -> None:
+    """Raise `MisuseError` if the role's zygote has imported a module that the user may edit."""
+    if role.start_method != "fork" or role.python is not None:
+        return
+    for module in role.preload or ():
+        files = filter(os.path.isfile, find_module_files(module, folders))
+        if any(is_user_file(file, role.entry.target) for file in files):
+            raise MisuseError(
+                f"{module} was preloaded at the launch, so no edit reaches it; "
+                "launch the job again with a --preload that names only installed libraries"
+            )
+
+
+def _find_entry_files(role: RoleSpec, workdir: str, folders: Sequence[str]) -> list[str]:
+    """Return the files of a role's entry. Raise `MisuseError` if its module is gone."""
+    entry = role.entry
+    if entry.form == "program":
+        return []
+    if entry.form == "script":
+        script = os.path.join(workdir, entry.target)
+        return [os.path.join(script, "__main__.py") if os.path.isdir(script) else script]
+
+    module, _, _ = entry.target.partition(":")
+    files = find_module_files(f"{module}.__main__" if entry.form == "module" else module, folders)
+    is_missing = len(files) <= module.count(".")
+    # Another Python has packages of its own.
+    if is_missing and role.python is None:
+        raise MisuseError(f"the module {module} is not found any more")
+    return list(filter(os.path.isfile, files))
+
+
+def _remove_bytecode(path: str) -> None:
+    """Remove what any Python has cached of a source file.
+
+    Python takes its cache for current if the file's size and the second of its last change are the
+    same, so it can miss an edit.
+    """
+    cache_folder, cache_name = os.path.split(importlib.util.cache_from_source(path))
+    module_name, _, _ = cache_name.partition(".")
+    for cached in glob.glob(glob.escape(f"{cache_folder}/{module_name}") + ".*.pyc"):
+        with suppress(OSError):  # Another host may have removed it from a shared folder.
+            os.unlink(cached)
+
+
+def _compile_source(source: bytes, path: str) -> ast.Module:
+    """Return the syntax tree of a file. Raise `SyntaxError` where Python would."""
+    # The workers show the warnings themselves.
+    with warnings.catch_warnings(action="ignore"):
+        tree = ast.parse(source, path)
+        # Only the compiler finds such errors as a `return` outside a function.
+        compile(tree, path, "exec", dont_inherit=True)
+    return tree
+
+
+def _find_imported_files(
+    tree: ast.Module, path: str, role: RoleSpec, folders: Sequence[str]
+) -> list[str]:
+    """Return the role's own files among those that the file at `path` imports."""
+    entry_package, _, _ = role.entry.target.replace(":", ".").partition(".")
+    files = []
+    for statement in _walk_imports(tree):
+        prefix = ""
+        search_path = folders
+        is_relative = False
+        if isinstance(statement, ast.ImportFrom):
+            prefix = f"{statement.module}." if statement.module else ""
+            is_relative = statement.level > 0
+            if is_relative:
+                search_path = [os.path.normpath(path + "/.." * statement.level)]
+        for alias in statement.names:
+            name = prefix + alias.name
+            # Other packages that are installed in editable mode are libraries, and may be huge.
+            may_be_installed = not is_relative and name.partition(".")[0] == entry_package
+            files += find_module_files(name, search_path, installed=may_be_installed)
+    return [file for file in files if os.path.isfile(file) and is_user_file(file)]
+
+
+def _walk_imports(node: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
+    """Yield the import statements below `node`, except those that only type checkers follow."""
+    for child in ast.iter_child_nodes(node):
+        if isinstance(child, ast.Import | ast.ImportFrom):
+            yield child
+        elif isinstance(child, ast.If) and _is_type_checking(child.test):
+            yield from _walk_imports(ast.Module(child.orelse, type_ignores=[]))
+        elif not isinstance(child, ast.expr):
+            yield from _walk_imports(child)
+
+
+def _is_type_checking(condition: ast.expr) -> bool:
+    return ast.unparse(condition) in ("TYPE_CHECKING", "typing.TYPE_CHECKING")

@@ -100,3 +100,28 @@ def test_a_host_that_is_cut_off_is_named_when_the_job_is_stopped(hosts: Hosts, a
     hosts.assert_empty(40.0)
     ended = away.status()
     assert (ended["stage"], ended["exit_code"]) == ("failed", 143)
+
+
+def test_restart_refuses_an_edit_that_has_not_reached_every_host(
+    hosts: Hosts, away: Away, tmp_path: Path
+) -> None:
+    edited = f"{STEPS}# an edit\n"
+    own_copy = tmp_path / "of_host2.py"
+    own_copy.write_text(STEPS)
+    away.detach(STEPS, "--hosts", "host1,host2")
+    hosts.mount("host2", own_copy, tmp_path / "t.py")
+    (tmp_path / "t.py").write_text(edited)
+    refused = away.run("runtime", "restart")
+    assert refused.returncode == 1
+    assert "t.py differs between host1 and host2" in refused.stderr
+
+    own_copy.write_text(edited)
+    assert away.run("runtime", "restart").returncode == 0
+    assert [worker["restart_count"] for worker in away.status()["roles"]["default"]] == [1, 1]
+    assert away.run("runtime", "stop").returncode == 0
+
+    (tmp_path / "code").mkdir()
+    away.detach(STEPS, "--hosts", "host2", "--sync", "code")
+    assert "--sync has copied the files" in away.run("runtime", "restart").stderr
+    assert away.run("runtime", "stop").returncode == 0
+    hosts.assert_empty()

@@ -329,9 +329,11 @@ def wait_for_exit(process: subprocess.Popen[bytes], cwd: Path, timeout: float) -
     return ended
 
 
-def wait_for(condition: Callable[[], bool], process: subprocess.Popen[bytes], cwd: Path) -> None:
-    """Wait (at most a minute) until `condition` holds, as long as the process lives."""
-    until = time.monotonic() + 60
+def wait_for(
+    condition: Callable[[], bool], process: subprocess.Popen[bytes], cwd: Path, limit_s: float = 60
+) -> None:
+    """Wait up to `limit_s` until `condition` holds, as long as the process lives."""
+    until = time.monotonic() + limit_s
     while not condition():
         if process.poll() is not None or time.monotonic() > until:
             raise RuntimeError(f"not there (exit {process.poll()}): {show_output(cwd)}")

@@ -1,9 +1,9 @@
 """Time a launch of 8 workers on this host, to the first line of user code and to the exit.
 
 Compared: `python -m runtime.launch`, torchrun with the same script, and eight plain `subprocess`
-Pythons (the least that eight processes can cost). Twice: with a script that imports nothing, and
-with one whose first line is `import torch`; there the "first line" is the one behind that import,
-since that is where a script with torch can begin to do something.
+Pythons (the least that eight processes can cost). There are three scripts: `plain` imports
+nothing, `torch` imports torch, and `transformers` imports a model's class. Their "first line" is
+the one behind that import, since that is where a script can begin to do something.
 """
 
 from __future__ import annotations
@@ -18,6 +18,13 @@ from bench import common
 from bench.common import Goal, Side
 
 WORKERS = 8
+
+IMPORTS = {
+    "plain": "",
+    "torch": "import torch",
+    # transformers loads little until a class is asked for.
+    "transformers": "from transformers import LlamaForCausalLM",
+}
 
 SCRIPT = """
 import os, sys, time
@@ -56,12 +63,11 @@ STARTERS = {
 }
 
 
-def measure(starter: str, with_torch: bool) -> dict[str, float]:
+def measure(starter: str, part: str) -> dict[str, float]:
     """Return the seconds from the command to the first line (of any, of all workers) and exit."""
     with common.make_workdir() as cwd:
         script = cwd / "train.py"
-        first_line = "import torch\n" if with_torch else ""
-        script.write_text(first_line + SCRIPT)
+        script.write_text(IMPORTS[part] + SCRIPT)
         argv = [*STARTERS[starter](cwd), str(script), str(cwd)]
         began = time.monotonic()
         with common.start_process_tree(argv, cwd=cwd) as process:
@@ -76,24 +82,26 @@ def measure(starter: str, with_torch: bool) -> dict[str, float]:
     }
 
 
-def compare(with_torch: bool, turns: int, names: list[str]) -> common.Figures:
-    sides = [Side(name, functools.partial(measure, name, with_torch)) for name in names]
+def compare(part: str, turns: int, names: list[str]) -> common.Figures:
+    sides = [Side(name, functools.partial(measure, name, part)) for name in names]
     metrics = ("first line, s", "first line of all, s", "exit, s")
     goals = [Goal(metric, "runtime", "torchrun", 1 / 3) for metric in metrics]
-    title = f"launch: {WORKERS} workers, {'with' if with_torch else 'without'} `import torch`"
+    imports = f"with `{IMPORTS[part]}`" if IMPORTS[part] else "without `import torch`"
+    title = f"launch: {WORKERS} workers, {imports}"
     return common.take_turns(title, sides, turns, goals)
 
 
-def warm_up() -> None:
-    """Bring torch's files into memory, so that the first turn does not pay for the disk."""
-    subprocess.run([sys.executable, "-c", "import torch.distributed.run"], check=True, timeout=120)
+def warm_up(parts: list[str]) -> None:
+    """Bring the libraries' files into memory, so that the first turn does not pay for the disk."""
+    code = "\n".join(["import torch.distributed.run", *(IMPORTS[part] for part in parts)])
+    subprocess.run([sys.executable, "-c", code], check=True, timeout=120)
 
 
 def main() -> int:
-    options = common.parse_options(__doc__ or "", turns=7, quick=2)
+    options = common.parse_options(__doc__ or "", turns=7, quick=2, parts=list(IMPORTS))
     names = [name for name in STARTERS if not (options.without_ours and name == "runtime")]
-    warm_up()
-    figures = [compare(with_torch, options.turns, names) for with_torch in (False, True)]
+    warm_up(options.parts)
+    figures = [compare(part, options.turns, names) for part in options.parts]
     return common.report(figures, as_json=options.json)
 
 

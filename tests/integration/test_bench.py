@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from bench import common, group, overload, queue, rpc, tensor, watching
+from bench import common, group, overload, queue, recovery, rpc, tensor, watching
 
 Turn = Callable[[], Mapping[str, float]]
 
@@ -28,6 +28,15 @@ def test_a_server_that_does_not_come_up_ends_the_turn_with_its_words() -> None:
 def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
     with pytest.raises(RuntimeError, match=r"exit 2: .*no module of that name"):
         common.run_job(common.format_role("driver", "no_such_module:main", driver=True))
+
+
+def test_the_time_lost_to_a_fault_includes_the_redone_steps() -> None:
+    # Steps take 1 s. Step 5 fails at its beginning, and 7 s later the ranks have restored step 2.
+    stamps = [recovery.Stamp("step", step, step, 1, 0) for step in (1, 2, 3, 4)]
+    stamps.append(recovery.Stamp("fault", 4, 5, 1, 0))
+    stamps.append(recovery.Stamp("restored", 11, 2, 1, 1))
+    stamps += [recovery.Stamp("step", 9 + step, step, 1, 1) for step in (3, 4, 5, 6)]
+    assert recovery.compute_costs(stamps) == [recovery.Cost(lost_s=9, restart_s=7, redone_steps=2)]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from runtime.base.user_code import is_user_file
 from runtime.errors import MisuseError
 from runtime.job import RoleSpec
 from runtime.plan.assignment import Assignment
-from runtime.plan.entries import find_module_files
+from runtime.plan.sources import find_module_files
 
 _BINARY_SUFFIXES = (".pyc", ".pyz", ".so", ".zip")
 """The endings of the scripts and modules that are no source text."""

@@ -39,9 +39,11 @@ class CheckpointConfig:
     """The section `[checkpoint]`: the defaults of a `CheckpointManager`."""
 
     interval_steps: int = 1000
-    """Accepted for older files. It has no effect."""
+    """If this is set, `save` writes a step at this interval, and holds the others in memory."""
     keep_last_n: int = 5
     compression: str = "none"
+    is_interval_set: bool = field(default=False, compare=False, repr=False)
+    """Whether a file or a variable has set `interval_steps`. Its default has no effect."""
 
 
 @dataclass(frozen=True)
@@ -189,9 +191,10 @@ def load_config(document: str, source: str, env: Mapping[str, str]) -> Config:
     reader.read_variables(env)
 
     values = reader.values
+    is_interval_set = "interval_steps" in values["checkpoint"]
     config = Config(
         coordinator=CoordinatorConfig(**values["coordinator"]),
-        checkpoint=CheckpointConfig(**values["checkpoint"]),
+        checkpoint=CheckpointConfig(**values["checkpoint"], is_interval_set=is_interval_set),
         dataset=DatasetConfig(**values["dataset"]),
         storage=StorageConfig(**values["storage"]),
         process_group=ProcessGroupConfig(**values["process_group"]),

@@ -28,6 +28,7 @@ The workers of this host:
     leftovers.py            ends the processes that workers leave behind
     adopted.py              watches ranks that torchrun, srun or mpirun has started
     saves.py                runs checkpoint writers; `idle_writers.py` keeps them between saves
+    held_copies.py          keeps the memory of held steps, which `saves.py` has written at the end
     save_messages.py        the messages between a trainer, its agent and its writer
 
 What the workers are doing:

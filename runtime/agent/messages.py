@@ -279,6 +279,8 @@ class DrainingEvent(AgentEvent, tag="draining"):
     """The job's end waits for a checkpoint that is still being written."""
 
     text: str
+    limit_s: float = 0.0
+    """How long the agent waits from now on, before it ends or sends this event again."""
 
 
 class RefusedEvent(AgentEvent, tag="refused"):

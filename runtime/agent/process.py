@@ -216,6 +216,7 @@ class _Agent:
             assignment, endpoint, session, self._event_log, self._launcher.send_event
         )
         self._history = history
+        saves = Saves(assignment.job_dir, session.client.ask, self._launcher.send_event)
         supervisor = Supervisor(
             assignment,
             session.control,
@@ -223,6 +224,7 @@ class _Agent:
             outputs=outputs,
             history=history,
             send_event=self._launcher.send_event,
+            offer_held_steps=saves.offer_held_steps,
         )
         host_inspector = HostInspector(endpoint, supervisor)
         job_inspector = JobInspector(endpoint, session.client, host_inspector)
@@ -255,7 +257,7 @@ class _Agent:
                     process=proctable.identify_own_process(),
                 )
                 self._launcher.send_event(listening)
-            local_end = await self._supervise_workers(session, supervisor, outputs)
+            local_end = await self._supervise_workers(session, supervisor, saves, outputs)
             await history.wait_until_announced()
             return await session.exchange_final_reports(local_end), list_local_failures(local_end)
 
@@ -295,7 +297,7 @@ class _Agent:
                     return None
 
     async def _supervise_workers(
-        self, session: AgentSession, supervisor: Supervisor, outputs: Outputs
+        self, session: AgentSession, supervisor: Supervisor, saves: Saves, outputs: Outputs
     ) -> JobEnd:
         """Run the workers until the job has ended, and wait for their last checkpoints."""
         assignment = self._assignment
@@ -309,7 +311,6 @@ class _Agent:
         for number in scheduler_signals:
             loop.add_signal_handler(number, supervisor.handle_scheduler_signal, number)
 
-        saves = Saves(assignment.job_dir, session.client.ask, self._launcher.send_event)
         async with saves:
             supervisor.spawn(session.run(supervisor), "desired state")
             supervisor.serve(self._handle_launcher_commands(session, saves, outputs), "launcher")
@@ -319,7 +320,11 @@ class _Agent:
                 supervisor.serve(_keep_renewing_lease(session, assignment.job_dir), "lease")
             end = await supervisor.ended
             if not isinstance(end, UndecidedEnd):
-                await saves.drain(assignment.drain_timeout_s, of_all=session.is_master)
+                await saves.drain(
+                    assignment.drain_timeout_s,
+                    of_all=session.is_master,
+                    may_extend=not end.is_stopped_by_scheduler,
+                )
         return end
 
     async def _handle_launcher_commands(

@@ -7,6 +7,7 @@ They travel over unix sockets as lines of JSON, which blocking code and asyncio 
     writer -> agent               requests for the commits, which the agent passes on and answers
     writer -> agent -> trainer    WriterWarning, PartDurable, and at last SaveEnded
 
+The agent starts no writer for a held step, and answers `SaveEnded` if it will not keep it.
 Outside of a job the trainer starts the writer itself, and talks to it directly.
 """
 
@@ -45,6 +46,19 @@ class SaveOrder(Message, tag="save"):
     """True if an agent runs the writer, and False if the trainer does."""
     trainer_name: str
     trainer_pid: int
+    trainer_peer: str = ""
+    """The name of the trainer's process, which differs from one incarnation to the next."""
+    is_held: bool = False
+    """True if the step is to be written only when all ranks have ended, and hold no newer one."""
+    mark: str = ""
+    """The last bytes of the memory while it has this state. If set, the agent keeps the memory."""
+
+
+class StopHolding(Message, tag="stop holding"):
+    """A trainer cannot hold steps any more. The agent answers whether it is to warn the user."""
+
+    role: str
+    peer: str
 
 
 class SaveAccepted(Message, tag="accepted"):
@@ -76,7 +90,7 @@ class SaveEnded(Message, tag="ended"):
     """True if the writer waits for the memory and the order of another save."""
 
 
-TrainerRequest = SaveOrder | WaitForSaves
+TrainerRequest = SaveOrder | StopHolding | WaitForSaves
 """What a trainer sends to its agent. The agent answers `WaitForSaves` by closing the connection."""
 
 SaveReport = SaveAccepted | WriterWarning | PartDurable | SaveEnded

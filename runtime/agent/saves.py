@@ -2,6 +2,9 @@
 
 A trainer connects once for each save, and sends the descriptor of its memory and then its order
 (`save_messages.py`). From the agent's first answer on, the save does not need the trainer.
+
+Of a held step the agent only keeps the memory (`held_copies.py`). When the trainer has ended, it
+offers those steps to the master, and has the one written that the master chooses for all ranks.
 """
 
 from __future__ import annotations
@@ -9,11 +12,16 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import secrets
 import socket
 from collections.abc import Callable
 from contextlib import ExitStack, closing, suppress
+from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
+from runtime.agent.held_copies import HeldCopies, Holder
 from runtime.agent.idle_writers import IdleWriters, WriterProcess
 from runtime.agent.messages import AgentEvent, DrainingEvent, MessageEvent
 from runtime.agent.save_messages import (
@@ -21,6 +29,8 @@ from runtime.agent.save_messages import (
     SaveAccepted,
     SaveEnded,
     SaveOrder,
+    SaveReport,
+    StopHolding,
     TrainerRequest,
     WriterMessage,
     WriterWarning,
@@ -29,7 +39,17 @@ from runtime.agent.save_messages import (
 )
 from runtime.base import aio, limits
 from runtime.control.client import Ask
-from runtime.control.commits.messages import GetSaveOutcome, ReportSaveFailed, WaitForSaves
+from runtime.control.commits.messages import (
+    BeginSave,
+    GetHeldChoice,
+    GetHeldProgress,
+    GetSaveOutcome,
+    OfferHeldSteps,
+    ReportHolding,
+    ReportSaveFailed,
+    WaitForSaves,
+    WatchIncompleteSaves,
+)
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import RuntimeFault, WireError
 from runtime.processes import descriptors
@@ -40,6 +60,8 @@ from runtime.transport.unix_listener import UnixListener, wait_until_readable
 _MAX_LINE_BYTES = 64 << 20
 _ANNOUNCE_DRAIN_AFTER_S = 1.0
 """How long `drain` waits before it tells the user why the job has not ended."""
+_MIN_PROGRESS_WAIT_S = 10.0
+"""The least time that the writers of a held step get to show progress. They have to start first."""
 
 
 class Saves(aio.Service):
@@ -55,12 +77,38 @@ class Saves(aio.Service):
         self._listener = UnixListener(locate_saves_socket(job_dir), self._on_connection)
         self._idle_writers = IdleWriters()
         self._drain_abandoned = asyncio.Event()
+        self._held_copies = HeldCopies()
+        self._incomplete_saves: list[BeginSave] = []
+        """The saves that some rank had not begun when the master last told of them."""
+        self._watch: asyncio.Task[None] | None = None
+        """The task that learns of those saves, from the first held step on."""
 
-    async def drain(self, limit_s: float, *, of_all: bool) -> None:
+    async def offer_held_steps(self, peer: str) -> None:
+        """Tell the master which steps a process has left in memory, now that it has ended."""
+        for holder in self._held_copies.take_from_ended(peer):
+            begin = holder.newest
+            offer = OfferHeldSteps(
+                token=secrets.token_hex(6),
+                path=begin.path,
+                role=begin.role,
+                world=begin.world,
+                rank=begin.rank,
+                peer=peer,
+                steps=[copy.describe() for copy in holder.copies],
+            )
+            # The report of the exit deals with a master that is out of reach.
+            with suppress(RuntimeFault), ExitStack() as copies:
+                copies.callback(holder.close)
+                token = await self._ask_control_plane(offer, quiet=True)
+                writing = self.spawn(self._write_chosen_step(token, holder), "held step")
+                writing.add_done_callback(partial(_close_holder, holder))
+                copies.pop_all()
+
+    async def drain(self, limit_s: float, *, of_all: bool, may_extend: bool = False) -> None:
         """Wait up to `limit_s` seconds until this host's checkpoints are written. With `of_all`,
-        wait for those of all hosts.
+        wait for those of all hosts. With `may_extend`, wait on while a held step makes progress.
         """
-        own_saves = set(self._tasks)
+        own_saves = {task for task in self._tasks if task is not self._watch}
 
         async def wait_for_saves() -> None:
             if own_saves:
@@ -82,8 +130,24 @@ class Saves(aio.Service):
         # Only the agent that waits for all hosts reports, so that the user sees each line once.
         if of_all:
             text = f"a checkpoint is still being written: waiting up to {limit_s:g} s"
-            self._send_event(DrainingEvent(text))
+            self._send_event(DrainingEvent(text, limit_s))
         has_ended = await ends_within(limit_s - _ANNOUNCE_DRAIN_AFTER_S)
+
+        # A held step is all that is left of the work since the last written one.
+        extension_s = max(limit_s, _MIN_PROGRESS_WAIT_S)
+        last_progress = None
+        while may_extend and not has_ended:
+            progress = None
+            with suppress(RuntimeFault):
+                progress = await self._ask_control_plane(GetHeldProgress(), extension_s, quiet=True)
+            if progress in (None, last_progress):
+                break
+            last_progress = progress
+            if of_all:
+                text = "a held step is still being written: waiting while that makes progress"
+                self._send_event(DrainingEvent(text, extension_s))
+            has_ended = await ends_within(extension_s)
+
         if of_all and not has_ended:
             text = (
                 f"a checkpoint was not written within {limit_s:g} s (--drain-timeout) "
@@ -101,6 +165,7 @@ class Saves(aio.Service):
 
     async def _on_close(self) -> None:
         self._listener.close()
+        self._held_copies.close()
         await self._idle_writers.close()
 
     def _on_connection(self, connection: socket.socket) -> None:
@@ -145,8 +210,23 @@ class Saves(aio.Service):
             await self._ask_control_plane(request, quiet=True)
             return
 
+        if isinstance(request, StopHolding):
+            self._held_copies.stop_holding(request.peer, request.role)
+            report = ReportHolding(request.role, request.peer, is_holding=False)
+            _send_line(to_trainer, await self._ask_control_plane(report, quiet=True))
+            return
+
+        if memory_fd is None:
+            # The kernel drops a descriptor that the receiver has no room for.
+            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
+        is_kept = bool(request.mark) and self._keep_copy(request, memory_fd)
+        if request.is_held:
+            refusal = SaveEnded("another rank on this host cannot hold its steps")
+            _send_line(to_trainer, SaveAccepted() if is_kept else refusal)
+            return
+
         writer = self._hand_memory_to_writer(request, memory_fd)
-        ended = await self._run_save(request, writer, to_trainer)
+        ended = await self._run_save(request, writer, partial(_send_line, to_trainer))
         _send_line(to_trainer, ended)
         # A trainer that has died cannot report the failure.
         if ended.error and from_trainer.at_eof():
@@ -154,11 +234,75 @@ class Saves(aio.Service):
             text = f"step {step} of {request.trainer_name} is not saved: {ended.error}"
             self._send_event(MessageEvent(text))
 
-    def _hand_memory_to_writer(self, order: SaveOrder, memory_fd: int | None) -> WriterProcess:
+    # -- held steps -------------------------------------------------------------------------------
+
+    def _keep_copy(self, order: SaveOrder, memory_fd: int) -> bool:
+        """Keep the memory of a save beyond its trainer's end. Return False if that is of no use."""
+        is_first = not self._held_copies.has(order.trainer_peer)
+        holder = self._held_copies.keep(order, memory_fd)
+        if holder is None:
+            return False
+        if is_first:
+            report = ReportHolding(order.begin.role, order.trainer_peer, is_holding=True)
+            self.spawn(self._tell_master(report), "holding")
+        if self._watch is None:
+            self._watch = self.spawn(self._watch_incomplete_saves(), "incomplete saves")
+        self._fail_saves_passed_over([holder])
+        return True
+
+    async def _watch_incomplete_saves(self) -> None:
+        with suppress(RuntimeFault):  # This host is out of the job then.
+            while True:
+                watch = WatchIncompleteSaves([save.token for save in self._incomplete_saves])
+                self._incomplete_saves = await self._ask_control_plane(watch, quiet=True)
+                self._fail_saves_passed_over(self._held_copies.list_holders())
+
+    def _fail_saves_passed_over(self, holders: list[Holder]) -> None:
+        """Fail the saves that wait for a rank which has only held their step."""
+        for save in self._incomplete_saves:
+            for holder in holders:
+                if not holder.has_passed_over(save):
+                    continue
+                holder.last_written = (save.generation, save.step)  # One report is enough.
+                rank = holder.newest.rank
+                error = (
+                    f"rank {save.rank} saves it with durable=True, and rank {rank} does not; "
+                    "all ranks must pass the same `durable`"
+                )
+                self.spawn(self._tell_master(ReportSaveFailed(save.token, rank, error)), "durable")
+
+    async def _tell_master(self, report: ControlRequest[Any]) -> None:
+        with suppress(RuntimeFault):  # This host is out of the job then.
+            await self._ask_control_plane(report, quiet=True)
+
+    async def _write_chosen_step(self, token: str, holder: Holder) -> None:
+        """Wait for the master's choice among the steps of an ended rank, and write that step."""
+
+        def show_warning(report: SaveReport) -> None:
+            if isinstance(report, WriterWarning):
+                self._send_event(MessageEvent(report.text))
+
+        with suppress(RuntimeFault):  # This host is out of the job then.
+            choice = await self._ask_control_plane(GetHeldChoice(token), quiet=True)
+            if choice is None:
+                return
+            copy = next(copy for copy in holder.copies if copy.describe().place == choice.place)
+            begin = replace(copy.order.begin, token=token)
+            order = replace(copy.order, begin=begin, is_held=True, steps_in_progress=[])
+            try:
+                writer = self._hand_memory_to_writer(order, copy.memory.fileno())
+            except OSError as cause:
+                error = f"in the agent of {order.trainer_name}: {limits.explain(cause)}"
+                await self._tell_master(ReportSaveFailed(token, begin.rank, error))
+                return
+            holder.close()  # The successor needs the room.
+            # The master tells the user of the outcome.
+            await self._run_save(order, writer, show_warning)
+
+    # -- writers ----------------------------------------------------------------------------------
+
+    def _hand_memory_to_writer(self, order: SaveOrder, memory_fd: int) -> WriterProcess:
         """Hand a checkpoint's shared memory to the trainer's idle writer, or to a new one."""
-        if memory_fd is None:
-            # The kernel drops a descriptor that the receiver has no room for.
-            raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
         path = order.begin.path
         writer = self._idle_writers.take(memory_fd, path, order.trainer_pid)
         if writer is None:
@@ -167,7 +311,7 @@ class Saves(aio.Service):
         return writer
 
     async def _run_save(
-        self, order: SaveOrder, writer: WriterProcess, to_trainer: asyncio.StreamWriter
+        self, order: SaveOrder, writer: WriterProcess, tell_trainer: Callable[[SaveReport], None]
     ) -> SaveEnded:
         """Announce a save to the master, wait until the writer process has ended it, and then keep
         or reap that process.
@@ -175,15 +319,17 @@ class Saves(aio.Service):
         begin = order.begin
         with ExitStack() as resources:
             resources.enter_context(writer.link)
-            # The trainer goes on only after `begin` is sent. So the master learns of the save
-            # before it can learn of the trainer's death, which travels the same way.
-            asyncio.get_running_loop().call_soon(_send_line, to_trainer, SaveAccepted())
-            # All ranks use the token of the rank that began first.
-            begin.token = await self._ask_control_plane(begin, quiet=True)
+            # The save of a held step was begun by the master.
+            if not order.is_held:
+                # The trainer goes on only after `begin` is sent. So the master learns of the save
+                # before it can learn of the trainer's death, which travels the same way.
+                asyncio.get_running_loop().call_soon(tell_trainer, SaveAccepted())
+                # All ranks use the token of the rank that began first.
+                begin.token = await self._ask_control_plane(begin, quiet=True)
 
             error = f"the writer of {order.trainer_name} (process {writer.pid}) has died"
             try:
-                ended = await self._relay_writer_messages(order, writer.link, to_trainer)
+                ended = await self._relay_writer_messages(order, writer.link, tell_trainer)
             except OSError as cause:
                 ended = None
                 error = f"in the agent of {order.trainer_name}: {limits.explain(cause)}"
@@ -205,7 +351,7 @@ class Saves(aio.Service):
         return ended
 
     async def _relay_writer_messages(
-        self, order: SaveOrder, link: socket.socket, to_trainer: asyncio.StreamWriter
+        self, order: SaveOrder, link: socket.socket, tell_trainer: Callable[[SaveReport], None]
     ) -> SaveEnded | None:
         """Send `order` to a writer process, and forward its messages to the trainer or the control
         plane. Return its `SaveEnded`, or None if it dies.
@@ -221,7 +367,7 @@ class Saves(aio.Service):
                     case None | SaveEnded():
                         return message
                     case WriterWarning() | PartDurable():
-                        _send_line(to_trainer, message)
+                        tell_trainer(message)
                     case _:
                         request: ControlRequest[Any] = message
                         _send_line(to_writer, await self._ask_control_plane(request, quiet=True))
@@ -233,6 +379,10 @@ async def _receive_from_writer(from_writer: asyncio.StreamReader) -> WriterMessa
         message: WriterMessage = unpack_line(await from_writer.readline(), WriterMessage)
         return message
     return None
+
+
+def _close_holder(holder: Holder, _writing: asyncio.Task[None]) -> None:
+    holder.close()
 
 
 def _send_line(stream: asyncio.StreamWriter, message: object) -> None:

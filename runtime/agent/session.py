@@ -407,9 +407,11 @@ class AgentSession(Service):
             ):
                 self.spawn(self._withdraw_joined_host(command), "withdraw")
             case StopCommand():
-                await self._forward_to_master(
-                    StopJob(command.reason, command.code, command.grace_s)
-                )
+                stop = StopJob(command.reason, command.code, command.grace_s)
+                # A program's own `stop` has the code of SIGTERM too, but no grace period.
+                if command.code in _CODES_OF_SCHEDULER_SIGNALS and command.grace_s is not None:
+                    stop.is_launcher_signalled = True
+                await self._forward_to_master(stop)
             case KillCommand():
                 await self._forward_to_master(KillJob(command.reason, command.code))
             case HoldCommand():

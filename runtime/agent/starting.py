@@ -274,6 +274,7 @@ def make_basic_spec(
         path=assignment.path,
         changed_variables=assignment.changed_variables,
         home=control.home,
+        is_adopted=assignment.embedded is not None,
     )
 
 

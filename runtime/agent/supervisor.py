@@ -21,7 +21,7 @@ import asyncio
 import logging
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -130,7 +130,10 @@ class EndedCaptures:
 
 
 class Supervisor(aio.Service):
-    """Supervises the workers of this host. `send_event` gets the events for the launcher."""
+    """Supervises the workers of this host. `send_event` gets the events for the launcher.
+
+    `offer_held_steps` is awaited with the peer name of each process before its exit is reported.
+    """
 
     def __init__(
         self,
@@ -141,6 +144,7 @@ class Supervisor(aio.Service):
         outputs: Outputs,
         history: HostHistory,
         send_event: Callable[[AgentEvent], None],
+        offer_held_steps: Callable[[str], Awaitable[None]],
     ) -> None:
         super().__init__("supervisor")
         self._assignment = assignment
@@ -149,6 +153,7 @@ class Supervisor(aio.Service):
         self._outputs = outputs
         self._history = history
         self._send_event = send_event
+        self._offer_held_steps = offer_held_steps
         self._port_chooser = PortChooser(assignment.port_range)
         self._server_ports = ServerPorts(self._port_chooser)
         self._worker_factory = WorkerFactory(
@@ -574,6 +579,8 @@ class Supervisor(aio.Service):
             await self._send_exit_report(process, death)
 
     async def _send_exit_report(self, process: SupervisedProcess, death: Death) -> None:
+        # This comes first, so that the `restore` of a successor finds a save to wait for.
+        await self._offer_held_steps(process.spec.peer)
         report = ReportExit.from_death(
             process.spec.peer,
             death,

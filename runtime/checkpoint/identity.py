@@ -24,6 +24,10 @@ class SaverIdentity(NamedTuple):
     """The path of the socket on which this host's agent takes saves."""
     is_own_group: bool = False
     """True if the program has formed the ranks out of several roles, unknown to the job."""
+    peer: str = ""
+    """The name of this incarnation."""
+    can_hold: bool = False
+    """Whether the agent has started this process, and so can write its steps when it has ended."""
 
 
 def identify_saver() -> SaverIdentity:
@@ -38,7 +42,16 @@ def identify_saver() -> SaverIdentity:
         return SaverIdentity(rank, world)
     job_dir = os.path.dirname(spec.address.removeprefix("ipc://"))
     agent_socket = locate_saves_socket(job_dir)
-    return SaverIdentity(rank, world, info.name, info.role, agent_socket, is_own_group)
+    return SaverIdentity(
+        rank,
+        world,
+        info.name,
+        info.role,
+        agent_socket,
+        is_own_group,
+        spec.peer,
+        can_hold=not spec.is_adopted,
+    )
 
 
 def find_shared_folder_roles() -> Roles | None:

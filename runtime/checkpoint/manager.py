@@ -24,6 +24,7 @@ from runtime.base.aio import signal_first_done
 from runtime.base.checks import check_int, encode_metadata
 from runtime.base.exit_delay import delay_exit
 from runtime.base.futures import SafeFuture, wait_for_all
+from runtime.base.logs import warn_once
 from runtime.base.pickles import pickle_by_public_name
 from runtime.base.serial import SerialExecutor
 from runtime.base.wait_records import OpenWait
@@ -33,6 +34,7 @@ from runtime.checkpoint import agreement, background_saves, compress, lone_shard
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import (
+    SaverIdentity,
     find_folder_roles,
     find_other_saving_actor,
     find_shared_folder_roles,
@@ -40,7 +42,13 @@ from runtime.checkpoint.identity import (
 )
 from runtime.checkpoint.role_folders import warn_of_folders_of_ranks
 from runtime.checkpoint.series import Series
-from runtime.checkpoint.staging import SaveHandle, SaveOptions, SaveResult, get_stager
+from runtime.checkpoint.staging import (
+    SaveHandle,
+    SaveOptions,
+    SaveResult,
+    get_stager,
+    make_held_handle,
+)
 from runtime.control.commits.messages import describe_save_wait
 from runtime.errors import MisuseError, Timeout
 from runtime.storage.backends import StorageBackend, attach_own_lease
@@ -116,6 +124,9 @@ class CheckpointManager:
         if keep_last_n is not None:
             keep_last_n = check_int("keep_last_n", keep_last_n, 1)
         self._keep_last_n = keep_last_n
+        self._interval_steps = None
+        if settings.checkpoint.is_interval_set:
+            self._interval_steps = settings.checkpoint.interval_steps
 
         if compression is None:
             compression = settings.checkpoint.compression
@@ -163,6 +174,7 @@ class CheckpointManager:
         *,
         metadata: Mapping[str, Any] | None = None,
         alone: bool = False,
+        durable: bool | None = None,
     ) -> SaveHandle:
         """Save nested dicts and lists of tensors, DTensors, arrays, plain data, and objects that
         have `state_dict()`.
@@ -170,12 +182,27 @@ class CheckpointManager:
         Every rank of the role calls this, unless one saves `alone`. It waits for the save before,
         copies the state, and returns, while another process writes the copy. A failure there is
         logged, and raised once, by the handle or by `wait`. `metadata` is JSON; rank 0's is kept.
+
+        With `durable=False` the copy is only held in memory, and this waits for no other save. When
+        the ranks have ended, for any reason, the newest step that all of them hold is written. By
+        default a save is durable, unless the setting `[checkpoint] interval_steps` chooses.
         """
         from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
 
         step = check_int("step", step, 0)
+        saver = identify_saver()
+        # After a fork, this is another stager than the one that `__init__` got.
+        self._stager = get_stager(self._path)
+        if durable is None:
+            durable = self._is_step_due(step, saver)
+        if not durable and not saver.can_hold:
+            _warn_of_missing_agent(saver, "saves with durable=False are skipped")
+        if not durable and (not saver.can_hold or self._stager.has_stopped_holding):
+            self._stager.note_step(step)
+            return make_held_handle(step)
+
         snapshot = Snapshot(state)
-        is_alone = alone or identify_saver().world == 1
+        is_alone = alone or saver.world == 1
         partial_tensor = snapshot.first_partial_tensor
         if is_alone and partial_tensor is not None and not self._has_checked_lone_shards:
             self._wait_for_state_saves()
@@ -185,14 +212,29 @@ class CheckpointManager:
         options = SaveOptions(
             self._address, self._find_roles(), self._keep_last_n, encode_metadata(metadata)
         )
-        # After a fork, this is another stager than the one that `__init__` got.
-        self._stager = get_stager(self._path)
+        if not durable:
+            self._stager.hold(snapshot, step, options, alone)
+            return make_held_handle(step)
+
         self._stager.wait()
         self._raise_if_saves_keep_failing()
         self._warn_if_another_actor_saves_here()
         agreement.note_save(self._path, step)
         run_in_background = partial(self._submit_save_and_log_failure, step, snapshot.size)
         return self._stager.save(snapshot, step, options, alone, run_in_background)
+
+    def _is_step_due(self, step: int, saver: SaverIdentity) -> bool:
+        """Return whether a save that does not say so itself is to be durable."""
+        interval = self._interval_steps
+        if interval is None:
+            return True
+        if not saver.can_hold:
+            _warn_of_missing_agent(saver, "every save is written, whatever interval_steps says")
+            return True
+        # A program that saves steps 99 and 199 has to get its checkpoints too.
+        last_step = self._stager.last_step
+        has_passed_multiple = last_step is not None and step // interval > last_step // interval
+        return step % interval == 0 or has_passed_multiple
 
     def restore(self, state: Any = None, step: int | None = None) -> Any:
         """Read a step that any number of ranks saved, by default the highest.
@@ -514,6 +556,11 @@ def _refuse_on_peer_loop(sync_name: str, async_name: str) -> None:
     node = context.get_installed()
     if node is not None:
         peer_loop.refuse_blocking(node.loop, f"{sync_name}()", f"`await manager.{async_name}(...)`")
+
+
+def _warn_of_missing_agent(saver: SaverIdentity, consequence: str) -> None:
+    if saver.rank == 0:
+        warn_once(log, f"only workers of peer-runtime launch can hold steps, so {consequence}")
 
 
 def _log_save_failure(step: int, written: Future[None]) -> None:

@@ -29,9 +29,9 @@ log = logging.getLogger(__name__)
 
 _FILE_TEMPLATE = b'{"sha256": "%s", "checkpoint":\n%s\n}\n'
 """A manifest's file: JSON whose second line is the manifest, and whose first has its checksum."""
-_GENERATION_PATTERN = re.compile(rb'\n\{"format": \d+, "generation": (\d+),')
+_HEAD_PATTERN = re.compile(rb'\n\{"format": \d+, "generation": (\d+),( "held": true,)?')
 _MANIFEST_HEAD_BYTES = 256
-"""The generation lies within so many bytes. A whole manifest of many ranks has megabytes."""
+"""That pattern lies within so many bytes. A whole manifest of many ranks has megabytes."""
 _MAX_CONCURRENT_REQUESTS = 16
 
 
@@ -85,16 +85,26 @@ class CommittedStep(NamedTuple):
     expired_count: int
 
 
-def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -> CommittedStep:
+def commit(
+    store: Store, manifest: Mapping[str, Any], keep_last_n: int | None, *, is_held: bool = False
+) -> CommittedStep:
     """Commit a step by writing its summary and its manifest, and remove the expired steps.
 
     The ranks' parts must be durable already. An earlier step of the same number is replaced. After
     a `CheckpointError` there is no new manifest; after an `OSError` that is not known.
+
+    A step that `is_held` comes from the memory of ranks that have ended. It may be the state that
+    made them crash, so it neither replaces a written step nor counts toward `keep_last_n`.
     """
     step = manifest["step"]
-    generations = _read_generations(store)
+    heads = _read_heads(store)
+    held_steps = [other for other, head in heads.items() if head.is_held and other != step]
+    generations = {other: head.generation for other, head in heads.items() if not head.is_held}
+    if is_held and step in generations:
+        raise CheckpointError(f"a written step {step} exists already, and stays", step)
     generation = retention.choose_generation(step, generations)
-    manifest = {"format": FORMAT, "generation": generation, **manifest}
+    held_field = {"held": True} if is_held else {}
+    manifest = {"format": FORMAT, "generation": generation, **held_field, **manifest}
     # The state of a single rank was checked before it was copied (`lone_shards.py`).
     if len(manifest["ranks"]) > 1:
         # This comes first, or a part on another host's disk would be reported as damaged.
@@ -107,21 +117,25 @@ def commit(store: Store, manifest: Mapping[str, Any], keep_last_n: int | None) -
     _publish_manifest(store, manifest)
     generations[step] = generation
 
-    highest = max(generations)
+    expired: list[int] = []
+    if keep_last_n is not None:
+        with warn_if_cleanup_fails(store):
+            if is_held:
+                expired = held_steps
+            else:
+                is_good = cache(lambda other: other == step or _is_restorable(store, other))
+                expired = retention.choose_expired(step, generations, keep_last_n, is_good)
+                expired += [other for other in held_steps if other < step]
+            for expired_step in expired:
+                store.remove(name_manifest(expired_step))
+    remove_orphaned_parts(store, lambda other: other in (step, *expired))
+
+    highest = max({step, *heads}.difference(expired))
     if highest > step:
         log.warning(
             f"step {step} is saved, but restore() takes the highest: "
             f"`peer-runtime ckpt rm {store.path} {highest}` removes that"
         )
-
-    expired: list[int] = []
-    if keep_last_n is not None:
-        with warn_if_cleanup_fails(store):
-            is_good = cache(lambda other: other == step or _is_restorable(store, other))
-            expired = retention.choose_expired(step, generations, keep_last_n, is_good)
-            for expired_step in expired:
-                store.remove(name_manifest(expired_step))
-    remove_orphaned_parts(store, lambda other: other in (step, *expired))
     return CommittedStep(compute_part_sizes(manifest).total(), len(expired))
 
 
@@ -177,19 +191,28 @@ def _check_parts(store: Store, manifest: Mapping[str, Any]) -> None:
     list(map_on_threads(check, sizes, _MAX_CONCURRENT_REQUESTS))
 
 
-def _read_generations(store: Store) -> dict[int, int | None]:
+class _ManifestHead(NamedTuple):
+    """What the first bytes of a manifest say about how long its step stays."""
+
+    generation: int | None = None
+    is_held: bool = False
+
+
+def _read_heads(store: Store) -> dict[int, _ManifestHead]:
     steps = list_steps(store)
-    generations = map_small_reads(store, partial(_read_generation, store), steps)
-    return dict(zip(steps, generations, strict=True))
+    heads = map_small_reads(store, partial(_read_head, store), steps)
+    return dict(zip(steps, heads, strict=True))
 
 
-def _read_generation(store: Store, step: int) -> int | None:
+def _read_head(store: Store, step: int) -> _ManifestHead:
     try:
         head = store.read(name_manifest(step), 0, _MANIFEST_HEAD_BYTES)
     except OSError:
-        return None  # An old manifest that cannot be read must not fail a new save.
-    match = _GENERATION_PATTERN.search(head)
-    return int(match[1]) if match else None
+        return _ManifestHead()  # An old manifest that cannot be read must not fail a new save.
+    match = _HEAD_PATTERN.search(head)
+    if match is None:
+        return _ManifestHead()
+    return _ManifestHead(int(match[1]), is_held=match[2] is not None)
 
 
 def _is_restorable(store: Store, step: int) -> bool:

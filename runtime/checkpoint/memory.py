@@ -18,7 +18,8 @@ if TYPE_CHECKING:
 class StagingMemory:
     """A file in memory (`fd`) with its mapping (`view`).
 
-    The constructor raises `OSError` if the host has too little memory.
+    The constructor raises `OSError` if the host has too little memory. The agent tells a whole
+    copy from a torn one by the *mark* in the last bytes (`agent/held_copies.py`).
     """
 
     def __init__(self, size: int, local_ranks: int = 1) -> None:
@@ -34,9 +35,14 @@ class StagingMemory:
         self.view = memoryview(mmap.mmap(self.fd, size))
         self._has_pages = False
         self._pin = MemoryPin("checkpoints")
+        self._mark_size = 0
 
-    def fill(self, snapshot: Snapshot) -> None:
-        """Copy a snapshot of the state into this memory, and return when the copy is complete."""
+    def fill(self, snapshot: Snapshot, mark: str = "") -> None:
+        """Copy a snapshot of the state into this memory, and return when the copy is complete.
+
+        The memory must have room for the `mark` behind the state.
+        """
+        self.remove_mark()
         if snapshot.gpus:
             self._pin.try_once(self.view, snapshot.gpus[0])
         if self._pin.is_held:
@@ -44,6 +50,22 @@ class StagingMemory:
             self._has_pages = True
         new_file = None if self._has_pages else self.fd
         snapshot.copy_into(self.view, new_file, pinned=self._pin.is_held)
+        if mark:
+            self._mark_size = len(mark)
+            os.pwrite(self.fd, mark.encode(), len(self.view) - len(mark))
+
+    def remove_mark(self) -> None:
+        """Show the agent that this memory no longer has the state that it was told of."""
+        if self._mark_size:
+            os.pwrite(self.fd, bytes(self._mark_size), len(self.view) - self._mark_size)
+            self._mark_size = 0
+
+    def release(self) -> None:
+        """Give the pages back for good, though the agent or a forked child has the file open."""
+        self._pin.release()
+        self.view = memoryview(b"")
+        self._mark_size = 0
+        os.ftruncate(self.fd, 0)
 
     def map_pages(self) -> None:
         """Map what the first save has written, so that the next copy meets no page fault."""

@@ -3,6 +3,10 @@
 This is the trainer's side of a save. In a job the agent starts the writer (`agent/saves.py`), and
 elsewhere the trainer does. The memory is used again for the next save, since new pages cost
 several times as much as the copy.
+
+A held step is copied in the same way, and the agent only keeps it. From the first of those on, two
+copies take turns. So one is whole while the other is overwritten, and ranks that are one step apart
+have a step in common.
 """
 
 from __future__ import annotations
@@ -23,6 +27,7 @@ from runtime.agent.save_messages import (
     SaveEnded,
     SaveOrder,
     SaveReport,
+    StopHolding,
     WriterWarning,
     pack_line,
     unpack_line,
@@ -33,7 +38,7 @@ from runtime.base.futures import SafeFuture, wait_for_any
 from runtime.base.wait_records import OpenWait
 from runtime.calls.identity import count_local_ranks
 from runtime.checkpoint import background_saves
-from runtime.checkpoint.earlier_saves import AGENT_DID_NOT_ACCEPT
+from runtime.checkpoint.earlier_saves import AGENT_DID_NOT_ACCEPT, wait_for_earlier_saves
 from runtime.checkpoint.identity import SaverIdentity, identify_saver
 from runtime.checkpoint.memory import StagingMemory
 from runtime.checkpoint.role_folders import Roles
@@ -51,6 +56,7 @@ log = logging.getLogger(__name__)
 
 _SPARE_BYTES = 1 << 20
 """Extra memory, so that a state which grows a little does not need new memory."""
+_MARK_BYTES = 12
 _SEND_TIMEOUT_S = 60.0
 """How long to wait while this user has too many descriptors on their way to other processes."""
 
@@ -92,17 +98,45 @@ class Stage:
         return [] if self.done() else [describe_save_wait(self._step)]
 
 
+class _HeldStage(Stage):
+    """A milestone that a held step does not reach while its trainer runs."""
+
+    def __init__(self, step: int) -> None:
+        super().__init__(step, SafeFuture(), SafeFuture())
+
+    def done(self) -> bool:
+        raise MisuseError(
+            f"step {self._step} is only held in memory, and is not written while the ranks run: "
+            "save it with durable=True to wait for it"
+        )
+
+    def result(self, timeout: float | None = None) -> None:
+        self.done()
+
+    def __await__(self) -> Generator[Any, None, None]:
+        self.done()
+        yield
+
+
 class SaveHandle(NamedTuple):
     """The progress of one `save`. Await a stage, or call its `result(timeout)` or `done()`.
 
     `staged` is reached when the state is copied, which is before `save` returns. `durable` is
-    reached when this rank's part is written, and `committed` when the whole step is.
+    reached when this rank's part is written, and `committed` when the whole step is. For a held
+    step, these two raise `MisuseError`.
     """
 
     step: int
     staged: Stage
     durable: Stage
     committed: Stage
+
+
+def make_held_handle(step: int) -> SaveHandle:
+    """Return the handle of a save that was not to be durable."""
+    staged = SafeFuture[None]()
+    staged.set_result(None)
+    return SaveHandle(step, Stage(step, staged, staged), _HeldStage(step), _HeldStage(step))
 
 
 class SaveOptions(NamedTuple):
@@ -134,8 +168,14 @@ class Stager:
     def __init__(self, path: str) -> None:
         self.last_save: _StartedSave | None = None
         self._path = path
-        self._memory: StagingMemory | None = None
-        """The memory for the next save. It is None while a writer may read it."""
+        self.last_step: int | None = None
+        """The step of the last save, whether that was held or written."""
+        self.has_stopped_holding = False
+        self._is_holding = False
+        self._generation = 0
+        self._memories: list[StagingMemory] = []
+        """The copies of the state, oldest first."""
+        self._memory_being_written: StagingMemory | None = None
         self._lock = threading.RLock()
 
     def wait(self) -> None:
@@ -143,6 +183,12 @@ class Stager:
         # Another thread may start a save meanwhile.
         while self.last_save is not None and not self.last_save.ended.done():
             self._wait_for_save(self.last_save)
+
+    def note_step(self, step: int) -> None:
+        """Count a save. Each that goes back, or repeats a step, begins a new generation."""
+        if self.last_step is not None and step <= self.last_step:
+            self._generation += 1
+        self.last_step = step
 
     def save(
         self,
@@ -156,36 +202,20 @@ class Stager:
 
         `run_in_background` gets the function that follows the writer to the end of the save.
         """
-        saver = identify_saver()
-        if alone:
-            saver = saver._replace(rank=0, world=1)
-        if saver.world > 1 and saver.is_own_group:
-            # The master commits the steps of each role, so these ranks would replace each other's.
-            raise MisuseError(
-                f"these {saver.world} ranks are not of one role, as actors never are, so save() "
-                "cannot join their parts: call torch.distributed.checkpoint.save(state, "
-                "storage_writer=manager.dcp_writer(step)) on all of them. One rank that has the "
-                "whole state can save(..., alone=True)"
-            )
-        if saver.world > 1 and not saver.agent_socket:
-            raise MisuseError(
-                f"{saver.world} ranks can save together only in a job: call runtime.init() first, "
-                "or start them with peer-runtime launch. One rank that has the whole state (no "
-                "shards of FSDP2 or tensor parallelism) can save(..., alone=True)"
-            )
-        order = self._make_save_order(snapshot, step, options, saver)
+        saver = _identify_joint_saver(alone)
         staged = SafeFuture[None]()
         durable = SafeFuture[None]()
 
         with self._lock, ExitStack() as resources:
             self.wait()
+            order = self._make_save_order(snapshot, step, options, saver)
             order.steps_in_progress = list_steps_in_progress(self._path)
             try:
-                memory = self._reuse_or_allocate_memory(snapshot.size)
-                memory.fill(snapshot)
+                memory = self._copy_for_writer(snapshot, order, saver)
                 receive = _hand_over_to_writer(order, saver, memory, resources)
             except OSError as error:
                 raise self._make_save_error(step, limits.explain(error)) from error
+            self._memory_being_written = memory
             # From here on the background thread owns the connection.
             connection = resources.pop_all()
             follow = partial(
@@ -199,17 +229,38 @@ class Stager:
         committed = Stage(step, SafeFuture(), ended)
         return SaveHandle(step, Stage(step, staged, ended), Stage(step, durable, ended), committed)
 
+    def hold(self, snapshot: Snapshot, step: int, options: SaveOptions, alone: bool) -> None:
+        """Copy a state, and have the agent keep it. If that fails, warn and stop holding steps."""
+        saver = _identify_joint_saver(alone)
+        with self._lock, ExitStack() as resources:
+            if not self._is_holding:
+                # The copy that a predecessor has left takes room until it is written.
+                wait_for_earlier_saves(self._path)
+                self._is_holding = True
+                _holding_stagers.add(self)
+            order = self._make_save_order(snapshot, step, options, saver)
+            order.is_held = True
+            try:
+                memory = self._copy_into_oldest_memory(snapshot, order.mark)
+                _hand_over_to_writer(order, saver, memory, resources)
+                memory.map_pages()
+                return
+            except OSError as error:
+                reason = limits.explain(error)
+            self._stop_holding(saver, reason)
+
     @contextmanager
     def copy(self, snapshot: Snapshot) -> Iterator[memoryview]:
         """Copy a state into the reused staging memory, for a caller that stores the copy itself."""
         with self._lock:
             self.wait()
-            memory = self._reuse_or_allocate_memory(snapshot.size)
+            memory = self._copy_into_oldest_memory(snapshot)
+            # No held step is in it, so the next save is to take it again.
+            self._memories.reverse()
             try:
-                memory.fill(snapshot)
                 yield memory.view
             finally:
-                self._keep_memory_for_next_save(memory)
+                memory.map_pages()
 
     def _wait_for_save(self, save: _StartedSave) -> None:
         subject = f"step {save.step} to be saved to {self._path}"
@@ -226,7 +277,8 @@ class Stager:
     def _make_save_order(
         self, snapshot: Snapshot, step: int, options: SaveOptions, saver: SaverIdentity
     ) -> SaveOrder:
-        """Describe a save for its writer."""
+        """Describe the next save for its writer."""
+        self.note_step(step)
         has_agent = bool(saver.agent_socket)
         begin = BeginSave(
             token=secrets.token_hex(6),
@@ -235,6 +287,7 @@ class Stager:
             step=step,
             world=saver.world,
             rank=saver.rank if has_agent else 0,
+            generation=self._generation,
         )
         return SaveOrder(
             begin=begin,
@@ -248,20 +301,65 @@ class Stager:
             has_agent=has_agent,
             trainer_name=saver.name,
             trainer_pid=os.getpid(),
+            trainer_peer=saver.peer,
+            mark=secrets.token_hex(_MARK_BYTES // 2) if self._is_holding else "",
         )
 
-    def _reuse_or_allocate_memory(self, size: int) -> StagingMemory:
-        """Take the memory of the last save if it is large enough, or else allocate new memory."""
-        memory = self._memory
-        self._memory = None
-        if memory is not None and len(memory.view) >= size:
-            return memory
-        del memory  # Otherwise the old and the new memory would have to fit side by side.
-        return StagingMemory(size + _SPARE_BYTES, count_local_ranks())
+    def _copy_for_writer(
+        self, snapshot: Snapshot, order: SaveOrder, saver: SaverIdentity
+    ) -> StagingMemory:
+        """Copy a state that is to be written. Held steps give way if it lacks room."""
+        try:
+            return self._copy_into_oldest_memory(snapshot, order.mark)
+        except OSError as error:
+            if not self._is_holding:
+                raise
+            reason = limits.explain(error)
+        self._stop_holding(saver, reason)
+        order.mark = ""
+        return self._copy_into_oldest_memory(snapshot)
 
-    def _keep_memory_for_next_save(self, memory: StagingMemory) -> None:
-        memory.map_pages()
-        self._memory = memory
+    def _copy_into_oldest_memory(self, snapshot: Snapshot, mark: str = "") -> StagingMemory:
+        """Copy a state over the oldest copy that no writer reads, or into new memory."""
+        memory = None
+        copy_count = 2 if self._is_holding else 1
+        if len(self._memories) >= copy_count:
+            memory = next(old for old in self._memories if old is not self._memory_being_written)
+            if len(memory.view) < snapshot.size + _MARK_BYTES:
+                # Otherwise the old and the new memory would have to fit side by side.
+                self._release_memory(memory)
+                memory = None
+        if memory is None:
+            memory = StagingMemory(snapshot.size + _SPARE_BYTES, count_local_ranks())
+            self._memories.insert(0, memory)
+
+        memory.fill(snapshot, mark)
+        self._memories.remove(memory)
+        self._memories.append(memory)
+        return memory
+
+    def _release_memory(self, memory: StagingMemory) -> None:
+        self._memories.remove(memory)
+        # Otherwise nobody else keeps the file, but a caller of `copy` may still have a view of it.
+        if self._is_holding:
+            memory.release()
+
+    def _stop_holding(self, saver: SaverIdentity, reason: str) -> None:
+        """Go back to one copy, which durable saves need, and warn unless another rank does."""
+        free = [memory for memory in self._memories if memory is not self._memory_being_written]
+        if len(self._memories) > 1:
+            self._release_memory(free[0])
+        for memory in self._memories:
+            memory.remove_mark()
+        self._is_holding = False
+        self.has_stopped_holding = True
+        if _report_end_of_holding(saver):
+            log.warning(
+                "held steps need two copies of the state, and are skipped from now on, so a "
+                "failure goes back to the last written step in %s: %s",
+                self._path,
+                reason,
+            )
 
     def _handle_writer_reports(
         self,
@@ -274,6 +372,7 @@ class Stager:
         """Handle the writer's reports until the save has ended, and then take the memory back."""
         stored_bytes = 0
         with connection:
+            connection.callback(self._take_memory_back, memory)
             report = receive()
             while not isinstance(report, SaveEnded):
                 match report:
@@ -283,10 +382,13 @@ class Stager:
                         stored_bytes = report.size
                         durable.set_result(None)
                 report = receive()
-        self._keep_memory_for_next_save(memory)
         if report.error:
             raise self._make_save_error(step, report.error)
         return SaveResult(stored_bytes, report.expired)
+
+    def _take_memory_back(self, memory: StagingMemory) -> None:
+        memory.map_pages()
+        self._memory_being_written = None
 
     def _make_save_error(self, step: int, reason: str) -> CheckpointError:
         return CheckpointError(f"cannot save step {step} in {self._path}: {reason}", step)
@@ -294,6 +396,9 @@ class Stager:
 
 _stagers = weakref.WeakValueDictionary[tuple[int, str], Stager]()
 """The stagers by process id and path. The child of a fork must not use its parent's memory."""
+
+_holding_stagers: set[Stager] = set()
+"""These stay without a manager. The agent keeps their memory, so new ones would only add to it."""
 
 dcp_writers = weakref.WeakKeyDictionary[object, tuple[str, int]]()
 """The path and the step of each writer that `torch.distributed.checkpoint` may be using."""
@@ -311,6 +416,40 @@ def list_steps_in_progress(path: str) -> list[int]:
     if last_save is not None and not last_save.ended.done():
         steps.append(last_save.step)
     return steps
+
+
+def _identify_joint_saver(alone: bool) -> SaverIdentity:
+    """Return this process as one of the ranks of a save. Refuse ranks that cannot save together."""
+    saver = identify_saver()
+    if alone:
+        saver = saver._replace(rank=0, world=1)
+    if saver.world > 1 and saver.is_own_group:
+        # The master commits the steps of each role, so these ranks would replace each other's.
+        raise MisuseError(
+            f"these {saver.world} ranks are not of one role, as actors never are, so save() "
+            "cannot join their parts: call torch.distributed.checkpoint.save(state, "
+            "storage_writer=manager.dcp_writer(step)) on all of them. One rank that has the "
+            "whole state can save(..., alone=True)"
+        )
+    if saver.world > 1 and not saver.agent_socket:
+        raise MisuseError(
+            f"{saver.world} ranks can save together only in a job: call runtime.init() first, "
+            "or start them with peer-runtime launch. One rank that has the whole state (no "
+            "shards of FSDP2 or tensor parallelism) can save(..., alone=True)"
+        )
+    return saver
+
+
+def _report_end_of_holding(saver: SaverIdentity) -> bool:
+    """Tell the agent that this process holds no more steps. Return whether to warn the user."""
+    with suppress(OSError, WireError), socket.socket(socket.AF_UNIX) as connection:
+        connection.settimeout(None)
+        connection.connect(saver.agent_socket)
+        request = StopHolding(saver.role, saver.peer)
+        connection.sendall(descriptors.NO_DESCRIPTOR + pack_line(request))
+        with connection.makefile("rb") as lines:
+            return bool(unpack_line(lines.readline(), bool))
+    return True
 
 
 def _hand_over_to_writer(

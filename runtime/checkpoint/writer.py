@@ -13,7 +13,8 @@ import mmap
 import os
 import socket
 import sys
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, Protocol, cast
 
@@ -43,6 +44,7 @@ from runtime.control.commits.messages import (
     OfferedBlob,
     OtherSteps,
     ReportCommitted,
+    ReportProgress,
     ReportSaveFailed,
     ReportWritten,
     SaveOutcome,
@@ -55,7 +57,10 @@ from runtime.control.state_machine import CallId, Reply
 from runtime.errors import CheckpointError, WireError
 from runtime.processes import descriptors
 from runtime.storage.paths import open_store
-from runtime.storage.store import Store, put
+from runtime.storage.store import Store
+
+_PROGRESS_BYTES = 8 << 20
+_PROGRESS_INTERVAL_S = 1.0
 
 
 class AskCommits(Protocol):
@@ -80,7 +85,7 @@ def main() -> None:
         # Starting Python and importing boto3 take longer than a small save, so a writer stays for
         # the next. But only an agent can end a writer whose trainer has died, and after a failure
         # a new process may help.
-        ended.writer_stays = order.has_agent and not ended.error
+        ended.writer_stays = order.has_agent and not ended.error and not order.is_held
         if not ended.writer_stays:
             parent.send(ended)
             break
@@ -219,18 +224,39 @@ class PartWriter:
             return assignment
 
         share = [blobs[blob][start : start + length] for blob, start, length in assignment.share]
+        size = sum(map(len, share))
         if share:
             self._has_written = True
             parts = self._store.open_subfolder(self._folder)
             parts.create()
-            put(parts, name_part(self._rank), share)
-        report(PartDurable(sum(map(len, share))))
+            name = name_part(self._rank)
+            pieces = self._yield_and_report_progress(share) if self._order.mark else share
+            with parts.stage(name, pieces, size) as staged:
+                parts.publish(staged, name)
+        # A process that a worker has left behind may have gone on using the memory.
+        mark = self._order.mark.encode()
+        if self._order.is_held and self._memory[-len(mark) :] != mark:
+            raise CheckpointError("its memory was overwritten meanwhile")
+        report(PartDurable(size))
 
         # Only the last rank to finish gets the manifest.
         answer = self._ask_commits(ReportWritten(self._token, self._rank))
         if isinstance(answer, WriteManifest):
             return self._commit_step(answer.manifest)
         return self._ask_commits(GetSaveOutcome(self._token, self._rank))
+
+    def _yield_and_report_progress(self, share: list[memoryview]) -> Iterator[memoryview]:
+        """Yield the bytes to write in pieces, and tell the master now and then that they go out.
+
+        The job's end waits for a held step for as long as these reports come.
+        """
+        last_report = time.monotonic()
+        for data in share:
+            for start in range(0, len(data), _PROGRESS_BYTES):
+                if time.monotonic() - last_report > _PROGRESS_INTERVAL_S:
+                    self._ask_commits(ReportProgress(self._token, self._rank))
+                    last_report = time.monotonic()
+                yield data[start : start + _PROGRESS_BYTES]
 
     def _prepare_store(self) -> None:
         """Go to the role's folder, and remove what a crash has left, which may fill the disk."""
@@ -272,7 +298,9 @@ class PartWriter:
             "blobs": draft.blobs,
             "folder": self._folder,
         }
-        size, self._expired_count = manifests.commit(self._store, manifest, self._order.keep_last_n)
+        size, self._expired_count = manifests.commit(
+            self._store, manifest, self._order.keep_last_n, is_held=self._order.is_held
+        )
         committed = ReportCommitted(
             self._token,
             self._rank,

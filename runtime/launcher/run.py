@@ -73,7 +73,6 @@ class Launcher:
     ) -> None:
         self.options = options
         self.config = read_config(options.config_file).louder(options.verbosity)
-        unused.warn_of_settings(self.config)
         self.is_first = True
         """This is False after joining a job. `stop` then takes only this host out of the job."""
         self.welcome: Welcome | None = None

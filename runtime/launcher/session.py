@@ -152,7 +152,8 @@ class LaunchSession(aio.Service):
 
         # The job's progress.
         self._has_job_begun = False
-        self._is_draining = False
+        self._drain_end = 0.0
+        """The loop time until which the master waits for a checkpoint."""
         self._is_detaching = False
         self._restart_count = 0
         self._started_workers: set[str] = set()
@@ -240,8 +241,10 @@ class LaunchSession(aio.Service):
     async def _end_session_after_timeout(self, timeout_s: float, force: bool) -> None:
         """End the session after a timeout, even if an agent or the listener hangs."""
         await asyncio.sleep(timeout_s)
-        if self._is_draining and not force:  # A checkpoint is still being written.
-            await asyncio.sleep(self._first_assignment.drain_timeout_s)
+        clock = asyncio.get_running_loop().time
+        # The master may extend its wait meanwhile.
+        while not force and (left_s := self._drain_end - clock()) > 0:  # noqa: ASYNC110
+            await asyncio.sleep(left_s)
         for agent in self._agents:
             agent.link.kill()
         await asyncio.sleep(_KILL_TIMEOUT_S)
@@ -355,7 +358,8 @@ class LaunchSession(aio.Service):
                 text = self._format_host_prefix(agent) + event.text.rstrip()
                 await self._listener(LaunchEvent("message", text, agent.name))
             case DrainingEvent():
-                self._is_draining = True
+                now = asyncio.get_running_loop().time()
+                self._drain_end = now + event.limit_s + _STOP_MARGIN_S
                 await self._show_message(event.text)
             case DetachedEvent():
                 agent.is_detached = True

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 
 from runtime.base.logs import warn_once
-from runtime.config import CheckpointConfig, Config
 from runtime.job import JobSpec
 
 log = logging.getLogger(__name__)
@@ -33,13 +32,3 @@ def warn_of_resources(job: JobSpec) -> None:
     if "memory" in asked:
         message += ". To limit a worker's memory, give its role a `memory_limit`"
     warn_once(log, message)
-
-
-def warn_of_settings(config: Config) -> None:
-    """Warn if the settings ask for saves at an interval, since the runtime does not act on that."""
-    if config.checkpoint.interval_steps != CheckpointConfig().interval_steps:
-        warn_once(
-            log,
-            "[checkpoint] interval_steps: no effect. A checkpoint is saved only when your loop "
-            "calls save()",
-        )

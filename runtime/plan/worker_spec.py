@@ -68,3 +68,5 @@ class WorkerSpec:
     """The version of the membership update that `actors` come from."""
     lost: tuple[str, ...] = ()
     """The processes that had been declared lost by that version."""
+    is_adopted: bool = False
+    """Whether torchrun, srun or mpirun has started the process, and not its agent."""

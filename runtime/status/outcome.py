@@ -50,6 +50,7 @@ def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death]
     if end.code == 0:
         return base
 
+    base = replace(base, checkpoints=tuple(end.checkpoints))
     details = {(failure.name, failure.incarnation): failure for failure in detailed_failures}
     failures = tuple(
         details.get((failure.name, failure.incarnation), failure) for failure in list_failures(end)
@@ -61,7 +62,7 @@ def build_outcome(end: JobEnd, base: Outcome, detailed_failures: Iterable[Death]
         base = replace(base, failures=failures, unlisted_failures=end.unlisted_failures)
         return replace(base, code=end.code, summary=summary, detail=end.reason)
 
-    outcome = replace(base, code=end.code, checkpoints=tuple(end.checkpoints))
+    outcome = replace(base, code=end.code)
     if end.has_hung:
         return replace(outcome, summary="hung", detail=end.reason)
     if end.code in _SUMMARY_BY_EXIT_CODE:

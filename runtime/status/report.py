@@ -65,7 +65,7 @@ class Outcome:
     log_dir: str = ""
     restarts: int = 0
     checkpoints: tuple[str, ...] = ()
-    """Lines that say what each role of a stopped job has saved."""
+    """Lines that say what each role of a stopped job has saved, and what became of held steps."""
     quorum_lost: bool = False
     """The job ended because too many of the control plane's voters were lost at once."""
     unlisted_failures: int = 0

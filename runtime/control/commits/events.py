@@ -29,3 +29,25 @@ class SaveFailed(Event, tag="save failed"):
     role: str
     step: int
     error: str
+
+
+class HeldStepChosen(Event, tag="held step chosen"):
+    """The ranks of a role have ended, and this step is now being written from memory."""
+
+    role: str
+    step: int
+
+
+class HeldStepWritten(Event, tag="held step written"):
+    """A step that was held in memory is committed. This follows its `SaveCommitted`."""
+
+    role: str
+    step: int
+    path: str
+
+
+class HeldStepsLost(Event, tag="held steps lost"):
+    """Nothing of what a role held in memory is going to be written."""
+
+    role: str
+    reason: str

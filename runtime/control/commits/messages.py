@@ -24,6 +24,20 @@ class BlobSlice(NamedTuple):
     length: int
 
 
+class HeldStep(NamedTuple):
+    """A step of which an agent has a whole copy. `BeginSave` describes the generation."""
+
+    generation: int
+    step: int
+    token: str = ""
+    """If the rank has had this step written, the token that it has proposed or got for that."""
+
+    @property
+    def place(self) -> tuple[int, int]:
+        """Return what is equal for all ranks' parts of one save, and greater for a later save."""
+        return self.generation, self.step
+
+
 # -- answers ------------------------------------------------------------------------------------
 
 
@@ -104,6 +118,57 @@ class BeginSave(_CommitsRequest[str], tag="begin"):
     step: int
     world: int
     rank: int
+    generation: int = 0
+    """How often this process has saved a step that was not above its last one on this path."""
+
+
+class ReportHolding(_CommitsRequest[bool], tag="holding"):
+    """Report that the process `peer` has begun to hold steps in memory, or has had to stop.
+
+    The answer is true for the first of its role that has had to stop, which warns the user.
+    """
+
+    role: str
+    peer: str
+    is_holding: bool
+
+
+class OfferHeldSteps(_CommitsRequest[str], tag="held"):
+    """Report the steps that an agent holds of the process `peer`, which has ended.
+
+    The answer is the token for `GetHeldChoice`, and for the save that may follow.
+    """
+
+    token: str
+    path: str
+    role: str
+    world: int
+    rank: int
+    peer: str
+    steps: list[HeldStep]
+
+
+class GetHeldChoice(_CommitsRequest[HeldStep | None], tag="choice"):
+    """Wait until all ranks have made their offers, and ask which step is to be written, if any."""
+
+    read_only = True
+    token: str
+
+
+class GetHeldProgress(_CommitsRequest[int | None], tag="held progress"):
+    """Ask for a number that grows while held steps are written. It is None if none is to be."""
+
+    read_only = True
+
+
+class WatchIncompleteSaves(_CommitsRequest[list[BeginSave]], tag="incomplete"):
+    """Ask for the saves that some rank has not begun, as soon as one is not among `known` tokens.
+
+    The master does not hear of held steps, so only an agent can see that a rank has passed one by.
+    """
+
+    read_only = True
+    known: list[str]
 
 
 class SaveRequest(_CommitsRequest[AnswerT]):
@@ -131,6 +196,10 @@ class GetShare(SaveRequest[WriteShare | SaveOutcome], tag="share"):
     """Wait until all ranks have offered their blobs, and ask what this rank is to write."""
 
     read_only = True
+
+
+class ReportProgress(SaveRequest[SaveGoesOn | SaveOutcome], tag="progress"):
+    """Report that the writer of a trainer that holds steps has written more."""
 
 
 class ReportWritten(SaveRequest[WriteManifest | SaveGoesOn | SaveOutcome], tag="written"):
@@ -163,7 +232,10 @@ class GetSaveOutcome(SaveRequest[SaveOutcome], tag="outcome"):
 
 
 class WaitForSaves(_CommitsRequest[None], tag="settled"):
-    """Wait for the saves that all their ranks have begun. `path` and `role` select among them."""
+    """Wait for the saves that all their ranks have begun, and for held steps that all have offered.
+
+    `path` and `role` select among them.
+    """
 
     read_only = True
     path: str | None = None
@@ -192,6 +264,7 @@ StepRequest = (
     ListOtherSteps
     | OfferBlobs
     | GetShare
+    | ReportProgress
     | ReportWritten
     | ReportCommitted
     | ReportSaveFailed
@@ -199,7 +272,18 @@ StepRequest = (
 )
 """The requests about a save that has begun."""
 
-CommitsRequest = BeginSave | StepRequest | WaitForSaves | NotifyCheckpoint | GetLatestCheckpoint
+CommitsRequest = (
+    BeginSave
+    | StepRequest
+    | WaitForSaves
+    | NotifyCheckpoint
+    | GetLatestCheckpoint
+    | ReportHolding
+    | OfferHeldSteps
+    | GetHeldChoice
+    | GetHeldProgress
+    | WatchIncompleteSaves
+)
 
 
 def describe_save_wait(step: int, on: tuple[str, ...] = ()) -> OpenWait:

@@ -11,6 +11,8 @@
 Agents send them on behalf of their writers (`checkpoint/writer.py`), so a save goes on when its
 worker dies. A save fails when a writer reports a failure, when an agent that it needs is lost, and
 when a rank cannot begin it any more.
+
+The save of a held step is begun for all ranks at once, when they have ended (`held_steps.py`).
 """
 
 from __future__ import annotations
@@ -22,33 +24,48 @@ from typing import Any, assert_never
 from msgspec import field
 
 from runtime.base.messages import Payload, decode, encode
-from runtime.control.commits.events import RankExited, SaveCommitted, SaveFailed
+from runtime.control.commits.events import (
+    HeldStepChosen,
+    HeldStepsLost,
+    HeldStepWritten,
+    RankExited,
+    SaveCommitted,
+    SaveFailed,
+)
+from runtime.control.commits.held_steps import HeldSteps
 from runtime.control.commits.messages import (
     BeginSave,
     BlobSlice,
     CommitsRequest,
+    GetHeldChoice,
+    GetHeldProgress,
     GetLatestCheckpoint,
     GetSaveOutcome,
     GetShare,
+    HeldStep,
     LatestCheckpoint,
     ListOtherSteps,
     ManifestDraft,
     NotifyCheckpoint,
     OfferBlobs,
     OfferedBlob,
+    OfferHeldSteps,
     OtherSteps,
     ReportCommitted,
+    ReportHolding,
+    ReportProgress,
     ReportSaveFailed,
     ReportWritten,
     SaveGoesOn,
     SaveOutcome,
     StepRequest,
     WaitForSaves,
+    WatchIncompleteSaves,
     WriteManifest,
     WriteShare,
     describe_save_wait,
 )
-from runtime.control.events import MemberChanged
+from runtime.control.events import JobEnded, MemberChanged
 from runtime.control.state_machine import (
     CallId,
     Changed,
@@ -72,6 +89,7 @@ _MIN_EXTENT_BYTES = 4 << 20
 """A blob that several ranks have is divided among them only into pieces of at least this size."""
 _MAX_SAVE_OUTCOMES_KEPT = 4096
 """How many ended saves are remembered."""
+_NEW_SAVE_TOPIC = "new save"
 
 _Extents = dict[str, list[list[int]]]
 """By id, where the pieces of each blob are: the rank, the offset in its part file, the length."""
@@ -96,6 +114,9 @@ class _StepSave(Payload):
     metadata: str = ""
     committer: int | None = None
     """The rank that was told to write the checkpoint's manifest."""
+    generation: int = 0
+    is_held: bool = False
+    """Whether the ranks have ended, and the step is written from the memory that they have left."""
 
     @property
     def has_all_ranks(self) -> bool:
@@ -134,6 +155,7 @@ class _CommitsState(Payload, omit_defaults=False):
     exits: dict[str, dict[int, RankExited]] = field(default_factory=dict)
     """How each rank that has no process now has ended, by role and rank."""
     latest: LatestCheckpoint | None = None
+    held: HeldSteps = field(default_factory=HeldSteps)
 
 
 def divide_writes(
@@ -169,7 +191,7 @@ class Commits(StateMachine):
     """The state machine that coordinates the ranks which save a checkpoint together."""
 
     accepts = CommitsRequest
-    listens_to = (MemberChanged, RankExited)
+    listens_to = (JobEnded, MemberChanged, RankExited)
 
     def __init__(self) -> None:
         self._state = _CommitsState()
@@ -196,6 +218,16 @@ class Commits(StateMachine):
                         request.step, request.path, worker, request.size, request.metadata
                     )
                 )
+            case ReportHolding():
+                answer = self._state.held.record_holding(request, call.client)
+            case OfferHeldSteps():
+                answer = self._record_held_steps(request, call.client)
+            case GetHeldChoice():
+                answer = self._get_held_choice(request.token)
+            case GetHeldProgress():
+                answer = self._get_held_progress()
+            case WatchIncompleteSaves():
+                answer = self._list_incomplete_saves(request.known)
             case _:
                 answer = self._answer_save_request(request)
         reply = answer if isinstance(answer, Later) else Reply(call, answer)
@@ -211,10 +243,18 @@ class Commits(StateMachine):
                         self._fail_save_if_rank_has_exited(token, save)
             case MemberChanged(state="starting" | "removed"):
                 self._forget_rank_exit(event)
+            case JobEnded():
+                for role in self._state.held.list_roles():
+                    self._give_up_held_steps(role)
         return self._take_pending_effects()
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:
         """Fail the saves that still need a writer of a lost agent."""
+        held = self._state.held
+        for token in held.record_loss(peer, cause):
+            # Its role may have started again, and then waits for it.
+            if token in held.gatherings:
+                self._give_up_held_steps(held.gatherings[token].role)
         for token, save in list(self._state.open_saves.items()):
             for rank, agent in save.agents.items():
                 if agent == peer and save.needs_writer_of(rank):
@@ -276,7 +316,9 @@ class Commits(StateMachine):
         deadline = now + BEGIN_TIMEOUT_S
         new_save = _StepSave(request.path, request.role, request.step, request.world, deadline)
         new_save.agents[request.rank] = agent
+        new_save.generation = request.generation
         state.open_saves[request.token] = new_save
+        self._pending_effects.append(Changed(_NEW_SAVE_TOPIC))
 
         # A rank has one save at a time, so of two different steps the earlier cannot be completed.
         for token, save in awaiting_this_rank.items():
@@ -308,6 +350,9 @@ class Commits(StateMachine):
                 return WriteShare(save.unwritten[request.rank])
             case GetShare() | GetSaveOutcome():
                 return _wait_for_other_ranks(token, save, request.rank)
+            case ReportProgress():
+                self._state.held.progress += 1
+                return SaveGoesOn()
             case ReportWritten():
                 del save.unwritten[request.rank]
                 if save.unwritten:
@@ -320,6 +365,9 @@ class Commits(StateMachine):
                         save.step, request.path, request.name, request.size, save.metadata
                     )
                 )
+                if save.is_held:
+                    written = HeldStepWritten(save.role, save.step, request.path)
+                    self._pending_effects.append(Emit(written))
                 return self._end_save(token, error="")
             case ReportSaveFailed():
                 if not save.needs_writer_of(request.rank):
@@ -345,10 +393,17 @@ class Commits(StateMachine):
 
     def _wait_for_saves(self, request: WaitForSaves) -> Later | None:
         """Postpone the query while a save that it selects is open and all ranks have begun it."""
+
+        def is_selected(path: str, role: str) -> bool:
+            return request.path in (None, path) and request.role in (None, role)
+
         for token, save in self._state.open_saves.items():
-            is_selected = request.path in (None, save.path) and request.role in (None, save.role)
-            if is_selected and save.has_all_ranks:
+            if is_selected(save.path, save.role) and save.has_all_ranks:
                 why = f"waiting for step {save.step} to be written to {save.path}"
+                return Later(_make_save_topic(token), why)
+        for token, gathering in self._state.held.gatherings.items():
+            if is_selected(gathering.path, gathering.role) and gathering.is_complete:
+                why = f"waiting for a held step to be written to {gathering.path}"
                 return Later(_make_save_topic(token), why)
         return None
 
@@ -356,6 +411,84 @@ class Commits(StateMachine):
         self._state.latest = checkpoint
         role, _, _ = checkpoint.worker_id.rpartition("-")
         self._pending_effects.append(Emit(SaveCommitted(role, checkpoint.step, checkpoint.path)))
+
+    # -- held steps ---------------------------------------------------------------------------
+
+    def _record_held_steps(self, offer: OfferHeldSteps, agent: str) -> str:
+        """Add a rank's offer to those of the others, and return the token of their gathering."""
+        token = self._state.held.record_offer(offer, agent)
+        gathering = self._state.held.gatherings[token]
+        if gathering.is_complete:
+            gathering.earlier_saves = [
+                other_token
+                for other_token, save in self._state.open_saves.items()
+                if (save.path, save.role) == (offer.path, offer.role)
+            ]
+            self._begin_held_saves()
+        return token
+
+    def _begin_held_saves(self) -> None:
+        """Begin the save of each complete gathering whose earlier saves have ended."""
+        state = self._state
+        for token, gathering in list(state.held.gatherings.items()):
+            if not gathering.is_complete or state.open_saves.keys() & gathering.earlier_saves:
+                continue
+            del state.held.gatherings[token]
+            self._pending_effects.append(Changed(_make_save_topic(token)))
+
+            choice = gathering.choose()
+            if choice is None:
+                lost = HeldStepsLost(gathering.role, "there is none that all ranks hold")
+                self._pending_effects.append(Emit(lost))
+                continue
+            # If the ranks had this step written and that has failed, it gets a second try.
+            outcomes = [state.outcomes[each] for each in choice.tokens if each in state.outcomes]
+            if any(not outcome.error for outcome in outcomes):
+                continue
+
+            state.open_saves[token] = _StepSave(
+                gathering.path,
+                gathering.role,
+                choice.step,
+                gathering.world,
+                deadline=0.0,
+                agents=gathering.agents,
+                generation=choice.generation,
+                is_held=True,
+            )
+            self._pending_effects.append(Emit(HeldStepChosen(gathering.role, choice.step)))
+
+    def _give_up_held_steps(self, role: str) -> None:
+        """Stop waiting for the offers that a role's gatherings lack."""
+        tokens, reason = self._state.held.give_up(role)
+        self._pending_effects += [Changed(_make_save_topic(token)) for token in tokens]
+        if reason:
+            self._pending_effects.append(Emit(HeldStepsLost(role, reason)))
+
+    def _get_held_choice(self, token: str) -> HeldStep | Later | None:
+        if token in self._state.held.gatherings:
+            return Later(_make_save_topic(token), "waiting for the other ranks to end")
+        save = self._state.open_saves.get(token)
+        return None if save is None else HeldStep(save.generation, save.step)
+
+    def _get_held_progress(self) -> int | None:
+        state = self._state
+        is_writing = any(save.is_held for save in state.open_saves.values())
+        return state.held.progress if is_writing or state.held.gatherings else None
+
+    def _list_incomplete_saves(self, known: list[str]) -> list[BeginSave] | Later:
+        """Describe each save that lacks a rank by the request of one that has begun it."""
+        incomplete = []
+        for token, save in self._state.open_saves.items():
+            if not save.has_all_ranks:
+                rank = min(save.agents)
+                begin = BeginSave(
+                    token, save.path, save.role, save.step, save.world, rank, save.generation
+                )
+                incomplete.append(begin)
+        if all(begin.token in known for begin in incomplete):
+            return Later(_NEW_SAVE_TOPIC, "waiting for a new save")
+        return incomplete
 
     # -- the end of a save --------------------------------------------------------------------
 
@@ -366,7 +499,9 @@ class Commits(StateMachine):
         if exits is None:
             return
         _, _, rank = event.name.rpartition("-")
-        exits.pop(int(rank), None)
+        # A process that has been starting for a while may be announced again.
+        if exits.pop(int(rank), None) is not None:
+            self._give_up_held_steps(event.role)
         if not exits:
             del state.exits[event.role]
         state.failed_saves = {
@@ -396,7 +531,10 @@ class Commits(StateMachine):
         outcome = SaveOutcome(error, discard=discard or save.committer is None)
         state.outcomes[token] = outcome
         self._pending_effects.append(Changed(_make_save_topic(token)))
-        if error:
+        if error and save.is_held:
+            lost = HeldStepsLost(save.role, f"step {save.step} could not be written: {error}")
+            self._pending_effects.append(Emit(lost))
+        elif error:
             self._pending_effects.append(Emit(SaveFailed(save.role, save.step, error)))
 
         if len(save.agents) < save.world:
@@ -414,6 +552,7 @@ class Commits(StateMachine):
             if len(history) > _MAX_SAVE_OUTCOMES_KEPT:
                 oldest = next(iter(history))
                 del history[oldest]
+        self._begin_held_saves()
         return outcome
 
     def _take_pending_effects(self) -> list[Effect]:

@@ -40,6 +40,8 @@ def stop_job(
 def stop_on_request(job: JobState, request: StopJob) -> None:
     """Stop the job because a user, an agent or a scheduler has asked for it."""
     is_first_request = job.stage == "running"
+    if request.by_scheduler or request.is_launcher_signalled:
+        job.is_stopped_by_scheduler = True
     stop_job(job, request.reason, request.code, grace_s=request.grace_s)
     if job.draining is None:
         return

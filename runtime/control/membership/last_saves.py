@@ -1,7 +1,8 @@
-"""Keep track of each role's last checkpoint, for the last screen of a stopped job."""
+"""Keep track of each role's last checkpoint, for the last screen of a job."""
 
 from __future__ import annotations
 
+from runtime.control.commits.events import HeldStepChosen, HeldStepsLost, HeldStepWritten
 from runtime.control.membership.state import JobState, LastSave
 
 
@@ -11,6 +12,7 @@ def record_committed_save(job: JobState, role: str, step: int, path: str) -> Non
     save.step = step
     save.path = path
     save.is_of_stop = job.stage != "running"
+    save.held_note = ""
 
 
 def record_failed_save(job: JobState, role: str, error: str) -> None:
@@ -18,6 +20,37 @@ def record_failed_save(job: JobState, role: str, error: str) -> None:
     if job.stage != "running":
         save = job.last_saves.setdefault(role, LastSave())
         save.error = save.error or error
+
+
+def record_held_steps(
+    job: JobState, event: HeldStepChosen | HeldStepWritten | HeldStepsLost
+) -> None:
+    """Remember what has become of a role's held steps, and say so unless the job's box will."""
+    save = job.last_saves.setdefault(event.role, LastSave())
+    match event:
+        case HeldStepChosen():
+            # This is shown only if the job ends before the save does.
+            reason = f"the job has ended before step {event.step} was written"
+            save.held_note = _describe_loss(event.role, save, reason)
+            return
+        case HeldStepWritten():
+            save.held_note = f"{event.role} wrote step {event.step} from memory to {event.path}"
+        case HeldStepsLost():
+            save.held_note = _describe_loss(event.role, save, event.reason)
+    if job.stage == "running" or job.code == 0:
+        job.notify_user(save.held_note)
+
+
+def _describe_loss(role: str, save: LastSave, reason: str) -> str:
+    fallback = "the last written step"
+    if save.step is not None:
+        fallback += f", {save.step}"
+    return f"{role} loses its held steps and falls back to {fallback}: {reason}"
+
+
+def describe_held_steps(job: JobState) -> list[str]:
+    """Describe what has become of each role's held steps, for the report of a job."""
+    return [save.held_note for save in job.last_saves.values() if save.held_note]
 
 
 def describe_last_saves(job: JobState) -> list[str]:

@@ -91,11 +91,12 @@ class JobEnd(Payload, omit_defaults=False):
     lost_hosts: list[int]
     """The numbers of the nodes that were lost."""
     checkpoints: list[str] = field(default_factory=list)
-    """For a job that was stopped, a sentence on the last checkpoint of each role."""
+    """Sentences on each role's held steps and, if the job was stopped, on its last checkpoint."""
     has_hung: bool = False
     """Whether `--on-hang fail` has ended the job."""
     unlisted_failures: int = 0
     """How many failures on other hosts are left out of `others`."""
+    is_stopped_by_scheduler: bool = False
 
 
 class PackedEnd(Payload):
@@ -459,6 +460,8 @@ class StopJob(BaseMembershipRequest[None], tag="stop"):
     grace_s: float | None = None
     by_scheduler: bool = False
     """Whether a scheduler's signal is the reason. Every process may then have got it, too."""
+    is_launcher_signalled: bool = False
+    """Whether the launcher has got such a signal, which may have reached no other process."""
 
 
 class KillJob(StopJob, tag="kill"):

@@ -350,6 +350,7 @@ def wait_for_end(job: JobState, *, alone: bool = False) -> JobEnd | Later:
     was_stopped = job.code not in (None, 0)
     if was_stopped:
         end.checkpoints = last_saves.describe_last_saves(job)
+    end.checkpoints += last_saves.describe_held_steps(job)
     return end
 
 
@@ -375,4 +376,5 @@ def _build_job_end(job: JobState) -> JobEnd:
         restarts=job.restarts,
         lost_hosts=[number for number, node in enumerate(job.nodes) if node.cause],
         has_hung=job.has_hung,
+        is_stopped_by_scheduler=job.is_stopped_by_scheduler,
     )

@@ -89,6 +89,8 @@ class LastSave(Payload):
     """Whether it was committed while the job was being stopped."""
     error: str = ""
     """Why a save has failed during the stop."""
+    held_note: str = ""
+    """A sentence on what has become of the steps that the role has held since."""
 
 
 class EndedProcess(NamedTuple):
@@ -130,6 +132,8 @@ class JobState:
     """The job's exit code. It stays None in a job that fails, whose first failure decides it."""
     reason: str = ""
     """Why the job ends."""
+    is_stopped_by_scheduler: bool = False
+    """Whether a scheduler has signalled the job, and so is going to kill what is left of it."""
     draining: Draining | None = None
     last_saves: dict[str, LastSave] = field(default_factory=dict)
     """The last checkpoint of each role."""

@@ -10,7 +10,13 @@ from typing import Any, assert_never
 
 from runtime.base.messages import decode, encode
 from runtime.calls.directory import CAUSE_LEFT
-from runtime.control.commits.events import SaveCommitted, SaveFailed
+from runtime.control.commits.events import (
+    HeldStepChosen,
+    HeldStepsLost,
+    HeldStepWritten,
+    SaveCommitted,
+    SaveFailed,
+)
 from runtime.control.membership import (
     added_roles,
     admission,
@@ -55,7 +61,7 @@ class Membership(StateMachine):
     """
 
     accepts = MembershipRequest
-    listens_to = (SaveCommitted, SaveFailed)
+    listens_to = (SaveCommitted, SaveFailed, HeldStepChosen, HeldStepWritten, HeldStepsLost)
 
     def __init__(self, attached_role: str = "") -> None:
         self._job = JobState()
@@ -92,6 +98,9 @@ class Membership(StateMachine):
                 last_saves.record_failed_save(
                     self._job, event.role, f"step {event.step}: {event.error}"
                 )
+            case HeldStepChosen() | HeldStepWritten() | HeldStepsLost():
+                last_saves.record_held_steps(self._job, event)
+                return self._job.take_effects()
         return []
 
     def handle_loss(self, peer: str, cause: str, now: float) -> list[Effect]:

@@ -4,8 +4,6 @@ import pytest
 
 from runtime.api.builder import JobBuilder
 from runtime.base.logs import warn_once
-from runtime.config import load_config
-from runtime.plan import unused
 
 
 @pytest.fixture(autouse=True)
@@ -21,12 +19,3 @@ def test_resources_that_are_not_reserved_are_named_once(caplog):
     builder.build()
     [message] = caplog.messages
     assert message.startswith("resource cpu, memory: no effect")
-
-
-def test_an_interval_of_saves_is_named_once(caplog):
-    unused.warn_of_settings(load_config("", "", {"RUST_LOG": "info"}))
-    assert caplog.messages == []
-    for _ in range(2):
-        unused.warn_of_settings(load_config("[checkpoint]\ninterval_steps = 10", "", {}))
-    [message] = caplog.messages
-    assert "interval_steps: no effect" in message

@@ -1,0 +1,122 @@
+"""Keep the memory in which this host's trainers hold steps, so that it outlives them.
+
+A trainer goes on using that memory. It removes the mark at the end before it copies another state
+there, and writes a new mark afterwards. So a copy is whole for as long as it has its order's mark.
+"""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from dataclasses import dataclass, field
+
+from runtime.agent.save_messages import SaveOrder
+from runtime.control.commits.messages import BeginSave, HeldStep
+
+_ENDED_PROCESSES_KEPT = 1024
+"""How many ended processes are remembered, since their last orders may not have been read yet."""
+
+
+class HeldCopy:
+    """One copy of a rank's state, with the order by which it could be written."""
+
+    def __init__(self, order: SaveOrder, memory_fd: int) -> None:
+        self.order = order
+        self.memory = open(os.dup(memory_fd), "rb", buffering=0)  # noqa: SIM115
+
+    def is_whole(self) -> bool:
+        """Return whether the memory still has the state that the order describes."""
+        mark = self.order.mark.encode()
+        fd = self.memory.fileno()
+        start = os.fstat(fd).st_size - len(mark)
+        return start >= 0 and os.pread(fd, len(mark), start) == mark
+
+    def describe(self) -> HeldStep:
+        begin = self.order.begin
+        return HeldStep(begin.generation, begin.step, "" if self.order.is_held else begin.token)
+
+
+@dataclass
+class Holder:
+    """What one process holds for one path."""
+
+    newest: BeginSave
+    """Its last save, whether that was held or written."""
+    last_written: tuple[int, int] = (-1, -1)
+    """The generation and the step of its last save that was to be written."""
+    copies: list[HeldCopy] = field(default_factory=list)
+
+    def drop_overwritten_copies(self) -> None:
+        """Let go of the copies that are not whole, and of those for another set of ranks."""
+        for copy in list(self.copies):
+            if not copy.is_whole() or copy.order.begin.world != self.newest.world:
+                self.copies.remove(copy)
+                copy.memory.close()
+
+    def has_passed_over(self, save: BeginSave) -> bool:
+        """Return whether this rank has only held, or has skipped, a step that others write."""
+        own = self.newest
+        is_same_series = (own.path, own.role, own.world) == (save.path, save.role, save.world)
+        if not is_same_series or own.generation != save.generation:
+            return False
+        return self.last_written < (save.generation, save.step) <= (own.generation, own.step)
+
+    def close(self) -> None:
+        while self.copies:
+            self.copies.pop().memory.close()
+
+
+class HeldCopies:
+    """The copies that the processes of this host hold, by peer name and path."""
+
+    def __init__(self) -> None:
+        self._holders: dict[str, dict[str, Holder]] = {}
+        self._ended_peers: deque[str] = deque(maxlen=_ENDED_PROCESSES_KEPT)
+        self._roles_without_room: dict[str, str] = {}
+        """The role of each running process that has had to stop holding steps."""
+
+    def has(self, peer: str) -> bool:
+        """Return whether a process holds anything."""
+        return peer in self._holders
+
+    def list_holders(self) -> list[Holder]:
+        return [holder for by_path in self._holders.values() for holder in by_path.values()]
+
+    def keep(self, order: SaveOrder, memory_fd: int) -> Holder | None:
+        """Keep the memory of a save. Return None if that is of no use. Raise `OSError`."""
+        peer = order.trainer_peer
+        begin = order.begin
+        if peer in self._ended_peers or begin.role in self._roles_without_room.values():
+            return None
+        copy = HeldCopy(order, memory_fd)
+        holder = self._holders.setdefault(peer, {}).setdefault(begin.path, Holder(begin))
+        holder.newest = begin
+        if not order.is_held:
+            holder.last_written = (begin.generation, begin.step)
+        holder.drop_overwritten_copies()
+        holder.copies.append(copy)
+        return holder
+
+    def stop_holding(self, peer: str, role: str) -> None:
+        """Drop what a process holds, and keep no more of its role for as long as it runs.
+
+        A step needs all ranks, so the others would only take the memory that this one lacks.
+        """
+        if peer not in self._ended_peers:
+            self._roles_without_room[peer] = role
+        for holder in self._holders.pop(peer, {}).values():
+            holder.close()
+
+    def take_from_ended(self, peer: str) -> list[Holder]:
+        """Hand over the whole copies of a process that has ended. The caller must close them."""
+        self._ended_peers.append(peer)
+        self._roles_without_room.pop(peer, None)
+        holders = list(self._holders.pop(peer, {}).values())
+        for holder in holders:
+            holder.drop_overwritten_copies()
+        return holders
+
+    def close(self) -> None:
+        for holder in self.list_holders():
+            holder.close()
+        self._holders.clear()

@@ -215,6 +215,7 @@ def _build_common_assignment(
         hang_policy=HangPolicy(options.hang_timeout, options.on_hang),
         hello=msgspec.structs.asdict(first_link.hello) if first_link.hello else {},
         slots=plan.begin.nodes[0].slots,
+        derived_preloads=plan.derived_preloads,
     )
 
 

@@ -111,6 +111,8 @@ class Assignment:
     traceless: bool = False
     """Whether no record of the job is written, on any host."""
     hang_policy: HangPolicy = field(default_factory=HangPolicy)
+    derived_preloads: frozenset[str] = frozenset()
+    """Those of the `Plan`."""
     is_synced: bool = False
     """Whether `--sync` has copied files to other hosts of the job."""
 

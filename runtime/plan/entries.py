@@ -45,7 +45,8 @@ def check_plan(plan: Plan, cwd: str) -> Plan:
         launches.append(replace(launch, argv=argv))
     roles = [structs.replace(role, is_program=role.name in programs) for role in plan.begin.roles]
     setup = structs.replace(plan.begin, roles=roles)
-    return replace(plan, job=job, launches=tuple(launches), begin=setup)
+    derived = frozenset(name for name, role in plan.job.roles.items() if role.preload is None)
+    return replace(plan, job=job, launches=tuple(launches), begin=setup, derived_preloads=derived)
 
 
 def check_entries(job: JobSpec, cwd: str) -> JobSpec:

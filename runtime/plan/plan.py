@@ -59,6 +59,8 @@ class Plan:
     """The job's workers. This is empty while hosts are still to join."""
     begin: JobSetup = field(default_factory=lambda: JobSetup(JobSettings(), nodes=[], roles=[]))
     """The description with which the control plane places the job, now and when hosts change."""
+    derived_preloads: frozenset[str] = frozenset()
+    """The roles whose `preload` was derived from their source, and not given by the user."""
 
 
 @dataclass(frozen=True)

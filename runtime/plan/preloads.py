@@ -129,6 +129,17 @@ def choose_preload(role: RoleSpec, sources: EntrySources | None) -> tuple[str, .
     return tuple(dict.fromkeys(modules))
 
 
+def is_preload_still_safe(preload: tuple[str, ...], sources: EntrySources) -> bool:
+    """Return whether a program that was edited since `choose_preload` may keep that answer."""
+    if not preload:
+        return True
+    scan = _ProgramScan(sources.folder)
+    scan.read_files(sources.files, is_certain=True)
+    if scan.sets_variable_before_torch:
+        return False
+    return preload == ("torch",) or not scan.may_prepare_imports
+
+
 def _is_installed(module: str) -> bool:
     return len(find_module_files(module, sys.path)) > module.count(".")
 

@@ -19,6 +19,7 @@ from runtime.base.user_code import is_user_file
 from runtime.errors import MisuseError
 from runtime.job import RoleSpec
 from runtime.plan.assignment import Assignment
+from runtime.plan.preloads import EntrySources, is_preload_still_safe
 from runtime.plan.sources import find_module_files
 
 _BINARY_SUFFIXES = (".pyc", ".pyz", ".so", ".zip")
@@ -34,10 +35,15 @@ def prepare_own_files(assignment: Assignment, role_name: str) -> dict[str, str]:
     role = _get_role_that_loads_files(assignment, role_name)
     workdir = os.path.join(assignment.workdir, role.workdir or "")
     folders = _list_project_folders(assignment, role, workdir)
+    entry_files = _find_entry_files(role, workdir, folders)
+
+    # The zygote stays, with all that it has imported at the launch.
     _refuse_own_preloads(role, folders)
+    if role.name in assignment.derived_preloads:
+        _refuse_outdated_preload(role, EntrySources(entry_files, folders[0]))
 
     hashes = {}
-    unread = _find_entry_files(role, workdir, folders)
+    unread = list(entry_files)
     while unread:
         path = os.path.normpath(unread.pop())
         if path in hashes:
@@ -113,6 +119,16 @@ def _refuse_own_preloads(role: RoleSpec, folders: Sequence[str]) -> None:
                 f"{module} was preloaded at the launch, so no edit reaches it; "
                 "launch the job again with a --preload that names only installed libraries"
             )
+
+
+def _refuse_outdated_preload(role: RoleSpec, sources: EntrySources) -> None:
+    """Raise `MisuseError` if an edit must run before the imports that the zygote has done."""
+    preload = role.preload or ()
+    if not is_preload_still_safe(preload, sources):
+        raise MisuseError(
+            "its code now sets a variable or patches a module, which may come too late for what "
+            f"was preloaded ({', '.join(preload)}); launch the job again"
+        )
 
 
 def _find_entry_files(role: RoleSpec, workdir: str, folders: Sequence[str]) -> list[str]:

@@ -111,6 +111,24 @@ def test_preloads_that_no_edit_concerns_are_accepted(tmp_path):
     assert prepare(tmp_path, preload=("model",), start_method="exec") == {"train.py"}
 
 
+def test_an_edit_that_a_derived_preload_would_miss_is_refused(tmp_path):
+    derived = {"derived_preloads": frozenset(["trainer"])}
+    with_compiler = ("torch", "torch._dynamo")
+    sets_variable = "import os\nos.environ['TORCH_LOGS'] = 'recompiles'\n"
+    write_files(tmp_path, {"train.py": "import torch"})
+    assert prepare(tmp_path, preload=with_compiler, job=derived)
+
+    write_files(tmp_path, {"train.py": f"import torch\n{sets_variable}"})
+    assert prepare(tmp_path, preload=("torch",), job=derived)
+    with pytest.raises(MisuseError, match="too late for what was preloaded"):
+        prepare(tmp_path, preload=with_compiler, job=derived)
+
+    write_files(tmp_path, {"train.py": f"{sets_variable}import torch"})
+    assert prepare(tmp_path, preload=("torch",))  # The user has asked for this preload.
+    with pytest.raises(MisuseError, match="too late for what was preloaded"):
+        prepare(tmp_path, preload=("torch",), job=derived)
+
+
 def test_an_edit_that_keeps_the_size_and_the_second_is_loaded(tmp_path):
     write_files(tmp_path, {"train.py": "import loss", "loss.py": "KL = 0.1"})
     path = tmp_path / "loss.py"

@@ -37,7 +37,14 @@ _FORK_TIMEOUT_S = 30.0
 _MAX_IDLE_S = 60.0
 """How long a zygote is kept after its last worker has ended."""
 
-_ENV_VARS_APPLIED_BY_WORKER = frozenset(("PYTHONUNBUFFERED", "PYTHONFAULTHANDLER"))
+_ENV_VARS_APPLIED_BY_WORKER = frozenset(
+    (
+        "PYTHONUNBUFFERED",
+        "PYTHONFAULTHANDLER",
+        # torch reads this when it makes a process group. Only elastic roles have it by default.
+        "TORCH_NCCL_ASYNC_ERROR_HANDLING",
+    )
+)
 """Environment variables that each forked worker applies itself, so its zygote need not have them.
 """
 

@@ -160,6 +160,17 @@ async def test_roles_share_a_zygote_only_if_they_agree_in_what_its_imports_have_
         assert len(starter.zygote_pids) == zygote_count
 
 
+async def test_a_trainer_and_a_rollout_share_a_zygote_and_keep_their_own_handling_of_nccl_errors(
+    starter: Starter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
+    monkeypatch.delenv(name, raising=False)
+    for env in ({name: "1"}, {}):
+        for fact in await run_with_preloads(starter, tmp_path, "colorsys", **env):
+            assert fact["env"].get(name) == env.get(name)
+    assert len(starter.zygote_pids) == 1
+
+
 async def test_a_module_that_reads_the_rank_is_left_to_the_workers_and_earlier_ones_are_not(
     starter: Starter, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

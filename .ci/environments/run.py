@@ -64,8 +64,10 @@ def test_wheel(name: str, pytest_arguments: list[str]) -> int:
 
         # The tests put their root on the import path, also that of their jobs. So they run in a
         # copy of the clone that lacks the package.
+        # Tests that run beside us write bytecode, by way of files that vanish at once.
+        bytecode = shutil.ignore_patterns("__pycache__")
         for part in ("bench", "examples", "tests"):
-            shutil.copytree(ROOT / part, folder / part, ignore=shutil.ignore_patterns("*.pyc"))
+            shutil.copytree(ROOT / part, folder / part, ignore=bytecode)
         shutil.copy(ROOT / "pyproject.toml", folder)
         shutil.copy(HERE / "test_installed.py", folder / "tests" / "smoke")
 

@@ -12,6 +12,9 @@ def test_tensor_groups_move_tensors_between_roles(write, launch):
 
 
 def test_a_thread_that_is_left_in_gloo_does_not_spoil_the_exit(shell):
-    output = shell(f"torchrun --standalone --nproc-per-node 2 {PROGRAMS / 'ordinary_exit.py'}")
+    output = shell(f"""
+        unset PYTHON_COLLECT_RARELY  # The interpreter must be taken apart in full.
+        torchrun --standalone --nproc-per-node 2 {PROGRAMS / "ordinary_exit.py"}
+    """)
     assert output.count("at the end") == 2
     assert "terminate called" not in output

@@ -8,6 +8,7 @@ import fcntl
 import hashlib
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -30,11 +31,25 @@ def install(folder: Path, arguments: Sequence[str], inputs: Sequence[Path]) -> N
         # Most modules of torch are never imported. Python compiles the others on first use.
         pip = [folder / "bin" / "python", "-m", "pip", "install", "--no-compile"]
         subprocess.run([*pip, *arguments], check=True)
+        _add_start_hook(folder)
         # This installation may have replaced versions that one of other inputs had put there.
         for other in folder.glob("installed-*"):
             if not other.name.startswith(prefix):
                 other.unlink()
         receipt.touch()
+
+
+def _add_start_hook(folder: Path) -> None:
+    """Have the environment's Python import `collect_rarely.py` at its start, if a variable says so.
+
+    A `sitecustomize` would not do, since many tests give their children a PYTHONPATH of their own.
+    """
+    packages = Path(sysconfig.get_path("purelib", "venv", vars={"base": folder}))
+    module = packages / "collect_rarely.py"
+    module.unlink(missing_ok=True)
+    module.symlink_to(ROOT / "tests" / "support" / module.name)
+    line = "import os; os.environ.get('PYTHON_COLLECT_RARELY') and __import__('collect_rarely')\n"
+    module.with_suffix(".pth").write_text(line)
 
 
 def _hash(data: bytes) -> str:

@@ -79,6 +79,8 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    # The many short files of this folder come last, so that all test processes end together.
+    items.sort(key=lambda test: find_folder(test) == "integration")
     items.sort(key=is_in_long_file, reverse=True)
     for test in filter(starts_processes, items):
         if test.get_closest_marker("timeout") is None:

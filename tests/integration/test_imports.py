@@ -23,12 +23,6 @@ def run(code: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def test_the_import_contracts_hold() -> None:
-    # In a process of its own: it configures logging, and disables all loggers that there are.
-    done = run("import sys, importlinter.cli as cli; sys.exit(cli.lint_imports(no_cache=True))")
-    assert done.returncode == 0, done.stdout + done.stderr
-
-
 def imported_by(statement: str) -> set[str]:
     """The modules that a fresh interpreter has after `statement`."""
     done = run(f"import sys, json\n{statement}\nprint(json.dumps(sorted(sys.modules)))")

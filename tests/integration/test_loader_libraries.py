@@ -6,8 +6,6 @@ import pytest
 
 PROGRAMS = Path(__file__).parent / "loader_programs"
 OURS = "peer-runtime launch -n 2"
-# With `transformers.trainer`, pyarrow would start a thread, and the ranks would not be forked.
-SHARE_LIBRARIES = "--preload accelerate,transformers.modeling_utils"
 
 
 @pytest.mark.timeout(300)
@@ -15,7 +13,7 @@ SHARE_LIBRARIES = "--preload accelerate,transformers.modeling_utils"
     ("launcher", "program"),
     [
         (OURS, "with_ranks"),
-        (f"{OURS} {SHARE_LIBRARIES}", "with_accelerate"),
+        (OURS, "with_accelerate"),
         ("python", "with_lightning"),
     ],
     ids=["ranks", "accelerate", "lightning"],
@@ -58,4 +56,4 @@ def test_ranks_that_took_different_amounts_resume_only_on_as_many(write, shell):
                 packed.load_state_dict(state["plain"])
         """,
     )
-    shell("peer-runtime launch -n 2 pack.py; peer-runtime launch -n 1 pack.py")
+    shell("peer-runtime launch -n 2 --preload torch pack.py; peer-runtime launch -n 1 pack.py")

@@ -33,7 +33,7 @@ def test_a_job_reports_once_and_resumes_a_blend_on_other_ranks(write, shell):
         """,
     )
     outputs = [
-        shell("peer-runtime launch -n 3 train.py begin"),
+        shell("peer-runtime launch -n 3 --preload torch train.py begin"),
         shell("torchrun --standalone --local-addr 127.0.0.1 --nproc-per-node 2 train.py resume"),
     ]
     for output in outputs:

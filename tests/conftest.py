@@ -70,6 +70,9 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # and nohup this one
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"  # boto3 asks no server but the test's
     shared_memory.make_private()
+    # On a busy machine, a thread of gloo wakes, preempts the holder of a lock, and spins on that
+    # lock. Under this policy, which all children inherit, a thread that wakes preempts nobody.
+    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     config.addinivalue_line("markers", "may_block: this asynchronous test may block its event loop")
     if config.getoption("real_gpus"):
         # Only here, since importing that module makes a run compile the stand-in.

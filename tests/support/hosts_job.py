@@ -92,7 +92,7 @@ class HostsJob:
         while not condition():
             assert time.monotonic() < until, f"waited for {what}{self.describe()}"
             assert self.popen.poll() is None or condition(), f"ended before {what}{self.describe()}"
-            time.sleep(0.01)
+            time.sleep(0.05)
 
     def wait_for_workers(self, count: int, attempt: int = 0) -> None:
         """Until `count` workers have written their pids (`programs.WRITE_PID`)."""
@@ -131,7 +131,7 @@ class HostsJob:
         until = time.monotonic() + within
         while left := self._left(but):
             assert time.monotonic() < until, f"left after {within} s: {left}{self.describe()}"
-            time.sleep(0.02)
+            time.sleep(0.1)
 
     def _left(self, but: Collection[str]) -> dict[str, list[str]]:
         found = {

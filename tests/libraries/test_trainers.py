@@ -15,6 +15,7 @@ import pytest
 from tests.support.job import ROOT
 
 MAIN = Path(__file__).parent / "programs" / "main.py"
+FORKING_TORCHRUN = MAIN.with_name("forking_torchrun.py")
 SETTINGS = {
     "OMP_NUM_THREADS": "1",
     "HF_HUB_OFFLINE": "1",
@@ -48,7 +49,7 @@ def under_torchrun(request, tmp_path_factory):
     tests = [test for test in request.session.items if "under_torchrun" in test.fixturenames]
     tasks = [test.callspec.params["task"] for test in tests]
     folder = tmp_path_factory.mktemp("torchrun")
-    torchrun = [sys.executable, "-m", "torch.distributed.run", *TORCHRUN_OPTIONS.split()]
+    torchrun = [sys.executable, FORKING_TORCHRUN, *TORCHRUN_OPTIONS.split()]
     variables = {"PYTHONPATH": str(ROOT), "HOME": str(folder), "TMPDIR": str(folder)}
     with open(folder / "output", "w") as output:
         process = subprocess.Popen(

@@ -1,5 +1,6 @@
 """Stop Lightning at each kind of moment, by a signal to one rank, and resume it."""
 
+import functools
 import signal
 from unittest import TestCase
 
@@ -72,18 +73,27 @@ def stop(trainer, module=None):
     return trainer.global_step
 
 
-def check_resume(name, event, step, saved_step, **options):
-    expected_losses = ValidationLosses()
-    expected = fit(make_stoppable_trainer(f"{name}-whole", expected_losses, **options))
+@functools.cache
+def fit_without_stop(**options):
+    """Return the weights and the validation losses that a resumed run must have."""
+    losses = ValidationLosses()
+    folder = "-".join(["whole", *(f"{name}={value}" for name, value in options.items())])
+    module = fit(make_stoppable_trainer(folder, losses, **options))
+    return tiny.hash_weights(module), losses.by_step
+
+
+def check_resume(name, event, step, saved_step, plugins=None, **options):
+    expected_weights, expected_losses = fit_without_stop(**options)
+    options["plugins"] = plugins
     assert stop(make_stoppable_trainer(name, SignalAt(event, step), **options)) == saved_step, name
 
     losses = ValidationLosses()
     with TestCase().assertNoLogs(tiny.LOGGER):
         resumed = fit(make_stoppable_trainer(name, losses, **options), ckpt_path="last")
-    assert tiny.hash_weights(resumed) == tiny.hash_weights(expected), name
+    assert tiny.hash_weights(resumed) == expected_weights, name
     # No validation may be made of a part of its batches, and none of a later step may be missing.
-    assert losses.by_step.items() <= expected_losses.by_step.items(), name
-    later_steps = {each for each in expected_losses.by_step if each > saved_step}
+    assert losses.by_step.items() <= expected_losses.items(), name
+    later_steps = {each for each in expected_losses if each > saved_step}
     assert later_steps <= losses.by_step.keys(), name
 
 

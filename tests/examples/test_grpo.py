@@ -89,6 +89,7 @@ def undisturbed(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, str]:
     """Run the example by its own command, and return its folder and what it has printed."""
     cwd = tmp_path_factory.mktemp("undisturbed")
     options = ["--fast", f"--steps={STEPS}", f"--checkpoint-every={STEPS}", f"--out={cwd}/out"]
+    options.append(f"--set=groups={SETTINGS['groups']}")
     command = [sys.executable, ROOT / "examples/grpo/run.py", *options]
     done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
@@ -148,7 +149,7 @@ def test_the_example_runs_from_its_own_command_and_the_reward_rises(
         ),
         stdout,
     )
-    assert f"{STEPS * 1024:,} samples used" in stdout
+    assert f"{STEPS * 512:,} samples used" in stdout
     assert_learnt(out)
 
 

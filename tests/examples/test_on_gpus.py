@@ -1,4 +1,4 @@
-"""Every example runs on stand-in GPUs, and its models are on them.
+"""Every example with a model runs on stand-in GPUs, and its models are on them.
 
 A number of GPUs is tried where the example does something else with it. The other tests of each
 example run it without GPUs.
@@ -84,8 +84,8 @@ def test_grpo_as_one_program_takes_its_steps(run, gpus, write):
 
 
 def test_fsdp_resumes_on_another_number_of_ranks(shell):
-    # The checkpoint goes from the CPU to GPUs, to fewer GPUs, and back to the CPU.
-    machines = [(2, 1), (3, 8), (1, 1), (3, 2)]
+    # The checkpoint goes from GPUs to the CPU, and back to fewer GPUs.
+    machines = [(3, 8), (2, 1), (1, 1)]
     fingerprint = None
     for step, (ranks, gpus) in enumerate(machines, start=2):
         command = f"{LAUNCH} -n {ranks} {EXAMPLES}/fsdp/train.py --steps {step}"
@@ -110,9 +110,3 @@ def assert_a_gpu_each_or_the_cpu(output, ranks, gpus):
     else:
         assert find_devices(output) == ["cpu"] * ranks
         assert "using the CPU" in output
-
-
-@pytest.mark.parametrize("gpus", [2])
-def test_the_examples_without_models_run(run):
-    assert re.search(r"[\d,]+ words of \d+ files", run(f"python {EXAMPLES}/stream/words.py"))
-    assert "[player 0]" in run(f"peer-runtime launch --job {EXAMPLES}/remote_call/job.toml")

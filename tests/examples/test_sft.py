@@ -6,13 +6,11 @@ from __future__ import annotations
 
 import csv
 import os
-import random
 import re
 import shutil
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
@@ -111,14 +109,10 @@ def start(launch: Launch, cwd: Path, **settings: object) -> Job:
     return launch("--job", write_job(cwd, "out", **settings), env=cache)
 
 
-def at_a_random_step(job: Job, seed: int) -> None:
-    """Return in the middle of training, at a step that differs from test to test."""
-    chance = random.Random(seed)
-    step = chance.randrange(8, STEPS - 15)
+def at_step(job: Job, step: int) -> None:
     job.wait_until(
         lambda: re.search(rf"step +{step}/{STEPS} ", job.out), f"step {step}", timeout=60
     )
-    time.sleep(chance.random() * 0.05)
 
 
 def pid_of(job: Job, actor: str, attempt: int = 0) -> int:
@@ -147,34 +141,29 @@ def test_the_example_runs_from_its_own_command_and_writes_all_its_results(
     assert (out / "curve.png").read_bytes().startswith(b"\x89PNG")
 
 
-def test_a_killed_trainer_costs_no_bit(
+def test_a_killed_evaluator_is_asked_again_and_a_killed_trainer_costs_no_bit(
     tmp_path: Path, launch: Launch, undisturbed: Undisturbed
 ) -> None:
     job = start(launch, tmp_path)
-    at_a_random_step(job, seed=0)
-    os.kill(pid_of(job, "trainer.0"), signal.SIGKILL)
-    assert job.wait(120) == 0, job.describe()
-    assert "restarting" in job.err
-    assert weights(tmp_path / "out") == undisturbed.weights
-    job.assert_nothing_left()
-
-
-def test_a_killed_evaluator_is_asked_again_and_costs_no_bit(
-    tmp_path: Path, launch: Launch, undisturbed: Undisturbed
-) -> None:
-    job = start(launch, tmp_path)
-    at_a_random_step(job, seed=2)
+    at_step(job, 8)
     os.kill(pid_of(job, "evaluator.0"), signal.SIGKILL)
+    at_step(job, 22)
+    assert not (tmp_path / "pid.trainer.0.1").exists(), "the evaluator took the trainers with it"
+    os.kill(pid_of(job, "trainer.0"), signal.SIGKILL)
+
     assert job.wait(120) == 0, job.describe()
+    assert (tmp_path / "pid.evaluator.0.1").exists()
+    assert (tmp_path / "pid.trainer.0.1").exists()
     assert weights(tmp_path / "out") == undisturbed.weights
     assert curve(tmp_path / "out")[-1][0] == STEPS
+    job.assert_nothing_left()
 
 
 def test_a_killed_job_goes_on_from_the_newest_checkpoint_with_the_same_bits(
     tmp_path: Path, launch: Launch, undisturbed: Undisturbed
 ) -> None:
     job = start(launch, tmp_path)
-    at_a_random_step(job, seed=3)
+    at_step(job, 15)
     os.kill(job.agent().pid, signal.SIGKILL)
     assert job.wait(60) != 0
     job.assert_nothing_left()

@@ -19,5 +19,7 @@ def test_a_launch_on_hosts_and_what_it_is_compared_with_work(hosts: Hosts, tmp_p
 @pytest.mark.timeout(600)
 def test_weights_arrive_in_each_way_that_is_measured(hosts, tmp_path, monkeypatch):
     monkeypatch.setenv("BENCH_SCALE", "0.01")
-    for way, ranks in [("gloo", 1), ("sender", 2), ("broadcast", 2)]:
-        assert weights.run_on_test_hosts(hosts, tmp_path, way, ranks)[timing.WHOLE_STEP] > 0
+    assert weights.run_on_test_hosts(hosts, tmp_path, "sender", 2)[timing.WHOLE_STEP] > 0
+    # The program of a way is the same on one host, where its ranks share the import of torch.
+    for way, ranks in [("gloo", 1), ("broadcast", 2)]:
+        assert weights.run_within_host(way, ranks, gpus=[])[timing.WHOLE_STEP] > 0

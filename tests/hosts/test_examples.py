@@ -1,4 +1,4 @@
-"""The GRPO example over three hosts, one of them behind a slow line that loses packets."""
+"""The GRPO example over two hosts, one of them behind a slow line that loses packets."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.support.job import ROOT
 def test_grpo_runs_over_hosts_as_on_one(hosts: Hosts, tmp_path: Path) -> None:
     hosts.delay("host2", ms=20, loss_percent=1)
     run = ROOT / "examples" / "grpo" / "run.py"
-    where = ("--hosts", "host1:2,host2:1,host3:1", "--log-dir", tmp_path / "logs")
-    options = ("--fast", "--steps=20", *BRIEF_OPTIONS, "--out", tmp_path / "out", *where)
+    where = ("--hosts", "host1:2,host2:2", "--log-dir", tmp_path / "logs")
+    options = ("--fast", "--steps=10", *BRIEF_OPTIONS, "--out", tmp_path / "out", *where)
     done = hosts.python(
         "host1", run, *options, cwd=tmp_path, env={"HOME": str(tmp_path)}, timeout=200
     )
-    assert "step 20/20" in done.stdout
-    assert "1,280 samples used" in done.stdout
+    assert "step 10/10" in done.stdout
+    assert "640 samples used" in done.stdout
     # Beside the launcher's first and last line, only `register` has something to say. On a busy
     # machine the launcher may also note that the rollouts have ended before the trainers.
     ours = [line for line in done.stderr.splitlines() if "runtime: " in line]

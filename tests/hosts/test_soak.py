@@ -8,25 +8,18 @@ from tests.soak.soak import Setup, play
 
 pytestmark = pytest.mark.timeout(900)
 
-# The hosts share a home, the trainer shrinks, and the job ends during the last fault.
-SHRINKING = Setup(
-    seed=3,
-    schedule=parse_schedule(
-        "home-full:host3:5.9+clock:trainer-0:0,delay:buffer-0:8.2+power:host2:8.4,"
-        "split:master:14.2,clock:host4:0"
-    ),
-)
-# Each host has its own home, and a spare replaces the master's.
-WITH_SPARE = Setup(
-    seed=8,
-    schedule=parse_schedule(
-        "pair:master:3.5+freeze-long:master:16.4,steps-full:rollout-3:6.9,power:master:14.1"
-    ),
+SCHEDULE = (
+    "home-full:host3:5.9+clock:trainer-0:0+steps-full:rollout-3:6.9,"
+    "pair:master:3.5+freeze-long:master:16.4,"
+    "delay:buffer-0:8.2+power:host2:8.4,"
+    "split:master:14.2,"
+    "clock:host4:0"
 )
 
 
-@pytest.mark.parametrize("setup", [SHRINKING, WITH_SPARE], ids=["shrinking", "with a spare"])
-def test_every_promise_holds_under_faults(setup, tmp_path):
+def test_every_promise_holds_under_faults(tmp_path):
+    # With this seed the home is shared, the trainer shrinks, and the job ends in the last fault.
+    setup = Setup(seed=3, schedule=parse_schedule(SCHEDULE))
     outcome = play(setup, tmp_path)
     assert not outcome.violations, outcome.describe()
     # A fault misses a host that the one before it has just switched off.

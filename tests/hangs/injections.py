@@ -228,7 +228,7 @@ class InjectedJob:
             is_running = self._launcher.poll() is None
             assert is_running, f"the job ended before {what}:\n{self.read_screen()[-4000:]}"
             assert time.monotonic() < deadline, f"no sign of {what}:\n{self.read_screen()[-4000:]}"
-            time.sleep(0.05)
+            time.sleep(0.1)
 
 
 def _make_env():
@@ -251,6 +251,8 @@ def inject_faults(faults, folder, seed, limit_s, hosts=None):
     One job takes the faults until one of them is final. A `limit_s` of None is the learned limit.
     """
     chance = random.Random(seed)
+    # A limit is learned from the steps before the fault. One that is given needs none.
+    fewest_steps = 15 if limit_s is None else 4
     remaining = list(faults)
     job_count = 0
     while remaining:
@@ -259,7 +261,7 @@ def inject_faults(faults, folder, seed, limit_s, hosts=None):
             while remaining:
                 fault = remaining.pop(0)
                 victim = f"{fault.role}-{chance.randrange(ROLE_SIZES[fault.role])}"
-                job.wait_for_steps(chance.randrange(15, 30))
+                job.wait_for_steps(chance.randrange(fewest_steps, 2 * fewest_steps))
                 yield job.inject(fault, victim)
                 if fault.is_final:
                     break

@@ -19,7 +19,7 @@ from tests.support.hosts_job import HostsJob
 from tests.support.job import ROOT
 
 PLUGIN_FOLDER = Path(__file__).parent / "verl_on_cpu"
-STEPS = 12
+STEPS = 9
 JOB_TIMEOUT_S = 1200
 
 VARIABLES = {
@@ -133,7 +133,7 @@ def test_grpo_raises_the_reward(hosts: Hosts, tmp_path: Path) -> None:
         job.close()
 
     # A model that learns nothing gets 1/16, with a standard deviation of 0.015 over the 256 tokens
-    # of a step. One that learns passes the second limit at about half of the steps.
+    # of a step. One that learns passes the second limit at about the sixth step.
     rewards = read_rewards(tmp_path / "metrics.jsonl")
     assert len(rewards) == STEPS
     assert rewards[0] < 0.2, rewards

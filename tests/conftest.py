@@ -21,6 +21,7 @@ import tempfile
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -72,7 +73,8 @@ def pytest_configure(config: pytest.Config) -> None:
     shared_memory.make_private()
     # On a busy machine, a thread of gloo wakes, preempts the holder of a lock, and spins on that
     # lock. Under this policy, which all children inherit, a thread that wakes preempts nobody.
-    os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    with suppress(OSError):  # Some sandboxes have only the default policy.
+        os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
     config.addinivalue_line("markers", "may_block: this asynchronous test may block its event loop")
     if config.getoption("real_gpus"):
         # Only here, since importing that module makes a run compile the stand-in.

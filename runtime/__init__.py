@@ -1,6 +1,6 @@
 """Start distributed deep-learning jobs, and let their processes call each other.
 
-`docs/api.md` presents the public names, and `docs/contributing/design.md` the code behind them.
+`JobBuilder` describes a job, and `start` runs it. In a worker, begin with `current_worker`.
 Each name is imported at its first use, since the launcher and the agent import this package and
 must not pay for torch or zmq.
 """

@@ -29,7 +29,9 @@ class CoordinatorConfig:
     """The section `[coordinator]`: the heartbeats, by which a silent host is found lost."""
 
     heartbeat_interval_ms: int = 1000
+    """How often a host sends a heartbeat."""
     heartbeat_timeout_ms: int = 30_000
+    """A host that is silent for so long is lost. It must be at least twice the interval."""
     address: str = "127.0.0.1:50051"
     """Where a standing coordinator listens."""
 
@@ -41,7 +43,9 @@ class CheckpointConfig:
     interval_steps: int = 1000
     """Accepted for older files. It has no effect."""
     keep_last_n: int = 5
+    """How many checkpoints are kept. Older ones are deleted."""
     compression: str = "none"
+    """One of "none", "gzip", "zstd" and "lz4". The last two need `peer-runtime[compression]`."""
 
 
 @dataclass(frozen=True)
@@ -49,10 +53,15 @@ class StorageConfig:
     """The section `[storage]`: where checkpoints go unless the program names a place."""
 
     backend: str = "local"
+    """Either "local" or "s3". With "s3", plain paths are prefixes in the bucket."""
     path: str = ""
+    """The path of a `CheckpointManager` that is given none."""
     bucket: str = ""
+    """The bucket of the backend "s3"."""
     region: str = ""
+    """The bucket's region. If empty, boto3 chooses it."""
     endpoint_url: str = ""
+    """The address of an S3 server other than that of AWS."""
     timeout_s: int = 60
     """How long S3 may be silent during one request."""
 
@@ -62,10 +71,13 @@ class DatasetConfig:
     """The section `[dataset]`: how datasets are cut into shards, fetched from S3, and cached."""
 
     default_shard_size: int = 10_000
+    """The samples in a shard, where `register()` names no `shard_size`."""
     prefetch_shards: int = 2
+    """How many shards are fetched from S3 ahead of those in use, in ordered mode."""
     cache_dir: str = ""
     """Where indexes and converted files are kept. If empty, in the user's cache folder."""
     cache_limit_gib: int = 50
+    """Above this size, or above half of the disk's room, the cache's old entries are deleted."""
 
 
 @dataclass(frozen=True)
@@ -73,6 +85,7 @@ class ProcessGroupConfig:
     """The section `[process_group]`: how long ranks may take to meet and to connect."""
 
     start_timeout_s: int = 600
+    """The limit for the ranks of one role or worker group."""
 
 
 @dataclass(frozen=True)
@@ -80,6 +93,7 @@ class WeightsConfig:
     """The section `[weights]`: how tensors travel between workers, and how long they may stall."""
 
     stall_timeout_s: int = 30
+    """A transfer that makes no progress for so long is given up."""
     backend: str = "auto"
     """With "auto", NCCL is used between different GPUs. With "gloo", it is never used."""
 

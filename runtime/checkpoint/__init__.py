@@ -1,6 +1,6 @@
 """Save and restore checkpoints. A step holds either bytes, or a state with tensors.
 
-Begin with `manager.py`, which has the public class. `docs/checkpoint-format.md` has the formats.
+Begin with `manager.py`, which has the public class.
 
     for users          manager; dcp (for torch.distributed.checkpoint); latest (the job's newest);
                        commands (the command line), with export, safetensors_files and output

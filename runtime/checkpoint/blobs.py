@@ -22,7 +22,7 @@ from runtime.storage.store import Store
 from runtime.transport.memory import allocate
 
 FORMAT = 4
-"""The format in which states are saved (`docs/checkpoint-format.md`)."""
+"""The format in which states are saved."""
 
 BLOCK_BYTES = 1 << 20
 """The size of a block, which is the smallest range that can be checked."""

@@ -1,4 +1,4 @@
-"""Read the nodes of an index, which is one rank's state as JSON (docs/checkpoint-format.md)."""
+"""Read the nodes of an index, which is one rank's state as JSON."""
 
 from __future__ import annotations
 

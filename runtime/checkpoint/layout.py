@@ -1,6 +1,6 @@
 """Name the files of checkpoints, and format the digest files beside them.
 
-A checkpoint of bytes is one file for each rank (`docs/checkpoint-format.md`):
+A checkpoint of bytes is one file for each rank (`docs/contributing/checkpoint-format.md`):
 
     checkpoint-<step>.ckpt             the bytes of rank 0
     checkpoint-<step>.rank<k>.ckpt     the bytes of rank k, if they differ from rank 0's

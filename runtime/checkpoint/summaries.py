@@ -6,7 +6,7 @@ lists their paths. The first is small, and the second is equal on ranks with the
 The commit merges these into the step's *summary*, which grows with ranks × groups + tensors.
 
 All of this follows from the indexes, which is how an older step gets its summary. The formats are
-in docs/checkpoint-format.md.
+in docs/contributing/checkpoint-format.md.
 """
 
 from __future__ import annotations

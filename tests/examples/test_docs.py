@@ -10,9 +10,13 @@ from runtime.launcher.options import parse_options
 from tests.support.gpus import export_standin
 from tests.support.job import ROOT
 
-PAGES = {
-    page.name: page.read_text() for page in [ROOT / "README.md", *sorted(ROOT.glob("docs/*.md"))]
-}
+PATHS = [
+    ROOT / "README.md",
+    *sorted(ROOT.glob("docs/*.md")),
+    ROOT / "docs/api/coordinator.md",
+    ROOT / "docs/contributing/checkpoint-format.md",
+]
+PAGES = {path.name: path.read_text() for path in PATHS}
 RUNNABLE = [name for name, text in PAGES.items() if re.search("```(python|bash)", text)]
 # What starts the Python of a page, where that is not `python`.
 STARTERS = {"torchrun.md": "torchrun --standalone --nproc-per-node 2"}

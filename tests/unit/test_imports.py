@@ -59,8 +59,8 @@ def test_links_lead_to_files_and_headings_that_exist() -> None:
     for page, link in links():
         path, _, anchor = link.partition("#")
         target = (page.parent / path) if path else page
-        if not target.exists() or (
-            anchor and target.suffix == ".md" and anchor not in anchors(target)
-        ):
+        # The entries of the API exist only on the site, whose build checks the links to them.
+        names_heading = anchor and target.suffix == ".md" and not anchor.startswith("runtime.")
+        if not target.is_file() or (names_heading and anchor not in anchors(target)):
             broken.append(f"{page.relative_to(ROOT)}: {link}")
     assert broken == []

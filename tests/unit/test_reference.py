@@ -1,46 +1,88 @@
-"""The reference pages say what the code says. REWRITE=1 writes the API's pages anew."""
+"""The reference leaves nothing out, and the package points to no file that only a clone has."""
 
+import ast
 import dataclasses
-import os
 import re
-import tomllib
 from pathlib import Path
 
 import runtime
 from runtime import job_toml
 from runtime.config import Config
 from runtime.job.validation import IDENTITY_ENV
-from tests.support import api_pages
 
-DOCS = Path(__file__).parents[2] / "docs"
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
+
+PUBLIC_MODULES = [
+    "runtime",
+    "runtime.checkpoint",
+    "runtime.cluster",
+    "runtime.data",
+    "runtime.dataflow",
+    "runtime.datasets",
+    "runtime.errors",
+    "runtime.integrations.lightning",
+    "runtime.integrations.transformers",
+    "runtime.integrations.vllm",
+    "runtime.job_toml",
+]
+FILE_OF_A_CLONE = re.compile(r"\b(docs|examples|bench|tests)/|\w\.md\b|constraints\.txt")
 
 
-def test_every_public_name_is_on_one_page():
-    paths = [path for topic in api_pages.TOPICS for path in topic.paths]
-    names = [path.rpartition(".")[2] for path in paths]
+def read_pages(folder):
+    return "".join(page.read_text() for page in folder.glob("*.md"))
+
+
+def list_entries():
+    """Return the names for which the site makes an entry from the docstrings."""
+    return re.findall(r"(?m)^::: (\S+)$", read_pages(DOCS / "api"))
+
+
+def test_every_public_name_has_one_entry():
+    names = [entry.rpartition(".")[2] for entry in list_entries()]
     assert len(set(names)) == len(names)
-    public = {name.removesuffix("_async") for name in runtime.__all__}
+    public = {*runtime.__all__, *runtime.cluster.__all__, *runtime.data.__all__}
     assert public - set(names) == {"__version__"}
 
 
-def test_the_api_pages_are_made_of_the_docstrings():
-    pages = api_pages.write_pages()
-    if os.environ.get("REWRITE"):
-        for name, text in pages.items():
-            (DOCS / name).write_text(text)
-    stored = [DOCS / "api.md", *DOCS.glob("api/*.md")]
-    assert {str(path.relative_to(DOCS)): path.read_text() for path in stored} == pages
+def test_every_section_of_the_settings_has_an_entry():
+    defaults = Config()
+    sections = {field.name for field in dataclasses.fields(Config)} - {"log", "source"}
+    classes = {type(getattr(defaults, section)).__name__ for section in sections}
+    assert {f"runtime.config.{name}" for name in classes} <= set(list_entries())
 
 
-def test_every_key_of_a_job_file_is_on_its_page():
+def test_the_manual_names_every_key_of_a_job_file():
+    manual = read_pages(DOCS)
     keys = (
         job_toml._JOB_KEYS | job_toml._ROLE_KEYS | job_toml._RESOURCE_KEYS | job_toml._RESTART_KEYS
     )
-    assert [key for key in keys if f"`{key}`" not in (DOCS / "job-toml.md").read_text()] == []
+    assert [key for key in keys if f"`{key}`" not in manual] == []
 
 
-def test_the_settings_page_has_all_defaults_and_variables():
-    page, defaults = (DOCS / "settings.md").read_text(), dataclasses.asdict(Config())
-    del defaults["log"], defaults["source"]
-    assert tomllib.loads(re.search(r"(?s)```toml(.*?)```", page)[1]) == defaults
-    assert [name for name in IDENTITY_ENV if f"`{name}`" not in page] == []
+def test_the_manual_names_every_variable_that_tells_a_worker_who_it_is():
+    manual = read_pages(DOCS) + read_pages(DOCS / "api")
+    assert [name for name in IDENTITY_ENV if f"`{name}`" not in manual] == []
+
+
+def list_texts_for_users(path):
+    """Return the strings of a module. The docstring of an internal one is for contributors."""
+    statements = ast.parse(path.read_text()).body
+    module = ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__")
+    if module not in PUBLIC_MODULES:
+        statements = statements[1:]
+    nodes = [node for statement in statements for node in ast.walk(statement)]
+    constants = [node.value for node in nodes if isinstance(node, ast.Constant)]
+    return [value for value in constants if isinstance(value, str)]
+
+
+def test_no_message_or_public_docstring_points_to_a_file_that_only_a_clone_has():
+    found = []
+    for path in sorted((ROOT / "runtime").rglob("*")):
+        if path.suffix not in (".py", ".js", ".html"):
+            continue
+        source = path.read_text()
+        if FILE_OF_A_CLONE.search(source):
+            texts = list_texts_for_users(path) if path.suffix == ".py" else source.splitlines()
+            found += [f"{path.name}: {text}" for text in texts if FILE_OF_A_CLONE.search(text)]
+    assert found == []

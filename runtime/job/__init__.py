@@ -290,7 +290,7 @@ class OpenJob(JobSpec):
 @pickle_by_public_name
 @dataclass(frozen=True)
 class ActorInfo:
-    """The identity of one actor, which is one rank of a role. `name` is "<role>-<rank>"."""
+    """The identity of one actor, which is one rank of a role. `name` is `<role>-<rank>`."""
 
     name: str
     role: str

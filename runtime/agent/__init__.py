@@ -28,6 +28,7 @@ The workers of this host:
     leftovers.py            ends the processes that workers leave behind
     adopted.py              watches ranks that torchrun, srun or mpirun has started
     saves.py                runs checkpoint writers; `idle_writers.py` keeps them between saves
+    held_copies.py          keeps the memory of held steps, which `saves.py` has written at the end
     save_messages.py        the messages between a trainer, its agent and its writer
 
 What the workers are doing:
@@ -41,7 +42,7 @@ What the workers are doing:
 
 The whole job, while this agent is the master:
     monitor.py              notices that the job stands still, says why, and follows `--on-hang`
-    slow_ranks.py           finds slow ranks, and how much of their time roles spend waiting
+    slow_ranks.py           finds slow ranks
     last_look.py            looks at the job just before `--timeout` ends it
 
 The agent and the user's commands:
@@ -49,6 +50,7 @@ The agent and the user's commands:
     long_waits.py           adds the workers' waits to a status, and `gpu_usage.py` their GPUs
     record.py               keeps the job's record up to date
     history.py              logs the job's events; `reports.py` follows the workers' metrics
+    history_writer.py       stores the curves, and the accounts of the workers' time
     non_finite.py           tells the user of the first NaN in a metric
 """
 

@@ -21,7 +21,7 @@ import asyncio
 import logging
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -130,7 +130,10 @@ class EndedCaptures:
 
 
 class Supervisor(aio.Service):
-    """Supervises the workers of this host. `send_event` gets the events for the launcher."""
+    """Supervises the workers of this host. `send_event` gets the events for the launcher.
+
+    `offer_held_steps` is awaited with the peer name of each process before its exit is reported.
+    """
 
     def __init__(
         self,
@@ -141,6 +144,7 @@ class Supervisor(aio.Service):
         outputs: Outputs,
         history: HostHistory,
         send_event: Callable[[AgentEvent], None],
+        offer_held_steps: Callable[[str], Awaitable[None]],
     ) -> None:
         super().__init__("supervisor")
         self._assignment = assignment
@@ -149,6 +153,7 @@ class Supervisor(aio.Service):
         self._outputs = outputs
         self._history = history
         self._send_event = send_event
+        self._offer_held_steps = offer_held_steps
         self._port_chooser = PortChooser(assignment.port_range)
         self._server_ports = ServerPorts(self._port_chooser)
         self._worker_factory = WorkerFactory(
@@ -177,6 +182,7 @@ class Supervisor(aio.Service):
         self._exit_report_queue: asyncio.Queue[list[_ExitedProcess] | JobEnd] = asyncio.Queue()
         """Batches of exits to report, and finally the job's end."""
         self._has_left_job = False
+        self._stands_by = False
         self.ended: asyncio.Future[JobEnd] = asyncio.get_running_loop().create_future()
         """The job's end, with what only this host knows about its failures."""
 
@@ -202,6 +208,10 @@ class Supervisor(aio.Service):
         if not self._has_left_job:
             for role_name, role in desired.roles.items():
                 self._apply_desired_role(role_name, role, desired)
+            if desired.stands_by and not self._stands_by:
+                assert desired.layout is not None
+                self.spawn(self._worker_factory.prepare_zygotes(desired.layout.unpack()), "zygotes")
+        self._stands_by = desired.stands_by
         if desired.draining:
             self._ask_workers_to_ignore_job_sigterm()
         if desired.end is not None:
@@ -340,7 +350,7 @@ class Supervisor(aio.Service):
             exit_watcher = ChildWatcher(pid, self._handle_exit)
             process = SupervisedProcess(spec, capture, exit_watcher, Family(pid), oom_kills)
             self._processes[name] = process
-            self._history.note_start(spec, pid)
+            self._history.note_start(spec, pid, role.devices)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
             if spec.entry.form == "program" and role.drives and spec.info.rank == 0:
@@ -479,7 +489,7 @@ class Supervisor(aio.Service):
             # A worker that exits while others are still being forked would look like an orphan.
             if not self._start_tasks:
                 spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
-            self._starter.end_idle_zygotes(worker_pids)
+            self._starter.end_idle_zygotes(worker_pids, keep_all=self._stands_by)
             for process in self._processes.values():
                 excess = explain_memory_excess(process.spec, process.exit_watcher.pid)
                 if excess:
@@ -574,6 +584,8 @@ class Supervisor(aio.Service):
             await self._send_exit_report(process, death)
 
     async def _send_exit_report(self, process: SupervisedProcess, death: Death) -> None:
+        # This comes first, so that the `restore` of a successor finds a save to wait for.
+        await self._offer_held_steps(process.spec.peer)
         report = ReportExit.from_death(
             process.spec.peer,
             death,

@@ -72,8 +72,9 @@ class Launcher:
         start_local_agent: StartAgent = spawn.start_agent,
     ) -> None:
         self.options = options
-        self.config = read_config(options.config_file).louder(options.verbosity)
-        unused.warn_of_settings(self.config)
+        has_spares = options.spares > 0 or options.step_has_spares
+        config = read_config(options.config_file, has_spares=has_spares)
+        self.config = config.louder(options.verbosity)
         self.is_first = True
         """This is False after joining a job. `stop` then takes only this host out of the job."""
         self.welcome: Welcome | None = None
@@ -95,6 +96,11 @@ class Launcher:
         """Return the job's record. It is available from the event "begun" on."""
         assert self._session is not None
         return self._session.job
+
+    @property
+    def knows_whole_job(self) -> bool:
+        """Return whether `job` is available, and is not just the part of a host that has joined."""
+        return self.is_first and self._session is not None
 
     @property
     def shows_outcome(self) -> bool:

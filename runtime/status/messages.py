@@ -25,6 +25,7 @@ from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.curves import Curve
 from runtime.status.logfiles import LogBatch, LogQuery
 from runtime.status.records import GpuStatus
+from runtime.status.time_records import HostTimes
 
 
 class SenderVersion(Payload):
@@ -144,7 +145,23 @@ class CurvesRequest(Request[CurvesAnswer], tag="curves"):
     agent: str
 
 
-FileRequest = OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest
+class TimesAnswer(Payload):
+    """One agent's accounts of its workers' time. An agent that has had no worker has none."""
+
+    is_found: bool = False
+    times: HostTimes | None = None
+
+
+class TimesRequest(Request[TimesAnswer], tag="times"):
+    """Ask for the accounts of an agent, which is named as in an `EventsRequest`."""
+
+    agent: str
+    with_runs: bool = False
+
+
+FileRequest = (
+    OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest | TimesRequest
+)
 HostRequest = FileRequest | ProcessesRequest
 
 
@@ -254,6 +271,27 @@ class StopJobRequest(Request[StopAnswer], tag="stop"):
     force: bool
 
 
+class HostFiles(Payload):
+    """A role's own files on one host (`plan/role_files.py`)."""
+
+    hashes: dict[str, str] = field(default_factory=dict)
+    """The hash of each file, by its path."""
+    problem: str = ""
+    """Why new workers would not run these files, or why that is not known."""
+
+
+class PrepareRestartAnswer(Payload):
+    """What each host of a role, and each spare, has found."""
+
+    hosts: dict[str, HostFiles]
+
+
+class PrepareRestartRequest(Request[PrepareRestartAnswer], tag="prepare restart"):
+    """Have the hosts compile a role's own files, and remove their cached bytecode."""
+
+    role: str
+
+
 class RestartAnswer(Payload):
     """The confirmation that a restart has begun."""
 
@@ -299,6 +337,7 @@ AgentRequest = (
     | VerdictRequest
     | NodesRequest
     | StopJobRequest
+    | PrepareRestartRequest
     | RestartRequest
     | WelcomeRequest
     | AttachRequest

@@ -33,7 +33,7 @@ from runtime.control.membership.records import (
 from runtime.control.membership.role_index import RoleIndex
 from runtime.control.state_machine import CallId, Changed, Effect, Emit, Event
 from runtime.errors import Closed, MisuseError
-from runtime.job import format_actor_name
+from runtime.job import WITNESS, format_actor_name
 from runtime.plan.job_setup import JobSettings
 
 _EXIT_HISTORY_LENGTH = 8192
@@ -90,6 +90,10 @@ class LastSave(Payload):
     """Whether it was committed while the job was being stopped."""
     error: str = ""
     """Why a save has failed during the stop."""
+    highest_step: int = -1
+    """The highest step that the role has committed in this job. A restart may go back behind it."""
+    held_note: str = ""
+    """A sentence on what has become of the steps that the role has held since."""
 
 
 class EndedProcess(NamedTuple):
@@ -131,6 +135,8 @@ class JobState:
     """The job's exit code. It stays None in a job that fails, whose first failure decides it."""
     reason: str = ""
     """Why the job ends."""
+    is_stopped_by_scheduler: bool = False
+    """Whether a scheduler has signalled the job, and so is going to kill what is left of it."""
     draining: Draining | None = None
     last_saves: dict[str, LastSave] = field(default_factory=dict)
     """The last checkpoint of each role."""
@@ -196,6 +202,13 @@ class JobState:
     def list_actors_on_node(self, role: Role, node: int) -> list[Actor]:
         """Return those actors of a role that are on a node."""
         return self.index_role(role).actors_by_node.get(node, [])
+
+    def is_standing_by(self, number: int) -> bool:
+        """Return whether a node of the running job is a spare, or has joined and got no work."""
+        node = self.nodes[number]
+        if self.stage != "running" or node.role == WITNESS or not (node.spare or node.joined):
+            return False
+        return not any(self.list_actors_on_node(role, number) for role in self.roles.values())
 
     def iter_actors(self) -> Iterator[Actor]:
         """Yield the actors of all roles."""

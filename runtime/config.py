@@ -34,7 +34,10 @@ class CoordinatorConfig:
     heartbeat_interval_ms: int = 1000
     """How often a host sends a heartbeat."""
     heartbeat_timeout_ms: int = 30_000
-    """A host that is silent for so long is lost. It must be at least twice the interval."""
+    """A host that is silent for so long is lost. It must be at least twice the interval.
+
+    In a job with spares the default is 10000, unless you set the interval.
+    """
     address: str = "127.0.0.1:50051"
     """Where a standing coordinator listens."""
 

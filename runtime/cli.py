@@ -333,7 +333,14 @@ def _add_join_command(subparsers: _Subparsers) -> None:
 
 def _add_check_command(subparsers: _Subparsers) -> None:
     summary = "test a machine or a cluster: ssh, GPUs, all-reduce and more"
-    parser = subparsers.add_parser("check", help=summary, description=summary, allow_abbrev=False)
+    description = (
+        f"{summary}. Each GPU gets a worker, which needs about 320 MiB there besides what CUDA and "
+        "NCCL take. Without GPUs, the check uses the CPU and gloo. Each host is tested alone "
+        "first, and those that pass are tested together."
+    )
+    parser = subparsers.add_parser(
+        "check", help=summary, description=description, allow_abbrev=False
+    )
     parser.set_defaults(run=_run_check_command)
     check_flags.add_flags(parser)
 

@@ -1,4 +1,4 @@
-# Run one worker for each GPU, in two pods. README.md says what the cluster needs first.
+# Run one worker for each GPU, in two pods. docs/kubernetes.md says what the cluster needs.
 apiVersion: jobset.x-k8s.io/v1alpha2
 kind: JobSet
 metadata:

@@ -16,6 +16,22 @@ def remote(function_or_class: Any = None, /, **options: Any) -> Any:
     """Make an actor class of a class, or a task of a function.
 
     Write `@ray.remote`, or with options `@ray.remote(num_gpus=1)`.
+
+    These things differ from Ray:
+
+    - The tasks of all processes share the CPUs of the job, the host or the bundle, whatever actors
+      use. A task that asks for more CPUs than there are takes them all.
+    - A task runs in a worker of its caller, which ends after 30 idle seconds unless it owns a value
+      or an actor. The job remembers each worker, and a task with GPUs gets a new one unless it has
+      `max_calls`. So prefer an actor to many thousands of such tasks.
+    - GPUs are the only accelerators. `TPU` is a plain named resource, and sets no variable.
+    - A crash uses up a retry of only each caller's oldest open calls, as many as the actor runs at
+      once. A method cannot have its own `max_task_retries` or `retry_exceptions`.
+    - A detached actor ends with its job, and its class and arguments may have 64 MiB. It takes its
+      GPUs before the references among its arguments are ready.
+    - A generator, or a call with `num_returns`, is given up when its caller dies. A context
+      variable that a generator sets is not seen by later calls.
+    - In `env_vars`, a name as in `"/opt/bin:${PATH}"` gets its value on the maker's host.
     """
     if function_or_class is None:
         return partial(remote, **options)

@@ -150,7 +150,10 @@ def get_gpu_ids() -> list[int] | list[str]:
 
 
 def exit_actor() -> NoReturn:
-    """End this actor for good, from one of its methods. Raise `TypeError` outside of an actor."""
+    """End this actor for good, from one of its methods. Raise `TypeError` outside of an actor.
+
+    Other calls that run at that moment fail, where Ray lets them finish.
+    """
     if not session.is_initialized() or get_runtime_context().get_actor_id() is None:
         raise TypeError("exit_actor API is called on a non-actor worker: call it in an actor")
     if current_handler.get() is None:  # `SystemExit` would end only this thread.

@@ -170,6 +170,12 @@ def init(
 
     `address` defaults to RAY_ADDRESS. "auto" never starts a job, but raises `ConnectionError`.
     `num_cpus`, `num_gpus` and `resources` say what this host offers.
+    They hold for the job's later programs too. On a host without GPUs, `num_gpus` pretends some.
+
+    As in Ray, actors get only those changes of `os.environ` that come before this call. If `uv run`
+    has started the program in a job of several hosts, the same `uv run` starts its actors, unless
+    RAY_ENABLE_UV_RUN_RUNTIME_ENV=0. The actors of a program that joins from outside run in the
+    job's Python.
     """
     global _current
     if sys.is_finalizing():

@@ -39,6 +39,9 @@ def get(object_refs: Any, *, timeout: float | None = None, **unsupported: Any) -
 
     Raise the first failure without waiting for the other values. After `timeout` seconds raise
     `GetTimeoutError`; the calls go on.
+
+    Unlike in Ray, arrays are writable and need not be aligned, and an object that occurs twice in a
+    list or dict stays one object. A `RayTaskError` that a call returns is a value, and not raised.
     """
     for name in unsupported:
         refuse(f"ray.get({name}=...)", "leave it out")
@@ -142,6 +145,8 @@ def cancel(ray_waitable: Waitable, *, force: bool = False, recursive: bool = Tru
     A call that waits never runs, an async method is cancelled, and a task is interrupted. A plain
     method that has begun runs to its end. With `recursive`, the calls that it has made so far are
     cancelled too. With `force`, the process of a task is killed.
+
+    To cancel a stream, pass its generator and not the reference of an item.
     """
     if not isinstance(ray_waitable, Waitable):
         raise TypeError(f"ray.cancel() takes an ObjectRef, not {ray_waitable!r:.80}")

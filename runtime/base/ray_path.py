@@ -33,6 +33,7 @@ REAL_RAY_VARIABLE = "RAY_LOG_MONITOR_MAX_OPEN_FILES"
 """Real Ray passes this variable to `int` while it is imported, so a text in it stops the import.
 
 Nothing of ours runs in a program whose script has replaced PYTHONPATH. Only this can tell the user.
+To use real Ray in a job on purpose, a script replaces PYTHONPATH and unsets this variable.
 """
 
 _REAL_RAY_MESSAGE = (

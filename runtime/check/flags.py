@@ -42,7 +42,10 @@ def add_flags(parser: argparse.ArgumentParser) -> None:
         type=_parse_positive_seconds,
         default=_DEFAULT_STEP_TIMEOUT_S,
         metavar="SECONDS",
-        help=f"a step that takes longer has failed ({_DEFAULT_STEP_TIMEOUT_S:g})",
+        help=(
+            f"a step that takes longer has failed ({_DEFAULT_STEP_TIMEOUT_S:g}); "
+            "a process group has three times as long to form"
+        ),
     )
     group = parser.add_argument_group("as for launch")
     for name in _LAUNCH_FLAGS:

@@ -163,7 +163,10 @@ def destroy_collective_group(group_name: str = "default") -> None:
 
 
 def broadcast(tensor: Any, src_rank: int = 0, group_name: str = "default") -> None:
-    """Fill a tensor, or an array of CuPy or NumPy, with that of `src_rank`, and wait for that."""
+    """Fill a tensor, or an array of CuPy or NumPy, with that of `src_rank`, and wait for that.
+
+    Dtypes and shapes must be equal. The source sends one copy to each member, and waits for all.
+    """
     _get_group(group_name).broadcast(_view_as_tensor(tensor), src_rank)
 
 

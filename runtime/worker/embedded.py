@@ -85,6 +85,19 @@ def init(
     It blocks its thread, and the event loop if one runs there. A signal handler that raises, as for
     Ctrl-C, ends the wait. On any thread but the main one it leaves SIGTERM alone.
 
+    The role is `default`, or torchrun's `--role`. Once the script has read `worker.should_stop`,
+    SIGTERM only sets that, unless the script has its own handler. A rank that owns a queue stays
+    for up to 60 s after its script has ended, until the others have taken the items or have ended.
+
+    The ranks meet at torchrun's store, or else at one that rank 0 serves on MASTER_ADDR. Without
+    that variable they try the nodes of srun's step, or mpirun's own host, which Open MPI 5 does not
+    tell them. Without MASTER_PORT they try eight ports between 20,000 and 30,000.
+
+    The first rank of each host starts an agent, which only watches the ranks. If the first host's
+    agent is killed, calls by name, barriers and kv fail. A restart by torchrun empties kv.
+    RUNTIME_HANG_TIMEOUT sets the limit for hangs. With RUNTIME_ON_HANG=restart the agent kills a
+    hung rank, and your launcher decides what follows.
+
     `timeout` is how many seconds to wait for the other ranks. `transport="zmq"` turns off unix
     sockets and shared memory. `arena` is the bytes of shared memory on this host: by default a
     quarter of its memory, and none with 0. `port_range` is (low, high) for TCP, which only jobs of

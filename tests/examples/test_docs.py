@@ -15,7 +15,7 @@ PAGES = {
 }
 RUNNABLE = [name for name, text in PAGES.items() if re.search("```(python|bash)", text)]
 # What starts the Python of a page, where that is not `python`.
-STARTERS = {"torchrun.md": "torchrun --standalone --nproc-per-node 2"}
+STARTERS = {"from-torchrun.md": "torchrun --standalone --nproc-per-node 2"}
 NAMES_GPUS = r"(?i)gpu|cuda|accelerator|VirtualCluster"
 REFUSAL = r"not enough devices for role|ResourceInsufficientError: .*GPU"
 

@@ -58,7 +58,7 @@ def test_two_restarts_in_a_row_on_two_nodes_of_torchrun(hosts: Hosts, write: Wri
     deaths = script.with_name("deaths")
     deaths.mkdir()
     outputs = [script.with_name(name) for name in ("host1", "host2")]
-    # The second: see docs/torchrun.md
+    # The second: see docs/from-torchrun.md
     env = {"OMP_NUM_THREADS": "1", "TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
     started = []
     for output in outputs:

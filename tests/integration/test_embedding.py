@@ -324,7 +324,7 @@ def test_the_script_of_the_manual_runs_with_virtual_local_ranks(
     outside: Outside, write: Write
 ) -> None:
     """`tests/examples/test_docs.py` runs it without that option."""
-    page = (ROOT / "docs" / "torchrun.md").read_text()
+    page = (ROOT / "docs" / "from-torchrun.md").read_text()
     script = write("train.py", page.partition("```python\n")[2].partition("```")[0])
     outside.start(*TORCHRUN, "--standalone", "--nproc-per-node=2", "--virtual-local-rank", script)
     assert outside.wait() == [0], outside.output()

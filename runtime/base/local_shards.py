@@ -170,6 +170,34 @@ def find_local_shard(tensor: Any, label: str, verb: str, *, warns: bool = True) 
     )
 
 
+class ShardFinder:
+    """Finds the shards of many tensors, and locates those of one layout only once.
+
+    Most of a model's DTensors share a few layouts. Use a finder for one pass over a state, since it
+    does not notice when a layout changes.
+    """
+
+    def __init__(self) -> None:
+        self._found: dict[tuple[int, Any], tuple[Any, LocalShard]] = {}
+        """By the id of a DTensor's spec and its local shape: that spec, and the first shard."""
+
+    def find(self, tensor: Any, label: str, verb: str, *, warns: bool = True) -> LocalShard:
+        """Do `find_local_shard`."""
+        if not is_sharded(tensor):
+            return find_local_shard(tensor, label, verb, warns=warns)
+        # torch gives one spec to tensors of one layout. Its equality leaves out facts that we use.
+        key = (id(tensor._spec), tensor._local_tensor.shape)
+        if key in self._found:
+            _, shard = self._found[key]
+            return shard._replace(local=_get_dense_tensor(tensor._local_tensor, label, verb))
+
+        shard = find_local_shard(tensor, label, verb, warns=warns)
+        # Rows that were guessed may need a warning, and a rank outside of the mesh has no memory.
+        if shard.literal_tiles is None and shard.local.numel():
+            self._found[key] = (tensor._spec, shard)
+        return shard
+
+
 class ShardLocation(NamedTuple):
     """The tiles that a rank holds of a DTensor."""
 

@@ -25,6 +25,7 @@ from runtime.base.imports import get_imported
 from runtime.base.local_shards import (
     WRAPPED_MODULE_ATTRIBUTES,
     LocalShard,
+    ShardFinder,
     identify_memory,
     is_tensor,
     is_torch_instance,
@@ -34,7 +35,7 @@ from runtime.base.tensor_names import name_dtype
 from runtime.checkpoint import quantized_state
 from runtime.checkpoint.blobs import compute_stored_size
 from runtime.checkpoint.index import INDEX, LOCATED, Path, format_path
-from runtime.checkpoint.tensors import list_parts, shard_of
+from runtime.checkpoint.tensors import list_parts
 from runtime.errors import MisuseError
 
 LARGE_BYTES = 64 << 10
@@ -107,6 +108,7 @@ class Snapshot:
         self._optimizers: list[tuple[Any, dict[str, Any]]] = []
         """Each optimizer with its node."""
         self._is_in_optimizer = False
+        self._shard_finder = ShardFinder()
         self.first_partial_tensor: Path | None = None
         """The path of the first tensor of which this rank has only a part."""
 
@@ -261,7 +263,8 @@ class Snapshot:
                 inner_tensors, context = subclass_parts
                 node: dict[str, Any] = self._encode_value(inner_tensors, path)
                 return node | {"subclass": type(value).__name__, "context": context}
-            shard = shard_of(value, path, warns=not self._is_in_optimizer)
+            warns = not self._is_in_optimizer
+            shard = self._shard_finder.find(value, format_path(path), "save", warns=warns)
         return self._encode_leaf("tensor", name_dtype(shard.local.dtype), shard, path)
 
     def _encode_key(self, key: Any, path: Path) -> Any:

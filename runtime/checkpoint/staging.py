@@ -233,11 +233,11 @@ class Stager:
         """Copy a state, and have the agent keep it. If that fails, warn and stop holding steps."""
         saver = _identify_joint_saver(alone)
         with self._lock, ExitStack() as resources:
-            if not self._is_holding:
+            if self.last_step is None:
                 # The copy that a predecessor has left takes room until it is written.
                 wait_for_earlier_saves(self._path)
-                self._is_holding = True
-                _holding_stagers.add(self)
+            self._is_holding = True
+            _holding_stagers.add(self)
             order = self._make_save_order(snapshot, step, options, saver)
             order.is_held = True
             try:

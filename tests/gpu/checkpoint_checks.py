@@ -422,6 +422,20 @@ class AppState:
         )
 
 
+def hold_steps(folder, device):
+    """Hold four steps, of which the job's end is to write the last. Both copies are pinned."""
+    checkpoints = runtime.CheckpointManager(folder, name="held")
+    matrix = torch.zeros(WIDTH, WIDTH, device=device)
+    with watching_registrations() as calls:
+        for step in (1, 2, 3, 4):
+            matrix.fill_(step)
+            standin.reset()
+            checkpoints.save(matrix, step, durable=False)
+            assert_copied(to_pageable=0, to_pinned=TENSOR_BYTES)
+    matrix.zero_()
+    assert [call.what for call in calls] == ["pin", "pin"]
+
+
 def run_rank(folder):
     device = torch.device("cuda", int(os.environ["LOCAL_RANK"]))
     torch.cuda.set_device(device)
@@ -440,6 +454,7 @@ def run_rank(folder):
         with needing_one_tensor_more():
             checkpoints.restore(AppState(**trainer))
         assert describe(trainer) == at_the_save
+    hold_steps(folder, device)
     assert standin.counters()["used_devices"] == 1 << device.index
     print("resumed on", device)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime import CheckpointManager
 from tests.support.gpus import need_standin, standin_env
 from tests.support.programs import SHARE_TORCH
 
@@ -40,3 +41,4 @@ def test_ddp_and_fsdp2_resume_bit_for_bit_within_their_memory(launch, tmp_path):
     assert job.wait(500) == 0, job.describe()
     assert "resumed on cuda:0" in job.out
     assert "resumed on cuda:1" in job.out
+    assert (CheckpointManager(tmp_path / "checkpoints", name="held").restore() == 4).all()

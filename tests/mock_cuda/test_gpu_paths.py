@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from runtime import CheckpointManager
 from tests.support.mock_cuda import mock_cuda_env
 
 PROGRAMS = Path(__file__).parent / "programs"
@@ -50,6 +51,7 @@ def test_values_are_exact_in_calls_checkpoints_tensor_groups_and_twins(write, la
     assert job.wait(300) == 0, job.describe()
     assert job.out.count("passed") == 3
     assert job.err.count("by NCCL has ended (SIGKILL), so a new one is started") == 1
+    assert (CheckpointManager(job.cwd / "held").restore()["stamp"] == 3).all()
 
 
 def test_weights_go_by_gloo_with_one_warning_if_nccl_cannot_connect(write, launch, env):

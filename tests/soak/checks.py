@@ -176,6 +176,12 @@ def check_checkpoints(outcome, site):
         newest = max(earlier, default=0)
         if restored.step < newest:
             yield f"{restored.process} restored step {restored.step}, though {newest} was committed"
+    steps_by_incarnation = defaultdict(set)
+    for restored in history.find("restored"):
+        steps_by_incarnation[restored.incarnation].add(restored.step)
+    for incarnation, steps in steps_by_incarnation.items():
+        if len(steps) > 1:
+            yield f"the ranks of incarnation {incarnation} restored the steps {sorted(steps)}"
     if not commits:
         return
 

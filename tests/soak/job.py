@@ -1,6 +1,7 @@
 """The roles of the soak's job, which use all features at once and record what they see.
 
-    trainer   an elastic role: ordered data, barriers, checkpoints, broadcasts; takes from the queue
+    trainer   an elastic role: ordered data, barriers, written and held steps, broadcasts;
+              takes from the queue
     rollout   leases shards and fills the queue; beside that it counts in `kv` and takes a lock
     buffer    owns the queue
     grading   drives a worker group
@@ -99,6 +100,8 @@ class _Training:
                 self._broadcast()
             if self._state["step"] % 10 == 0:
                 self._save()
+            else:
+                self._checkpoints.save(self._state, self._state["step"], durable=False)
             time.sleep(0.25)
 
         if self._me.rank == 0:

@@ -25,6 +25,11 @@ CASES = {
         [{"kind": "committed", "step": 20}, {"kind": "start"}, {"kind": "restored", "step": 10}],
         ["p restored step 10, though 20 was committed"],
     ),
+    "ranks restore different steps": (
+        checks.check_checkpoints,
+        [{"kind": "start"}, {"kind": "restored", "step": 10}, {"kind": "restored", "step": 13}],
+        ["the ranks of incarnation 0 restored the steps [10, 13]"],
+    ),
     "a read is stale": (
         checks.check_kv,
         [{"kind": "wrote counter", "count": 2}, READ],
@@ -80,7 +85,7 @@ CASES = {
 def test_a_check_names_what_is_wrong(name, tmp_path):
     check, records, expected = CASES[name]
     lines = [
-        json.dumps({"time": second, "process": "p", **record}) + "\n"
+        json.dumps({"time": second, "process": "p", "incarnation": 0, **record}) + "\n"
         for second, record in enumerate(records, start=1)
     ]
     (tmp_path / "records").mkdir()

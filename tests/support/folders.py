@@ -12,6 +12,7 @@ TIMEOUTS = {
     "as_ray": 240,
     "integration": 240,
     "hosts": 240,
+    "held": 240,
     "examples": 480,
     "gpu": 480,
     "libraries": 480,

@@ -92,6 +92,14 @@ with runtime.TensorGroup("ring", [common.ME.role]) as group:
         save_and_restore(checkpoints, version)
         pass_on_in_tensor_group(group, version)
 
+# The job's end writes the last of these. The second copy is outgrown, and so is pinned anew.
+held = runtime.CheckpointManager("held")
+for version, padding in enumerate([1, 1, 1, 1 << 20]):
+    set_weights(version)
+    stamp = torch.full((padding,), version, device="cuda")
+    held.save({"weights": weights, "stamp": stamp}, version, durable=False)
+    stamp.fill_(99)
+
 receiver = None
 if common.ME.rank == 0:
     sender = runtime.WeightSender("policy", weights, ranks=[0])

@@ -34,10 +34,11 @@ from runtime.storage.store import StoreAddress
 from tests.unit.checkpoint.faults import Died, DyingFiles, FailingFiles, RecordingFiles
 
 
-def save(path, *states, step=1, files=None, keep=None, store=None):
+def save(path, *states, step=1, files=None, keep=None, store=None, is_held=False, mark=None):
     """Save one state for each rank, and return the error, or "" for none.
 
-    `path` and `files` may be lists, by rank. A `store` takes their place.
+    `path` and `files` may be lists, by rank. A `store` takes their place. A held step has its
+    mark in its memory, unless `mark` is another.
     """
     commits = state_machine.Commits()
     changed = threading.Condition()
@@ -53,7 +54,7 @@ def save(path, *states, step=1, files=None, keep=None, store=None):
         begin = BeginSave(secrets.token_hex(6), "", "", step, world=len(states), rank=rank)
         begin.token = ask(begin)
         snapshot = Snapshot(states[rank])
-        memory = memoryview(bytearray(random.randbytes(snapshot.size)))
+        memory = memoryview(bytearray(random.randbytes(snapshot.size) + b"mark"))
         snapshot.copy_into(memory)
         order = SaveOrder(
             begin=begin,
@@ -67,6 +68,8 @@ def save(path, *states, step=1, files=None, keep=None, store=None):
             has_agent=True,
             trainer_name="",
             trainer_pid=0,
+            is_held=is_held,
+            mark=(mark or "mark") if is_held else "",
         )
         own = (given[rank] if isinstance(given, list) else given for given in (path, files))
         writer = PartWriter(order, memory, ask, store or FolderStore(*own))

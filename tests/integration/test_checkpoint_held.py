@@ -1,0 +1,135 @@
+"""Held steps in real jobs, however their ranks end. `tests/held` kills them at random."""
+
+import fcntl
+import os
+import signal
+from textwrap import dedent
+
+import pytest
+
+from runtime import CheckpointManager
+
+HEAD = """
+import os, signal, time, pytest, runtime
+from contextlib import suppress
+me = runtime.current_worker().actor_info
+manager = runtime.CheckpointManager("c", keep_last_n=1)
+state = {"step": 0}
+
+def train(steps, **options):
+    with suppress(FileNotFoundError):
+        manager.restore(state)
+    print("goes on from", state["step"], flush=True)
+    for _ in range(steps):
+        runtime.barrier("step")
+        state["step"] += 1
+        manager.save(state, state["step"], **options)
+    runtime.barrier("step")
+"""
+
+
+def test_no_step_is_redone_after_a_kill_a_stuck_rank_an_error_and_a_return(write, launch, tmp_path):
+    program = """
+    train(3)
+    runtime.current_worker().report(step=state["step"])
+    if me.rank == 1 and state["step"] == 3:
+        os.kill(os.getpid(), signal.SIGKILL)
+    if me.rank == 1 and state["step"] == 6:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        time.sleep(600)
+    if me.rank == 0 and state["step"] in (6, 9):
+        raise ValueError("a bug")
+    runtime.barrier("end")
+    """
+    write("t.py", HEAD + dedent(program))
+    options = ["-n", "2", "--max-restarts=2", "t.py"]
+    env = {"RUNTIME_CHECKPOINT_INTERVAL_STEPS": "7"}
+    manager = CheckpointManager(tmp_path / "c")
+
+    failed = launch(*options, env=env)
+    assert failed.wait(120) == 1, failed.describe()
+    assert [failed.out.count(f"from {step}\n") for step in (0, 3, 6)] == [2, 2, 2]
+    assert "checkpoint default wrote step 9 from memory" in failed.err
+    assert manager.list_checkpoints_sync() == [7, 9]
+    failed.assert_nothing_left()
+
+    finished = launch(*options, env=env)
+    assert finished.wait(120) == 0, finished.describe()
+    assert "default wrote step 12 from memory" in finished.err
+    assert manager.list_checkpoints_sync() == [7, 12]
+
+
+def test_disagreement_is_an_error_and_the_box_reports_a_write_that_fails(write, launch):
+    program = """
+    handle = manager.save(state, 1, durable=me.rank == 0)
+    if me.rank == 0:
+        with pytest.raises(runtime.CheckpointError, match="the same `durable`"):
+            handle.committed.result()
+        os.rename("c", "moved")
+        open("c", "w").close()
+    runtime.barrier("refused")
+    manager.save(state, 2, durable=False)
+    runtime.barrier("held")
+    raise SystemExit(3)
+    """
+    write("t.py", HEAD + dedent(program))
+    job = launch("-n", "2", "t.py")
+    assert job.wait(120) == 3, job.describe()
+    assert "checkpoint default loses its held steps" in job.err
+    assert "step 2 could not be written" in job.err
+
+
+def test_a_rank_that_restarts_by_itself_gets_only_what_it_has_held_alone(write, launch, tmp_path):
+    program = """
+    own = runtime.CheckpointManager(f"own{me.rank}")
+    if me.restart_count:
+        assert own.restore() == "alone"
+        assert manager.list_checkpoints_sync() == []
+    else:
+        own.save("alone", 5, alone=True, durable=False)
+        manager.save("first life", 5, durable=False)
+    if me.rank == 1 and not me.restart_count:
+        os.kill(os.getpid(), signal.SIGKILL)
+    runtime.barrier("restarted")
+    manager.save(me.restart_count, 6, durable=False)
+    """
+    write("t.py", HEAD + dedent(program))
+    write("job.toml", '[roles.t]\nentry = "t.py"\ntotal = 2\nrestart = { policy = "one", max = 1 }')
+    job = launch("--job", "job.toml")
+    assert job.wait(120) == 0, job.describe()
+    assert "rank 0 has not ended" in job.err
+    assert [CheckpointManager(tmp_path / "c", rank=rank).restore() for rank in (0, 1)] == [0, 1]
+
+
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM], ids=["Ctrl-C", "scheduler"])
+def test_the_write_outlasts_the_drain_timeout_unless_a_scheduler_stops(write, launch, stop):
+    program = """
+    train(2, durable=False)
+    print("held", flush=True)
+    time.sleep(600)
+    """
+    script = write("t.py", HEAD + dedent(program))
+    # The writer waits for this lock.
+    folder = script.with_name("c")
+    folder.mkdir()
+    lock = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        job = launch("--drain-timeout=0.1", "t.py")
+        job.wait_for_text("held")
+        job.signal(stop)
+        job.wait_for_text("while that makes progress" if stop == signal.SIGINT else "exit code")
+    finally:
+        os.close(lock)
+    assert job.wait(120) == 128 + stop, job.describe()
+    if stop == signal.SIGINT:
+        assert "wrote step 2 from memory" in job.err, job.describe()
+    else:
+        assert "the job has ended before step 2 was written" in job.err, job.describe()
+
+
+def test_under_torchrun_held_steps_are_skipped_with_one_warning(write, shell, tmp_path):
+    write("t.py", "import runtime\nruntime.init()\n" + HEAD + "train(3, durable=False)")
+    output = shell("torchrun --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py")
+    assert output.count("saves with durable=False are skipped") == 1
+    assert not list(tmp_path.glob("c/*"))

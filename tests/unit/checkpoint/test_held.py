@@ -1,0 +1,242 @@
+"""Held steps between a manager and a real `Saves` service, and in a store. No writer is started."""
+
+import asyncio
+import os
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from runtime import CheckpointManager, MisuseError
+from runtime.agent.saves import Saves
+from runtime.base.logs import warn_once
+from runtime.checkpoint import manager, manifests, memory, staging, writer
+from runtime.checkpoint.identity import SaverIdentity
+from runtime.checkpoint.snapshot import Snapshot
+from runtime.control.commits.messages import (
+    BeginSave,
+    OfferHeldSteps,
+    ReportProgress,
+    ReportSaveFailed,
+    WatchIncompleteSaves,
+)
+from runtime.control.commits.state_machine import Commits
+from runtime.control.state_machine import CallId, Later
+from runtime.processes.jobdir import locate_saves_socket
+from runtime.storage.folder import FolderStore
+from tests.unit.checkpoint.test_writer import save as write
+
+pytestmark = pytest.mark.may_block
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+async def agent(tmp_path_factory, monkeypatch):
+    """Provide an agent and its master, of which this process is rank 0 of two."""
+    commits = Commits()
+    requests = []
+
+    async def ask(request, timeout=None, *, quiet=False):
+        requests.append(request)
+        while isinstance(answer := commits.handle(request, CallId("a", 0), 0)[0], Later):  # noqa: ASYNC110
+            await asyncio.sleep(0.01)
+        return answer.value
+
+    async def end_rank():
+        """Return the generations and steps that the agent offers for this process."""
+        await saves.offer_held_steps("t-0.0")
+        offers = [request for request in requests if isinstance(request, OfferHeldSteps)]
+        return [held.place for offer in offers for held in offer.steps]
+
+    folder = str(tmp_path_factory.mktemp("j"))
+    socket = locate_saves_socket(folder)
+    saver = SaverIdentity(0, 2, "t-0", "t", socket, peer="t-0.0", can_hold=True)
+    monkeypatch.setattr(manager, "identify_saver", lambda: saver)
+    monkeypatch.setattr(staging, "identify_saver", lambda: saver)
+    monkeypatch.setattr(staging, "_holding_stagers", set())
+    async with Saves(folder, ask, print) as saves:
+        yield SimpleNamespace(ask=ask, requests=requests, end_rank=end_rank)
+
+
+async def hold(path, step, size=8):
+    """Hold a step through a new manager."""
+    state = {"bytes": np.full(size, step, np.uint8)}
+    return await asyncio.to_thread(CheckpointManager(path).save, state, step, durable=False)
+
+
+def measure_copies():
+    """Return the bytes in all files of checkpoint memory that this process has open."""
+    sizes = {}
+    for entry in os.scandir("/proc/self/fd"):
+        if "memfd:checkpoint" in os.readlink(entry):
+            sizes[entry.stat().st_ino] = entry.stat().st_blocks * 512
+    return sum(sizes.values())
+
+
+async def test_two_copies_take_turns_while_the_state_grows(agent, tmp_path, monkeypatch):
+    before = measure_copies()
+    peaks = []
+    fill = memory.StagingMemory.fill
+
+    def fill_and_measure(self, snapshot, mark):
+        fill(self, snapshot, mark)
+        taken = measure_copies() - before - 2 * staging._SPARE_BYTES
+        peaks.append(taken / snapshot.size)
+
+    monkeypatch.setattr(memory.StagingMemory, "fill", fill_and_measure)
+    for step, size in enumerate([4, 4, 4, 6, 6, 6]):
+        await hold(tmp_path, step, size * MIB)
+    assert 1.9 < max(peaks) < 2.1
+    assert len(agent.requests) == 2, "the master hears of the first step only"
+    assert await agent.end_rank() == [(0, 4), (0, 5)]
+    assert not list(tmp_path.iterdir())
+
+
+async def test_a_torn_copy_is_not_offered(agent, tmp_path, monkeypatch):
+    await hold(tmp_path, 1)
+    await hold(tmp_path, 2)
+    with monkeypatch.context() as patch, pytest.raises(ZeroDivisionError):  # noqa: PT012
+        patch.setattr(Snapshot, "copy_into", lambda *_, **__: 1 / 0)
+        await hold(tmp_path, 3)
+    assert await agent.end_rank() == [(0, 2)]
+
+
+async def test_two_saves_of_one_step_are_told_apart(agent, tmp_path):
+    await hold(tmp_path, 5)
+    await hold(tmp_path, 5)
+    assert await agent.end_rank() == [(0, 5), (1, 5)]
+
+
+async def test_an_order_that_is_read_after_its_process_has_ended_is_not_kept(agent, tmp_path):
+    await agent.end_rank()
+    await hold(tmp_path, 1)
+    assert await agent.end_rank() == []
+
+
+async def test_without_room_one_warning_is_given(agent, tmp_path, monkeypatch, caplog):
+    def refuse(*_):
+        raise OSError("it does not fit")
+
+    await hold(tmp_path, 1)
+    monkeypatch.setattr(memory, "reserve", refuse)
+    for step in (2, 3, 4):
+        await hold(tmp_path, step)
+    (warning,) = caplog.messages
+    assert "are skipped from now on" in warning
+    assert warning.endswith("it does not fit")
+    assert await agent.end_rank() == [], "step 1 must not be written after step 4"
+
+
+@pytest.mark.parametrize("held_first", [[7], [7, 8], [7, 8, 9]])
+async def test_a_save_fails_whose_step_another_rank_only_holds(agent, tmp_path, held_first):
+    for step in held_first:
+        await hold(tmp_path, step)
+    token = await agent.ask(BeginSave("written", str(tmp_path), "t", 8, world=2, rank=1))
+    while WatchIncompleteSaves([token]) not in agent.requests:  # noqa: ASYNC110
+        await asyncio.sleep(0.01)
+
+    await hold(tmp_path, 10)
+    (failure,) = [one for one in agent.requests if isinstance(one, ReportSaveFailed)]
+    assert failure.token == token
+    assert "all ranks must pass the same `durable`" in failure.error
+
+
+async def test_the_handle_of_a_held_step_cannot_be_waited_for(agent, tmp_path):
+    handle = await hold(tmp_path, 1)
+    await handle.staged
+    for stage in (handle.durable, handle.committed):
+        for wait in (stage.result, stage.done):
+            with pytest.raises(MisuseError, match="only held"):
+                wait()
+        with pytest.raises(MisuseError, match="only held"):
+            await stage
+
+
+def test_without_a_job_held_steps_are_skipped_with_one_warning(tmp_path, caplog):
+    warn_once.cache_clear()
+    checkpoints = CheckpointManager(tmp_path)
+    for step in (1, 2):
+        checkpoints.save({}, step, durable=False)
+    (warning,) = caplog.messages
+    assert "durable=False are skipped" in warning
+    assert checkpoints.list_checkpoints_sync() == []
+
+
+@pytest.mark.parametrize(
+    ("interval", "can_hold", "steps", "written"),
+    [
+        ("", True, [1, 2, 1000], [1, 2, 1000]),
+        ("1000", True, [1, 2, 1000], [1000]),
+        ("10", True, [9, 10, 11, 20], [10, 20]),
+        ("10", True, [4, 9, 14, 19, 24], [14, 24]),
+        ("10", False, [9, 10, 11], [9, 10, 11]),
+    ],
+)
+def test_the_setting_chooses_the_durable_steps(
+    tmp_path, monkeypatch, interval, can_hold, steps, written
+):
+    found = []
+
+    def note_hold(stager, _, step, *__):
+        stager.note_step(step)
+
+    def note_save(stager, _, step, *__):
+        stager.note_step(step)
+        found.append(step)
+
+    monkeypatch.setenv("RUNTIME_CHECKPOINT_INTERVAL_STEPS", interval)
+    monkeypatch.setattr(manager, "identify_saver", lambda: SaverIdentity(0, 1, can_hold=can_hold))
+    monkeypatch.setattr(staging.Stager, "hold", note_hold)
+    monkeypatch.setattr(staging.Stager, "save", note_save)
+    checkpoints = CheckpointManager(tmp_path)
+    for step in steps:
+        checkpoints.save({}, step)
+    checkpoints.save({}, 1001, durable=True)
+    assert found == [*written, 1001]
+
+
+# In the store
+
+
+def test_held_steps_push_out_only_each_other(tmp_path):
+    def save(step, *, is_held=False):
+        assert not write(tmp_path, {"step": step}, step=step, keep=2, is_held=is_held)
+        return manifests.list_steps(FolderStore(tmp_path))
+
+    save(10)
+    save(20)
+    assert save(23, is_held=True) == [10, 20, 23]
+    assert save(27, is_held=True) == [10, 20, 27]
+    assert save(27, is_held=True) == [10, 20, 27]
+    # The user has gone back to step 20.
+    assert save(21, is_held=True) == [10, 20, 21]
+    assert save(30) == [20, 30]
+    assert save(31, is_held=True) == [20, 30, 31]
+    assert save(31) == [30, 31]
+    assert len(list(tmp_path.glob("*.parts"))) == 2
+
+
+def test_a_held_step_does_not_replace_a_written_one(tmp_path):
+    write(tmp_path, "written", step=5)
+    assert "exists already" in write(tmp_path, "held", step=5, is_held=True)
+    assert CheckpointManager(tmp_path).restore() == "written"
+    assert len(list(tmp_path.glob("*.parts"))) == 1
+
+
+def test_the_writer_of_a_held_step_reports_its_progress(tmp_path, monkeypatch):
+    reports = []
+    monkeypatch.setattr(writer, "_PROGRESS_BYTES", 1000)
+    monkeypatch.setattr(writer, "_PROGRESS_INTERVAL_S", -1)
+    monkeypatch.setattr(
+        writer, "ReportProgress", lambda *sender: reports.append(sender) or ReportProgress(*sender)
+    )
+    state = np.arange(1000)
+    assert not write(tmp_path, state, is_held=True)
+    assert len(reports) > 8
+    assert np.array_equal(CheckpointManager(tmp_path).restore(), state)
+
+
+def test_memory_that_has_lost_its_mark_is_not_committed(tmp_path):
+    assert "overwritten" in write(tmp_path, "held", is_held=True, mark="another mark")
+    assert not list(tmp_path.glob("checkpoint*"))

@@ -1,0 +1,211 @@
+"""The master's choice among held steps. Each request goes to a master that is new."""
+
+import pytest
+
+from runtime.control.commits.events import HeldStepChosen, HeldStepsLost, RankExited
+from runtime.control.commits.messages import (
+    BeginSave,
+    GetHeldChoice,
+    GetHeldProgress,
+    HeldStep,
+    OfferHeldSteps,
+    ReportCommitted,
+    ReportHolding,
+    ReportProgress,
+    ReportSaveFailed,
+    WaitForSaves,
+    WatchIncompleteSaves,
+)
+from runtime.control.commits.state_machine import Commits
+from runtime.control.events import JobEnded, MemberChanged
+from runtime.control.state_machine import CallId, Emit, Later
+
+
+class HeldRig:
+    def __init__(self, world=2):
+        self._machine = Commits()
+        self._world = world
+        self._count = 0
+        self.events = []
+
+    def apply(self, method, *arguments):
+        state = self._machine.dump()
+        self._machine = Commits()
+        self._machine.load(state)
+        effects = getattr(self._machine, method)(*arguments, 0.0)
+        self.events += [effect.event for effect in effects if isinstance(effect, Emit)]
+        return effects
+
+    def ask(self, request, rank=0):
+        answer, *_ = self.apply("handle", request, CallId(f"agent-{rank}", 0))
+        return answer if isinstance(answer, Later) else answer.value
+
+    def offer(self, rank, *steps):
+        self._count += 1
+        held = [step if isinstance(step, HeldStep) else HeldStep(0, step) for step in steps]
+        offer = OfferHeldSteps(str(self._count), "p", "t", self._world, rank, f"t-{rank}.0", held)
+        return self.ask(offer, rank)
+
+    def exit(self, rank):
+        self.apply("handle_event", RankExited("t", rank, "SIGKILL", is_clean=False))
+
+    def announce(self, rank, state="starting"):
+        self.apply("handle_event", MemberChanged(f"t-{rank}", "t", state, "", gone=False))
+
+    def begin(self, rank, step):
+        return self.ask(BeginSave(f"save by {rank}", "p", "t", step, self._world, rank), rank)
+
+    def get_choice(self, token):
+        return self.ask(GetHeldChoice(token))
+
+    def must_restore_wait(self):
+        return isinstance(self.ask(WaitForSaves("p", "t")), Later)
+
+    def list_losses(self):
+        return [event.reason for event in self.events if isinstance(event, HeldStepsLost)]
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ([7, 8], [7, 8], (0, 8)),
+        ([8, 9], [7, 8], (0, 8)),
+        ([8], [7, 8], (0, 8)),
+        # The ranks have gone back to step 3, or one has saved step 8 a second time.
+        ([8, HeldStep(1, 3)], [8, HeldStep(1, 3)], (1, 3)),
+        ([8, HeldStep(1, 8)], [7, 8], (0, 8)),
+    ],
+)
+def test_the_last_save_that_all_ranks_hold_is_chosen(first, second, expected):
+    rig = HeldRig()
+    token = rig.offer(0, *first)
+    assert isinstance(rig.get_choice(token), Later)
+    assert rig.offer(1, *second) == token
+    assert rig.get_choice(token).place == expected
+    assert rig.events == [HeldStepChosen("t", expected[1])]
+    assert rig.must_restore_wait()
+
+
+@pytest.mark.parametrize("second", [[], [9, 10], [HeldStep(1, 8)]])
+def test_without_a_common_step_nothing_is_written_and_the_user_is_told(second):
+    rig = HeldRig()
+    token = rig.offer(0, 7, 8)
+    rig.offer(1, *second)
+    assert rig.get_choice(token) is None
+    assert rig.list_losses() == ["there is none that all ranks hold"]
+    assert not rig.must_restore_wait()
+
+
+def test_a_rank_may_leave_the_job_before_its_agent_offers():
+    rig = HeldRig()
+    rig.exit(1)
+    token = rig.offer(0, 8)
+    rig.exit(0)
+    rig.announce(1, "restarting")
+    rig.offer(1, 8)
+    assert rig.get_choice(token).step == 8
+
+
+def test_a_rank_that_has_never_joined_is_not_taken_for_a_successor():
+    rig = HeldRig()
+    token = rig.offer(0, 8)
+    rig.exit(0)
+    rig.announce(1)
+    rig.offer(1, 8)
+    assert rig.get_choice(token).step == 8
+
+
+@pytest.mark.parametrize("state", ["starting", "removed"])
+def test_an_offer_does_not_outlast_its_incarnation(state):
+    rig = HeldRig()
+    old_token = rig.offer(0, 8)
+    rig.exit(0)
+    rig.announce(0, state)
+    assert rig.get_choice(old_token) is None
+    assert rig.list_losses() == ["rank 1 has not ended, or held none"]
+    assert isinstance(rig.get_choice(rig.offer(1, 8)), Later)
+
+
+def test_a_step_that_is_saved_alone_needs_no_other_rank_and_survives_the_restart():
+    rig = HeldRig(world=1)
+    token = rig.offer(0, 8)
+    rig.exit(0)
+    rig.announce(0)
+    assert rig.get_choice(token).step == 8
+    assert rig.must_restore_wait()
+
+
+@pytest.mark.parametrize("error", ["", "the disk is full"])
+def test_a_written_save_of_the_step_ends_first_and_is_repeated_if_it_fails(error):
+    rig = HeldRig()
+    written = rig.begin(0, 8)
+    rig.begin(1, 8)
+    token = rig.offer(0, 7, HeldStep(0, 8, written))
+    rig.offer(1, 7, HeldStep(0, 8, "save by 1"))
+    assert isinstance(rig.get_choice(token), Later)
+
+    if error:
+        rig.ask(ReportSaveFailed(written, 0, error))
+        assert rig.get_choice(token).step == 8
+        rig.ask(ReportSaveFailed(token, 0, error))
+        assert rig.list_losses() == [f"step 8 could not be written: {error}"]
+    else:
+        rig.ask(ReportCommitted(written, 0, "p", "t-0"))
+        assert rig.get_choice(token) is None
+        assert not rig.list_losses()
+    assert not rig.must_restore_wait()
+
+
+@pytest.mark.parametrize("offers", [0, 1, 2])
+def test_the_loss_of_a_host_is_reported_once(offers):
+    rig = HeldRig()
+    for rank in (0, 1):
+        rig.ask(ReportHolding("t", f"t-{rank}.0", is_holding=True), rank)
+    tokens = [rig.offer(rank, 8) for rank in range(offers)]
+    rig.apply("handle_loss", "agent-1", "no power")
+    for tell in (rig.exit, rig.announce):
+        tell(0)
+        tell(1)
+    rig.apply("handle_event", JobEnded())
+    (reason,) = rig.list_losses()
+    assert "no power" in reason
+    assert not any(map(rig.get_choice, tokens))
+    assert not rig.must_restore_wait()
+
+
+def test_a_restore_does_not_wait_for_a_host_that_is_lost_after_the_last_offer():
+    rig = HeldRig()
+    written = rig.begin(0, 5)
+    rig.begin(1, 5)
+    token = rig.offer(0, 8)
+    rig.offer(1, 8)
+    rig.apply("handle_loss", "agent-1", "no power")
+    rig.ask(ReportCommitted(written, 0, "p", "t-0"))
+    assert rig.get_choice(token) is None
+    assert len(rig.list_losses()) == 1
+    assert not rig.must_restore_wait()
+
+
+def test_only_the_first_rank_that_stops_holding_warns():
+    rig = HeldRig()
+    reports = [ReportHolding("t", f"t-{rank}.0", is_holding=False) for rank in (0, 1)]
+    assert list(map(rig.ask, reports)) == [True, False]
+
+
+def test_progress_is_counted_while_a_held_step_is_written():
+    rig = HeldRig(world=1)
+    assert rig.ask(GetHeldProgress()) is None
+    token = rig.offer(0, 8)
+    before = rig.ask(GetHeldProgress())
+    rig.ask(ReportProgress(token, 0))
+    assert rig.ask(GetHeldProgress()) > before
+    rig.ask(ReportCommitted(token, 0, "p", "t-0"))
+    assert rig.ask(GetHeldProgress()) is None
+
+
+def test_agents_learn_once_of_a_save_that_lacks_a_rank():
+    rig = HeldRig()
+    assert isinstance(rig.ask(WatchIncompleteSaves([])), Later)
+    token = rig.begin(1, 8)
+    assert rig.ask(WatchIncompleteSaves([])) == [BeginSave(token, "p", "t", 8, 2, 1)]
+    assert isinstance(rig.ask(WatchIncompleteSaves([token])), Later)

@@ -10,7 +10,8 @@ Begin with `manager.py`, which has the public class. `docs/checkpoint-format.md`
     bytes              series writes and reads them, through compress
     saving a state     snapshot lays it out, and lone_shards checks what one rank saves alone.
                        staging copies it into shared memory, which memory.py keeps. The writer
-                       process stores it as blobs, and manifests commits the step
+                       process stores it as blobs, and manifests commits the step. A held step
+                       goes to a writer only when the ranks have ended (`agent/saves.py`)
     saves in progress  background_saves (of this process), earlier_saves (of dead trainers),
                        identity (which rank this process is)
     a saved step       index reads its nodes, summaries says which ranks hold which chunks,

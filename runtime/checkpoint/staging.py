@@ -107,7 +107,8 @@ class _HeldStage(Stage):
     def done(self) -> bool:
         raise MisuseError(
             f"step {self._step} is only held in memory, and is not written while the ranks run: "
-            "save it with durable=True to wait for it"
+            "save it with durable=True to wait for it. Without that argument, the setting "
+            "[checkpoint] interval_steps chooses, if it is set"
         )
 
     def result(self, timeout: float | None = None) -> None:

@@ -42,5 +42,7 @@ def test_every_key_of_a_job_file_is_on_its_page():
 def test_the_settings_page_has_all_defaults_and_variables():
     page, defaults = (DOCS / "settings.md").read_text(), dataclasses.asdict(Config())
     del defaults["log"], defaults["source"]
+    # To set this one, even to its default, changes what `save` does.
+    del defaults["checkpoint"]["interval_steps"], defaults["checkpoint"]["is_interval_set"]
     assert tomllib.loads(re.search(r"(?s)```toml(.*?)```", page)[1]) == defaults
     assert [name for name in IDENTITY_ENV if f"`{name}`" not in page] == []

@@ -43,7 +43,7 @@ class Holder:
     newest: BeginSave
     """Its last save, whether that was held or written."""
     last_written: tuple[int, int] = (-1, -1)
-    """The generation and the step of its last save that was to be written."""
+    """The generation and the step up to which no save of other ranks waits for this one."""
     copies: list[HeldCopy] = field(default_factory=list)
 
     def drop_overwritten_copies(self) -> None:
@@ -91,8 +91,7 @@ class HeldCopies:
         copy = HeldCopy(order, memory_fd)
         holder = self._holders.setdefault(peer, {}).setdefault(begin.path, Holder(begin))
         holder.newest = begin
-        if not order.is_held:
-            holder.last_written = (begin.generation, begin.step)
+        holder.last_written = max(holder.last_written, order.last_written)
         holder.drop_overwritten_copies()
         holder.copies.append(copy)
         return holder

@@ -52,6 +52,8 @@ class SaveOrder(Message, tag="save"):
     """True if the step is to be written only when all ranks have ended, and hold no newer one."""
     mark: str = ""
     """The last bytes of the memory while it has this state. If set, the agent keeps the memory."""
+    last_written: tuple[int, int] = (-1, -1)
+    """The generation and the step of the trainer's last durable save, which may be this one."""
 
 
 class StopHolding(Message, tag="stop holding"):

@@ -174,6 +174,7 @@ class Stager:
         self.has_stopped_holding = False
         self._is_holding = False
         self._generation = 0
+        self._last_written = (-1, -1)
         self._memories: list[StagingMemory] = []
         """The copies of the state, oldest first."""
         self._memory_being_written: StagingMemory | None = None
@@ -239,8 +240,7 @@ class Stager:
                 wait_for_earlier_saves(self._path)
             self._is_holding = True
             _holding_stagers.add(self)
-            order = self._make_save_order(snapshot, step, options, saver)
-            order.is_held = True
+            order = self._make_save_order(snapshot, step, options, saver, is_held=True)
             try:
                 memory = self._copy_into_oldest_memory(snapshot, order.mark)
                 _hand_over_to_writer(order, saver, memory, resources)
@@ -276,10 +276,18 @@ class Stager:
             wait_for_any([save.ended], None)
 
     def _make_save_order(
-        self, snapshot: Snapshot, step: int, options: SaveOptions, saver: SaverIdentity
+        self,
+        snapshot: Snapshot,
+        step: int,
+        options: SaveOptions,
+        saver: SaverIdentity,
+        *,
+        is_held: bool = False,
     ) -> SaveOrder:
         """Describe the next save for its writer."""
         self.note_step(step)
+        if not is_held:
+            self._last_written = (self._generation, step)
         has_agent = bool(saver.agent_socket)
         begin = BeginSave(
             token=secrets.token_hex(6),
@@ -303,6 +311,8 @@ class Stager:
             trainer_name=saver.name,
             trainer_pid=os.getpid(),
             trainer_peer=saver.peer,
+            is_held=is_held,
+            last_written=self._last_written,
             mark=secrets.token_hex(_MARK_BYTES // 2) if self._is_holding else "",
         )
 

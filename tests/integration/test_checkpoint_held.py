@@ -59,6 +59,22 @@ def test_no_step_is_redone_after_a_kill_a_stuck_rank_an_error_and_a_return(write
     assert manager.list_checkpoints_sync() == [7, 12]
 
 
+def test_ranks_that_agree_may_hold_steps_while_another_has_not_begun_their_save(write, launch):
+    program = """
+    if me.rank == 1:
+        runtime.barrier("ahead")
+    handle = manager.save(state, 1)
+    for step in range(2, 200):
+        manager.save(state, step, durable=False)
+    if me.rank == 0:
+        runtime.barrier("ahead")
+    handle.committed.result()
+    """
+    write("t.py", HEAD + dedent(program))
+    job = launch("-n", "2", "t.py")
+    assert job.wait(120) == 0, job.describe()
+
+
 def test_disagreement_is_an_error_and_the_box_reports_a_write_that_fails(write, launch):
     program = """
     handle = manager.save(state, 1, durable=me.rank == 0)

@@ -178,7 +178,9 @@ def check_checkpoints(outcome, site):
             yield f"{restored.process} restored step {restored.step}, though {newest} was committed"
     steps_by_incarnation = defaultdict(set)
     for restored in history.find("restored"):
-        steps_by_incarnation[restored.incarnation].add(restored.step)
+        # A rank that was declared lost may wake long after the others have gone on.
+        if not _is_on_struck_host(outcome, restored):
+            steps_by_incarnation[restored.incarnation].add(restored.step)
     for incarnation, steps in steps_by_incarnation.items():
         if len(steps) > 1:
             yield f"the ranks of incarnation {incarnation} restored the steps {sorted(steps)}"

@@ -96,9 +96,9 @@ with runtime.TensorGroup("ring", [common.ME.role]) as group:
 held = runtime.CheckpointManager("held")
 for version, padding in enumerate([1, 1, 1, 1 << 20]):
     set_weights(version)
-    stamp = torch.full((padding,), version, device="cuda")
+    stamp = torch.full((padding,), version).cuda()
     held.save({"weights": weights, "stamp": stamp}, version, durable=False)
-    stamp.fill_(99)
+    stamp.copy_(torch.full((padding,), 99))
 
 receiver = None
 if common.ME.rank == 0:

@@ -37,7 +37,7 @@ class HeldCopy:
 
 
 @dataclass
-class Holder:
+class StepHolder:
     """What one process holds for one path."""
 
     newest: BeginSave
@@ -70,7 +70,7 @@ class HeldCopies:
     """The copies that the processes of this host hold, by peer name and path."""
 
     def __init__(self) -> None:
-        self._holders: dict[str, dict[str, Holder]] = {}
+        self._holders: dict[str, dict[str, StepHolder]] = {}
         self._ended_peers: deque[str] = deque(maxlen=_ENDED_PROCESSES_KEPT)
         self._roles_without_room: dict[str, str] = {}
         """The role of each running process that has had to stop holding steps."""
@@ -79,17 +79,17 @@ class HeldCopies:
         """Return whether a process holds anything."""
         return peer in self._holders
 
-    def list_holders(self) -> list[Holder]:
+    def list_holders(self) -> list[StepHolder]:
         return [holder for by_path in self._holders.values() for holder in by_path.values()]
 
-    def keep(self, order: SaveOrder, memory_fd: int) -> Holder | None:
+    def keep(self, order: SaveOrder, memory_fd: int) -> StepHolder | None:
         """Keep the memory of a save. Return None if that is of no use. Raise `OSError`."""
         peer = order.trainer_peer
         begin = order.begin
         if peer in self._ended_peers or begin.role in self._roles_without_room.values():
             return None
         copy = HeldCopy(order, memory_fd)
-        holder = self._holders.setdefault(peer, {}).setdefault(begin.path, Holder(begin))
+        holder = self._holders.setdefault(peer, {}).setdefault(begin.path, StepHolder(begin))
         holder.newest = begin
         holder.last_written = max(holder.last_written, order.last_written)
         holder.drop_overwritten_copies()
@@ -106,7 +106,7 @@ class HeldCopies:
         for holder in self._holders.pop(peer, {}).values():
             holder.close()
 
-    def take_from_ended(self, peer: str) -> list[Holder]:
+    def take_from_ended(self, peer: str) -> list[StepHolder]:
         """Hand over the whole copies of a process that has ended. The caller must close them."""
         self._ended_peers.append(peer)
         self._roles_without_room.pop(peer, None)

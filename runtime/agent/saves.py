@@ -21,7 +21,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from runtime.agent.held_copies import HeldCopies, Holder
+from runtime.agent.held_copies import HeldCopies, StepHolder
 from runtime.agent.idle_writers import IdleWriters, WriterProcess
 from runtime.agent.messages import AgentEvent, DrainingEvent, MessageEvent
 from runtime.agent.save_messages import (
@@ -257,7 +257,7 @@ class Saves(aio.Service):
                 self._incomplete_saves = await self._ask_control_plane(watch, quiet=True)
                 self._fail_saves_passed_over(self._held_copies.list_holders())
 
-    def _fail_saves_passed_over(self, holders: list[Holder]) -> None:
+    def _fail_saves_passed_over(self, holders: list[StepHolder]) -> None:
         """Fail the saves that wait for a rank which has only held their step."""
         for save in self._incomplete_saves:
             for holder in holders:
@@ -275,7 +275,7 @@ class Saves(aio.Service):
         with suppress(RuntimeFault):  # This host is out of the job then.
             await self._ask_control_plane(report, quiet=True)
 
-    async def _write_chosen_step(self, token: str, holder: Holder) -> None:
+    async def _write_chosen_step(self, token: str, holder: StepHolder) -> None:
         """Wait for the master's choice among the steps of an ended rank, and write that step."""
 
         def show_warning(report: SaveReport) -> None:
@@ -381,7 +381,7 @@ async def _receive_from_writer(from_writer: asyncio.StreamReader) -> WriterMessa
     return None
 
 
-def _close_holder(holder: Holder, _writing: asyncio.Task[None]) -> None:
+def _close_holder(holder: StepHolder, _writing: asyncio.Task[None]) -> None:
     holder.close()
 
 

@@ -44,8 +44,8 @@ from runtime.control.commits.messages import (
     OfferedBlob,
     OtherSteps,
     ReportCommitted,
-    ReportProgress,
     ReportSaveFailed,
+    ReportWriteProgress,
     ReportWritten,
     SaveOutcome,
     SaveRequest,
@@ -254,7 +254,7 @@ class PartWriter:
         for data in share:
             for start in range(0, len(data), _PROGRESS_BYTES):
                 if time.monotonic() - last_report > _PROGRESS_INTERVAL_S:
-                    self._ask_commits(ReportProgress(self._token, self._rank))
+                    self._ask_commits(ReportWriteProgress(self._token, self._rank))
                     last_report = time.monotonic()
                 yield data[start : start + _PROGRESS_BYTES]
 

@@ -198,7 +198,7 @@ class GetShare(SaveRequest[WriteShare | SaveOutcome], tag="share"):
     read_only = True
 
 
-class ReportProgress(SaveRequest[SaveGoesOn | SaveOutcome], tag="progress"):
+class ReportWriteProgress(SaveRequest[SaveGoesOn | SaveOutcome], tag="progress"):
     """Report that the writer of a trainer that holds steps has written more."""
 
 
@@ -264,7 +264,7 @@ StepRequest = (
     ListOtherSteps
     | OfferBlobs
     | GetShare
-    | ReportProgress
+    | ReportWriteProgress
     | ReportWritten
     | ReportCommitted
     | ReportSaveFailed

@@ -53,8 +53,8 @@ from runtime.control.commits.messages import (
     OtherSteps,
     ReportCommitted,
     ReportHolding,
-    ReportProgress,
     ReportSaveFailed,
+    ReportWriteProgress,
     ReportWritten,
     SaveGoesOn,
     SaveOutcome,
@@ -350,7 +350,7 @@ class Commits(StateMachine):
                 return WriteShare(save.unwritten[request.rank])
             case GetShare() | GetSaveOutcome():
                 return _wait_for_other_ranks(token, save, request.rank)
-            case ReportProgress():
+            case ReportWriteProgress():
                 self._state.held.progress += 1
                 return SaveGoesOn()
             case ReportWritten():

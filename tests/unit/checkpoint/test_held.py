@@ -16,8 +16,8 @@ from runtime.checkpoint.snapshot import Snapshot
 from runtime.control.commits.messages import (
     BeginSave,
     OfferHeldSteps,
-    ReportProgress,
     ReportSaveFailed,
+    ReportWriteProgress,
     WatchIncompleteSaves,
 )
 from runtime.control.commits.state_machine import Commits
@@ -229,7 +229,9 @@ def test_the_writer_of_a_held_step_reports_its_progress(tmp_path, monkeypatch):
     monkeypatch.setattr(writer, "_PROGRESS_BYTES", 1000)
     monkeypatch.setattr(writer, "_PROGRESS_INTERVAL_S", -1)
     monkeypatch.setattr(
-        writer, "ReportProgress", lambda *sender: reports.append(sender) or ReportProgress(*sender)
+        writer,
+        "ReportWriteProgress",
+        lambda *sender: reports.append(sender) or ReportWriteProgress(*sender),
     )
     state = np.arange(1000)
     assert not write(tmp_path, state, is_held=True)

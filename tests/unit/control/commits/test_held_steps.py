@@ -11,8 +11,8 @@ from runtime.control.commits.messages import (
     OfferHeldSteps,
     ReportCommitted,
     ReportHolding,
-    ReportProgress,
     ReportSaveFailed,
+    ReportWriteProgress,
     WaitForSaves,
     WatchIncompleteSaves,
 )
@@ -197,7 +197,7 @@ def test_progress_is_counted_while_a_held_step_is_written():
     assert rig.ask(GetHeldProgress()) is None
     token = rig.offer(0, 8)
     before = rig.ask(GetHeldProgress())
-    rig.ask(ReportProgress(token, 0))
+    rig.ask(ReportWriteProgress(token, 0))
     assert rig.ask(GetHeldProgress()) > before
     rig.ask(ReportCommitted(token, 0, "p", "t-0"))
     assert rig.ask(GetHeldProgress()) is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import json
 import logging
+import math
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -49,17 +50,32 @@ def warn_of_inexact_resume(trainer: Any) -> None:
     _warn_of_missing_random_state(checkpoint, trainer.args)
     if trainer.is_world_process_zero() and trainer.state.global_step < trainer.state.max_steps:
         warn_if_model_only(checkpoint)
-        _warn_of_other_data(checkpoint, trainer)
+        warn_of_other_data(str(checkpoint), _read_data_description(checkpoint), trainer)
         _warn_of_lost_completions(trainer.args, trainer.state)
         _warn_of_lost_patience(trainer)
 
 
-def save_data_description(checkpoint: Path, trainer: Any) -> None:
-    """Keep what decides the order of the samples, if a loader of ours reads them."""
+def describe_data(trainer: Any) -> Any:
+    """Return what decides the order of the samples, or None unless a loader of ours reads them."""
     progress = find_progress(trainer.callback_handler.train_dataloader)
+    return None if progress is None else progress.source.describe()
+
+
+def save_data_description(checkpoint: Path, trainer: Any) -> None:
+    description = describe_data(trainer)
     # An earlier callback may have moved the checkpoint away.
-    if progress is not None and checkpoint.is_dir():
-        (checkpoint / _SOURCE_FILE).write_text(json.dumps(progress.source.describe()))
+    if description is not None and checkpoint.is_dir():
+        (checkpoint / _SOURCE_FILE).write_text(json.dumps(description))
+
+
+def count_steps_per_generation(args: TrainingArguments) -> int:
+    """Return every how many optimizer steps GRPO or RLOO has used up its completions, or else 1."""
+    batches_per_pass = getattr(args, "steps_per_generation", None)
+    if not batches_per_pass:
+        return 1
+    batches_per_generation = batches_per_pass * getattr(args, "num_iterations", 1)
+    batches_per_step: int = args.gradient_accumulation_steps
+    return math.lcm(batches_per_generation, batches_per_step) // batches_per_step
 
 
 def drop_gradients_of_extra_step(trainer: Any) -> None:
@@ -107,15 +123,19 @@ def _warn_of_missing_random_state(checkpoint: Path, args: TrainingArguments) -> 
         )
 
 
-def _warn_of_other_data(checkpoint: Path, trainer: Any) -> None:
+def _read_data_description(checkpoint: Path) -> Any:
+    try:
+        return json.loads((checkpoint / _SOURCE_FILE).read_bytes())
+    except (FileNotFoundError, ValueError):
+        # It was saved without the callback, by an older release, or just before a kill.
+        return None
+
+
+def warn_of_other_data(checkpoint: str, saved: Any, trainer: Any) -> None:
     """Warn if Trainer skips samples in another dataset, or another order, than it has read."""
     progress = find_progress(trainer.callback_handler.train_dataloader)
-    if progress is None or trainer.args.ignore_data_skip:
+    if progress is None or saved is None or trainer.args.ignore_data_skip:
         return
-    try:
-        saved = json.loads((checkpoint / _SOURCE_FILE).read_bytes())
-    except (FileNotFoundError, ValueError):
-        return  # It was saved without the callback, by an older release, or just before a kill.
     differences = progress.source.find_differences(saved)
     if differences:
         log.warning(
@@ -128,12 +148,7 @@ def _warn_of_other_data(checkpoint: Path, trainer: Any) -> None:
 
 def _warn_of_lost_completions(args: TrainingArguments, state: TrainerState) -> None:
     """Warn if GRPO or RLOO resumes between two steps that share their completions."""
-    batches_per_pass = getattr(args, "steps_per_generation", None)
-    if not batches_per_pass:
-        return
-    batches_per_generation = batches_per_pass * getattr(args, "num_iterations", 1)
-    trained_batches = state.global_step * args.gradient_accumulation_steps
-    if trained_batches % batches_per_generation:
+    if state.global_step % count_steps_per_generation(args):
         log.warning(
             "TRL has not saved the completions that were in use at step %d, so it generates new "
             "ones and differs from an uninterrupted run. A resume is exact where the step * "

@@ -30,9 +30,15 @@ from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 
 from runtime.base import private_names
 from runtime.base.annotations import read_signature
+from runtime.base.checks import check_int
 from runtime.errors import MisuseError
 from runtime.integrations.data_workers import shield_data_workers, warn_of_unshielded_workers
 from runtime.integrations.stop_signal import StopSignalListener
+from runtime.integrations.trainer_holding import (
+    find_holder,
+    install_holder,
+    refuse_what_cannot_be_held,
+)
 from runtime.integrations.trainer_resume import (
     RANDOM_STATE_FILES,
     check_ranks_begin_at_same_step,
@@ -81,9 +87,15 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     evaluation is finished first.
 
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
+
+    With `hold_steps=10`, every tenth step is held in memory, and the newest is written when the
+    ranks end. Such a training must resume from `find_last_checkpoint(trainer)`.
     """
 
-    def __init__(self, *, phase_timeout: float | None = None) -> None:
+    def __init__(
+        self, *, phase_timeout: float | None = None, hold_steps: int | None = None
+    ) -> None:
+        self._hold_steps = None if hold_steps is None else check_int("hold_steps", hold_steps, 1)
         self._phase = CurrentPhase(phase_timeout)
         self._stop_signal = StopSignalListener()
         self._weights_loader = RenamedWeightsLoader()
@@ -122,7 +134,11 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         check_ranks_begin_at_same_step(args, state)
         self._catch_up_if_added_later(args, state)
         trainer = find_caller(Trainer)
-        if state.global_step > 0:
+        if self._hold_steps is not None:
+            _start_holding(trainer, self._hold_steps)
+        holder = find_holder(trainer)
+        is_at_held_step = holder is not None and holder.has_restored
+        if state.global_step > 0 and not is_at_held_step:
             warn_of_inexact_resume(trainer)
         self._was_finished = 0 < state.max_steps <= state.global_step
         self._is_steered_by_metrics = _is_steered_by_metrics(trainer)
@@ -328,14 +344,36 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         self._stop_signal.unwatch()
 
 
-def find_last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
-    """Return the last whole checkpoint in Trainer's `output_dir`, for `resume_from_checkpoint`.
+def find_last_checkpoint(output_dir: Trainer | str | os.PathLike[str]) -> str | None:
+    """Return the last checkpoint of a Trainer, or in its folder, for `resume_from_checkpoint`.
 
     Return None if there is none, as at the first start. A checkpoint that a killed process has
     left half written is passed over with a warning.
+
+    Given the Trainer itself, this also finds a step that `hold_steps` has held. It then returns a
+    temporary folder, which serves only that Trainer's next `train()`.
     """
+    holder = None
+    if isinstance(output_dir, Trainer):
+        holder = install_holder(output_dir)
+        output_dir = output_dir.args.output_dir
+    step, folder = _find_last_whole_checkpoint(Path(output_dir))
+
+    if holder is not None:
+        held_step = holder.find_newest_step()
+        # Of two equal steps, the held one is the later: it includes the events of an epoch's end.
+        if held_step is not None and held_step >= step:
+            return holder.prepare_resume(held_step)
+    if folder is None:
+        return None
+    warn_if_model_only(folder)
+    return str(folder)
+
+
+def _find_last_whole_checkpoint(output_dir: Path) -> tuple[int, Path | None]:
+    """Return the step and the folder of Trainer's own last checkpoint, or 0 and None."""
     folders_by_step = {}
-    for folder in Path(output_dir).glob(f"{PREFIX_CHECKPOINT_DIR}-*"):
+    for folder in output_dir.glob(f"{PREFIX_CHECKPOINT_DIR}-*"):
         match = _CHECKPOINT_NAME.fullmatch(folder.name)
         if match and folder.is_dir():
             folders_by_step[int(match[1])] = folder
@@ -343,10 +381,22 @@ def find_last_checkpoint(output_dir: str | os.PathLike[str]) -> str | None:
     for step in sorted(folders_by_step, reverse=True):
         folder = folders_by_step[step]
         if _is_whole(folder):
-            warn_if_model_only(folder)
-            return str(folder)
+            return step, folder
         log.warning("%s was not written to its end, so it is passed over", folder)
-    return None
+    return 0, None
+
+
+def _start_holding(trainer: Any, interval: int) -> None:
+    """Begin to hold steps. Refuse now, and not after a failure, if they would be of no use."""
+    refuse_what_cannot_be_held(trainer)
+    holder = find_holder(trainer)
+    if holder is None:
+        raise MisuseError(
+            f"hold_steps={interval} holds steps that this script would never resume from: write "
+            "trainer.train(resume_from_checkpoint=find_last_checkpoint(trainer)), with the Trainer "
+            "itself and not its folder"
+        )
+    holder.start_holding(interval)
 
 
 def _is_steered_by_metrics(trainer: Any) -> bool:

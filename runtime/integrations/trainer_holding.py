@@ -1,0 +1,349 @@
+"""Hold the steps of a `Trainer` in memory, and resume it from one that has been written.
+
+Step N is held in the first event of the next step, or of the next epoch. By then Trainer has
+logged, evaluated and saved N, so a resume leaves none of that out. A resume comes to the same event
+again, and gets its random generators back there.
+
+Trainer resumes only from a folder of its own kind. So it is given a temporary one with nothing but
+its `trainer_state.json`, and all else is restored in `on_train_begin`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import logging
+import random
+import tempfile
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import torch
+from accelerate.optimizer import AcceleratedOptimizer
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers.trainer import TRAINER_STATE_NAME
+from transformers.trainer_callback import ExportableState
+
+from runtime.base import private_names
+from runtime.checkpoint.manager import CheckpointManager
+from runtime.errors import MisuseError, join_names
+from runtime.integrations.trainer_resume import (
+    count_steps_per_generation,
+    describe_data,
+    warn_of_other_data,
+)
+from runtime.integrations.trainer_tensors import list_tensors, take_fingerprints
+from runtime.integrations.trainer_weights import find_resumed_checkpoint
+
+log = logging.getLogger(__name__)
+
+_FOLDER_NAME = "_held"
+"""Trainer rotates all that is named `checkpoint-*`, and uploads all else but `_*` to the Hub."""
+
+_RESUMING_METHODS = (
+    "_inner_training_loop",
+    "_load_from_checkpoint",
+    "_load_optimizer_and_scheduler",
+)
+"""A subclass that replaces one of these may read more from a checkpoint than Trainer does."""
+
+_OPTIMIZERS_WITH_HIDDEN_STATE = ("layerwise", "lomo", "galore", "apollo")
+"""Words in `optim`. These keep state in hooks, or in objects that only a pickle can store."""
+
+
+class StepHolder(TrainerCallback):  # type: ignore[misc]
+    """Holds and restores the steps of one Trainer, before its other callbacks act."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._folder = Path(trainer.args.output_dir, _FOLDER_NAME)
+        self._checkpoints = CheckpointManager(self._folder, "local", keep_last_n=1)
+        self._interval: int | None = None
+        self._last_step = 0
+        """The step that was held last, or with which the training has begun."""
+        self._fingerprints: dict[str, int] = {}
+        """Those of the parameters that have been frozen ever since the training's first step."""
+        self._has_warned_of_change = False
+        self._resume_folder: tempfile.TemporaryDirectory[str] | None = None
+        self._notes: dict[str, Any] = {}
+        """The plain data of the step to resume from, until its generators are restored."""
+        self.has_restored = False
+        """Whether the present training has begun at a held step."""
+
+    # Resuming
+
+    def find_newest_step(self) -> int | None:
+        """Return the newest held step that has been written, or None."""
+        return max(self._checkpoints.list_checkpoints_sync(), default=None)
+
+    def prepare_resume(self, step: int) -> str:
+        """Return the folder that makes `train` resume from this held step."""
+        refuse_what_cannot_be_held(self._trainer)
+        self._notes = self._checkpoints.restore({"notes": None}, step)["notes"]
+        self._resume_folder = tempfile.TemporaryDirectory(prefix=f"held-step-{step}-")
+        folder = Path(self._resume_folder.name)
+        (folder / TRAINER_STATE_NAME).write_bytes(self._notes["trainer_state"])
+
+        # Trainer passes over the other files that a folder lacks, but insists on the weights.
+        def load_unless_held(checkpoint: str, *args: Any, **kwargs: Any) -> None:
+            if Path(checkpoint) != folder:
+                load_weights(checkpoint, *args, **kwargs)
+
+        load_weights = self._trainer._load_from_checkpoint
+        self._trainer._load_from_checkpoint = load_unless_held
+        return str(folder)
+
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._interval = None
+        self._last_step = state.global_step
+        self.has_restored = False
+        if self._resume_folder is not None:
+            given = find_resumed_checkpoint(args, state)
+            self.has_restored = given == Path(self._resume_folder.name)
+            self._resume_folder.cleanup()
+            self._resume_folder = None
+        if self.has_restored:
+            self._restore(state.global_step)
+        else:
+            self._notes = {}
+
+    def _restore(self, step: int) -> None:
+        trainer = self._trainer
+        label = f"the held step {step} in {self._folder}"
+        tensors = list_tensors(trainer.model)
+        frozen = {name: tensors.pop(name) for name in self._notes["frozen"] if name in tensors}
+        self._fingerprints = take_fingerprints(frozen)
+        self._refuse_other_model(label, list(tensors))
+
+        self._checkpoints.restore(self._collect_objects(tensors), step)
+        _restore_callbacks(trainer)
+        if trainer.is_world_process_zero():
+            log.warning("resuming from %s", label)
+            warn_of_other_data(label, self._notes["data"], trainer)
+
+    def _refuse_other_model(self, label: str, held_names: list[str]) -> None:
+        """Raise `MisuseError` unless the held tensors complete the model that has been built."""
+        saved_fingerprints = self._notes["frozen"]
+        differing = {*held_names, *self._fingerprints} ^ {*self._notes["held"], *saved_fingerprints}
+        # With another number of ranks, this rank has other shards.
+        if not differing and self._notes["world_size"] == self._trainer.args.world_size:
+            differing = {
+                name for name, _ in self._fingerprints.items() - saved_fingerprints.items()
+            }
+        if differing:
+            raise MisuseError(
+                f"{label} has no frozen parameters, and was trained with a model that differs in "
+                f"{join_names(sorted(differing), 3)}: build the same model at each start, after "
+                "set_seed(), or remove that folder to resume from Trainer's own checkpoint"
+            )
+
+    # Holding
+
+    def start_holding(self, interval: int) -> None:
+        """Hold each step of the present training that is a multiple of `interval`."""
+        trainer = self._trainer
+        steps_per_generation = count_steps_per_generation(trainer.args)
+        if interval % steps_per_generation:
+            raise MisuseError(
+                f"hold_steps={interval} would hold a step whose completions TRL still needs, and "
+                f"does not save: write a multiple of {steps_per_generation}"
+            )
+        newest_step = self.find_newest_step()
+        if newest_step is not None and newest_step > self._last_step:
+            # After a failure, this run would go on from that step of the earlier one.
+            raise MisuseError(
+                f"the training begins at step {self._last_step}, but {self._folder} has the held "
+                f"step {newest_step}: write train(resume_from_checkpoint="
+                "find_last_checkpoint(trainer)) to go on from there, or remove that folder"
+            )
+        if not self.has_restored:
+            frozen = {
+                name: tensor
+                for name, tensor in list_tensors(trainer.model).items()
+                if isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
+            }
+            self._fingerprints = take_fingerprints(frozen)
+        self._interval = interval
+
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._pass_between_steps("on_epoch_begin", state.global_step)
+
+    def on_step_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: Any
+    ) -> None:
+        self._pass_between_steps("on_step_begin", state.global_step)
+
+    def _pass_between_steps(self, event: str, step: int) -> None:
+        if self._notes.get("event") == event:
+            _restore_generators(self._notes["generators"], self._trainer.args)
+            self._notes = {}
+        if self._interval and step % self._interval == 0 and step > self._last_step:
+            self._hold(event, step)
+            self._last_step = step
+
+    def _hold(self, event: str, step: int) -> None:
+        trainer = self._trainer
+        tensors = list_tensors(trainer.model)
+        # A parameter that a callback has unfrozen is held from then on.
+        self._fingerprints = {
+            name: fingerprint
+            for name, fingerprint in self._fingerprints.items()
+            if name in tensors and not tensors[name].requires_grad
+        }
+        frozen = {name: tensors.pop(name) for name in self._fingerprints}
+        self._warn_if_changed(frozen)
+
+        notes = {
+            "event": event,
+            "generators": _read_generators(trainer.args),
+            "trainer_state": _encode_trainer_state(trainer),
+            "data": describe_data(trainer),
+            "world_size": trainer.args.world_size,
+            "held": list(tensors),
+            "frozen": self._fingerprints,
+        }
+        self._checkpoints.save(
+            self._collect_objects(tensors) | {"notes": notes}, step, durable=False
+        )
+
+    def _warn_if_changed(self, frozen: dict[str, Any]) -> None:
+        # This is no error, since merging an adapter and unmerging it changes the last bits.
+        if self._has_warned_of_change:
+            return
+        changed = [
+            name for name, _ in take_fingerprints(frozen).items() - self._fingerprints.items()
+        ]
+        if changed:
+            self._has_warned_of_change = True
+            log.warning(
+                "the training has changed frozen parameters (%s), and a resume from a held step "
+                "loses that change. If it is more than rounding, leave out hold_steps",
+                join_names(sorted(changed), 3),
+            )
+
+    def _collect_objects(self, tensors: dict[str, Any]) -> dict[str, Any]:
+        """Return the part of a step that is restored in place."""
+        trainer = self._trainer
+        optimizer = trainer.optimizer
+        while isinstance(optimizer, AcceleratedOptimizer):
+            optimizer = optimizer.optimizer
+        objects = {"model": tensors, "optimizer": optimizer, "schedule": trainer.lr_scheduler}
+        if trainer.accelerator.scaler is not None:
+            objects["scaler"] = trainer.accelerator.scaler
+        return objects
+
+
+def find_holder(trainer: Any) -> StepHolder | None:
+    """Return the holder among a Trainer's callbacks, or None."""
+    callbacks = trainer.callback_handler.callbacks
+    return next((each for each in callbacks if isinstance(each, StepHolder)), None)
+
+
+def install_holder(trainer: Any) -> StepHolder:
+    """Return the Trainer's holder. If it has none, add one before all other callbacks."""
+    holder = find_holder(trainer)
+    if holder is None:
+        holder = StepHolder(trainer)
+        trainer.callback_handler.callbacks.insert(0, holder)
+    return holder
+
+
+def refuse_what_cannot_be_held(trainer: Any) -> None:
+    """Raise unless a held step has all that this Trainer needs in order to go on."""
+    private_names.require("holding steps", "transformers", Trainer, *_RESUMING_METHODS)
+    obstacle = _name_obstacle(trainer)
+    if obstacle is not None:
+        raise MisuseError(
+            f"a held step cannot resume a training with {obstacle}: leave out hold_steps, and "
+            "resume from find_last_checkpoint(trainer.args.output_dir)"
+        )
+
+
+def _name_obstacle(trainer: Any) -> str | None:
+    args = trainer.args
+    kind = trainer.accelerator.distributed_type.value
+    if trainer.is_deepspeed_enabled:
+        return "DeepSpeed"
+    if kind == "FSDP":
+        if getattr(trainer.accelerator.state.fsdp_plugin, "fsdp_version", 1) == 1:
+            return "version 1 of FSDP"
+    elif kind != "NO" and not kind.startswith("MULTI_"):
+        return str(kind)
+
+    if trainer.state.is_hyper_param_search:
+        return "hyperparameter_search"
+    # The first begins anew within `train`. The others are TRL's, and have state of their own.
+    for option in ("auto_find_batch_size", "sync_ref_model", "use_adaptive_entropy"):
+        if getattr(args, option, False):
+            return f"{option}=True"
+    if any(word in args.optim for word in _OPTIMIZERS_WITH_HIDDEN_STATE):
+        return f"optim={args.optim.value!r}"
+    for module in trainer.model.modules():
+        if type(module).get_extra_state is not torch.nn.Module.get_extra_state:
+            return f"{type(module).__name__}, which has get_extra_state()"
+
+    for name in _RESUMING_METHODS:
+        method = getattr(type(trainer), name)
+        is_replaced = method is not getattr(Trainer, name)
+        # This one adds only the state of `use_adaptive_entropy`.
+        if is_replaced and method.__qualname__ != "GRPOTrainer._load_optimizer_and_scheduler":
+            return f"{type(trainer).__name__}, which has its own {name}"
+    return None
+
+
+def _encode_trainer_state(trainer: Any) -> bytes:
+    """Return what Trainer would write into `trainer_state.json` now."""
+    trainer.store_flos()
+    owners = [*trainer.callback_handler.callbacks, trainer.control]
+    stateful = [owner for owner in owners if isinstance(owner, ExportableState)]
+    # Given the callbacks themselves, a `TrainerState` reads their states.
+    state = dataclasses.replace(trainer.state, stateful_callbacks=stateful)
+    # `save_to_json` would copy the whole history of logs first, and write a file.
+    return json.dumps(vars(state)).encode()
+
+
+def _restore_callbacks(trainer: Any) -> None:
+    """Give stateful callbacks their attributes back, which Trainer does only if it is asked to."""
+    for name, saved in trainer.state.stateful_callbacks.items():
+        states = saved if isinstance(saved, list) else [saved]
+        callbacks = [
+            each for each in trainer.callback_handler.callbacks if type(each).__name__ == name
+        ]
+        for callback, state in zip(callbacks, states, strict=False):
+            for attribute, value in state.get("attributes", {}).items():
+                setattr(callback, attribute, value)
+
+
+def _list_accelerators(args: TrainingArguments) -> list[torch.device]:
+    """Return the devices other than the CPU on which this rank draws random numbers."""
+    if args.device.type == "cuda" and args.world_size == 1:
+        # A single process may have spread its model or its batches over all GPUs.
+        return [torch.device("cuda", index) for index in range(torch.cuda.device_count())]
+    return [] if args.device.type == "cpu" else [args.device]
+
+
+def _read_generators(args: TrainingArguments) -> dict[str, Any]:
+    devices = _list_accelerators(args)
+    return {
+        "rank": args.process_index,
+        "python": random.getstate(),
+        "numpy": np.random.get_state(),
+        "torch": torch.get_rng_state(),
+        "devices": [torch.get_device_module(each).get_rng_state(each) for each in devices],
+    }
+
+
+def _restore_generators(saved: dict[str, Any], args: TrainingArguments) -> None:
+    # A new rank has read rank 0's states, and would draw the same numbers.
+    if saved["rank"] != args.process_index:
+        return
+    random.setstate(saved["python"])
+    np.random.set_state(saved["numpy"])
+    torch.set_rng_state(saved["torch"])
+    for device, state in zip(_list_accelerators(args), saved["devices"], strict=False):
+        torch.get_device_module(device).set_rng_state(state, device)

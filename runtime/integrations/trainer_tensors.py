@@ -1,0 +1,59 @@
+"""Choose the tensors of a model that a held step contains, and watch those that it leaves out.
+
+A frozen parameter is left out, since the script builds it again at each start. Its *fingerprint*,
+a checksum of some of its values, shows whether the script has really built the same one.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Mapping
+from typing import Any
+
+from runtime.base import fsdp_groups
+from runtime.base.local_shards import is_sharded, unwrap_subclasses
+from runtime.checkpoint.snapshot import strip_compile_prefix
+from runtime.checkpoint.tensors import list_parts
+
+_SAMPLED_VALUES = 64
+
+
+def list_tensors(model: Any) -> dict[str, Any]:
+    """Return the parameters, and the buffers that Trainer would save, by their names."""
+    # After an evaluation, FSDP2 shows gathered copies in place of its shards.
+    for module in model.modules():
+        if fsdp_groups.list_groups(module):
+            module.reshard()
+
+    saved_ids = {id(entry) for entry in model.state_dict(keep_vars=True).values()}
+    buffers = {name: buffer for name, buffer in model.named_buffers() if id(buffer) in saved_ids}
+    tensors = dict(model.named_parameters()) | buffers
+    return {_strip_wrapper_names(name): tensor for name, tensor in tensors.items()}
+
+
+def take_fingerprints(tensors: Mapping[str, Any]) -> dict[str, int]:
+    """Return the fingerprint of this rank's part of each tensor."""
+    return {name: _take_fingerprint(tensor) for name, tensor in tensors.items()}
+
+
+def _take_fingerprint(tensor: Any) -> int:
+    local = tensor.detach()
+    if is_sharded(local):
+        local = local.to_local()
+    if local.is_meta:  # It is offloaded, and has no values here.
+        return 0
+    quantized = list_parts(local)
+    if quantized is not None:
+        parts, _ = quantized
+        return sum(take_fingerprints(parts).values())
+
+    values = unwrap_subclasses(local).flatten()
+    stride = max(len(values) // _SAMPLED_VALUES, 1)
+    # The sample ends with the last value, since the rows of added tokens are drawn at random.
+    first = (len(values) - 1) % stride
+    return zlib.crc32(repr(values[first::stride].tolist()).encode())
+
+
+def _strip_wrapper_names(name: str) -> str:
+    """Return the name that a tensor has without `torch.compile` and activation checkpointing."""
+    return strip_compile_prefix(name).replace("_checkpoint_wrapped_module.", "")

@@ -32,19 +32,20 @@ class Trainer:
     """One rank of the training. Rank 0 also calls the generators, prints and exports."""
 
     def run(self) -> None:
-        """Resume if there is a checkpoint, train, and export the model."""
+        """Resume if there is a checkpoint, train, and export the model.
+
+        A stop needs no code here. However the trainers end, their agents write the last held step.
+        """
         self.prepare()
         self.resume()
         self.publish_weights()
-        self.evaluate()
+        if self.is_due(self.config.evaluate_every):
+            self.evaluate()
         while self.step < self.config.steps:
             self.train_step()
-            stopping = self.agree_to_stop()
-            if stopping or self.is_due(self.config.save_every):
-                self.checkpoints.save(self.collect_state(), self.step)
-            if stopping:
-                self.checkpoints.wait_sync()
-                return
+            # Every step is held in memory. Only a lost host needs one that is on disk already.
+            is_durable = self.is_due(self.config.save_every)
+            self.checkpoints.save(self.collect_state(), self.step, durable=is_durable)
             self.publish_weights()
             if self.is_due(self.config.evaluate_every):
                 self.evaluate()
@@ -72,8 +73,9 @@ class Trainer:
         device, dtype = choose_device_and_dtype()
         self.has_lora = self.config.lora > 0
         self.model = load_sharded_model(self.config.model, self.config.lora, device, dtype)
-        trained = [parameter for parameter in self.model.parameters() if parameter.requires_grad]
-        self.optimizer = torch.optim.AdamW(trained, weight_decay=0.0)
+        parameters = self.model.named_parameters()
+        self.trained = {name: weight for name, weight in parameters if weight.requires_grad}
+        self.optimizer = torch.optim.AdamW(self.trained.values(), weight_decay=0.0)
         self.sender = runtime.WeightSender(
             WEIGHTS, self.model, dtype=dtype, merge_lora=self.has_lora
         )
@@ -94,6 +96,7 @@ class Trainer:
         if self.has_lora:
             from peft import get_peft_model_state_dict
 
+            state["model"] = dict(self.trained)  # The frozen weights need no copy at each step.
             state["adapter"] = get_peft_model_state_dict(self.model)  # This is for the export.
         return state
 
@@ -109,6 +112,8 @@ class Trainer:
                 )
             self.step = self.checkpoints.restore(self.collect_state())["step"]
             self.log(f"resumed step {self.step} from {self.checkpoint_folder}")
+        # From the reported steps, `peer-runtime why` tells how much work a restart has redone.
+        self.worker.report(step=self.step)
         # The job file's rate replaces that of the checkpoint.
         for group in self.optimizer.param_groups:
             group["lr"] = self.config.learning_rate
@@ -228,12 +233,6 @@ class Trainer:
         with self.worker.phase("export"):
             subprocess.run([*command, *options], check=True, stdout=subprocess.DEVNULL)
         self.log(f"exported step {self.step} to {folder}")
-
-    def agree_to_stop(self) -> bool:
-        """Return whether any rank was asked to stop, so that all save the same step."""
-        votes = torch.tensor(int(self.worker.should_stop))
-        dist.all_reduce(votes)
-        return bool(votes)
 
     def is_due(self, interval: int) -> bool:
         """Return whether this step is the last, or a multiple of `interval`."""

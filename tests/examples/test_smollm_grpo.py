@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -62,36 +63,59 @@ def start(launch, model, tmp_path):
     return start
 
 
-def kill_worker(job, name):
-    """Kill the worker whose process title has this name."""
+def find_worker(job, name):
+    """Return the pid of the worker whose process title has this name."""
     for process in job.processes():
         if f"worker {name} " in " ".join(psutil.Process(process.pid).cmdline()):
-            os.kill(process.pid, signal.SIGKILL)
-            return
+            return process.pid
     raise AssertionError(f"{name} does not run{job.describe()}")
+
+
+def kill_worker(job, name):
+    os.kill(find_worker(job, name), signal.SIGKILL)
 
 
 def list_gaps(job):
     return [float(gap) for gap in re.findall(r"log-probabilities differ by (\S+)", job.out)]
 
 
-def test_a_run_that_loses_a_generator_and_is_stopped_computes_grpo(start, model, shell, tmp_path):
-    (tmp_path / "hold-2").touch()
-    (tmp_path / "hold-3").touch()
-    job = start("config.steps=5")
-    job.wait_for_files("held-2", timeout=WAIT_S)
-    kill_worker(job, "generator-1")
-    (tmp_path / "hold-2").unlink()
-    job.wait_for_files("held-3", timeout=WAIT_S)
-    job.signal(signal.SIGTERM)
-    assert job.wait(WAIT_S) == 128 + signal.SIGTERM, job.describe()
-    assert "committed step 3" in job.err
+def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, tmp_path):
+    @contextmanager
+    def paused_in_step(step):
+        job.wait_for_files(f"held-{step}", timeout=WAIT_S)
+        yield
+        (tmp_path / f"hold-{step}").unlink()
+
+    for step in (1, 2, 4, 5):
+        (tmp_path / f"hold-{step}").touch()
+    # `restart` refuses a role that preloads a module from PYTHONPATH.
+    only_installed = 'roles.trainer.preload=["transformers.models.llama.modeling_llama"]'
+    job = start("config.steps=5", "config.save_every=3", only_installed)
+    with paused_in_step(1):
+        kill_worker(job, "generator-1")
+    with paused_in_step(2):
+        generators = [find_worker(job, "generator-0")]
+        kill_worker(job, "trainer-0")
+    with paused_in_step(4):
+        generators.append(find_worker(job, "generator-1"))
+        source = tmp_path / "trainer.py"
+        source.write_text(source.read_text().replace("resumed step", "edited, and resumed step"))
+        places = f"HOME={job.home} XDG_RUNTIME_DIR={job.runtime_dir}"
+        shell(f"{places} peer-runtime restart trainer", timeout=WAIT_S)
+    with paused_in_step(5):
+        assert [find_worker(job, f"generator-{rank}") for rank in (0, 1)] == generators
+        job.signal(signal.SIGINT)
+        job.wait(WAIT_S)
+    assert "] resumed step 1" in job.out, job.describe()
+    assert "edited, and resumed step 3" in job.out, job.describe()
+    assert re.findall(r"step (\d)/5", job.out) == ["1", "2", "3", "4"]
+    assert "committed step 4" in job.err, job.describe()
+    assert max(list_gaps(job)) < 1e-4
     assert not (tmp_path / "out" / "model").exists()
 
-    (tmp_path / "hold-3").unlink()
     job = start("config.steps=5", "roles.generator.total=1")
     assert job.wait(WAIT_S) == 0, job.describe()
-    assert "resumed step 3" in job.out
+    assert "resumed step 4" in job.out
     assert max(list_gaps(job)) < 1e-4
     assert "replayed 5 steps" in shell(f"python {PROGRAMS}/replay.py {model} 1e-3", timeout=WAIT_S)
 

@@ -119,6 +119,11 @@ def check_transformers(patch):
     saved = transformers_integration.find_last_checkpoint(arguments.output_dir)
     assert Path(saved).name == "checkpoint-3"
 
+    patch.delattr(transformers.Trainer, "_load_from_checkpoint")
+    trainer.add_callback(transformers_integration.RuntimeTrainerCallback(hold_steps=1))
+    with expect_refusal("transformers", "_load_from_checkpoint"):
+        trainer.train()
+
 
 class PlateauModel(lightning.LightningModule):
     def __init__(self):

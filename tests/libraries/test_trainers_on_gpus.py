@@ -3,6 +3,7 @@
 from importlib.util import find_spec
 from pathlib import Path
 
+from tests.libraries.test_trainer_holds import RESTARTING_LAUNCHER
 from tests.libraries.test_trainers import (
     EXPORT_SETTINGS,
     LAUNCH_TIMEOUT_S,
@@ -22,6 +23,10 @@ def test_trainer_stops_and_resumes_with_fsdp_on_gpus(shell):
         "trainer_stops.check_stops_with_fsdp",
         "trainer_stops.check_experts_with_fsdp",
     )
+
+
+def test_trainer_goes_on_from_held_steps_with_fsdp_and_float16(shell):
+    run(shell, export_standin(2) + RESTARTING_LAUNCHER, "trainer_holds.check_on_gpus")
 
 
 def test_trl_with_its_fsdp2_config_writes_the_model_that_accelerate_writes(shell, tmp_path):

@@ -54,8 +54,9 @@ optimizer = torch.optim.AdamW(model.parameters(), lr=config["learning_rate"], we
 samples_per_step = config["prompts_per_step"] * config["group_size"]
 worst_rank = 0
 norms = []
-for start in range(0, len(trained), samples_per_step):
-    batch = trained[start : start + samples_per_step]
+for step in range(1, trained[-1]["step"] + 1):
+    # A step that was broken off has left some answers before those that were trained on.
+    batch = [answer for answer in trained if answer["step"] == step][-samples_per_step:]
     rewards = torch.tensor([answer["reward"] for answer in batch]).view(-1, config["group_size"])
     advantages = (rewards - rewards.mean(1, keepdim=True)) / (rewards.std(1, keepdim=True) + 1e-4)
     losses = []

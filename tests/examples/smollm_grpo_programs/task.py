@@ -6,10 +6,9 @@ trainer waits at its first reward of step N, which lets a test act at a known mo
 
 import json
 import string
+import sys
 import time
 from pathlib import Path
-
-import runtime
 
 
 def load_problems():
@@ -25,19 +24,17 @@ def load_problems():
 def compute_reward(problem, text, finished):
     """Return how many digits the answer has, and one more if it is finished."""
     reward = float(sum(map(str.isdigit, text)) + finished)
-    answer = problem | {"text": text, "finished": finished, "reward": reward}
+    step = sys._getframe(1).f_locals["self"].step + 1  # The caller is the trainer.
+    answer = problem | {"step": step, "text": text, "finished": finished, "reward": reward}
     with Path("answers.jsonl").open("a") as file:
         print(json.dumps(answer), file=file)
-    wait_if_held()
+    if "held_out" not in problem:
+        wait_if_held(step)
     return reward
 
 
-def wait_if_held():
+def wait_if_held(step):
     """Wait while the test holds the step that is being sampled."""
-    config = runtime.current_worker().job_info.user_config
-    lines = Path("answers.jsonl").read_text().splitlines()
-    trained = sum("held_out" not in json.loads(line) for line in lines)
-    step = (trained - 1) // (config["prompts_per_step"] * config["group_size"]) + 1
-    while Path(f"hold-{step}").exists() and not runtime.current_worker().should_stop:
+    while Path(f"hold-{step}").exists():
         Path(f"held-{step}").touch()
         time.sleep(0.05)

@@ -55,6 +55,17 @@ def warn_of_inexact_resume(trainer: Any) -> None:
         _warn_of_lost_patience(trainer)
 
 
+def set_epoch_of_sampler(trainer: Any) -> None:
+    """Have the resumed epoch shuffled as it was before.
+
+    transformers 5.0 sets the epoch only after it has wrapped the sampler to skip batches. That does
+    not reach the sampler, which then repeats the order of the first epoch.
+    """
+    loader = trainer.callback_handler.train_dataloader
+    if find_progress(loader) is None and hasattr(loader, "set_epoch"):
+        loader.set_epoch(int(trainer.state.epoch or 0))
+
+
 def describe_data(trainer: Any) -> Any:
     """Return what decides the order of the samples, or None unless a loader of ours reads them."""
     progress = find_progress(trainer.callback_handler.train_dataloader)

@@ -44,6 +44,7 @@ from runtime.integrations.trainer_resume import (
     check_ranks_begin_at_same_step,
     drop_gradients_of_extra_step,
     save_data_description,
+    set_epoch_of_sampler,
     warn_if_model_only,
     warn_of_inexact_resume,
 )
@@ -136,10 +137,11 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
         trainer = find_caller(Trainer)
         if self._hold_steps is not None:
             _start_holding(trainer, self._hold_steps)
-        holder = find_holder(trainer)
-        is_at_held_step = holder is not None and holder.has_restored
-        if state.global_step > 0 and not is_at_held_step:
-            warn_of_inexact_resume(trainer)
+        if state.global_step > 0:
+            set_epoch_of_sampler(trainer)
+            holder = find_holder(trainer)
+            if holder is None or not holder.has_restored:
+                warn_of_inexact_resume(trainer)
         self._was_finished = 0 < state.max_steps <= state.global_step
         self._is_steered_by_metrics = _is_steered_by_metrics(trainer)
         if state.is_world_process_zero:

@@ -226,7 +226,7 @@ class _Agent:
             send_event=self._launcher.send_event,
             offer_held_steps=saves.offer_held_steps,
         )
-        host_inspector = HostInspector(endpoint, supervisor)
+        host_inspector = HostInspector(endpoint, supervisor, history.note_sample)
         job_inspector = JobInspector(endpoint, session.client, host_inspector)
         outlets = MonitorOutlets(
             self._launcher.send_event, self._event_log, self._launcher.is_launcher_suspended

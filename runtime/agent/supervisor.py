@@ -182,6 +182,7 @@ class Supervisor(aio.Service):
         self._exit_report_queue: asyncio.Queue[list[_ExitedProcess] | JobEnd] = asyncio.Queue()
         """Batches of exits to report, and finally the job's end."""
         self._has_left_job = False
+        self._stands_by = False
         self.ended: asyncio.Future[JobEnd] = asyncio.get_running_loop().create_future()
         """The job's end, with what only this host knows about its failures."""
 
@@ -207,6 +208,10 @@ class Supervisor(aio.Service):
         if not self._has_left_job:
             for role_name, role in desired.roles.items():
                 self._apply_desired_role(role_name, role, desired)
+            if desired.stands_by and not self._stands_by:
+                assert desired.layout is not None
+                self.spawn(self._worker_factory.prepare_zygotes(desired.layout.unpack()), "zygotes")
+        self._stands_by = desired.stands_by
         if desired.draining:
             self._ask_workers_to_ignore_job_sigterm()
         if desired.end is not None:
@@ -345,7 +350,7 @@ class Supervisor(aio.Service):
             exit_watcher = ChildWatcher(pid, self._handle_exit)
             process = SupervisedProcess(spec, capture, exit_watcher, Family(pid), oom_kills)
             self._processes[name] = process
-            self._history.note_start(spec, pid)
+            self._history.note_start(spec, pid, role.devices)
             self._send_event(StartedEvent(name, pid, spec.incarnation))
             logger.info("%s runs as process %d", name, pid)
             if spec.entry.form == "program" and role.drives and spec.info.rank == 0:
@@ -484,7 +489,7 @@ class Supervisor(aio.Service):
             # A worker that exits while others are still being forked would look like an orphan.
             if not self._start_tasks:
                 spawn.reap_orphans([*worker_pids, *self._starter.zygote_pids])
-            self._starter.end_idle_zygotes(worker_pids)
+            self._starter.end_idle_zygotes(worker_pids, keep_all=self._stands_by)
             for process in self._processes.values():
                 excess = explain_memory_excess(process.spec, process.exit_watcher.pid)
                 if excess:

@@ -1,4 +1,4 @@
-"""Collect a job's events and curves from the files of its agents, also after the job's end.
+"""Collect a job's events, curves and times from the files of its agents, also after its end.
 
 Hosts may share their log folder or not. So each file is looked for on this machine, then on a host
 that knows the job, and only then on its own host. `job_client.py` offers these functions.
@@ -26,10 +26,18 @@ from runtime.status import jobs
 from runtime.status.curves import JobCurves, join_curves, select_curves
 from runtime.status.event_log import JobEvent, merge_events, parse_events
 from runtime.status.history_files import name_agent
-from runtime.status.messages import CurvesAnswer, CurvesRequest, EventsAnswer, EventsRequest
+from runtime.status.messages import (
+    CurvesAnswer,
+    CurvesRequest,
+    EventsAnswer,
+    EventsRequest,
+    TimesAnswer,
+    TimesRequest,
+)
 from runtime.status.records import JobHost, JobRecord
+from runtime.status.time_records import JobTimes
 
-T = TypeVar("T", EventsAnswer, CurvesAnswer)
+T = TypeVar("T", EventsAnswer, CurvesAnswer, TimesAnswer)
 
 _MAX_CONCURRENT_LOGINS = 8
 
@@ -71,6 +79,22 @@ async def fetch_metrics(job: JobRecord) -> JobCurves:
     return JobCurves(curves, omitted_count, problems)
 
 
+async def fetch_times(job: JobRecord, *, with_runs: bool = False) -> JobTimes:
+    """Return the accounts of the workers' time. Only a timeline needs their runs."""
+    collector = _FileCollector(job, lambda agent: TimesRequest(agent, with_runs))
+    await collector.run()
+    files = [answer.times for answer in collector.answers.values() if answer.times is not None]
+    problems = [
+        f"the times of {host.name} cannot be read: {problem}"
+        for host, problem in collector.list_problems()
+    ]
+    for host in collector.list_hosts():
+        answer = collector.answers.get(_name_agent_of(host))
+        if host.ranks and answer is not None and answer.times is None:
+            problems.append(f"{host.name} has stored no times")
+    return JobTimes(files, problems)
+
+
 class _FileCollector(Generic[T]):
     """Asks for one file of each agent of a job. `make_request` gets the agent's name."""
 
@@ -93,6 +117,10 @@ class _FileCollector(Generic[T]):
                 await self._ask_host_that_knows_job()
         missing = self._list_missing_hosts()
         await asyncio.gather(*map(self._ask_for_own_file, missing))
+
+    def list_hosts(self) -> Sequence[JobHost]:
+        """Return the job's hosts, with those that were learned of on the way."""
+        return self._job.hosts
 
     def list_problems(self) -> list[tuple[JobHost, str]]:
         """Return each host whose file was not found, with the reason."""

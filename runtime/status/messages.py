@@ -18,12 +18,14 @@ from runtime.base.messages import Payload, Request
 from runtime.base.version import UNSTATED
 from runtime.control.membership.messages import MembershipStatus
 from runtime.control.membership.records import JobNode
+from runtime.control.summaries import WeightsStatus
 from runtime.diagnosis.look_packing import PackedLook
 from runtime.diagnosis.looks import WorkerActivity
 from runtime.diagnosis.verdicts import Verdict, WorkerWait
 from runtime.status.curves import Curve
 from runtime.status.logfiles import LogBatch, LogQuery
 from runtime.status.records import GpuStatus
+from runtime.status.time_records import HostTimes
 
 
 class SenderVersion(Payload):
@@ -143,7 +145,23 @@ class CurvesRequest(Request[CurvesAnswer], tag="curves"):
     agent: str
 
 
-FileRequest = OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest
+class TimesAnswer(Payload):
+    """One agent's accounts of its workers' time. An agent that has had no worker has none."""
+
+    is_found: bool = False
+    times: HostTimes | None = None
+
+
+class TimesRequest(Request[TimesAnswer], tag="times"):
+    """Ask for the accounts of an agent, which is named as in an `EventsRequest`."""
+
+    agent: str
+    with_runs: bool = False
+
+
+FileRequest = (
+    OutcomeRequest | RecordRequest | LogsRequest | EventsRequest | CurvesRequest | TimesRequest
+)
 HostRequest = FileRequest | ProcessesRequest
 
 
@@ -205,13 +223,14 @@ class StatusAnswer(Payload):
     waits: list[WorkerWait] = field(default_factory=list)
     """The oldest wait of each worker that stands still."""
     verdict: Verdict | None = None
+    weights: list[WeightsStatus] = field(default_factory=list)
 
 
 class StatusRequest(Request[StatusAnswer], tag="status"):
     """Ask for the status of the whole job."""
 
     with_details: bool = False
-    """Also ask `nvidia-smi`, and the workers that stand still. That can take a second."""
+    """Also ask for weights, `nvidia-smi` and the workers that stand still. It can take a second."""
 
 
 class LookRequest(Request[PackedLook], tag="look"):
@@ -250,6 +269,27 @@ class StopJobRequest(Request[StopAnswer], tag="stop"):
 
     reason: str
     force: bool
+
+
+class HostFiles(Payload):
+    """A role's own files on one host (`plan/role_files.py`)."""
+
+    hashes: dict[str, str] = field(default_factory=dict)
+    """The hash of each file, by its path."""
+    problem: str = ""
+    """Why new workers would not run these files, or why that is not known."""
+
+
+class PrepareRestartAnswer(Payload):
+    """What each host of a role, and each spare, has found."""
+
+    hosts: dict[str, HostFiles]
+
+
+class PrepareRestartRequest(Request[PrepareRestartAnswer], tag="prepare restart"):
+    """Have the hosts compile a role's own files, and remove their cached bytecode."""
+
+    role: str
 
 
 class RestartAnswer(Payload):
@@ -297,6 +337,7 @@ AgentRequest = (
     | VerdictRequest
     | NodesRequest
     | StopJobRequest
+    | PrepareRestartRequest
     | RestartRequest
     | WelcomeRequest
     | AttachRequest

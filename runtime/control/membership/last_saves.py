@@ -1,18 +1,23 @@
-"""Keep track of each role's last checkpoint, for the last screen of a job."""
+"""Keep track of each role's last checkpoint, to show it and as proof of progress."""
 
 from __future__ import annotations
 
 from runtime.control.commits.events import HeldStepChosen, HeldStepsLost, HeldStepWritten
 from runtime.control.membership.state import JobState, LastSave
+from runtime.control.summaries import CheckpointStatus
 
 
-def record_committed_save(job: JobState, role: str, step: int, path: str) -> None:
-    """Remember that a role has committed a checkpoint."""
+def record_committed_save(job: JobState, role: str, step: int, path: str, now: float) -> bool:
+    """Remember that a role has committed a checkpoint. Return whether it is its highest step."""
     save = job.last_saves.setdefault(role, LastSave())
     save.step = step
     save.path = path
+    save.committed_at = now
     save.is_of_stop = job.stage != "running"
     save.held_note = ""
+    is_progress = step > save.highest_step
+    save.highest_step = max(step, save.highest_step)
+    return is_progress
 
 
 def record_failed_save(job: JobState, role: str, error: str) -> None:
@@ -20,6 +25,15 @@ def record_failed_save(job: JobState, role: str, error: str) -> None:
     if job.stage != "running":
         save = job.last_saves.setdefault(role, LastSave())
         save.error = save.error or error
+
+
+def list_checkpoints(job: JobState) -> list[CheckpointStatus]:
+    """Return the last checkpoint of each role that has committed one."""
+    return [
+        CheckpointStatus(role, save.step, save.path, job.now - save.committed_at)
+        for role, save in job.last_saves.items()
+        if save.step is not None
+    ]
 
 
 def record_held_steps(

@@ -25,6 +25,7 @@ from runtime.control.membership.records import (
     Stage,
 )
 from runtime.control.packing import unpack, unpack_uncompressed
+from runtime.control.summaries import CheckpointStatus
 from runtime.diagnosis.role_state import RoleState
 from runtime.plan.job_setup import HostDescription, JobSettings, JobSetup, RoleDescription
 
@@ -160,13 +161,17 @@ class DesiredState(Payload):
     version: int
     roles: dict[str, DesiredRole]
     layout: PackedLayout | None
-    """The hosts of all the job's actors. It is set only if a worker is to run on this host."""
+    """The hosts of all the job's actors. It is set only if this host is to run a worker or stands
+    by.
+    """
     code: int | None
     """The job's exit code, once the job has finished or is being stopped from outside."""
     draining: bool
     """Whether the job is stopping, and only its drivers have been asked so far."""
     end: PackedEnd | None
     """Only the first host that is not lost gets all failures. `WaitForEnd` has them, too."""
+    stands_by: bool = False
+    """Whether the host is idle, and would take over the workers of a lost one."""
 
 
 class AttachedIdentity(Payload):
@@ -230,6 +235,7 @@ class MembershipStatus(Payload):
     """By name, the wait of each server that is not ready and of each client that is held back."""
     aliases: dict[str, str] = field(default_factory=dict)
     """The alias of each temporary role that has one, by the role's name."""
+    checkpoints: list[CheckpointStatus] = field(default_factory=list)
 
 
 class RoleStates(Payload):

@@ -54,6 +54,9 @@ class JobBuilder:
         """Begin with the one elastic role that a torchrun command line describes.
 
         `--nproc-per-node gpu` counts the GPUs of this machine.
+
+        The line may begin with environment variables. Options of the launch itself, such as
+        `--log-dir`, are ignored with a warning.
         """
         builder = cls()
         try:

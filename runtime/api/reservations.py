@@ -42,6 +42,11 @@ def reserve(
     The reservation is pending, and holds nothing, until all its bundles fit. `strategy` is "pack",
     "spread", "strict_pack" or "strict_spread". If it is `owned`, it ends with this process. An
     `alias` that is taken in `namespace` raises `NameTakenError`.
+
+    "pack" uses few hosts and "spread" many. "strict_pack" demands one host for all bundles, and
+    "strict_spread" one for each. The largest bundles choose first, so bundles of different sizes
+    that would only just fit can stay pending. Those of a lost host are placed again. Free room goes
+    first to reservations, then to temporary roles, and last to `add_roles`.
     """
     check_alias(alias, namespace)
     if not isinstance(bundles, Sequence):
@@ -100,6 +105,9 @@ def offer_amounts(amounts: Mapping[str, float], host: str | None = None) -> None
     """Set how much a host offers of these amounts. By default it is the host of this process.
 
     "accelerator" limits the host's devices, or pretends more than it has.
+
+    Any name will do, such as "licence". Amounts are only counted, and nothing keeps a worker from
+    using more. Nothing waits for "cpu", but hosts with free cores are preferred.
     """
     if host is None:
         get_client()  # This refuses a process that is in no job.

@@ -59,6 +59,16 @@ def add_roles(
     `ResourceInsufficientError`. With `wait` it waits for room instead, and raises `Timeout` after
     `timeout` seconds. A name that is taken raises `MisuseError`, unless `exist_ok` is set: that
     role then stays as it is.
+
+    The roles outlive the caller, and have the job's config unless they bring one. Only roles of the
+    same call can be collocated. A role holds its devices until it is removed, even after it has
+    returned. The job waits for it and fails with it, except for a `not_driver()` role, a class
+    without `run()`, and an entry that cannot be imported. Those fail alone, and `barrier(role="*")`
+    then fails until they are removed.
+
+    The workers get the caller's working directory, `sys.path` and changes to `os.environ` as they
+    are now, except for the variables of its rank and devices. They run the job's Python, unless the
+    role names another.
     """
     request = build_add_request(roles, wait=wait, exist_ok=exist_ok)
     with waits.Wait(request.list_awaited):

@@ -77,6 +77,19 @@ def start(
 
     Raise `ConfigError` if the job cannot be planned, and `RuntimeFault` if hosts cannot be used.
     Raise `MisuseError` while this program is a peer of another job.
+
+    An event has `name`, `text`, `data` and a `kind`: "begun", "started", "exited", "restarting",
+    "message", "verdict", "stdout" or "stderr". The next event waits for `on_event`, so that must
+    not wait for the job.
+
+    Export the program's own methods right after this call. Calls to them are held only until its
+    first `group()` or `wait()`, and for a second at most. Queues and `kv` end with the job, so read
+    them before `wait()`. At the end, the program's open calls get the shutdown timeout, and it
+    exits with code 1 if one is cut off.
+
+    On a host of the job, the program may pause for any time, as in a debugger. Elsewhere a pause as
+    long as the heartbeat timeout ends the job, so use `submit(detach=True)` and `attach` there.
+    While it is a peer, Python's switch interval is 0.5 ms, and garbage is collected less often.
     """
     if options.get("detach"):
         raise MisuseError(
@@ -103,6 +116,10 @@ def attach(job_id: str | None = None) -> Run:
 
     `job_id` is a job's id, the beginning of an id, or a name. None means the newest job that runs.
     Raise `MisuseError` if there is no such job, or while this program is a peer of another.
+
+    The program gets the lowest free rank of the role `driver`, or `_driver` if the job has its own
+    role of that name. It takes no part in `barrier(role="*")`. From outside the job's network,
+    everything but `Run.group` works over ssh.
     """
     run = Run(_run_blocking(job_client.find_job(job_id)))
     if job_id is None and run.status().exit_code is not None:

@@ -89,6 +89,10 @@ def add_temporary_role(
     - `host` names the host to run on. With `soft_host`, another will do if it has no room.
     - `always_restart` lets exit code 0 count as a failure, to which the restart policy applies.
     - `deferred` keeps it pending, without taking room, until `admit_role` is called.
+
+    The job never waits for the role and never fails with it. While it is pending it holds nothing,
+    so small roles can keep a large one waiting. If a host is lost, its workers wait for room on
+    another, unless their policy is "never" or they are bound to that host.
     """
     check_alias(alias, namespace)
     _check_place(reservation, bundle, host)

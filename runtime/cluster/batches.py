@@ -73,6 +73,10 @@ class BatchedDataDict(dict[str, Any]):
 
         Tensors and arrays of numbers are padded at the end, with 0 or the key's pad value. A batch
         without rows may lack columns.
+
+        Arrays of objects or strings are padded only if they have a pad value. An entry of a
+        TensorDict finds its value under `("column", "entry")`, "entry" or "column". A pandas column
+        keeps its labels, so read it with `.iloc`.
         """
         tables = [split_into_columns(batch) for batch in batches]
         keys = _find_common_columns(tables)
@@ -172,6 +176,9 @@ class BatchedDataDict(dict[str, Any]):
         equally many micro-batches. Both take `max_tokens_per_microbatch`, `input_lengths_key` and
         `input_key`. Dynamic batching also takes `sequence_length_round`, and packing takes
         `sequence_length_pad_multiple` and `algorithm`.
+
+        The algorithm "concatenative" packs rows in their order, and any other is best-fit
+        decreasing. Packed shards may have different numbers of rows.
         """
         shards = check_int("shards", shards, 1)
         global_batches = self._list_global_batches(shards, batch_size, allow_uneven_shards)

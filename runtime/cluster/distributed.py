@@ -41,6 +41,8 @@ def ddp(model: Any, **options: Any) -> Any:
     """Return `DistributedDataParallel(model, **options)` over this worker's group.
 
     It forms the process group if needed, and adds the group's gradient compression.
+
+    PowerSGD has rank 4 and, as is torch's default, leaves the first 1,000 steps uncompressed.
     """
     from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_hook
     from torch.nn.parallel import DistributedDataParallel

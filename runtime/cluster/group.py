@@ -91,6 +91,13 @@ class WorkerGroup:
 
     Its attributes are `name`, `world_size` and `dp_size` (the number of tied groups). A group that
     is sent to a worker arrives there as a `RoleGroup`.
+
+    A tied worker sees its own GPU first, and then those of the workers that it is tied to. If the
+    class has a static method `configure_worker(num_gpus, bundle_indices, num_gpus_per_node)`, that
+    runs before the constructor, early enough to set CUDA's variables. `bundle_indices` is `(node,
+    bundles)` for the first tied worker, and None for the others. It returns `(resources, env_vars,
+    init_kwargs, runtime_env)`, where `resources` has no effect and `runtime_env` may hold only
+    `env_vars`.
     """
 
     def __init__(
@@ -337,6 +344,10 @@ class WorkerGroup:
         """Construct dead workers anew, and return their ranks.
 
         Workers that share a process group all restart, also if they are only out of step.
+
+        Before that, calls to a single rank still reach one that is in no call, so that it can save
+        its state without a collective. Only the collectives of `torch.distributed` are counted. A
+        rank that waits in another library's looks slow, and gets 5 s to finish here.
         """
         return self._supervisor.restart()
 

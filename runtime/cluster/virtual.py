@@ -46,6 +46,10 @@ class VirtualCluster:
     - `monitor_memory` shows the workers' memory in `peer-runtime status`.
     - `port_range` is (low, high) for `MASTER_PORT`, with high excluded.
     - `launch_options` go to `runtime.start`, if this is the program's first cluster.
+
+    If there are fewer hosts than nodes, nodes share a host. `gpu_ids` counts from 0 among the GPUs
+    that a host shows. `communication_backend` forms the process group after the constructor, which
+    is too late for a model that the constructor shards.
     """
 
     def __init__(

@@ -21,7 +21,12 @@ from runtime.errors import MisuseError
 
 @pickle_by_public_name
 class LocalEnvironment:
-    """A pipeline whose replicas are threads of this process."""
+    """A pipeline whose replicas are threads of this process.
+
+    Items are copied even between threads. To replace a part of the engine, set `task_factory`,
+    `connection_class`, `queue_class` or `service_manager_class`. Their base classes are
+    `TaskFactory`, `Connection`, `QueueDescriptor` and `ServiceManager` in `runtime.dataflow`.
+    """
 
     platform = "local"
 
@@ -66,6 +71,10 @@ class LocalEnvironment:
 
         It serves `concurrency` calls at a time. It is opened before the first operator and closed
         after the last, and it may call the other services.
+
+        Its plain methods may run on another thread each time, so put `torch.no_grad()` and the like
+        inside them. One whose call has timed out keeps running beside the next call. `signal.alarm`
+        works only in an `Environment`, in a plain method with `concurrency=1`.
         """
         if (args or kwargs) and not inspect.isclass(service):
             raise MisuseError(f"service {name}: arguments are for the constructor of a class")
@@ -123,6 +132,9 @@ class Environment(LocalEnvironment):
 
     If the program has no job, one is started, with `hosts` and the other options of
     `runtime.start`.
+
+    A `queue_class` must work across processes. A replica that dies then fails the pipeline, unless
+    that class sets `redelivers = True` and has a `lease` whose items come back.
     """
 
     platform = "remote"

@@ -158,6 +158,11 @@ class Stream(NodeHandle):
     arguments. Or it is a function, which gets those arguments after the item. These keywords are
     not passed on: `parallelism=1`, `on_error="fail"` (or "skip", "dead_letter"), `queue_size=1024`
     and `name`.
+
+    `self.ctx` is set after the constructor. Then come `open()`, `execute` for each item, and
+    `close()`, which runs even after a failure and may yield last items. `on_error` covers only
+    `execute`. Items from one replica to another stay in order. An object with `__call__` but
+    without `open`, `flush` and `close` counts as a function, which threads share.
     """
 
     def map(self, operator: Any, /, *args: Any, **kwargs: Any) -> Stream:

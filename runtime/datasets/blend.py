@@ -38,6 +38,10 @@ def blend(
     `ShardedDataset` with `map` stages of its own. `shuffle` and `seed` are for the map-style ones.
     `epoch_size` is a number of samples, "first_exhausted" (until a dataset would have to repeat a
     sample), or "all_exhausted" (until each has given all of its samples).
+
+    Weights need not add up to 1. In any stretch of the order, each dataset is less than 4 samples
+    from its share. That holds for all ranks together, so with small batches one rank may always get
+    the same dataset. A resume is refused if any argument has changed.
     """
     if not isinstance(datasets, list | tuple) or not datasets:
         raise MisuseError(

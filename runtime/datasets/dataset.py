@@ -87,7 +87,13 @@ class ShardedDataset(IterableDataset[Any]):
 
     def state_dict(self) -> dict[str, Any]:
         """Return the position after the last item that the loop has got. In dynamic mode all ranks
-        call it, unless `alone=True`."""
+        call it, unless `alone=True`.
+
+        Without `loader`, it is valid only for the same rank and world size if it is taken within a
+        step or after a filter, or if `batch_size` is no multiple of the number of ranks. Under a
+        plain `DataLoader` with workers it is refused. `torch.save` on rank 0, `dcp.save` and
+        accelerate keep only one rank's position, so they cannot notice that the ranks' differ.
+        """
         return self._progress.get_state()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:

@@ -39,6 +39,15 @@ def loader(
     `options` are `shuffle`, `seed`, `drop_last`, `rank` and `world_size` of the data-parallel
     group, and what `DataLoader` takes for its workers. A `ShardedDataset` has the first five
     already; its filter makes batches smaller, down to `[]`.
+
+    Its length is that of a whole epoch, also after a resume. A worker process that dies is
+    replaced, until three have died at the same batch. Workers are seeded for each step from the
+    position and the seed of `generator`, or else torch's. Tensor-parallel ranks leave out torch's
+    seed, so that they augment their batch in the same way.
+
+    Under accelerate, `dispatch_batches` and `even_batches` have no effect on it, and a gather after
+    the loop needs equal shapes. Under Lightning's `limit_train_batches`, each epoch continues where
+    the previous one stopped.
     """
     for name in ("sampler", "batch_sampler"):
         if options.pop(name, None) is not None:

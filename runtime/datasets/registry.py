@@ -139,7 +139,22 @@ class DatasetRegistry:
 
         Every rank may call it. One of them reads the files, unless `total_samples` is given, and a
         bad row is a `DatasetError`. The same facts again change nothing; others make a new
-        version, but ranks that disagree are a `MisuseError`."""
+        version, but ranks that disagree are a `MisuseError`.
+
+        A folder gives its files with the format's extension, also in subfolders, except for names
+        that begin with "." or "_". Splits follow from the names of files and folders as in
+        `datasets`, but a README's `configs` are not read. gzip, zstd, bzip2 and xz are detected,
+        and zip and tar archives must be unpacked first. Empty rows are skipped.
+
+        - JSON: `field` is the key that holds the rows. `lines=True` makes each whole value a
+          sample, and `lines=False` the items of an array. `orient` is "columns", "index" or
+          "split", as in pandas, for an object of at most 64 MiB.
+        - csv: `columns` names the columns of a file that has no names. With `quoting=False`, quotes
+          are text.
+        - text: `split_at_cr=True` ends a line at a carriage return, too.
+        - parquet and Arrow: `columns` chooses whole columns, and values are those of `to_pylist`.
+          Folders such as `lang=en` give no column. "arrow" also reads what `save_to_disk` writes.
+        """
         format = check_options(format, options)
         if shard_size is None:
             shard_size = config.read_config().dataset.default_shard_size

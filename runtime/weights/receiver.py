@@ -48,6 +48,9 @@ class WeightReceiver:
     `verify` compares a checksum of each piece with its source's. With `share`, replicas of the
     same layout may fetch a version from this one. That keeps the tensors' memory in use, so pass
     `share=False` if you offload the model. A process has one receiver for each name.
+
+    The receiver may need fewer names than are offered. float64, float32, float16 and bfloat16 are
+    converted to each other. For float8 or integers, use `load` and quantize there.
     """
 
     def __init__(

@@ -67,6 +67,10 @@ class WeightSender:
     The sender keeps one copy of its shard in the host's shared memory. Receivers fetch from that
     while the program goes on, and also after it has returned. A receiver that fails never makes a
     sender fail.
+
+    Parameters that several senders hold must be equal, since a receiver takes each piece from any
+    one of them. Extra state and non-persistent buffers are not sent. If receivers hold the same
+    model of peft, leave out `merge_lora`, and call `merge_adapter()` on neither side.
     """
 
     def __init__(
@@ -193,6 +197,8 @@ class WeightSender:
 
         Receivers that wait for a later version raise `Closed`. They can still fetch the last one,
         until `release` frees it.
+
+        Use `with` and not `finally`, since a trainer that crashes and restarts must not say this.
         """
         with self._use_exclusively("close"):
             if self._tensors is not None:

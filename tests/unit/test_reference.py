@@ -36,7 +36,7 @@ def test_every_key_of_a_job_file_is_on_its_page():
     keys = (
         job_toml._JOB_KEYS | job_toml._ROLE_KEYS | job_toml._RESOURCE_KEYS | job_toml._RESTART_KEYS
     )
-    assert [key for key in keys if f"`{key}`" not in (DOCS / "job-toml.md").read_text()] == []
+    assert [key for key in keys if f"`{key}`" not in (DOCS / "jobs.md").read_text()] == []
 
 
 def test_the_settings_page_has_all_defaults_and_variables():

@@ -52,6 +52,20 @@ class VllmWeightReceiver:
 
     `pause_mode` says what becomes of the requests that run when an update begins. With "wait" they
     finish first. With "keep" they go on under the new weights, and with "abort" they end early.
+
+    - The trainer needs the class that the config's `architectures` names, which for Qwen3.5 is not
+      that of `AutoModelForCausalLM`. Or it publishes tensors under the names of the model's files.
+    - If transformers cannot build the model, a missing bias or buffer is not noticed.
+    - For a server, give `update` a `timeout` with `min_version`. If the caller dies, the server
+      otherwise stays paused until the next update.
+    - vLLM's processes attach to the job as `driver-N`, and `memory_limit` does not count them.
+      Under torchrun they cannot attach, so use `distributed_executor_backend="external_launcher"`.
+    - A draft model for speculative decoding is not updated.
+    - A rank needs room for two copies of a layer's fused experts.
+    - gpt-oss needs direct reloading, which is the default from vLLM 0.35 on. From that version on,
+      the CPU backend needs `VLLM_RELOAD_MODE=layerwise`.
+    - vLLM's "RotaryEmbedding: Failed to load weights" is harmless. So is "Invalid process group
+      specified" when a worker with `external_launcher` exits.
     """
 
     def __init__(self, name: str, engine: Any, *, pause_mode: PauseMode = "wait") -> None:

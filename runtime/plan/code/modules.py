@@ -16,6 +16,7 @@ from typing import Any
 import cloudpickle
 
 from runtime.base import program, pythons
+from runtime.base.user_code import is_library_file
 from runtime.plan.sources import find_module_files
 
 PYTHON_LIBRARY_FOLDERS = (
@@ -98,7 +99,10 @@ def _is_registered_by_value(module_name: str) -> bool:
 def is_installed(module: object) -> bool:
     """Return whether `module` belongs to the standard library or to an installed package."""
     file = getattr(module, "__file__", None)
-    return isinstance(file, str) and file.startswith(_LIBRARY_PREFIXES)
+    if not isinstance(file, str):
+        return False
+    # A `.pth` file may add the packages of another environment, as `uv run --with` does.
+    return file.startswith(_LIBRARY_PREFIXES) or is_library_file(file)
 
 
 def find_library_of_function(function: FunctionType) -> str | None:

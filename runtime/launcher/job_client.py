@@ -383,7 +383,7 @@ async def ask_running_job(job: JobRecord, request: Request[T]) -> T:
 # Restarting and stopping it
 
 
-async def restart(job: JobRecord, role: str | None) -> None:
+async def restart(job: JobRecord, role: str | None, *, is_for_edit: bool = False) -> None:
     """Restart the workers of a role, or all workers, and return when the old ones are gone.
 
     Raise `Closed` if the job ends first.
@@ -393,10 +393,13 @@ async def restart(job: JobRecord, role: str | None) -> None:
     if mismatch:
         raise MisuseError(mismatch)
     async with connect_admin(host) as admin:
-        await admin.ask_agent(RestartRequest(role))
+        before = await admin.ask_agent(StatusRequest())
+        old_peers = {actor.peer for actor in before.job.members} if before else set()
+        await admin.ask_agent(RestartRequest(role, is_for_edit))
         while (answer := await admin.ask_agent(StatusRequest())) is not None:
             actors = [actor for actor in answer.job.members if role in (None, actor.role)]
-            if not any(actor.start_pending for actor in actors):
+            # A new worker may have failed already, and wait for its own restart.
+            if not any(actor.start_pending and actor.peer in old_peers for actor in actors):
                 return
             await asyncio.sleep(_POLL_INTERVAL_S)
     raise Closed(f"job {job.job_id} has ended")

@@ -32,11 +32,11 @@ async def restart_roles(arguments: Namespace) -> int:
 
     names = join_names(roles)
     commands.print_notice(
-        f"restarting {names} of job {job.job_id}; "
+        f"restarting {names} of job {job.job_id}, with the job file and arguments of its launch; "
         f"workers are killed after {job.shutdown_timeout_s:g} s (its --shutdown-timeout)"
     )
     with suppress(Closed):  # The next line says more about the job's end.
-        await job_client.restart(job, arguments.role)
+        await job_client.restart(job, arguments.role, is_for_edit=True)
     await _fetch_running_status(job)
     follow_command = f"{get_own_command()} logs -f {job.job_id}"
     commands.print_line(f"restarted {names}; `{follow_command}` shows how it goes on")

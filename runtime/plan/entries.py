@@ -61,7 +61,7 @@ def check_entries(job: JobSpec, cwd: str) -> JobSpec:
         folder = os.path.join(cwd, given_role.workdir or "")
         try:
             role = replace(given_role, entry=_recognize_program(given_role, folder))
-            sources = _find_entry_sources(role, folder)
+            sources = _find_entry_sources(job, role, folder)
         except LookupError as error:
             problems.append(f"role {name}: {error}")
             continue
@@ -111,7 +111,7 @@ def _is_python_source(source: str) -> bool:
     return True
 
 
-def _find_entry_sources(role: RoleSpec, folder: str) -> EntrySources | None:
+def _find_entry_sources(job: JobSpec, role: RoleSpec, folder: str) -> EntrySources | None:
     """Return the files that a role's entry runs, or None if it has none that are known here.
 
     Raise `LookupError` if the program is not found.
@@ -125,11 +125,14 @@ def _find_entry_sources(role: RoleSpec, folder: str) -> EntrySources | None:
         return None  # The path on which it is looked for is not known here.
     if entry.code:
         return None
+
+    env = {**os.environ, **job.global_env, **role.env}
+    python_path = [os.path.join(folder, path) for path in env.get("PYTHONPATH", "").split(":")]
     if entry.form == "script":
         script = _find_script(entry.target, folder)
-        return EntrySources([script], os.path.dirname(script))
+        return EntrySources([script], os.path.dirname(script), python_path)
     module, _, _ = entry.target.partition(":")
-    return EntrySources(_find_entry_module(module, folder), folder)
+    return EntrySources(_find_entry_module(module, folder), folder, python_path)
 
 
 def _lacks_script_suffix(role: RoleSpec, folder: str) -> bool:

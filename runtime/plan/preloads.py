@@ -15,6 +15,8 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Sequence
+from pathlib import Path
 from typing import NamedTuple
 
 from runtime.job import RoleSpec
@@ -85,6 +87,7 @@ _SETS_VARIABLE_PATTERN = (
 )
 """This matches a statement that sets a variable. `variable` is its name, if that is written out."""
 _STATEMENT_PATTERN = f"(?m){_IMPORT_PATTERN}|{_SETS_VARIABLE_PATTERN}"
+_DOTENV_VARIABLE_PATTERN = r"(?m)^[ \t]*(?:export[ \t]+)?(\w+)[ \t]*="
 _COMMENT_LINE_PATTERN = r"(?m)^[ \t]*#.*"
 
 _PREPARES_IMPORTS_PATTERN = (
@@ -104,6 +107,8 @@ class EntrySources(NamedTuple):
 
     files: list[str]
     folder: str
+    python_path: Sequence[str]
+    """The folders of the role's `PYTHONPATH`."""
 
 
 def choose_preload(role: RoleSpec, sources: EntrySources | None) -> tuple[str, ...]:
@@ -119,8 +124,7 @@ def choose_preload(role: RoleSpec, sources: EntrySources | None) -> tuple[str, .
         may_preload_torch = (names_torch or runtime_needs_torch) and b"environ" not in code
         return ("torch",) if may_preload_torch else ()
 
-    scan = _ProgramScan(sources.folder)
-    scan.read_files(sources.files, is_certain=True)
+    scan = _scan_program(sources)
     if scan.sets_variable_before_torch or not (scan.imports_torch or runtime_needs_torch):
         return ()
     if scan.may_prepare_imports:
@@ -138,11 +142,31 @@ def is_preload_still_safe(preload: tuple[str, ...], sources: EntrySources) -> bo
     """Return whether a program that was edited since `choose_preload` may keep that answer."""
     if not preload:
         return True
-    scan = _ProgramScan(sources.folder)
-    scan.read_files(sources.files, is_certain=True)
+    scan = _scan_program(sources)
     if scan.sets_variable_before_torch:
         return False
     return preload == ("torch",) or not scan.may_prepare_imports
+
+
+def _scan_program(sources: EntrySources) -> _ProgramScan:
+    scan = _ProgramScan(sources)
+    scan.read_files(sources.files, is_certain=True)
+    scan.may_prepare_imports |= _has_dotenv_for_libraries(sources.folder)
+    return scan
+
+
+def _has_dotenv_for_libraries(folder: str) -> bool:
+    """Return whether a `.env` in `folder` or above it has a variable that a preload may read.
+
+    Packages such as rootutils and litellm load that file, without a word in the program's source.
+    """
+    path = Path(folder).absolute()
+    for parent in (path, *path.parents):
+        for name in re.findall(_DOTENV_VARIABLE_PATTERN, read_source(f"{parent}/.env")):
+            # The token is in many such files, and is read only when it is needed.
+            if name.startswith(_LIBRARY_VARIABLE_PREFIXES) and name != "HF_TOKEN":
+                return True
+    return False
 
 
 def _is_installed(module: str) -> bool:
@@ -152,10 +176,9 @@ def _is_installed(module: str) -> bool:
 class _ProgramScan:
     """What a program's own files do, read in the order in which they run."""
 
-    def __init__(self, folder: str) -> None:
-        self._folder = folder
-        python_path = os.environ.get("PYTHONPATH", "").split(":")
-        self._project_folders = [folder, *map(os.path.abspath, python_path)]
+    def __init__(self, sources: EntrySources) -> None:
+        self._folder = sources.folder
+        self._project_folders = [sources.folder, *sources.python_path]
         self._seen_files: set[str] = set()
         self._seen_modules: set[str] = set()
         self._has_surely_imported_torch = False

@@ -37,10 +37,9 @@ def prepare_own_files(assignment: Assignment, role_name: str) -> dict[str, str]:
     folders = _list_project_folders(assignment, role, workdir)
     entry_files = _find_entry_files(role, workdir, folders)
 
-    # The zygote stays, with all that it has imported at the launch.
-    _refuse_own_preloads(role, folders)
+    # The list of preloads stays that of the launch.
     if role.name in assignment.derived_preloads:
-        _refuse_outdated_preload(role, EntrySources(entry_files, folders[0]))
+        _refuse_outdated_preload(role, EntrySources(entry_files, folders[0], folders[1:]))
 
     hashes = {}
     unread = list(entry_files)
@@ -106,19 +105,6 @@ def _list_project_folders(assignment: Assignment, role: RoleSpec, workdir: str) 
     env = {**assignment.env, **assignment.job.global_env, **role.env}
     others = [*assignment.path, *env.get("PYTHONPATH", "").split(os.pathsep)]
     return [first_folder, *(os.path.join(workdir, folder) for folder in others if folder)]
-
-
-def _refuse_own_preloads(role: RoleSpec, folders: Sequence[str]) -> None:
-    """Raise `MisuseError` if the role's zygote has imported a module that the user may edit."""
-    if role.start_method != "fork" or role.python is not None:
-        return
-    for module in role.preload or ():
-        files = filter(os.path.isfile, find_module_files(module, folders))
-        if any(is_user_file(file, role.entry.target) for file in files):
-            raise MisuseError(
-                f"{module} was preloaded at the launch, so no edit reaches it; "
-                "launch the job again with a --preload that names only installed libraries"
-            )
 
 
 def _refuse_outdated_preload(role: RoleSpec, sources: EntrySources) -> None:

@@ -239,8 +239,8 @@ def _let_agent_trace(agent_pid: int) -> None:
 
 def _reopen_standard_streams() -> None:
     sys.stdin = open(0, encoding="utf-8", errors="surrogateescape", closefd=False)  # noqa: SIM115
-    sys.stdout = sys.__stdout__ = _open_output_stream(1)  # type: ignore[misc]
-    sys.stderr = sys.__stderr__ = _open_output_stream(2)  # type: ignore[misc]
+    sys.stdout = sys.__stdout__ = _reopen_output_stream(sys.__stdout__, 1)  # type: ignore[misc]
+    sys.stderr = sys.__stderr__ = _reopen_output_stream(sys.__stderr__, 2)  # type: ignore[misc]
 
 
 def _adapt_environment_to_pty() -> None:
@@ -255,14 +255,20 @@ def _adapt_environment_to_pty() -> None:
         os.environ["COLUMNS"] = str(os.get_terminal_size(1).columns)
 
 
-def _open_output_stream(fd: int) -> io.TextIOWrapper:
-    """Open an unbuffered text stream, so that nothing that was printed is lost in a crash."""
+def _reopen_output_stream(stream: io.TextIOWrapper | None, fd: int) -> io.TextIOWrapper:
+    """Open a text stream anew and unbuffered, so that nothing that was printed is lost in a crash.
+
+    The object stays the same, since the log handlers of preloaded modules hold it. Tools such as
+    wandb capture a program's output by patching its `write`.
+    """
+    stream = stream or io.TextIOWrapper(io.BytesIO())
     raw: Any = io.FileIO(fd, "wb", closefd=False)
     encoding = os.environ.get("PYTHONIOENCODING", "").partition(":")[0] or "utf-8"
     # A file name or sample that is not valid text is printed with escapes. It must not end a run.
-    return io.TextIOWrapper(
-        raw, encoding=encoding, errors="backslashreplace", newline="\n", write_through=True
+    io.TextIOWrapper.__init__(
+        stream, raw, encoding=encoding, errors="backslashreplace", newline="\n", write_through=True
     )
+    return stream
 
 
 def _start_logging() -> str:

@@ -1,7 +1,7 @@
 """Start worker processes: by fork from a zygote where that is possible, and else by exec.
 
-A zygote serves all workers that have the same preload list, and the same values for the variables
-that its imports have read. If a module makes it unfit to be forked, or crashes or hangs in it, then
+A zygote serves all workers with the same preloads and directory, and the same values for the
+variables that its imports have read. If a module makes it unfit to be forked, crashes or hangs,
 another zygote imports only the modules before that one, and one line in the log says so. Workers
 are started by exec only if not even a zygote without modules works. A zygote that is killed later,
 or was ended since it had no workers for a while, is replaced at the next start. The caller sees
@@ -19,6 +19,7 @@ import socket
 import sys
 import time
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from runtime.base import pythons
@@ -31,9 +32,10 @@ from runtime.processes.watch import ChildWatcher
 
 logger = logging.getLogger(__name__)
 
-AnswerT = TypeVar("AnswerT", zygote.PreloadAnswer, zygote.ForkAnswer)
+AnswerT = TypeVar("AnswerT", zygote.PreloadAnswer, zygote.EditsAnswer, zygote.ForkAnswer)
 
 _FORK_TIMEOUT_S = 30.0
+_EDITS_TIMEOUT_S = 5.0
 _MAX_IDLE_S = 60.0
 """How long a zygote is kept after its last worker has ended."""
 
@@ -85,6 +87,8 @@ class _ZygoteKey(NamedTuple):
 
     env: tuple[tuple[str, str], ...]
     preload: tuple[str, ...]
+    workdir: str
+    """Where the preloads are imported. It is "" if there are none."""
 
 
 class _PreloadFailure(NamedTuple):
@@ -177,6 +181,15 @@ class _ZygoteClient:
         finally:
             os.close(spec_fd)
 
+    async def close_if_outdated(self) -> None:
+        """Close the zygote if the file of a preloaded module has changed, or if it cannot tell."""
+        with suppress(_ZygoteLost):
+            answer = await self._ask_zygote(
+                zygote.EditsRequest(), [], zygote.EditsAnswer, _EDITS_TIMEOUT_S, "checking files"
+            )
+            if answer.has_edits:
+                self.close()
+
     def _adapt_spec(self, spec: child.ChildSpec) -> child.ChildSpec:
         """Return a worker's spec with the variables that the zygote's imports have set, and with
         only the preloads that are left for the worker to import.
@@ -219,7 +232,7 @@ class _ZygoteClient:
 
     async def _ask_zygote(
         self,
-        request: zygote.PreloadRequest | zygote.ForkRequest,
+        request: zygote.PreloadRequest | zygote.EditsRequest | zygote.ForkRequest,
         fds: Sequence[int],
         answer_class: type[AnswerT],
         timeout: float,
@@ -329,6 +342,14 @@ class Starter:
                 client.close()
                 del self._zygotes[client]
 
+    async def end_outdated_zygotes(self) -> None:
+        """End the zygotes whose preloads were edited or reinstalled, so that new workers get them
+        as they are now.
+        """
+        # One that is importing is as good as new, and would count as failed if it were ended.
+        ready = [client for client, key in self._zygotes.items() if not self._locks[key].locked()]
+        await asyncio.gather(*(client.close_if_outdated() for client in ready))
+
     def close(self) -> None:
         """Kill all zygotes. This is idempotent."""
         for client in self._list_zygote_clients():
@@ -360,7 +381,7 @@ class Starter:
         modules: tuple[str, ...] | None = wanted
         new_reason = ""
         while modules is not None:
-            key = _ZygoteKey(env, modules)
+            key = _ZygoteKey(env, modules, specs[0].workdir if modules else "")
             async with self._locks.setdefault(key, asyncio.Lock()):
                 if key not in self._failures:
                     outcome = self._find_zygote(key, specs) or await self._start_zygote(key, specs)

@@ -31,7 +31,8 @@ import sys
 import threading
 import warnings
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, chdir, contextmanager, suppress
+from types import ModuleType
 from typing import NamedTuple
 
 from runtime.base.start_variables import VariableChanges, find_changes
@@ -85,6 +86,16 @@ class PreloadAnswer(NamedTuple):
     read_variables: set[str]
     changed_variables: VariableChanges
     has_torch: bool
+
+
+class EditsRequest(NamedTuple):
+    """Look whether the file of a preloaded module has changed since its import."""
+
+
+class EditsAnswer(NamedTuple):
+    """The zygote's answer to an `EditsRequest`."""
+
+    has_edits: bool
 
 
 class ForkRequest(NamedTuple):
@@ -205,6 +216,8 @@ class _ZygoteServer:
     def __init__(self, control: socket.socket, agent_pid: int) -> None:
         self._control_socket = control
         self._agent_pid = agent_pid
+        self._change_times: dict[str, int | None] = {}
+        """By the file of each preloaded module, its time of change when it was imported."""
 
     def serve(self) -> child.ChildSpec | None:
         """Answer requests until the socket closes."""
@@ -216,6 +229,8 @@ class _ZygoteServer:
             match pickle.loads(data):
                 case PreloadRequest():
                     self._preload_modules(child.read_spec(fds[0]))
+                case EditsRequest():
+                    self._send_answer(EditsAnswer(self._has_edited_preloads()))
                 case ForkRequest(worker_count):
                     spec = self._fork_via_intermediate_process(worker_count, fds)
                     if spec is not None:
@@ -226,9 +241,16 @@ class _ZygoteServer:
     def _preload_modules(self, spec: child.ChildSpec) -> None:
         child.replace_environment(spec.env)
         env_before = dict(os.environ)
-        with _prevent_arrow_thread(), _record_read_variables() as read_variables:
+        files_before = _list_module_files()
+        with (
+            _work_in(spec.workdir),
+            _prevent_arrow_thread(),
+            _record_read_variables() as read_variables,
+        ):
             for name in spec.preload:
                 child.try_to_import(name)
+        for file in _list_module_files() - files_before:
+            self._change_times[file] = _read_change_time(file)
         if spec.preload:
             exit_handlers.leave_out_existing_handlers()
         answer = PreloadAnswer(
@@ -240,6 +262,9 @@ class _ZygoteServer:
         # The collector does not touch frozen objects, so workers go on sharing their pages.
         gc.freeze()
         self._send_answer(answer)
+
+    def _has_edited_preloads(self) -> bool:
+        return any(_read_change_time(file) != time for file, time in self._change_times.items())
 
     def _fork_via_intermediate_process(
         self, count: int, fds: Sequence[int]
@@ -293,8 +318,32 @@ class _ZygoteServer:
             os._exit(1)
         return child.read_spec(spec_fd)
 
-    def _send_answer(self, answer: PreloadAnswer | ForkAnswer) -> None:
+    def _send_answer(self, answer: PreloadAnswer | EditsAnswer | ForkAnswer) -> None:
         self._control_socket.sendall(pickle.dumps(answer))
+
+
+def _list_module_files() -> set[str]:
+    """Return the files of all imported modules."""
+    modules = [module for module in sys.modules.values() if issubclass(type(module), ModuleType)]
+    # A lazy module would load itself, or import others, if it were asked in the usual way.
+    files = [object.__getattribute__(module, "__dict__").get("__file__") for module in modules]
+    return {file for file in files if isinstance(file, str)}
+
+
+def _read_change_time(file: str) -> int | None:
+    try:
+        return os.stat(file).st_mtime_ns
+    except OSError:
+        return None
+
+
+@contextmanager
+def _work_in(workdir: str) -> Iterator[None]:
+    """Let imports resolve relative paths, such as that of a cache, as they would in a worker."""
+    with ExitStack() as stack:
+        with suppress(OSError):  # The workers say what is wrong with their directory.
+            stack.enter_context(chdir(workdir))
+        yield
 
 
 @contextmanager

@@ -300,6 +300,8 @@ class RestartRequest(Request[RestartAnswer], tag="restart"):
     """Restart all workers of a role, or of all roles if `role` is None."""
 
     role: str | None
+    is_for_edit: bool = False
+    """Whether the user has edited the code, and may mend it if it fails."""
 
 
 class WelcomeAnswer(Payload):

@@ -48,11 +48,19 @@ def test_an_edit_runs_in_one_role_and_a_bad_one_stops_nothing(launch, write):
     roles = terminal.json("status")["roles"]
     assert [worker["restart_count"] for worker in roles["trainer"] + roles["engine"]] == [1, 1, 0]
 
-    # Edited code that raises is a failure like any other, and this role has no restarts.
-    write("loss.py", "KL = 1 / 0")
+    # This role has no restarts. Yet the engine stays up, until the typo is mended.
+    write("loss.py", "KL = kl")
     terminal.run("restart", "trainer")
-    assert job.wait() == 1
-    assert "ZeroDivisionError" in job.err
+    job.wait_for_text("the other roles stay up")
+    assert "trainer has failed, and waits" in terminal.run("why")[1]
+    write("loss.py", "KL = 0.3")
+    code, _, err = terminal.run("restart", "trainer")
+    assert code == 0, err
+    job.wait_for_text("trains with 0.3", count=2)
+    assert job.out.count("serves") == 1
+
+    terminal.run("stop", "grpo")
+    job.wait()
     code, _, err = terminal.run("restart", "trainer")
     assert code == 1
     assert "has ended" in err

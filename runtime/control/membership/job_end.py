@@ -28,6 +28,7 @@ def stop_job(
         job.code = code
         for role in job.roles.values():
             role.deadline = None
+            role.edit_deadline = None
             job.set_start_pending(role.actors, False)
         default_reason = "the job has failed" if code is None else "the job is finished"
         grace_s = grace_s or job.settings.stop_timeout_s

@@ -225,7 +225,7 @@ class MembershipStatus(Payload):
     code: int | None
     restarts: int
     reason: str
-    """Why the job ends, or else which hosts it waits for."""
+    """Why the job ends, or else what it waits for."""
     since_s: float
     """How long the job has been in this stage."""
     members: list[ActorStatus]
@@ -249,7 +249,7 @@ class RoleStates(Payload):
     server_waits: dict[str, OpenWait] = field(default_factory=dict)
     """The `MembershipStatus.server_waits`."""
     pending: str = ""
-    """Which roles and reservations wait for room, and who holds it."""
+    """Which roles wait for an edit, or else what waits for room, and who holds it."""
 
 
 # -- requests of agents -------------------------------------------------------------------------
@@ -448,6 +448,8 @@ class RestartRoles(BaseMembershipRequest[None], tag="restart"):
     only_gone: bool = False
     """Whether to start only the actors that have ended for good."""
     grace_s: float | None = None
+    is_for_edit: bool = False
+    """Whether the user has edited the code, and may mend it if it fails."""
 
 
 class HoldJob(BaseMembershipRequest[None], tag="hold"):

@@ -282,7 +282,12 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
         stage=job.stage,
         code=job.code,
         restarts=job.restarts,
-        reason=job.reason or _describe_awaited_hosts(job) or pending.describe_pending(job),
+        reason=(
+            job.reason
+            or _describe_awaited_edits(job)
+            or _describe_awaited_hosts(job)
+            or pending.describe_pending(job)
+        ),
         since_s=job.now - job.stage_since,
         members=[_summarize_actor(job, actor, ActorStatus) for actor in workers],
         nodes=job.nodes,
@@ -295,7 +300,7 @@ def _build_membership_status(job: JobState) -> MembershipStatus:
 def _describe_role_states(job: JobState) -> RoleStates:
     states = hangs.describe_roles(job)
     states.server_waits = servers.describe_server_waits(job)
-    states.pending = pending.describe_pending(job)
+    states.pending = _describe_awaited_edits(job) or pending.describe_pending(job)
     return states
 
 
@@ -308,6 +313,14 @@ def _summarize_actor(job: JobState, actor: Actor, summary_class: type[SummaryT])
         server = role.actors[0] if role.kind == "elastic" else actor
         summary.state = "running" if server.is_ready else "starting"
     return summary
+
+
+def _describe_awaited_edits(job: JobState) -> str:
+    return "; ".join(
+        f"{role.name} has failed, and waits {role.edit_deadline - job.now:.0f} s more for `restart`"
+        for role in job.roles.values()
+        if role.edit_deadline is not None
+    )
 
 
 def _describe_awaited_hosts(job: JobState) -> str:

@@ -220,6 +220,10 @@ class Role(RoleDescription):
     """Whether the role's workers only answer calls, and so never return."""
     deadline: float | None = None
     """The time until which the role waits for a host to join."""
+    edited_at: float | None = None
+    """When the role was last restarted to run edited code."""
+    edit_deadline: float | None = None
+    """The time until which the role, whose edited code has failed, waits for another edit."""
     arrival_times: dict[int, float | None] = field(default_factory=dict)
     """By node, when the node first got actors of this role. None stands for the role's start."""
     counted_failures: list[CountedFailure] = field(default_factory=list)

@@ -8,7 +8,7 @@ The decision has two steps. `handle_exit` records the failure and marks actors a
 Once their processes have ended and they have hosts, `start_pending_actors` starts them, or gives
 up if `_find_reason_not_to_restart` finds one. Each gang, or single actor, may be restarted `max`
 times. A lost host uses up none of these restarts, and `give_restarts_back` returns them to a job
-that makes progress.
+that makes progress. A role that cannot be restarted soon after an edit waits for the next edit.
 
 What a worker does after it was asked to stop is no failure, unless it loses a save in a job that
 would count as finished. Which failure was the first is decided in `control/failures.py`.
@@ -54,6 +54,10 @@ save a whole step without the failed rank.
 """
 _HEALTHY_RUN_S = 3600.0
 """How long a process must have run before its predecessors' failures can be forgiven."""
+_EDIT_TRIAL_S = 600.0
+"""For how long after a restart with edited code a failure is put down to the edit."""
+_EDIT_WAIT_S = 600.0
+"""How long the other roles are then kept up, while the user mends the code."""
 _MAX_IDENTICAL_FAILURES = 3
 """After this many equal errors at the same step, a restart is taken to be hopeless."""
 _MAX_FAILURES_KEPT = 256
@@ -195,6 +199,10 @@ def start_pending_actors(job: JobState, held_back: set[str]) -> None:
         pending = [actor for actor in role.actors if actor.start_pending]
         if not pending:
             continue
+        if role.edit_deadline is not None:
+            if job.now >= role.edit_deadline:
+                job_end.stop_job(job, f"{role.name} was not restarted within {_EDIT_WAIT_S:g} s")
+            continue
         if role.temporary is None and any(map(job.is_unplaced, pending)):
             placement.move_unplaced_actors(job)
         ready = [actor for actor in pending if actor.name not in held_back]
@@ -210,6 +218,8 @@ def _restart_actors_separately(job: JobState, role: Role, pending: list[Actor]) 
     """Restart each of these actors that has a host and no process."""
     _wait_for_host(job, role, [actor for actor in pending if job.is_unplaced(actor)])
     for actor in pending:
+        if role.edit_deadline is not None:
+            return  # An earlier one was refused, and the whole role now waits.
         if actor.start_pending and not actor.desired and not job.is_unplaced(actor):
             _restart_if_allowed(job, role, [actor])
 
@@ -407,6 +417,10 @@ def _fail_job_or_role(job: JobState, role: Role, actors: list[Actor], reason: st
     is no driver or cannot be loaded.
     """
     first_failure = find_first_failure(list_unrecovered_failures(job, actors))
+    if first_failure is not None and _may_wait_for_edit(job, role):
+        _wait_for_edit(job, role, first_failure)
+        return
+
     cannot_be_loaded = first_failure is not None and first_failure.is_final
     if not role.added or (role.driver and not cannot_be_loaded):
         code = HOST_LOST if first_failure is None else None
@@ -420,6 +434,47 @@ def _fail_job_or_role(job: JobState, role: Role, actors: list[Actor], reason: st
     names = join_names([actor.name for actor in actors], 4)
     job.notify_user(f"{reason}; the job goes on without {names}")
     _continue_without_actors(job, role, actors, reason)
+
+
+# -- edited code that fails ---------------------------------------------------------------------
+
+
+def _may_wait_for_edit(job: JobState, role: Role) -> bool:
+    """Return whether a role has failed soon after an edit, beside roles that are worth keeping."""
+    if role.edited_at is None or job.now > role.edited_at + _EDIT_TRIAL_S:
+        return False
+    if job.stage != "running" or any(map(job.is_unplaced, role.actors)):
+        return False
+    # Roles that a program has added may end with the one that has failed.
+    launched = [other for other in job.roles.values() if not (other.added or other.is_external)]
+    others = [other for other in launched if other is not role]
+    return any(actor.desired == "run" for other in others for actor in other.actors)
+
+
+def _wait_for_edit(job: JobState, role: Role, failure: Death) -> None:
+    """Stop a role, and keep the job up for a while. Its failure stays open, to end the job with."""
+    role.edit_deadline = job.now + _EDIT_WAIT_S
+    role.deadline = None
+    role.restarting = True
+    job.set_start_pending(role.actors, True)
+    job.ask_to_stop(role, f"{failure.name} failed", RESTART_GRACE_S)
+    job.notify_user(
+        f"{failure.name} failed after its restart ({failure.summary}); "
+        f"the other roles stay up for {_EDIT_WAIT_S:g} s: mend it and `restart {role.name}` again, "
+        "or `stop` the job"
+    )
+
+
+def end_wait_for_edit(job: JobState, role: Role) -> None:
+    """Let a role start again if it waits for an edit, with the restarts that the last one took."""
+    if role.edit_deadline is None:
+        return
+    role.edit_deadline = None
+    role.renewing = True
+    _mark_failures_recovered(job, list_unrecovered_failures(job, role.actors))
+    for actor in role.actors:
+        actor.restarts = 0
+        actor.last_errors = []
 
 
 # -- restarts and removals without a failure ----------------------------------------------------
@@ -462,6 +517,7 @@ def _continue_without_actors(
     job.set_start_pending(actors, False)
     _mark_failures_recovered(job, list_unrecovered_failures(job, actors))
     role.deadline = None
+    role.edit_deadline = None
     if len(actors) == len(role.actors):
         role.restarting = False
         job.ask_to_stop(role, why, grace_s)

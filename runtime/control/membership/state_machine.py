@@ -132,6 +132,7 @@ class Membership(StateMachine):
         """Return the earliest deadline of the job, of its roles and of its stop."""
         job = self._job
         deadlines = [job.deadline, *(role.deadline for role in job.roles.values())]
+        deadlines += [role.edit_deadline for role in job.roles.values()]
         deadlines += [job.early_ends_deadline, job.news_deadline, pending.get_notice_deadline(job)]
         if job.draining is not None:
             deadlines.append(job.draining.deadline)
@@ -338,6 +339,8 @@ class Membership(StateMachine):
             if request.only_gone:
                 job.set_start_pending([actor for actor in role.actors if actor.gone], True)
             else:
+                restart.end_wait_for_edit(job, role)
+                role.edited_at = job.now if request.is_for_edit else None
                 restart.restart_role_without_failure(job, role, "to be restarted", request.grace_s)
 
     def _select_roles(self, name: str | None) -> list[Role]:

@@ -116,6 +116,41 @@ async def test_a_zygote_serves_again_and_again_with_what_it_has_imported(
     assert len(zygotes) == 1
 
 
+LIBRARY = """
+import os, sys
+CACHE = os.path.abspath("cache")
+STREAM = sys.stderr
+
+def show(_):
+    print({version}, CACHE, STREAM is sys.stderr)
+"""
+
+
+async def test_a_preload_sees_what_a_worker_would_and_is_renewed_after_an_edit(
+    starter: Starter, tmp_path: Path
+) -> None:
+    async def run_worker() -> tuple[str, list[int]]:
+        group = Group(tmp_path, 1, "", PYTHONPATH=f"{ROOT}:{tmp_path}").preloading("library")
+        (worker,) = group.workers
+        spec = worker.spec._replace(function="library:show")
+        group.watch(await starter.fork([worker._replace(spec=spec)]))
+        await until(lambda: group.exits, 20)
+        ((out, _),) = group.printed()
+        return out, starter.zygote_pids
+
+    (tmp_path / "library.py").write_text(LIBRARY.format(version=1))
+    out, zygotes = await run_worker()
+    assert out == f"1 {tmp_path}/cache True\n"
+
+    await starter.end_outdated_zygotes()
+    assert await run_worker() == (out, zygotes)
+
+    (tmp_path / "library.py").write_text(LIBRARY.format(version=22))
+    await starter.end_outdated_zygotes()
+    out, _ = await run_worker()
+    assert out.startswith("22 ")
+
+
 async def test_a_zygote_ends_when_it_has_been_idle_and_is_replaced(
     starter: Starter, tmp_path: Path
 ) -> None:

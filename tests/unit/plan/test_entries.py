@@ -174,6 +174,29 @@ def test_variables_are_seen_however_their_module_is_imported(tmp_path, monkeypat
     assert check_entries(job, str(tmp_path)).roles["r"].preload == ()
 
 
+def test_modules_on_a_roles_own_python_path_are_read(tmp_path):
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src" / "paths.py").write_text("import os\nos.environ['HF_HOME'] = '/data'")
+    (tmp_path / "t.py").write_text("import paths\nimport torch")
+    job = parse_job_table({"roles": {"r": {"entry": "t.py", "env": {"PYTHONPATH": "src"}}}}, [])
+    assert check_entries(job, str(tmp_path)).roles["r"].preload == ()
+
+
+@pytest.mark.parametrize(
+    ("dotenv", "preload"),
+    [
+        ("WANDB_API_KEY=1\nexport HF_HOME=/data", ("torch",)),
+        ("HF_TOKEN=1\n# HF_HOME=/data", ("torch", "torch._dynamo")),
+    ],
+)
+def test_a_dotenv_that_a_library_may_load_comes_before_the_slow_imports(tmp_path, dotenv, preload):
+    (tmp_path / "src").mkdir()
+    (tmp_path / "src" / "t.py").write_text("import rootutils\nfrom torch import optim")
+    (tmp_path / ".env").write_text(dotenv)
+    job = parse_job_table({"roles": {"r": {"entry": "src/t.py"}}}, [])
+    assert check_entries(job, str(tmp_path)).roles["r"].preload == preload
+
+
 @pytest.mark.parametrize(
     ("name", "text", "ready", "form"),
     [

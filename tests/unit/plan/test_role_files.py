@@ -96,19 +96,12 @@ def test_the_syntax_of_another_python_is_not_judged(tmp_path):
         ({"name": "added"}, "a program has added it"),
         ({"job": {"is_synced": True}}, "--sync has copied"),
         ({"job": {"embedded": EmbeddedRanks((), ())}}, "belong to torchrun"),
-        ({"preload": ("json", "model")}, "model was preloaded"),
     ],
 )
 def test_code_that_would_stay_old_is_refused(tmp_path, options, problem):
     write_files(tmp_path, {"train.py": "", "model.py": ""})
     with pytest.raises(MisuseError, match=problem):
         prepare(tmp_path, **options)
-
-
-def test_preloads_that_no_edit_concerns_are_accepted(tmp_path):
-    write_files(tmp_path, {"train.py": "", "model.py": ""})
-    assert prepare(tmp_path, preload=("pytest", "json", "sys")) == {"train.py"}
-    assert prepare(tmp_path, preload=("model",), start_method="exec") == {"train.py"}
 
 
 def test_an_edit_that_a_derived_preload_would_miss_is_refused(tmp_path):

@@ -34,6 +34,8 @@ T = TypeVar("T")
 _START_KEY = "start"
 _OUTCOME_KEY = "outcome"
 _BASE_CLASS_KEY = "base class"
+_IS_WATCHED_KEY = "is watched"
+_CONDITION_KEY = "condition"
 _RUNNING_MARKER = object()
 _CANCELLED_OUTCOME = (None, None)
 """It has the shape of a result of None, and is told from one by identity."""
@@ -53,7 +55,7 @@ def _check_standard_waits() -> bool:
     finds = _SAFE_STANDARD_WAITS.finds
     return (
         finds(concurrent.futures.Future(), "_condition", "_state", "_waiters")
-        and finds(_standard, "FINISHED", "CANCELLED_AND_NOTIFIED", "_Waiter")
+        and finds(_standard, "PENDING", "FINISHED", "CANCELLED_AND_NOTIFIED", "_Waiter")
         and finds(_standard._Waiter(), "add_result", "add_exception", "add_cancelled")
         and finds(_standard._Waiter(), "event._cond._lock", "event._cond._waiters")
     )
@@ -75,7 +77,9 @@ class SafeFuture(concurrent.futures.Future[T]):
     """Returns what a wait for this pending future is a wait for."""
 
     def __init__(self) -> None:
-        super().__init__()
+        if not _KNOWS_STANDARD_WAITS:
+            super().__init__()
+        self._standard_waiters: dict[Any, Wait] = {}
         self._decisions: dict[str, Any] = {}
         """Whether the work has started, and how it has ended. The first thread to set a key wins.
 
@@ -250,10 +254,11 @@ class SafeFuture(concurrent.futures.Future[T]):
         """Wake all waiters and run the callbacks. Any thread may call this again."""
         if not _KNOWS_STANDARD_WAITS:
             self._settle_base_class()
-        elif self._condition.acquire(blocking=False):
-            self._notify_standard_waiters(has_lock=True)
-        else:
-            _thread.start_new_thread(self._notify_standard_waiters_later, ())
+        elif self._decisions.setdefault(_IS_WATCHED_KEY, False):
+            if self._condition.acquire(blocking=False):
+                self._notify_standard_waiters(has_lock=True)
+            else:
+                _thread.start_new_thread(self._notify_standard_waiters_later, ())
         for wake in self._wake_functions.copy():
             wake(self)
         while self._callbacks:
@@ -281,15 +286,29 @@ class SafeFuture(concurrent.futures.Future[T]):
     # for an event. Where one of their locks is taken, a thread of its own waits for it, not a loop.
 
     if _KNOWS_STANDARD_WAITS:
+        _state = _standard.PENDING
 
-        @property  # type: ignore[override]
-        def _waiters(self) -> _StandardWaiters:
+        @property
+        def _condition(self) -> threading.Condition:  # type: ignore[override]
+            """Return the lock of those two functions. It is made here, since few futures need it.
+
+            Whoever settles the future notifies them only if one has come here before.
+            """
+            decisions = self._decisions
+            if not decisions.setdefault(_IS_WATCHED_KEY, True):
+                self._state = self._get_final_state()
+            if _CONDITION_KEY not in decisions:
+                decisions.setdefault(_CONDITION_KEY, threading.Condition())
+            condition: threading.Condition = decisions[_CONDITION_KEY]
+            return condition
+
+        @property
+        def _waiters(self) -> _StandardWaiters:  # type: ignore[override]
             """Return the object in which those two functions enter their waiters."""
             return _StandardWaiters(self)
 
-        @_waiters.setter
-        def _waiters(self, _empty_list: object) -> None:
-            self._standard_waiters: dict[Any, Wait] = {}
+    def _get_final_state(self) -> Any:
+        return _standard.CANCELLED_AND_NOTIFIED if self.cancelled() else _standard.FINISHED
 
     def _notify_standard_waiters_later(self) -> None:
         # After this time, a signal has left the lock held.
@@ -298,10 +317,8 @@ class SafeFuture(concurrent.futures.Future[T]):
     def _notify_standard_waiters(self, has_lock: bool) -> None:
         """Wake the threads in `concurrent.futures.wait` and `as_completed`."""
         try:
-            finished = _standard.FINISHED
-            cancelled = _standard.CANCELLED_AND_NOTIFIED
-            was_notified = self._state in (finished, cancelled)
-            self._state = cancelled if self.cancelled() else finished
+            was_notified = self._state != _standard.PENDING
+            self._state = self._get_final_state()
             waiters = {} if was_notified else self._standard_waiters.copy()
         finally:
             if has_lock:

@@ -141,6 +141,17 @@ def test_an_answer_after_set_result_is_dropped(mailbox):
         future.set_result("again")
 
 
+def test_the_standard_waits_see_futures_that_ended_before_anybody_waited(mailbox):
+    succeeded, failed, cancelled, pending = (Future(mailbox, (), str, id) for _ in range(4))
+    succeeded.settle(1)
+    failed.settle(error=KeyError())
+    cancelled.cancel()
+    futures = [succeeded, failed, cancelled, pending]
+    assert concurrent.futures.wait(futures, 0).not_done == {pending}
+    assert set(concurrent.futures.as_completed(futures[:3], 0)) == {succeeded, failed, cancelled}
+    assert isinstance(failed.exception(), KeyError)
+
+
 def test_the_standard_waits_see_results_errors_and_cancels(mailbox):
     futures = [Future(mailbox, (), str, id) for _ in range(300)]
     for future in futures[0::3]:

@@ -37,6 +37,7 @@ from runtime.base.threads import ElasticThreadPool
 from runtime.calls import asyncio_patches
 from runtime.calls.handler_context import current_handler
 from runtime.calls.mailbox import Mailbox
+from runtime.calls.selector import create_selector
 from runtime.errors import MisuseError
 
 logger = logging.getLogger(__name__)
@@ -71,7 +72,7 @@ class UserLoop(_BaseEventLoop):
     """
 
     def __init__(self) -> None:
-        super().__init__()
+        super().__init__(create_selector())
         self.is_inherited = False
         """True if this process was forked from the one that made the loop."""
 

@@ -204,7 +204,7 @@ class Callee:
         """
         if call.kind != messages.UNARY or call.state == CLOSED or value.buffers:
             return False
-        was_sent = call.link.send_now(messages.encode(messages.ResultRecord(call.id, *value)))
+        was_sent = call.link.send_now(messages.encode_result(call.id, value.body, ()))
         if was_sent:
             self._calls_answered_from_thread.append(call)
             if call.method.is_users:
@@ -219,12 +219,13 @@ class Callee:
             self._close_call(call)
         if call.kind != messages.CAST and error is None:
             try:
-                record = messages.ResultRecord(call.id, *value)
+                body, buffers = value
+                record = messages.encode_result(call.id, body, buffers)
                 # The test is in line, so that a result without futures costs no function call.
-                if record.buffers and CarriedFutures in map(type, record.buffers):
-                    self._hand_over(call.link, messages.encode(record), False)
+                if buffers and CarriedFutures in map(type, buffers):
+                    self._hand_over(call.link, record, False)
                 else:
-                    call.link.send(messages.encode(record), ordered=False)
+                    call.link.send(record, ordered=False)
             except MisuseError as refusal:
                 text = f"{self._executor.name_handler(call)}(): its result: {refusal}"
                 error = CallRefused(MisuseError(text))

@@ -254,14 +254,15 @@ class Caller:
             if call.staging is not None:
                 # This blocks only for the casts that `close` sends. All others are staged by now.
                 payload = gpu_staging.complete_payload(payload)
-            record = messages.CallRecord(
-                call.id, call.method, seconds_left, options.kind, options.origin, *payload
+            body, buffers = payload
+            record = messages.encode_call(
+                call.id, call.method, seconds_left, options.kind, options.origin, body, buffers
             )
             # The test is in line, so that a call without futures costs no function call.
-            if payload.buffers and CarriedFutures in map(type, payload.buffers):
-                self._hand_over(link, messages.encode(record), True)
+            if buffers and CarriedFutures in map(type, buffers):
+                self._hand_over(link, record, True)
             else:
-                link.send(messages.encode(record))
+                link.send(record)
         except MisuseError as error:
             # The call is larger than any peer would accept, or the GPU has failed.
             self._loop.call_soon(self._fail_call, call, error)
@@ -393,7 +394,8 @@ class Caller:
 
     def _mark_call_settled(self, call: OutgoingCall) -> None:
         """Mark `call` as no longer awaited, and drop its references, which may hold large data."""
-        self._timers.forget(call)
+        if call.deadline is not None:
+            self._timers.forget(call)
         self._open_call_count_by_target[call.target] -= 1
         call.callback = None
         call.payload = None
@@ -401,7 +403,8 @@ class Caller:
         call.arguments_ready = None
         if call.options.parent is not None:
             call.options = call.options._replace(parent=None)
-        call.route.end_broadcast(call)
+        if call.options.is_broadcast:
+            call.route.end_broadcast(call)
 
     def close(self) -> None:
         """Send the casts that are still queued, fail all other calls, and close the links."""

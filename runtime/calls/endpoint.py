@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import cached_property
 from typing import Any, NamedTuple
 
 from runtime.base import limits
@@ -149,14 +150,14 @@ class Endpoint(Service):
         """Return the address at which others reach this process. It is valid after `start`."""
         return PeerAddress(self.peer, self._transport.address, self.role, self.rank)
 
-    @property
+    @cached_property
     def mailbox(self) -> Mailbox:
         """Return the mailbox through which other threads reach the peer loop."""
         if self._mailbox is None:
             raise MisuseError(f"{self._name} has not been started")
         return self._mailbox
 
-    @property
+    @cached_property
     def caller(self) -> Caller:
         """Return the `Caller` of this endpoint, for more control than `call` gives."""
         if self._mailbox is None:
@@ -341,8 +342,11 @@ class Endpoint(Service):
         Any thread may call this. It returns at once where blocking could cause a deadlock: in a
         handler, and on a thread that runs an event loop.
         """
-        if current_handler.get() is None and find_running_loop() is None:
-            backpressure.wait_for_window(self.mailbox, self.caller.routes, names, size, timeout)
+        if current_handler.get() is not None or find_running_loop() is not None:
+            return
+        routes = self.caller.routes
+        if self.mailbox.count_pending() or routes.list_full(names):
+            backpressure.wait_for_window(self.mailbox, routes, names, size, timeout)
 
     def check_window_for_cast(self, names: Sequence[str], method: str) -> None:
         """Raise `Full` if an async handler casts to an actor whose send window is full.

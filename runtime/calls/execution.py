@@ -56,8 +56,8 @@ _BLOCKED_LOOP_WARNING_S = 10.0
 _CLOSE_TIMEOUT_S = 1.0
 """How long `close` waits for the cancelled handlers on the user loop."""
 
-_HandlerTasks = dict[asyncio.Task[None], None]
-"""An ordered set of the tasks that run handlers on one loop."""
+_HandlerTasks = dict[asyncio.Task[None], IncomingCall]
+"""The tasks that run handlers on one loop, with their calls."""
 
 
 class CallRefused(RuntimeFault):
@@ -305,7 +305,7 @@ class HandlerExecutor:
                 for_staging=True,
                 carries_futures=True,
             )
-            return self._stage(payload)
+            return self._stage(payload) if payload.buffers else payload
         except MisuseError as error:
             raise self._build_unsendable_result_error(call, error) from error
 
@@ -420,8 +420,8 @@ class HandlerExecutor:
         name = f"rpc {call.method.name}"
         task = asyncio.Task(self._run_async_handler(call), loop=loop, name=name, context=context)
         call.task = task
-        tasks[task] = None
-        task.add_done_callback(partial(self._on_task_done, call, tasks))
+        tasks[task] = call
+        task.add_done_callback(self._on_task_done)
 
     def _mark_handler_started(self, call: IncomingCall) -> None:
         self._post_time_by_call.pop(call, None)
@@ -456,6 +456,12 @@ class HandlerExecutor:
         self._report_outcome(call, value, error)
         del error  # Its traceback holds this frame, and with it the arguments, in a cycle.
 
+        # The callback would cost a turn of the loop. But it stays where the call has a slot to
+        # pass on, since the next handler must not begin in the context of this one.
+        if call.limit is None:
+            call.task.remove_done_callback(self._on_task_done)
+            self._forget_task(call.task)
+
     def _run_sync_handler_on_loop(self, call: IncomingCall) -> None:
         """Run a sync handler on an event loop, and report its result or its error."""
         call.thread = get_ident()
@@ -489,14 +495,15 @@ class HandlerExecutor:
             return
         self._run_on_peer_loop(self._listener.on_handler_ended, call, value, error)
 
-    def _on_task_done(
-        self, call: IncomingCall, tasks: _HandlerTasks, task: asyncio.Task[None]
-    ) -> None:
-        del tasks[task]
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             # Keep asyncio from logging it. It can only be a signal, which was raised already.
             task.exception()
-        self._clean_up_ended_call(call)
+        self._forget_task(task)
+
+    def _forget_task(self, task: asyncio.Task[None]) -> None:
+        tasks = self._peer_loop_tasks if task in self._peer_loop_tasks else self._user_loop_tasks
+        self._clean_up_ended_call(tasks.pop(task))
 
     def _clean_up_ended_call(self, call: IncomingCall) -> None:
         """Forget a call whose handler has ended, and give its concurrency slot to the next call."""

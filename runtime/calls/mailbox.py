@@ -80,7 +80,7 @@ class Mailbox:
 
     def run(self, work: Callable[..., None], *args: Any) -> None:
         """Run `work(*args)` at once if this is the loop's thread, and else `post` it."""
-        if self.is_loop_thread():
+        if threading.get_ident() == self._loop_thread_id:
             work(*args)
         else:
             self.post(work, *args)

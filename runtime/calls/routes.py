@@ -173,7 +173,7 @@ class Route:
 
     def _send_or_queue(self, call: OutgoingCall) -> None:
         """Send a call whose payload is complete, unless a broadcast or the window holds it back."""
-        if self._is_behind_broadcast(call):
+        if self._open_broadcasts and self._is_behind_broadcast(call):
             self._calls_behind_broadcast[call] = None
             self.bytes_waiting += call.size
             return
@@ -250,9 +250,9 @@ class Route:
         return not self.bytes_waiting and not self._open_broadcasts
 
     def _is_behind_broadcast(self, call: OutgoingCall) -> bool:
-        """Return whether `call` has to wait until an earlier broadcast is answered."""
+        """Return whether `call` has to wait until one of the open broadcasts is answered."""
         # The runtime's own calls, such as those of queues, pass: the broadcast may depend on them.
-        if not self._open_broadcasts or call.method.startswith(RESERVED_PREFIX):
+        if call.method.startswith(RESERVED_PREFIX):
             return False
         parent = call.options.parent
         if parent is None:

@@ -75,12 +75,13 @@ def prepare_call(
         endpoint.wait_for_window(targets, measure_size(*payload), options.timeout)
     if payload.buffers:
         _note_future_arguments(endpoint, payload, args, kwargs)
+        payload = endpoint.stage(payload, broadcast=options.is_broadcast)
 
     # Only this thread knows which handler it runs, so the peer loop has to be told.
     handler = current_handler.get()
     if handler is not None:
         options = options._replace(parent=handler)
-    return PreparedCall(name, endpoint.stage(payload, broadcast=options.is_broadcast), options)
+    return PreparedCall(name, payload, options)
 
 
 def _note_future_arguments(

@@ -164,9 +164,11 @@ class QueueOwner:
         """
         if self.closed:
             raise Closed(f"queue {self._name!r} is closed")
-        item_lists = [items] if request.is_group else [[item] for item in items]
         # A group gets its number when it goes in.
-        put = _WaitingPut(ItemGroup(0, each, request.version) for each in item_lists)
+        if request.is_group:
+            put = _WaitingPut([ItemGroup(0, items, request.version)])
+        else:
+            put = _WaitingPut([ItemGroup(0, [item], request.version) for item in items])
         self._check_can_fit(put, request.is_group)
 
         self._put_rate.sample(self._put_total)
@@ -195,8 +197,10 @@ class QueueOwner:
                 f"a group of {count} items never fits into queue {self._name!r}, whose size "
                 f"is {self._size}"
             )
+        if self._max_bytes is None:
+            return
         size = max(group.size for group in put.groups)
-        if self._max_bytes is not None and size > self._max_bytes:
+        if size > self._max_bytes:
             what = "a group" if is_group else "an item"
             raise MisuseError(
                 f"{what} of {size} bytes never fits into queue {self._name!r}, whose max_bytes "
@@ -362,8 +366,9 @@ class QueueOwner:
 
         Every change to the queue ends with a call of this method.
         """
-        while self._serve_gets() or self._admit_puts():
-            pass
+        while self._waiting_gets or self._waiting_puts:
+            if not self._serve_gets() and not self._admit_puts():
+                break
         if self.closed and not self._groups:
             self._fail_gets_if_drained()
         if self._groups or self._deliveries or self._waiting_puts:

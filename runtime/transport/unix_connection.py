@@ -291,7 +291,7 @@ class UnixConnection:
                 raise OSError(errno.EMFILE, os.strerror(errno.EMFILE))
             if len(self._received_descriptors) > 2 * MAX_DESCRIPTORS:
                 raise WireError("descriptors", f"more than {MAX_DESCRIPTORS} at once")
-        return int(byte_count)
+        return byte_count
 
     def take_descriptors(self, count: int) -> Iterator[int]:
         """Yield the oldest `count` descriptors that have arrived. The caller owns each it gets.

@@ -85,6 +85,7 @@ class StreamDecoder:
 
         # The bytes of the scratch buffer from `_start` to `_end` are received and not decoded.
         self._scratch = scratch
+        self._scratch_front = scratch[:_MAX_BYTES_PER_RECEIVE]
         self._start = 0
         self._end = 0
         self._leftover = b""
@@ -101,9 +102,10 @@ class StreamDecoder:
             return self._large_message[self._large_received_bytes :]
         self._start = 0
         self._end = len(self._leftover)
-        if self._end:
-            self._scratch[: self._end] = self._leftover
-            self._leftover = b""
+        if not self._end:
+            return self._scratch_front
+        self._scratch[: self._end] = self._leftover
+        self._leftover = b""
         return self._scratch[self._end : self._end + _MAX_BYTES_PER_RECEIVE]
 
     def parse_next_message(self, new_bytes: int = 0) -> list[Buffer] | None:

@@ -197,11 +197,7 @@ class UnixLink(LinkTimer):
             return False
         if not self.up or self.closing or connection is None:
             return False
-        piggyback = self._piggybacked_release
-        self._piggybacked_release = b""
-        return connection.write_now(
-            piggyback + _encode_single_part_message(*frames.encode_batch((record,)))
-        )
+        return connection.write_now(self._frame_single_part(frames.encode_single_header(header)))
 
     def flush(self) -> None:
         """Write the queued records, as far as the kernel takes them. Then finish a `close`."""
@@ -219,7 +215,7 @@ class UnixLink(LinkTimer):
     def send_link_message(self, kind: int, *texts: str) -> None:
         """Write a HELLO or a BYE, which opens or ends the link, unless a write is under way."""
         if self.connection is not None and not self.connection.unsent_bytes:
-            self._write_message(self.connection, frames.encode_texts(texts, kind))
+            self.connection.write(self._frame_single_part(*frames.encode_texts(texts, kind)))
 
     def count_queued_bytes(self) -> int:
         if self.connection is None:
@@ -234,7 +230,11 @@ class UnixLink(LinkTimer):
     ) -> None:
         """Write `records`, which have `size` bytes, as one message, and count them."""
         try:
-            self._write_message(connection, frames.encode_batch(records))
+            parts = frames.encode_batch(records)
+            if len(parts) == 1:
+                connection.write(self._frame_single_part(parts[0]))
+            else:
+                self._write_parts(connection, parts)
         except Exception as error:  # noqa: BLE001 - the link ends
             self.stop_sending(error)
             return
@@ -243,14 +243,16 @@ class UnixLink(LinkTimer):
         counts["records_out"] += len(records)
         counts["bytes_out"] += size
 
-    def _write_message(self, connection: UnixConnection, parts: list[Buffer]) -> None:
+    def _frame_single_part(self, part: Buffer) -> bytes:
+        """Return the bytes of a message whose only part is `part`, behind a waiting release."""
+        piggyback = self._piggybacked_release
+        self._piggybacked_release = b""
+        return piggyback + PREFIX.pack(len(part), 0, 0) + part
+
+    def _write_parts(self, connection: UnixConnection, parts: list[Buffer]) -> None:
         """Write one message. For a part in shared memory, only a reference to it is written."""
         piggyback = self._piggybacked_release
         self._piggybacked_release = b""
-        if len(parts) == 1:
-            connection.write(piggyback + _encode_single_part_message(parts[0]))
-            return
-
         uses: dict[SharedSegment, SegmentUse] = {}
         handles: dict[int, bytes] = {}
         for index, part in enumerate(parts):
@@ -331,11 +333,11 @@ class UnixLink(LinkTimer):
         if self._decoder.handle_indexes:
             self._resolve_shared_memory_handles(connection, parts)
         batch = frames.decode_batch(parts, self._limits)
-        if batch.kind == frames.RELEASED and self.up:
-            self._handle_released_segments(batch)
-            return
         if batch.kind != frames.DATA or not self.up:
-            self._hub.on_link_message(self, batch)
+            if batch.kind == frames.RELEASED and self.up:
+                self._handle_released_segments(batch)
+            else:
+                self._hub.on_link_message(self, batch)
             return
         counts = self._hub.counts
         counts["messages_in"] += 1

@@ -134,6 +134,11 @@ def encode_batch(records: Sequence[Record], kind: int = DATA) -> list[Buffer]:
     return parts
 
 
+def encode_single_header(header: bytes) -> bytes:
+    """Return the only part of a message whose only record has `header` and no buffers."""
+    return _SINGLE_RECORD_PREAMBLE + header
+
+
 def encode_texts(texts: Sequence[str], kind: int) -> list[Buffer]:
     """Encode a message that opens or ends a link (HELLO, WELCOME or BYE). Long `texts` are cut."""
     records = [Record(text.encode("utf-8", "replace")[:_MAX_TEXT_BYTES]) for text in texts]
@@ -147,13 +152,20 @@ def decode_batch(parts: Sequence[Buffer], limits: FrameLimits = LIMITS) -> Recor
     """Return the kind and the records of one message. Raises only `WireError`."""
     if not parts:
         raise WireError("truncated", "a message without parts")
-    if len(parts[0]) == 0:
-        raise WireError("truncated", "an empty first part")
-    if len(parts[0]) > limits.batch_bytes:
-        raise WireError("oversized header", f"{len(parts[0])} bytes, at most {limits.batch_bytes}")
-    head = bytes(parts[0])  # This makes no copy of what is `bytes` already.
+    head = parts[0]
+    if len(head) > limits.batch_bytes:
+        raise WireError("oversized header", f"{len(head)} bytes, at most {limits.batch_bytes}")
+    head = bytes(head)  # This makes no copy of what is `bytes` already.
     if head.startswith(_SINGLE_RECORD_PREAMBLE):
-        return _decode_single_record(head, parts, limits)
+        header = head[_PREAMBLE_BYTES:]
+        buffers = parts[1:]
+        record = _new_tuple(Record, (header, buffers))
+        if len(header) > limits.header_bytes or len(buffers) > limits.record_buffers:
+            check_record(record, limits)  # It raises the error.
+        return _new_tuple(RecordBatch, (DATA, [record]))
+
+    if not head:
+        raise WireError("truncated", "an empty first part")
     kind = _KINDS_BY_PREAMBLE.get(head[:_PREAMBLE_BYTES])
     if kind is None:
         raise _make_preamble_error(head)
@@ -177,17 +189,6 @@ def decode_texts(batch: RecordBatch, count: int) -> list[str]:
         return [record.header.decode() for record in batch.records]
     except UnicodeDecodeError as error:
         raise WireError("malformed handshake", str(error)) from None
-
-
-def _decode_single_record(head: bytes, parts: Sequence[Buffer], limits: FrameLimits) -> RecordBatch:
-    """Decode a message in the short form that holds one record. `head` is its first part."""
-    size = len(head) - _PREAMBLE_BYTES
-    if size > limits.header_bytes:
-        raise WireError("oversized header", f"{size} bytes, at most {limits.header_bytes}")
-    if len(parts) - 1 > limits.record_buffers:
-        raise WireError("buffer count", f"{len(parts) - 1}, at most {limits.record_buffers}")
-    record = _new_tuple(Record, (head[_PREAMBLE_BYTES:], parts[1:]))
-    return _new_tuple(RecordBatch, (DATA, [record]))
 
 
 def _pair_headers_with_buffers(

@@ -4,18 +4,18 @@ A record's header is one msgpack array: the number of its kind, its fields, and 
 kind has one (see `wire.codec`). A body of more than `INLINE_BODY` bytes travels as the first buffer
 instead, so that headers stay short.
 
-Each kind is declared once, in `_RECORD_KINDS_BY_NUMBER`, which `encode` and `decode` follow. These
-records travel for every call, so they have their own fast checks and do not use `base.messages`.
+`_HEADER_FORMS` declares what a header may hold, and msgspec checks that as it decodes. These
+records travel for every call, with buffers beside them, so they do not use `base.messages`.
 `calls/` decides what is done about them.
 """
 
 from __future__ import annotations
 
-import reprlib
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import Annotated, Any, NamedTuple
 
 import msgpack
+import msgspec
 
 from runtime.errors import MisuseError, WireError
 from runtime.wire.frames import Buffer, Record
@@ -111,106 +111,147 @@ DecodedRecord = (
 )
 
 
-def _is_valid_id(id: object) -> bool:
-    return type(id) is int and 0 <= id < 2**63
-
-
-def _is_valid_peer(peer: object) -> bool:
-    return type(peer) is str and 0 < len(peer) <= MAX_NAME_LENGTH
-
-
-def _is_valid_call(
-    id: object, method: object, deadline_s: object, how: object, origin: object
-) -> bool:
-    """Return whether the fields of a `CallRecord` have the right types and ranges."""
-    if type(method) is not str or not 0 < len(method) <= MAX_NAME_LENGTH:
-        return False
-    if deadline_s is not None:
-        if type(deadline_s) is not float and type(deadline_s) is not int:
-            return False
-        if not 0 <= deadline_s <= 1e9:  # NaN fails this, too.
-            return False
-    return _is_valid_id(id) and type(how) is int and UNARY <= how <= STREAM and type(origin) is str
-
-
-_RECORD_KINDS_BY_NUMBER: dict[int, tuple[type[Any], Callable[..., bool], bool]] = {
-    1: (CallRecord, _is_valid_call, True),
-    2: (ResultRecord, _is_valid_id, True),
-    3: (ErrorRecord, _is_valid_id, True),
-    4: (CancelRecord, _is_valid_id, False),
-    5: (TakenRecord, _is_valid_id, False),
-    6: (LostRecord, _is_valid_peer, False),
-    7: (HandOverRecord, _is_valid_id, True),
-    8: (ReceiptRecord, _is_valid_id, False),
+_NUMBERS_BY_KIND: dict[type, int] = {
+    CallRecord: 1,
+    ResultRecord: 2,
+    ErrorRecord: 3,
+    CancelRecord: 4,
+    TakenRecord: 5,
+    LostRecord: 6,
+    HandOverRecord: 7,
+    ReceiptRecord: 8,
 }
-"""For each kind: its class, the check of its fields before the body, and whether it has a body."""
-_RECORD_KINDS_BY_CLASS = {
-    kind: (number, has_body) for number, (kind, _, has_body) in _RECORD_KINDS_BY_NUMBER.items()
-}
+_CALL_NUMBER = _NUMBERS_BY_KIND[CallRecord]
+_RESULT_NUMBER = _NUMBERS_BY_KIND[ResultRecord]
+
+_Id = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=MAX_NAME_LENGTH)]
+_Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
+_How = Annotated[int, msgspec.Meta(ge=UNARY, le=STREAM)]
+_Body = bytes | None
+"""It is None if the body is the first buffer."""
+
+_HEADER_FORMS: list[tuple[type[Any], Any]] = [
+    (CallRecord, tuple[int, _Id, _Name, _Seconds | None, _How, _Body]),
+    (CallRecord, tuple[int, _Id, _Name, _Seconds | None, _How, str, _Body]),
+    (ResultRecord, tuple[int, _Id, _Body]),
+    (ErrorRecord, tuple[int, _Id, _Body]),
+    (CancelRecord, tuple[int, _Id]),
+    (TakenRecord, tuple[int, _Id]),
+    (LostRecord, tuple[int, _Name]),
+    (HandOverRecord, tuple[int, _Id, _Body]),
+    (ReceiptRecord, tuple[int, _Id]),
+]
+"""The headers that each kind may have. A call leaves its origin out if that is empty."""
+
 _ORIGIN_FIELD_INDEX = CallRecord._fields.index("origin")
-"""The index of the one field that is left out if it is empty."""
+_CALL_WITHOUT_ORIGIN_LENGTH = _ORIGIN_FIELD_INDEX + 1
 _MAX_HEADER_ITEMS = len(CallRecord._fields)
 
 _new_tuple = tuple.__new__
 """Makes a named tuple in half the time that its class takes."""
-_unpack = msgpack.unpackb
 # Threads can share this packer, because it runs no Python code while it packs.
 _pack = msgpack.Packer().pack
 
 
+def _pack_header_start(kind: type, item_count: int) -> bytes:
+    """Return the first two bytes of a header: the length of its array, and its kind's number."""
+    items = [_NUMBERS_BY_KIND[kind]] * item_count
+    start: bytes = _pack(items)[:2]
+    return start
+
+
+_DECODERS_BY_HEADER_START = {
+    _pack_header_start(kind, len(form.__args__)): (kind, msgspec.msgpack.Decoder(form).decode)
+    for kind, form in _HEADER_FORMS
+}
+
+
 def encode(message: DecodedRecord) -> Record:
     """Return the header and the buffers of `message`, whose fields are not checked here."""
-    fields: tuple[Any, ...] = message
-    number, has_body = _RECORD_KINDS_BY_CLASS[type(message)]
-    if not has_body:
-        return Record(_pack((number, *fields)))
-    if type(message) is CallRecord and not message.origin:
-        # Every version reads this form, so processes can tell each other that theirs differ.
-        fields = fields[:_ORIGIN_FIELD_INDEX] + fields[_ORIGIN_FIELD_INDEX + 1 :]
-    body = fields[-2]
-    buffers = fields[-1]
-    if len(body) <= INLINE_BODY:
-        header = _pack((number, *fields[:-1]))
-        return _new_tuple(Record, (header, buffers))
-    header = _pack((number, *fields[:-2], None))
-    return Record(header, (body, *buffers))
+    if isinstance(message, CallRecord):
+        return encode_call(*message)
+    number = _NUMBERS_BY_KIND[type(message)]
+    if isinstance(message, (ResultRecord, ErrorRecord, HandOverRecord)):
+        return _encode_with_body([number, message.id], message.body, message.buffers)
+    return Record(_pack((number, *message)))
+
+
+def encode_call(
+    id: int,
+    method: str,
+    deadline_s: float | None,
+    how: int,
+    origin: str,
+    body: Buffer,
+    buffers: Sequence[Buffer],
+) -> Record:
+    """Encode the fields of a `CallRecord`, without the cost of making one."""
+    items: list[object] = [_CALL_NUMBER, id, method, deadline_s, how]
+    # Every version reads the form without an origin, so processes can tell that theirs differ.
+    if origin:
+        items.append(origin)
+    return _encode_with_body(items, body, buffers)
+
+
+def encode_result(id: int, body: Buffer, buffers: Sequence[Buffer]) -> Record:
+    """Encode the fields of a `ResultRecord`, without the cost of making one."""
+    return _encode_with_body([_RESULT_NUMBER, id], body, buffers)
+
+
+def _encode_with_body(items: list[object], body: Buffer, buffers: Sequence[Buffer]) -> Record:
+    """Return the record whose header begins with `items`."""
+    if len(body) > INLINE_BODY:
+        items.append(None)
+        return Record(_pack(items), (body, *buffers))
+    items.append(body)
+    return _new_tuple(Record, (_pack(items), buffers))
 
 
 def decode(record: Record) -> DecodedRecord:
     """Check a record that has arrived, and return it as one of the classes. Raises `WireError`."""
     header, buffers = record
     try:
-        number, *fields = _unpack(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
-        kind, check_fields, has_body = _RECORD_KINDS_BY_NUMBER[number]
-        body = fields.pop() if has_body else None
-        if kind is CallRecord and len(fields) == _ORIGIN_FIELD_INDEX:
-            fields.append("")
-        is_valid = check_fields(*fields)  # Too many or too few fields raise `TypeError`.
+        kind, decode_header = _DECODERS_BY_HEADER_START[header[:2]]
+        number, *fields = decode_header(header)
     except KeyError:
-        raise WireError("unknown message", str(number)[:20]) from None
-    except (ValueError, TypeError, IndexError) as error:
+        raise _build_unknown_header_error(header) from None
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
         raise WireError("malformed message", str(error)[:200]) from None
-    if not is_valid:
-        raise WireError("malformed message", f"{reprlib.repr(fields):.200} in kind {number}")
+    if kind is CallRecord and len(fields) == _CALL_WITHOUT_ORIGIN_LENGTH:
+        fields.insert(_ORIGIN_FIELD_INDEX, "")
 
-    if type(body) is bytes:
-        fields += (body, buffers)
-    elif has_body and body is None and buffers:  # A large body has come as the first buffer.
-        fields += (buffers[0], buffers[1:])
-    elif has_body or buffers:
+    # No field but a body is bytes or None at the end of a header.
+    last_field = fields[-1]
+    if type(last_field) is bytes:
+        fields.append(buffers)
+    elif last_field is None and buffers:
+        fields[-1:] = (buffers[0], buffers[1:])
+    elif last_field is None or buffers:
         raise WireError("malformed message", f"no body, or stray buffers, in kind {number}")
     message: DecodedRecord = _new_tuple(kind, fields)
     return message
 
 
+def _build_unknown_header_error(header: bytes) -> WireError:
+    """Build the error for a header that begins as none of `_HEADER_FORMS` does."""
+    try:
+        number, *fields = msgpack.unpackb(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
+    except (ValueError, TypeError) as error:
+        return WireError("malformed message", str(error)[:200])
+    if number in _NUMBERS_BY_KIND.values():
+        return WireError("malformed message", f"{len(fields)} fields in kind {number}")
+    return WireError("unknown message", str(number)[:20])
+
+
 def is_call_of(header: bytes, method: str) -> bool:
     """Return whether a record is a call of `method`, judging from its header alone."""
     try:
-        number, _, called, *_ = _unpack(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
+        items = msgpack.unpackb(header, max_array_len=_MAX_HEADER_ITEMS, max_map_len=0)
+        number, _, called, *_ = items
     except (ValueError, TypeError):
         return False
-    call_number, _ = _RECORD_KINDS_BY_CLASS[CallRecord]
-    return bool(number == call_number and called == method)
+    return bool(number == _CALL_NUMBER and called == method)
 
 
 def check_method_name(method: str) -> None:

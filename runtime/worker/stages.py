@@ -69,11 +69,11 @@ class StageRunner:
 
     def start_tasks(self) -> None:
         """Start the tasks that sync code on the main thread has created."""
-        from runtime.calls import user_loop
+        from runtime.calls.user_loop import restore_on_main_thread
 
         if self._loop is not None:
             # The next sync code needs the loop again, even if the last has called `asyncio.run`.
-            user_loop.restore_on_main_thread()
+            restore_on_main_thread()
             self._loop.start_tasks()
 
     def close(self) -> None:

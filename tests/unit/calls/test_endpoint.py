@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import gc
 import threading
 import weakref
@@ -93,6 +94,22 @@ async def test_a_timeout_inside_of_a_handler_ends_only_what_it_bounds() -> None:
         _ = await job.start("b-0", x=impatient, y=at_once)
         assert await a.call("b-0", "x") == "went on"
         assert await a.call("b-0", "y") == "went on"
+
+
+async def test_a_queued_handler_does_not_inherit_the_context_of_the_one_before() -> None:
+    count = contextvars.ContextVar("count", default=0)
+
+    async def raise_count() -> int:
+        count.set(count.get() + 1)
+        await asyncio.sleep(0)
+        return count.get()
+
+    async with world(a=1, b=1) as job:
+        a = await job.start("a-0")
+        b = await job.start("b-0")
+        b.export("raise_count", raise_count, concurrency=1)
+        calls = [a.call("b-0", "raise_count") for _ in range(3)]
+        assert await asyncio.gather(*calls) == [1, 1, 1]
 
 
 async def test_the_context_of_one_handler_is_not_that_of_the_next() -> None:

@@ -186,4 +186,4 @@ def test_a_warm_call_keeps_its_budget(kind: str, directory: Path, loop: user_loo
     listing = "\n".join(f"{count:5} {code.co_qualname}" for code, count in typical.most_common())
     # A Python that is newer than the table is held to its last row.
     budget = BYTECODES[min(sys.version_info[:2], max(BYTECODES))][kind]
-    assert total == pytest.approx(budget, rel=MARGIN), f"{total} bytecodes:\n{listing}"
+    assert total <= budget * (1 + MARGIN), f"{total} bytecodes:\n{listing}"

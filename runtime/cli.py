@@ -190,6 +190,11 @@ def _add_stack_command(subparsers: _Subparsers) -> None:
     """Add the command `stack`."""
     summary = "show the line that each worker is executing"
     parser = _add_command(subparsers, "stack", _run_stack_command, summary)
+    parser.epilog = (
+        "The stacks of child processes, and of workers that are stopped, need py-spy on their "
+        "host: pip install 'peer-runtime[debug]'. Without it, a worker that holds the GIL is "
+        "asked by a signal, which can cut a sleep in C code short."
+    )
     _add_job_arguments(parser)
     parser.add_argument(
         "--worker",
@@ -212,6 +217,10 @@ async def _run_stack_command(arguments: argparse.Namespace) -> int:
 def _add_dashboard_command(subparsers: _Subparsers) -> None:
     summary = "serve a web page about a job, until Ctrl-C"
     parser = _add_command(subparsers, "dashboard", _run_dashboard_command, summary)
+    parser.epilog = (
+        "The job is asked only while a tab is visible, or Prometheus reads /metrics. The curves "
+        "are those of the four lowest ranks of each role."
+    )
     _add_job_arguments(parser, has_json=False)
     parser.add_argument(
         "--port",
@@ -255,11 +264,16 @@ def _add_stop_command(subparsers: _Subparsers) -> None:
     parser.add_argument(
         "--force", action="store_true", help="kill the workers at once, and agents that hang"
     )
+    parser.epilog = (
+        "The workers have the job's --shutdown-timeout to exit, and checkpoints that are being "
+        "written have its --drain-timeout more. If a host cannot be reached, the exit code is 1."
+    )
 
 
 def _add_list_command(subparsers: _Subparsers) -> None:
     summary = "list the running and the recent jobs"
     parser = _add_command(subparsers, "list", commands.list_jobs, summary)
+    parser.epilog = "Of the jobs that ended in the last two weeks it shows 20, and with --json all."
     _add_json_switch(parser)
 
 
@@ -287,7 +301,10 @@ def _print_torchrun_path(arguments: argparse.Namespace) -> int:
 def _add_completion_command(subparsers: _Subparsers) -> None:
     summary = "print a script that makes Tab complete these commands"
     parser = _add_command(subparsers, "completion", _print_completion, summary)
-    parser.epilog = 'Put this into ~/.bashrc: eval "$(peer-runtime completion bash)"'
+    parser.epilog = (
+        'Put this into ~/.bashrc: eval "$(peer-runtime completion bash)". For zsh, put it after '
+        "compinit. For fish, pipe the script to `source`."
+    )
     parser.add_argument(
         "shell",
         nargs="?",

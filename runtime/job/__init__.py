@@ -93,6 +93,10 @@ class Restart:
 
     The `policy` "gang" restarts all workers of the role, "one" restarts that worker, and "never"
     ends the job. `max` limits the restarts: of the role for "gang", and of each worker for "one".
+
+    A worker that has run for an hour has all of `max` again when the job commits a higher step than
+    ever before. A role that has saved earns this only by its own checkpoints. Temporary roles and
+    the actors of `ray` never do. A gang counts as killed if any of its ranks was.
     """
 
     policy: Policy = "one"
@@ -290,7 +294,10 @@ class OpenJob(JobSpec):
 @pickle_by_public_name
 @dataclass(frozen=True)
 class ActorInfo:
-    """The identity of one actor, which is one rank of a role. `name` is `<role>-<rank>`."""
+    """The identity of one actor, which is one rank of a role. `name` is `<role>-<rank>`.
+
+    `restart_count` is 0 in the actor's first process, and grows with each restart.
+    """
 
     name: str
     role: str

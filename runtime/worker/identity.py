@@ -83,6 +83,9 @@ class Worker:
         Ctrl-C and `peer-runtime stop` do that, and so do SIGTERM, SIGUSR1 and SIGUSR2 to the
         launcher, and SIGTERM and SIGUSR1 to the worker. A worker that reads this, or `stop_event`,
         is expected to end by itself. A worker that never does gets `SystemExit(143)` instead.
+
+        In a worker that serves the drivers, it becomes true only when they have returned, or their
+        time is up.
         """
         self._stop_request.mark_watched()
         return self._stop_request.is_requested
@@ -110,6 +113,9 @@ class Worker:
         dashboard draws their curves. The first step at which one is NaN or infinite is shown on
         the screen and by `peer-runtime why`. A metric that is a tensor makes the call wait for its
         GPU. Raises `MisuseError` for a step that is negative, or not a whole number.
+
+        Metrics that a call does not name keep their last values, so training and evaluation can
+        report different ones.
         """
         if step is not None:
             step = check_int("step", step, 0)

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 PULSE_INTERVAL_S = 1.0
 MAX_PHASE_NAME_LENGTH = 200
-_MAX_WAIT_DESCRIPTION_LENGTH = 80
+_MAX_DESCRIPTION_LENGTH = 80
 
 PhaseRecord = tuple[str, float, float | None]
 """A phase's name, the `time.monotonic()` at which it began, and its timeout in seconds."""
@@ -35,7 +35,7 @@ WORK: TimeUse = ("work", "")
 IDLE: TimeUse = ("idle", "")
 SAVE: TimeUse = ("save", "")
 UNKNOWN: TimeUse = ("unknown", "")
-MAX_TIME_USES = 16
+MAX_TIME_USES = 14
 """So many sums fit beside the counters, if their texts have been through `shorten_description`."""
 
 _COUNTERS_OFFSET = 0
@@ -71,6 +71,7 @@ class PulseFile:
         """Store the counters and the sums, together with the present time."""
         fields = counters._asdict()
         fields["waiting_for"] = shorten_description(counters.waiting_for)
+        fields["serving_method"] = shorten_description(counters.serving_method)
         fields["seconds_by_use"] = seconds_by_use or {}
         fields["at"] = time.monotonic()
         write_record(self._mapped_file, _COUNTERS_OFFSET, marshal.dumps(fields))
@@ -109,8 +110,8 @@ def read_pulse(spec: WorkerSpec) -> Pulse | None:
 
 
 def shorten_description(text: str) -> str:
-    """Return what a pulse can hold of the text of a wait or a use of time."""
-    return _replace_surrogates(text[:_MAX_WAIT_DESCRIPTION_LENGTH])
+    """Return what a pulse can hold of the text of a wait, a method or a use of time."""
+    return _replace_surrogates(text[:_MAX_DESCRIPTION_LENGTH])
 
 
 def _choose_phase(innermost: PhaseRecord | None, first_due: PhaseRecord | None) -> PhaseRecord:

@@ -16,8 +16,6 @@ from runtime.worker.watcher.stacks import StackReader
 if TYPE_CHECKING:
     from runtime.plan.worker_spec import WorkerSpec
 
-_MAX_METHOD_LENGTH = 60
-"""A pulse has little room for the name of a method."""
 _NUMBER_PATTERN = r"\b\d+\b"
 """Waits that differ only in a number, such as that of a step or an actor, are summed as one."""
 
@@ -73,7 +71,7 @@ class AnswerBuilder:
             is_waiting=oldest_wait is not None or is_in_collective,
             waiting_for=waiting_for,
             serving_s=None if oldest_call is None else oldest_call.seconds,
-            serving_method="" if oldest_call is None else oldest_call.method[:_MAX_METHOD_LENGTH],
+            serving_method="" if oldest_call is None else oldest_call.method,
             held_bytes=held_values.count_bytes(),
         )
 

@@ -21,13 +21,15 @@ def test_the_longest_texts_fit_and_arrive_as_valid_text(tmp_path: Path) -> None:
     file.write_phases((name + "\udc80", 1.0, None), (name + "x", 1.0, 1e8))
     texts = [shorten_description(chr(0x1F600 + number) * 999) for number in range(MAX_TIME_USES)]
     sums = {("phase", text): float(len(text)) for text in texts}
-    file.write_counters(PulseCounters(1, 2, 3, True, "\udc80" + "\U0001f600" * 999, 4.0), sums)
+    long_text = "\udc80" + "\U0001f600" * 999
+    file.write_counters(PulseCounters(1, 2, 3, True, long_text, 4.0, 2**62, long_text), sums)
 
     pulse = read_pulse(spec)
     assert pulse is not None
     assert (pulse.calls_served, pulse.items_moved, pulse.collectives_done) == (1, 2, 3)
     assert (pulse.is_waiting, pulse.serving_s) == (True, 4.0)
     assert pulse.waiting_for == "?" + "\U0001f600" * 79
+    assert pulse.serving_method == pulse.waiting_for
     assert pulse.phase == name + "?"
     assert pulse.seconds_by_use == sums
 

@@ -18,7 +18,7 @@ import sys
 from typing import NamedTuple
 
 from runtime.job import RoleSpec
-from runtime.plan.sources import find_module_files, read_source
+from runtime.plan.sources import find_module_files, find_relative_module_files, read_source
 
 _MAX_SCANNED_FILES = 256
 """How many of a project's files are read for one entry."""
@@ -200,10 +200,7 @@ class _ProgramScan:
     def _follow_import(self, name: str, importer: str, *, is_certain: bool) -> None:
         """Scan what an import of `name` in the file `importer` runs."""
         if name.startswith("."):
-            relative_name = name.lstrip(".")
-            parent = os.path.normpath(importer + "/.." * (len(name) - len(relative_name)))
-            files = find_module_files(relative_name, [parent], installed=False)
-            self.read_files(files, is_certain=is_certain)
+            self.read_files(find_relative_module_files(name, importer), is_certain=is_certain)
             return
 
         package, _, _ = name.partition(".")

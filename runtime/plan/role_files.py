@@ -2,6 +2,9 @@
 
 A role's *own files* are its entry, and what that imports from the project's folders or from the
 entry's package. They are found by reading their source. Nothing is imported.
+
+`preloads.py` follows imports too, but by patterns: it runs at each launch and may guess. A file
+that is taken in here by mistake could refuse a restart, so this uses the syntax tree.
 """
 
 from __future__ import annotations
@@ -20,7 +23,7 @@ from runtime.errors import MisuseError
 from runtime.job import RoleSpec
 from runtime.plan.assignment import Assignment
 from runtime.plan.preloads import EntrySources, is_preload_still_safe
-from runtime.plan.sources import find_module_files
+from runtime.plan.sources import find_module_files, find_relative_module_files
 
 _BINARY_SUFFIXES = (".pyc", ".pyz", ".so", ".zip")
 """The endings of the scripts and modules that are no source text."""
@@ -178,33 +181,27 @@ def _find_imported_files(
     """Return the role's own files among those that the file at `path` imports."""
     entry_package, _, _ = role.entry.target.replace(":", ".").partition(".")
     files = []
-    for statement in _walk_imports(tree):
-        prefix = ""
-        search_path = folders
-        is_relative = False
-        if isinstance(statement, ast.ImportFrom):
-            prefix = f"{statement.module}." if statement.module else ""
-            is_relative = statement.level > 0
-            if is_relative:
-                search_path = [os.path.normpath(path + "/.." * statement.level)]
-        for alias in statement.names:
-            name = prefix + alias.name
+    for name in _walk_imports(tree):
+        if name.startswith("."):
+            files += find_relative_module_files(name, path)
+        else:
             # Other packages that are installed in editable mode are libraries, and may be huge.
-            may_be_installed = not is_relative and name.partition(".")[0] == entry_package
-            files += find_module_files(name, search_path, installed=may_be_installed)
+            package, _, _ = name.partition(".")
+            files += find_module_files(name, folders, installed=package == entry_package)
     return [file for file in files if os.path.isfile(file) and is_user_file(file)]
 
 
-def _walk_imports(node: ast.AST) -> Iterator[ast.Import | ast.ImportFrom]:
-    """Yield the import statements below `node`, except those that only type checkers follow."""
-    for child in ast.iter_child_nodes(node):
-        if isinstance(child, ast.Import | ast.ImportFrom):
-            yield child
-        elif isinstance(child, ast.If) and _is_type_checking(child.test):
-            yield from _walk_imports(ast.Module(child.orelse, type_ignores=[]))
-        elif not isinstance(child, ast.expr):
-            yield from _walk_imports(child)
-
-
-def _is_type_checking(condition: ast.expr) -> bool:
-    return ast.unparse(condition) in ("TYPE_CHECKING", "typing.TYPE_CHECKING")
+def _walk_imports(node: ast.AST) -> Iterator[str]:
+    """Yield the dotted names that `node` imports, except those that only type checkers follow."""
+    match node:
+        case ast.Import():
+            yield from (alias.name for alias in node.names)
+        case ast.ImportFrom():
+            prefix = "." * node.level + (f"{node.module}." if node.module else "")
+            yield from (prefix + alias.name for alias in node.names)
+        case ast.If(test=ast.Name(id="TYPE_CHECKING") | ast.Attribute(attr="TYPE_CHECKING")):
+            for statement in node.orelse:
+                yield from _walk_imports(statement)
+        case _ if not isinstance(node, ast.expr):
+            for child in ast.iter_child_nodes(node):
+                yield from _walk_imports(child)

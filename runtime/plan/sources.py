@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
@@ -25,6 +26,14 @@ def find_module_files(module: str, path: Sequence[str], *, installed: bool = Tru
         files.append(spec.origin or "")
         path = list(spec.submodule_search_locations or ())
     return files
+
+
+def find_relative_module_files(module: str, importer: str) -> list[str]:
+    """Return the files that an import such as "..model.loss" in the file `importer` runs."""
+    name = module.lstrip(".")
+    level = len(module) - len(name)
+    folder = os.path.normpath(importer + "/.." * level)
+    return find_module_files(name, [folder], installed=False)
 
 
 def _find_installed_module(name: str) -> ModuleSpec | None:

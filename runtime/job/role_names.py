@@ -36,9 +36,9 @@ def is_name_of_role(text: str, role: str) -> bool:
     Only the role's name is needed, so this works after the job's end too. Aliases that
     `make_role_name` spells alike cannot be told apart.
     """
-    stem, _, number = role.rpartition(".")
-    if not stem or not number.isdecimal():
+    class_name = generalize_role(role)
+    if class_name == role:
         return text == role
-    class_name, _, _ = stem.partition(".")
+    stem, _, _ = role.rpartition(".")
     stems = (make_role_name(text), make_role_name(class_name, text))
     return text in (role, f"{role}-0", class_name) or stem in stems

@@ -10,7 +10,6 @@ from collections import defaultdict, deque
 from collections.abc import Mapping, Sequence
 
 import msgspec
-from msgspec.structs import replace
 
 from runtime.diagnosis.activity import Sample, is_pulse_stale
 from runtime.diagnosis.worker_state import Pulse
@@ -26,12 +25,12 @@ from runtime.status.time_records import (
     UseRun,
 )
 from runtime.status.time_shares import (
-    LOOP_KINDS,
     MAX_LISTED_USES,
     START,
     add_role_times,
     find_highest_step,
     list_largest_uses,
+    sum_loop_seconds,
     sum_process,
 )
 
@@ -39,8 +38,6 @@ MAX_RUNS_PER_PROCESS = 2000
 MAX_RUNS_PER_HOST = 32_000
 MAX_ENDED_PROCESSES = 512
 """Of earlier ones only the sums are kept. A job may restart, or make new actors, for ever."""
-_MAX_SUMMED_ROLES = 256
-_OTHER_ROLES = "other roles"
 
 _MARK_SPACING = 1.2
 """Each mark is this many times as far from the start as the one before: 80 of them last a month."""
@@ -71,7 +68,7 @@ def find_gpu_claims(
 
 
 class _ProcessAccount:
-    """The account of a process that runs. `record` has the fields that do not change."""
+    """The account of a process that runs. It keeps the process's `record` up to date."""
 
     def __init__(
         self,
@@ -88,20 +85,12 @@ class _ProcessAccount:
         self._clock_offset_s = clock_offset_s
         """What turns a moment of the monotonic clock into one of the job's."""
         self._is_server = is_server
-        self._counted_until = record.began_at
         self._sampled_at = record.began_at
-        self._ready_at = record.began_at
-        self._has_made_progress = False
-        self._step: int | None = None
-        self._marks: list[StepMark] = []
-        self._last_mark: StepMark | None = None
+        self._is_starting = True
         self._seconds: dict[TimeUse, float] = defaultdict(float)
-        self._loop_s = 0.0
         self._pulse_seconds: dict[TimeUse, float] = {}
         """The sums in the last pulse that was counted."""
         self._use = START  # A process that exits before its first sample has only started.
-        self._runs: deque[UseRun] = deque()
-        self._runs_since = record.began_at
 
     def add(self, sample: Sample, max_runs: int) -> None:
         """Count the time since the last sample."""
@@ -120,50 +109,40 @@ class _ProcessAccount:
             self._count_pulse(pulse)
         self._sampled_at = now
 
-        if not self._has_made_progress and _shows_progress(sample, self._is_server):
-            self._has_made_progress = True
+        if self._is_starting and _shows_progress(sample, self._is_server):
             self._end_start()
-        self.note_step(sample.step)
-        while len(self._runs) > max_runs:
-            self._runs_since, _, _ = self._runs.popleft()
-
-    def note_step(self, step: int | None) -> None:
-        """Note the step that the process has last reported."""
-        if step is None or step == self._step:
-            return
-        if self._step is None:
-            # What came before, such as the collectives of a set-up, was a part of the start.
-            self._has_made_progress = True
-            self._end_start()
-        self._step = step
-        if self._record.incarnation == 0:
-            return
-        self._last_mark = StepMark(step, self._counted_until, self._loop_s)
-        if not self._marks or self._loop_s > _MARK_SPACING * self._marks[-1].loop_s:
-            self._marks.append(self._last_mark)
+        self._note_step(sample.step)
+        while len(self._record.runs) > max_runs:
+            self._record.runs_since, _, _ = self._record.runs.pop(0)
 
     def close(self, now: float, step: int | None) -> None:
         """Count the time up to the exit of the process."""
         self._count(now + self._clock_offset_s, {self._use: 1.0})
-        self.note_step(step)
+        self._note_step(step)
 
-    def make_record(self) -> ProcessTime:
-        """Return the account as it stands."""
-        marks = list(self._marks)
-        if self._last_mark is not None and self._last_mark is not marks[-1]:
-            marks.append(self._last_mark)
-        counted_s = self._counted_until - self._record.began_at
-        return replace(
-            self._record,
-            gpus=self._gpu_s / counted_s if counted_s else self.gpus,
-            ready_at=self._ready_at,
-            counted_until=self._counted_until,
-            seconds=list_largest_uses(self._seconds),
-            last_step=self._step,
-            marks=marks,
-            runs=list(self._runs),
-            runs_since=self._runs_since,
-        )
+    def complete_record(self) -> ProcessTime:
+        """Return the record, with the sums as they stand."""
+        self._record.seconds = list_largest_uses(self._seconds)
+        return self._record
+
+    def _note_step(self, step: int | None) -> None:
+        """Note the step that the process has last reported."""
+        record = self._record
+        if step is None or step == record.last_step:
+            return
+        if record.last_step is None:
+            # What came before, such as the collectives of a set-up, was a part of the start.
+            self._end_start()
+        record.last_step = step
+        if record.incarnation == 0:
+            return
+
+        # The newest step always has a mark. It stays only if it is far enough from the one before.
+        marks = record.marks
+        if len(marks) > 1 and marks[-1].loop_s <= _MARK_SPACING * marks[-2].loop_s:
+            marks.pop()
+        loop_s = sum_loop_seconds(self.complete_record())
+        marks.append(StepMark(step, record.counted_until, loop_s))
 
     def _count_pulse(self, pulse: Pulse) -> None:
         """Count the time up to a pulse, by how much its sums have grown."""
@@ -181,25 +160,25 @@ class _ProcessAccount:
 
     def _count(self, until: float, weights: dict[TimeUse, float]) -> None:
         """Divide the time up to `until` among some uses."""
-        elapsed_s = until - self._counted_until
+        record = self._record
+        elapsed_s = until - record.counted_until
         if elapsed_s <= 0:
             return
-        self._counted_until = until
+        record.counted_until = until
         self._gpu_s += self.gpus * elapsed_s
+        record.gpus = self._gpu_s / (until - record.began_at)
+
         total_weight = sum(weights.values())
         for use, weight in weights.items():
-            seconds = elapsed_s * weight / total_weight
-            self._seconds[use] += seconds
-            if use[0] in LOOP_KINDS:
-                self._loop_s += seconds
+            self._seconds[use] += elapsed_s * weight / total_weight
         if len(self._seconds) > 2 * MAX_LISTED_USES:
             largest = list_largest_uses(self._seconds)
             self._seconds = defaultdict(float, {(kind, what): s for kind, what, s in largest})
 
         use = max(weights, key=weights.__getitem__)
-        if self._runs and use == self._use:
-            self._runs.pop()
-        self._runs.append((until, *use))
+        if record.runs and use == self._use:
+            record.runs.pop()
+        record.runs.append((until, *use))
         self._use = use
 
     def _end_start(self) -> None:
@@ -207,11 +186,12 @@ class _ProcessAccount:
         if self._use == START:  # No pulse has been counted yet.
             self._count(self._sampled_at, {WORK: 1.0})
             self._use = WORK
-        self._ready_at = self._counted_until
+        self._is_starting = False
         self._seconds.clear()
-        self._loop_s = 0.0
-        self._runs.clear()
-        self._runs_since = self._ready_at
+        record = self._record
+        record.ready_at = record.counted_until
+        record.runs_since = record.counted_until
+        record.runs.clear()
 
 
 def _shows_progress(sample: Sample, is_server: bool) -> bool:
@@ -234,8 +214,8 @@ class TimeLedger:
         self._ended: deque[ProcessTime] = deque()
         self._predecessors: dict[str, ProcessTime] = {}
         """By the worker's name, its last process among `_ended`."""
-        self._earlier: dict[tuple[str, bool], RoleTime] = {}
-        """By role and unit, the sums of the processes that have left `_ended`."""
+        self._earlier: list[RoleTime] = []
+        """The sums of the processes that have left `_ended`."""
         self._claimed: dict[str, float] = defaultdict(float)
         """By GPU, the sum of the claims of the processes that run."""
         self._most_accounts = 0
@@ -255,6 +235,7 @@ class TimeLedger:
             counted_until=job_time,
             gpus=sum(gpu_claims.values()),
             is_in_gang=role.restart.policy == "gang",
+            runs_since=job_time,
         )
         predecessor = self._predecessors.get(record.worker)
         if predecessor is not None and predecessor.incarnation < record.incarnation:
@@ -288,14 +269,17 @@ class TimeLedger:
         for device, share in account.gpu_claims.items():
             self._claimed[device] -= share
         account.close(now, last_step)
-        record = account.make_record()
+        record = account.complete_record()
         self._ended.append(record)
         self._predecessors[worker] = record
         self._has_news = True
 
         # A restart of more workers than the limit must not lose their predecessors.
         if len(self._ended) > MAX_ENDED_PROCESSES + self._most_accounts:
-            self._keep_only_sums(self._ended.popleft())
+            oldest = self._ended.popleft()
+            self._earlier = add_role_times([*self._earlier, sum_process(oldest)])
+            if self._predecessors.get(oldest.worker) is oldest:
+                del self._predecessors[oldest.worker]
 
     def encode_news(self) -> bytes | None:
         """Return the content of the file, or None if it has not changed since the last call."""
@@ -307,18 +291,6 @@ class TimeLedger:
             kept_run_count += len(ended.runs)
             if kept_run_count > MAX_RUNS_PER_HOST // 2:
                 ended.runs = []
-        running = [account.make_record() for account in self._accounts.values()]
-        times = HostTimes(FORMAT_VERSION, [*self._ended, *running], list(self._earlier.values()))
+        running = [account.complete_record() for account in self._accounts.values()]
+        times = HostTimes(FORMAT_VERSION, [*self._ended, *running], self._earlier)
         return msgspec.msgpack.encode(times)
-
-    def _keep_only_sums(self, process: ProcessTime) -> None:
-        if self._predecessors.get(process.worker) is process:
-            del self._predecessors[process.worker]
-        sums = sum_process(process)
-        is_new_role = (sums.role, sums.has_gpus) not in self._earlier
-        if is_new_role and len(self._earlier) >= _MAX_SUMMED_ROLES:
-            sums.role = _OTHER_ROLES
-        key = (sums.role, sums.has_gpus)
-        parts = [self._earlier[key], sums] if key in self._earlier else [sums]
-        for total in add_role_times(parts):
-            self._earlier[key] = total

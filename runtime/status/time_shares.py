@@ -55,46 +55,33 @@ def link_to_predecessors(times: JobTimes) -> list[ProcessTime]:
     The ranks of a gang stand in for each other: the file of a lost host is old or missing, and in
     many scripts only rank 0 reports steps.
     """
-    processes = [process for file in times.files for process in file.processes]
-    peers_by_line: dict[str, dict[int, list[ProcessTime]]] = defaultdict(lambda: defaultdict(list))
-    for process in processes:
-        peers_by_line[_name_line(process)][process.incarnation].append(process)
+    # A lineage has the processes that succeed one another: those of one worker, or of one gang.
+    lineages: dict[str, dict[int, list[ProcessTime]]] = defaultdict(lambda: defaultdict(list))
+    for file in times.files:
+        for process in file.processes:
+            lineage = f"role {process.role}" if process.is_in_gang else process.worker
+            lineages[lineage][process.incarnation].append(process)
 
-    end_times = {(each.worker, each.incarnation): each.counted_until for each in processes}
     linked = []
-    for peers_by_incarnation in peers_by_line.values():
+    for ranks_by_incarnation in lineages.values():
         earlier_step = None
-        gang_end_times: dict[int, float] = {}
-        for incarnation, peers in sorted(peers_by_incarnation.items()):
-            earlier_step = find_highest_step(earlier_step, *(peer.earlier_step for peer in peers))
-            for peer in peers:
-                ended_at = (
-                    peer.predecessor_ended_at
-                    or end_times.get((peer.worker, incarnation - 1))
-                    or gang_end_times.get(incarnation - 1)
+        for incarnation, ranks in sorted(ranks_by_incarnation.items()):
+            predecessors = ranks_by_incarnation.get(incarnation - 1, [])
+            end_times = {each.worker: each.counted_until for each in predecessors}
+            gang_ended_at = max(end_times.values(), default=None)
+            gang_marks = next((rank.marks for rank in ranks if rank.marks), [])
+            earlier_step = find_highest_step(earlier_step, *(rank.earlier_step for rank in ranks))
+            for rank in ranks:
+                ended_at = rank.predecessor_ended_at or end_times.get(rank.worker, gang_ended_at)
+                completed = replace(
+                    rank,
+                    earlier_step=earlier_step,
+                    predecessor_ended_at=ended_at,
+                    marks=rank.marks or gang_marks,
                 )
-                linked.append(
-                    replace(peer, earlier_step=earlier_step, predecessor_ended_at=ended_at)
-                )
-            earlier_step = find_highest_step(earlier_step, *(peer.last_step for peer in peers))
-            gang_end_times[incarnation] = max(peer.counted_until for peer in peers)
-
-    _lend_steps_within_gangs(linked)
+                linked.append(completed)
+            earlier_step = find_highest_step(earlier_step, *(rank.last_step for rank in ranks))
     return linked
-
-
-def _name_line(process: ProcessTime) -> str:
-    """Return a name that the processes share which succeed one another, or run as one gang."""
-    return f"role {process.role}" if process.is_in_gang else process.worker
-
-
-def _lend_steps_within_gangs(processes: Sequence[ProcessTime]) -> None:
-    """Give the marks of a rank that reports steps to the ranks of its gang that report none."""
-    reporters = {(_name_line(each), each.incarnation): each for each in processes if each.marks}
-    for process in processes:
-        reporter = reporters.get((_name_line(process), process.incarnation))
-        if reporter is not None and not process.marks:
-            process.marks = reporter.marks
 
 
 def find_highest_step(*steps: int | None) -> int | None:
@@ -122,10 +109,11 @@ def find_catch_up(process: ProcessTime) -> CatchUp:
                 until=before.at + part * (after.at - before.at),
                 seconds=before.loop_s + part * (after.loop_s - before.loop_s),
             )
-    return CatchUp(process.counted_until, _sum_loop_seconds(process))
+    return CatchUp(process.counted_until, sum_loop_seconds(process))
 
 
-def _sum_loop_seconds(process: ProcessTime) -> float:
+def sum_loop_seconds(process: ProcessTime) -> float:
+    """Return how long a process has worked, waited and idled since its start."""
     return sum(seconds for kind, _, seconds in process.seconds if kind in LOOP_KINDS)
 
 
@@ -137,7 +125,7 @@ def sum_process(process: ProcessTime) -> RoleTime:
     began_at, ready_at = find_start(process)
     seconds_by_use = {START: ready_at - began_at}
     if ready_at < process.counted_until:
-        loop_s = _sum_loop_seconds(process)
+        loop_s = sum_loop_seconds(process)
         redone_s = min(find_catch_up(process).seconds, loop_s)
         seconds_by_use[REDONE] = redone_s
         for kind, what, seconds in process.seconds:

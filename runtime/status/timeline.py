@@ -85,14 +85,14 @@ def build_timeline(job: JobRecord, times: JobTimes, events: Sequence[JobEvent]) 
 
     trace = _Trace(job.started)
     for process in processes:
-        for use, begin, end in _list_stretches(process):
+        for use, begin, end in _list_slices(process):
             trace.add_slice(process, use, begin, end)
     for event in events:
         trace.add_instant(event)
     return {"traceEvents": trace.events, "displayTimeUnit": "ms"}
 
 
-def _list_stretches(process: ProcessTime) -> Iterator[tuple[TimeUse, float, float]]:
+def _list_slices(process: ProcessTime) -> Iterator[tuple[TimeUse, float, float]]:
     """Yield each use of a process with its beginning and its end. Some may be empty."""
     began_at, ready_at = find_start(process)
     yield START, began_at, ready_at

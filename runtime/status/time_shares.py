@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from runtime.base.phrases import format_count
 from runtime.job.role_names import generalize_role
-from runtime.status.pulse import TimeUse
+from runtime.status.pulse import WORK, TimeUse
 from runtime.status.time_records import JobTimes, ProcessTime, RoleTime, UseSeconds
 
 START: TimeUse = ("start", "")
@@ -69,19 +69,30 @@ def link_to_predecessors(times: JobTimes) -> list[ProcessTime]:
             predecessors = ranks_by_incarnation.get(incarnation - 1, [])
             end_times = {each.worker: each.counted_until for each in predecessors}
             gang_ended_at = max(end_times.values(), default=None)
-            gang_marks = next((rank.marks for rank in ranks if rank.marks), [])
+            reporter = next((rank for rank in ranks if rank.last_step is not None), None)
             earlier_step = find_highest_step(earlier_step, *(rank.earlier_step for rank in ranks))
             for rank in ranks:
                 ended_at = rank.predecessor_ended_at or end_times.get(rank.worker, gang_ended_at)
-                completed = replace(
-                    rank,
-                    earlier_step=earlier_step,
-                    predecessor_ended_at=ended_at,
-                    marks=rank.marks or gang_marks,
-                )
+                completed = replace(rank, earlier_step=earlier_step, predecessor_ended_at=ended_at)
+                if rank.last_step is None and reporter is not None:
+                    _borrow_steps(completed, reporter)
                 linked.append(completed)
             earlier_step = find_highest_step(earlier_step, *(rank.last_step for rank in ranks))
     return linked
+
+
+def _borrow_steps(rank: ProcessTime, reporter: ProcessTime) -> None:
+    """Let a rank that reports no steps start and redo work for as long as another of its gang."""
+    rank.marks = reporter.marks
+
+    # Its agent has ended its start at its first collective, and taken the rest of it for work.
+    seconds_by_use = {(kind, what): seconds for kind, what, seconds in rank.seconds}
+    work_s = seconds_by_use.get(WORK, 0.0)
+    rest_of_start_s = min(reporter.ready_at - rank.ready_at, work_s)
+    if rest_of_start_s > 0:
+        rank.ready_at += rest_of_start_s
+        seconds_by_use[WORK] = work_s - rest_of_start_s
+        rank.seconds = list_largest_uses(seconds_by_use)
 
 
 def find_highest_step(*steps: int | None) -> int | None:

@@ -122,6 +122,16 @@ def test_a_gang_stands_in_for_a_rank_whose_host_is_lost_and_for_one_that_reports
     assert format_times(times)[-1] == "  incomplete  the times of h2 cannot be read: no route"
 
 
+def test_a_rank_that_reports_no_steps_starts_until_the_first_step_of_its_gang():
+    host = TimeLedger()
+    for rank, first_step in enumerate([1, None]):
+        process = FakeProcess(host, make_spec(rank=rank))
+        process.spend(WORK, 60, first_step, collectives_done=1)
+        process.spend(WAIT, 30)
+        process.spend(WORK, 10)
+    assert sum_kinds(read(host))["trainer"] == {"start": 2 * 60, "wait": 2 * 30, "work": 2 * 10}
+
+
 def test_a_process_that_dies_before_its_first_step_has_only_started():
     host = TimeLedger()
     for incarnation, steps in enumerate([range(1, 11), (), range(1, 6), range(1, 13)]):

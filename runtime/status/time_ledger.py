@@ -22,7 +22,6 @@ from runtime.status.time_records import (
     ProcessTime,
     RoleTime,
     StepMark,
-    UseRun,
 )
 from runtime.status.time_shares import (
     MAX_LISTED_USES,

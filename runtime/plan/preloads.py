@@ -238,7 +238,7 @@ class _ProgramScan:
                     self.may_prepare_imports = True
 
     def _hides_installed_module(self, package: str) -> bool:
-        """Return whether the program has a module of its own, such as `kernels.py`, where a zygote
+        """Return whether the program has a module of its own, such as `kernels`, where a zygote
         would import an installed one of that name.
         """
         own_files = find_module_files(package, [self._folder], installed=False)

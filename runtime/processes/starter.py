@@ -149,7 +149,8 @@ class _ZygoteClient:
         individual_variables = IDENTITY_ENV.union(*(spec.env for spec in specs)) - env.keys()
 
         # Each module gets a request of its own, which shows the one that is to blame.
-        for step in [(name,) for name in modules] or [()]:
+        steps: list[tuple[str, ...]] = [(name,) for name in modules]
+        for step in steps or [()]:
             fallback = tuple(self._modules) if step else None
             spec = specs[0]._replace(env=apply_changes(env, self._changed_variables), preload=step)
             try:
@@ -383,15 +384,17 @@ class Starter:
         while modules is not None:
             key = _ZygoteKey(env, modules, specs[0].workdir if modules else "")
             async with self._locks.setdefault(key, asyncio.Lock()):
-                if key not in self._failures:
-                    outcome = self._find_zygote(key, specs) or await self._start_zygote(key, specs)
-                    if isinstance(outcome, _ZygoteClient):
-                        if new_reason:
-                            _warn_of_dropped_preloads(wanted, modules, new_reason)
-                        return outcome
-                    self._failures[key] = outcome
-                    new_reason = new_reason or outcome.reason
-            modules = self._failures[key].fallback
+                outcome = self._failures.get(key) or self._find_zygote(key, specs)
+                if outcome is None:
+                    outcome = await self._start_zygote(key, specs)
+            if isinstance(outcome, _ZygoteClient):
+                if new_reason:
+                    _warn_of_dropped_preloads(wanted, modules, new_reason)
+                return outcome
+            if key not in self._failures:
+                self._failures[key] = outcome
+                new_reason = new_reason or outcome.reason
+            modules = outcome.fallback
         raise _ZygoteLost(new_reason)
 
     def _find_zygote(

@@ -368,7 +368,9 @@ def _add_ckpt_command(subparsers: _Subparsers) -> None:
     export.add_argument(
         "out",
         metavar="OUT",
-        help="FOLDER/ for from_pretrained, a *.safetensors file, or any other file for torch.load",
+        help="FOLDER/ for from_pretrained, a *.safetensors file, or any other file for torch.load, "
+        "which needs memory for all tensors at once. Tensors keep the names of state_dict(), "
+        "without the prefixes of wrappers such as torch.compile",
     )
     export.add_argument("--step", type=int, help="default: the newest")
     export.add_argument("--key", help="only this entry of the state, such as model or app.model")

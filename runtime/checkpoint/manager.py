@@ -244,6 +244,18 @@ class CheckpointManager:
         that this has, and return it: tensors and DTensors are filled in place, objects get
         `load_state_dict()`, and other values are replaced. An object's tensors arrive on the
         devices of those that its `state_dict()` shows, or else on the CPU.
+
+        Values are converted to the dtype of their target, with a warning if they are rounded.
+        Subclasses of containers come back as plain ones. A checkpoint that does not fit is refused
+        before anything changes. Only damaged bytes, or an error in an object's own
+        `load_state_dict()`, can leave the state half restored.
+
+        The GPU needs room for the state and its largest tensor. To that end, a large object gets
+        its own tensors back, already filled, so whatever shares their memory changes too. A tensor
+        needs a second copy if its shape or dtype differs, or if it is a view of a larger one.
+
+        A tensor subclass that wraps one tensor is restored with or without its wrapper. One of
+        several tensors, such as int8 weights, needs a model that was quantized in the same way.
         """
         if isinstance(state, int):
             raise MisuseError(f"restore() takes the state first: write restore(step={state})")
@@ -263,7 +275,10 @@ class CheckpointManager:
         return state
 
     def dcp_writer(self, step: int) -> Any:
-        """Return a `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`."""
+        """Return a `storage_writer` for `torch.distributed.checkpoint.save` and `async_save`.
+
+        It needs no job, and tells none: call `notify_checkpoint` if you use `latest_checkpoint`.
+        """
         from runtime.checkpoint.dcp import DcpWriter
 
         self._wait_for_state_saves()
@@ -274,6 +289,9 @@ class CheckpointManager:
     def dcp_reader(self, step: int | None = None) -> Any:
         """Return a `storage_reader` for `torch.distributed.checkpoint.load`, by default of the
         newest step.
+
+        It needs the keys as they were saved. `get_state_dict` uses names where an optimizer itself
+        uses numbers.
         """
         from runtime.checkpoint.dcp import DcpReader
 

@@ -63,6 +63,10 @@ class RuntimeLightningCallback(Callback):  # type: ignore[misc]
     plain python and torchrun. With `EarlyStopping` or a plateau scheduler, a validation is
     finished first.
 
+    Lightning's own handler for SIGTERM is replaced during `fit`, but one of yours is still called.
+    Checkpoints hold no metrics. So `EarlyStopping` needs `strict=False` if a resumed epoch can end
+    without a validation, as at `max_steps`.
+
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
     """
 

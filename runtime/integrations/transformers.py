@@ -85,7 +85,8 @@ class RuntimeTrainerCallback(TrainerCallback):  # type: ignore[misc]
     When any rank is asked to stop, all ranks finish their optimizer step, or break off their
     evaluation, and save a checkpoint. Then `trainer.train()` raises `SystemExit(143)`. This also
     works under plain python and torchrun. With `EarlyStoppingCallback` or a plateau scheduler, an
-    evaluation is finished first.
+    evaluation is finished first. If the request comes in the last step, `train()` returns as usual.
+    `hyperparameter_search` is ended without a save.
 
     Evaluations and saves are phases, which count as a hang only after `phase_timeout` seconds.
 

@@ -121,6 +121,10 @@ class S3Backend(StorageBackend):
     """A backend for the objects in a bucket, or below "bucket/prefix".
 
     Arguments that are left out come from the settings in `[storage]`, and then from boto3.
+
+    A throttled request is retried for 10 minutes, and any other failing one has five attempts,
+    unless `AWS_MAX_ATTEMPTS` is set. A server may lack `Content-MD5` and conditional requests.
+    Each save of a checkpoint makes one small request for every step that is kept.
     """
 
     def __init__(

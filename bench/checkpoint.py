@@ -6,14 +6,17 @@
 One worker of a job runs both sides of each measurement in turn, and the side that begins changes.
 The first turn is not counted. Both sides sync their files, and neither deletes any while timed.
 The state is on the first GPU if there is one, and else on the CPU.
+
+The first save is timed in a new program for each turn, ours under our launcher and torch's under
+torchrun. That matters, since our launcher lets `malloc` use huge pages, and torchrun does not.
 """
 
 from __future__ import annotations
 
 import argparse
-import ctypes
-import gc
+import functools
 import itertools
+import json
 import mmap
 import os
 import shutil
@@ -26,6 +29,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from bench import common
 from bench.gpus import wait_for_gpu
 
 MEASUREMENTS = {
@@ -37,6 +41,8 @@ MEASUREMENTS = {
     "loop_speed": "loop's speed during a save (async_save)",
 }
 """By the name of the method that both sides have: what it gives, and what torch's side uses."""
+
+FIRST_SAVE_LIMIT_S = 300
 
 
 class Side:
@@ -60,9 +66,6 @@ class Side:
         raise NotImplementedError
 
     def first_wait(self) -> float:
-        # At a program's first save, the C library has no pages left over from an earlier copy.
-        gc.collect()
-        ctypes.CDLL(None).malloc_trim(0)
         return self._time_wait(reuse_memory=False)
 
     def later_wait(self) -> float:
@@ -210,13 +213,31 @@ def drop_from_page_cache(folder: Path) -> None:
             os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
 
 
-def compare(name: str, ours: Side, theirs: Side, turns: int) -> None:
+def launch_first_save(side: str, options: argparse.Namespace) -> float:
+    """Return the wait at the first save of a new program, under the launcher of its side."""
+    launcher = ["runtime.launch", "-q"]
+    if side == "torch":
+        launcher = ["torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    program = ["-m", "bench.checkpoint", f"--first-save-of={side}"]
+    program += [f"--mib={options.mib}", f"--tensors={options.tensors}"]
+    if options.device:
+        program.append(f"--device={options.device}")
+    if options.dir:
+        program.append(f"--dir={os.path.abspath(options.dir)}")
+
+    argv = [sys.executable, "-m", *launcher, *program]
+    with common.make_workdir() as cwd, common.start_process_tree(argv, cwd=cwd) as process:
+        common.wait_for_exit(process, cwd, FIRST_SAVE_LIMIT_S)
+        return float(common.read_figures(cwd))
+
+
+def compare(name: str, ours: Callable[[], float], theirs: Callable[[], float], turns: int) -> None:
     """Print both medians, and the median, least and most of the turns' ratios."""
-    figures: dict[Side, list[float]] = {ours: [], theirs: []}
+    figures: dict[Callable[[], float], list[float]] = {ours: [], theirs: []}
     for turn in range(turns + 1):
         order = (ours, theirs) if turn % 2 else (theirs, ours)
         for side in order:
-            figure = getattr(side, name)()
+            figure = side()
             if turn > 0:
                 figures[side].append(figure)
     ratios = [own / other for own, other in zip(figures[ours], figures[theirs], strict=True)]
@@ -226,7 +247,7 @@ def compare(name: str, ours: Side, theirs: Side, turns: int) -> None:
 
 
 def measure(options: argparse.Namespace, folder: Path) -> None:
-    """Build a random state, and run the chosen measurements on it."""
+    """Build a random state, and run the chosen measurements on it in this process."""
     import torch
 
     warnings.filterwarnings("ignore", "torch.distributed is disabled")
@@ -239,16 +260,26 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
         torch.cuda.set_device(device)
     floats = (options.mib << 20) // 4 // options.tensors
     state = {f"layer{n}": torch.rand(floats).to(device) for n in range(options.tensors)}
+    if options.first_save_of:
+        side_class = Ours if options.first_save_of == "ours" else Torch
+        waited = side_class(state, folder / "first").first_wait()
+        Path("figures.json").write_text(json.dumps(waited))
+        return
+
     ours = Ours(state, folder / "ours")
     theirs = Torch(state, folder / "torch")
-    heading = f"on {device}"
-    print(f"{heading:<44}{'ours':>8}{'torch':>8}{'ratio':>8}")
+    print_heading(f"on {device}")
     for name in options.only:
-        compare(name, ours, theirs, options.turns)
+        if name != "first_wait":
+            compare(name, getattr(ours, name), getattr(theirs, name), options.turns)
+
+
+def print_heading(heading: str) -> None:
+    print(f"{heading:<44}{'ours':>8}{'torch':>8}{'ratio':>8}", flush=True)
 
 
 def main() -> None:
-    """Parse the options, become a worker of a job, and measure."""
+    """Measure the first save in programs of its own, and the rest as a worker of a job."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=1024)
     parser.add_argument("--tensors", type=int, default=128)
@@ -256,12 +287,21 @@ def main() -> None:
     parser.add_argument("--device", help="default: cuda if there is a GPU, else cpu")
     parser.add_argument("--dir")
     parser.add_argument("--only", nargs="+", choices=MEASUREMENTS, default=list(MEASUREMENTS))
+    parser.add_argument("--first-save-of", choices=["ours", "torch"], help=argparse.SUPPRESS)
     options = parser.parse_args()
-    if "RUNTIME_ROLE" not in os.environ:
+    if options.first_save_of or "RUNTIME_ROLE" in os.environ:
+        with tempfile.TemporaryDirectory(dir=options.dir) as folder:
+            measure(options, Path(folder))
+        return
+
+    if "first_wait" in options.only:
+        print_heading("each under its own launcher")
+        ours = functools.partial(launch_first_save, "ours", options)
+        theirs = functools.partial(launch_first_save, "torch", options)
+        compare("first_wait", ours, theirs, options.turns)
+    if options.only != ["first_wait"]:
         launch = [sys.executable, "-m", "runtime.launch", "-q", "-m", "bench.checkpoint"]
         os.execv(sys.executable, [*launch, *sys.argv[1:]])
-    with tempfile.TemporaryDirectory(dir=options.dir) as folder:
-        measure(options, Path(folder))
 
 
 if __name__ == "__main__":

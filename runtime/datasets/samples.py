@@ -156,6 +156,8 @@ class SampleReader:
             for ready in (*self._reusable_parts.values(), *self._ready_parts)
             if any(ready.first < numbers.stop and numbers.start < ready.stop for numbers in soon)
         }
+        for ready in self._reusable_parts.values():
+            ready.loaded.forget_pages()  # A large file's whole table would pile up.
         self._forget_loaded_parts()
         if self._is_remote:
             self._prefetched_ranges = [*soon, *later]

@@ -5,6 +5,7 @@
     summary   JSON: the number of samples, and what the entry's maker has noted
     trailer   the size and the checksum of the summary
 
+The table is read by *pages* of rows, which spares most samples a system call.
 Everything that is read is checked, so a damaged entry never gives a wrong sample.
 """
 
@@ -21,6 +22,8 @@ from typing import IO, Any
 from xxhash import xxh3_64_intdigest
 
 VERSION = 1
+ROWS_PER_PAGE = 256
+"""These fill 4 KiB, which is the least that Linux fetches from a disk or a file server."""
 
 ReadAt = Callable[[int, int], bytes]
 """A function that reads bytes by size and offset, as `os.pread` does."""
@@ -44,12 +47,24 @@ class CacheEntry:
     has_copy: bool
     notes: dict[str, Any]
 
-    def read_sample(self, number: int, read_entry: ReadAt, read_original: ReadAt) -> bytes:
-        """Return the bytes of the entry's sample with this number. Raises `DamagedEntry`."""
-        row = read_entry(_TABLE_ROW_STRUCT.size, self.table + number * _TABLE_ROW_STRUCT.size)
-        if len(row) != _TABLE_ROW_STRUCT.size:
+    def read_page(self, page_number: int, read_entry: ReadAt) -> bytes:
+        """Return a page of the table, whose rows are not checked yet. Raises `DamagedEntry`."""
+        first = page_number * ROWS_PER_PAGE
+        size = min(ROWS_PER_PAGE, self.count - first) * _TABLE_ROW_STRUCT.size
+        page = read_entry(size, self.table + first * _TABLE_ROW_STRUCT.size)
+        if len(page) != size:
             raise DamagedEntry
-        start, size, checksum = _TABLE_ROW_STRUCT.unpack(row)
+        return page
+
+    def read_sample(
+        self, number: int, page: bytes, read_entry: ReadAt, read_original: ReadAt
+    ) -> bytes:
+        """Return the bytes of the sample with this number, whose row is in `page`.
+
+        Raises `DamagedEntry`.
+        """
+        row_offset = number % ROWS_PER_PAGE * _TABLE_ROW_STRUCT.size
+        start, size, checksum = _TABLE_ROW_STRUCT.unpack_from(page, row_offset)
 
         if not self.has_copy:
             if checksum != _compute_checksum(number, start, size, b""):

@@ -12,7 +12,7 @@ from functools import lru_cache, partial
 from runtime.base.serial import map_on_threads
 from runtime.datasets import storage
 from runtime.datasets.cache import folders
-from runtime.datasets.cache.entries import CacheEntry, DamagedEntry, read_entry
+from runtime.datasets.cache.entries import ROWS_PER_PAGE, CacheEntry, DamagedEntry, read_entry
 from runtime.datasets.cache.folders import BuildEntry, Cache, CacheUnwritable, EntryBusy
 from runtime.datasets.cache.parts import FilePart
 from runtime.datasets.cache.progress_bar import ProgressBar
@@ -57,6 +57,7 @@ class LoadedEntry:
         """The path of the dataset's file, not that of the entry."""
         self._path_or_bytes = place
         self._open_file_key = object()
+        self._pages: dict[int, bytes] = {}
         try:
             size = len(place) if isinstance(place, bytes) else os.path.getsize(place)
         except OSError:
@@ -65,7 +66,13 @@ class LoadedEntry:
         self.touch()
 
     def read_sample(self, number: int) -> bytes:
-        return self.entry.read_sample(number, self._read_entry, self._read_dataset_file)
+        page_number = number // ROWS_PER_PAGE
+        page = self._pages.get(page_number) or self._load_page(page_number)
+        return self.entry.read_sample(number, page, self._read_entry, self._read_dataset_file)
+
+    def forget_pages(self) -> None:
+        """Free the pages of the table that were read so far."""
+        self._pages.clear()
 
     def touch(self) -> None:
         if isinstance(self._path_or_bytes, str):
@@ -74,6 +81,11 @@ class LoadedEntry:
     def discard(self) -> None:
         if isinstance(self._path_or_bytes, str):
             folders.remove(self._path_or_bytes)
+
+    def _load_page(self, page_number: int) -> bytes:
+        page = self.entry.read_page(page_number, self._read_entry)
+        self._pages[page_number] = page
+        return page
 
     def _read_entry(self, size: int, offset: int) -> bytes:
         """Read bytes of the entry. Raise `DamagedEntry` if its file is gone."""

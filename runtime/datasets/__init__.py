@@ -13,7 +13,7 @@ a *position* is a place in that order. A *cursor* deals positions to a rank, as 
     tasks into batches    stages, batches; offload and helpers do it in other processes
     under accelerate      accelerating, prepared, gathering, callers, trainer
     registering files     finding, splits, braces, storage, index
-    reading files         samples, by way of cache/ and formats/
+    reading files         samples, by way of cache/ and formats/; read_ahead
     comparing datasets    fingerprint
     pickles of 0.1        pipeline
     readers of one's own  shares, ring

@@ -8,6 +8,7 @@ from typing import Any
 
 from runtime.datasets.index import Index
 from runtime.datasets.order import EpochOrder, Window
+from runtime.datasets.read_ahead import ReadAhead
 from runtime.datasets.samples import SampleReader
 from runtime.datasets.source import SampleSource
 
@@ -30,9 +31,10 @@ class FileSource(SampleSource):
         self._is_prepared = False
         self._order: EpochOrder | None = None
         self._window: Window | None = None
+        self._read_ahead: ReadAhead | None = None
 
     def __getstate__(self) -> dict[str, Any]:
-        return vars(self) | {"_order": None, "_window": None}
+        return vars(self) | {"_order": None, "_window": None, "_read_ahead": None}
 
     def __len__(self) -> int:
         return self._index.total
@@ -76,6 +78,8 @@ class FileSource(SampleSource):
         for window, numbers in self._find_numbers(epoch, positions):
             if window is not self._window:
                 self._enter_window(window)
+            if self._read_ahead is not None:
+                reader.request(self._read_ahead.choose_numbers(positions, numbers))
             samples += reader.read(numbers)
         return samples
 
@@ -108,6 +112,9 @@ class FileSource(SampleSource):
         """Go to the next shards that are shuffled together, and have the reader expect them."""
         assert self._order is not None
         self._window = window
+        # Where samples are read in the order of the files, Linux reads ahead by itself.
+        if self._index.seed is not None:
+            self._read_ahead = ReadAhead(window, sum(self._index.sizes) // self._index.total)
         places = window.places
         soon = self._order.shards[places.start : places.stop]
         later = self._order.shards[places.stop : places.stop + self._ahead]

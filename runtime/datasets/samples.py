@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 import weakref
-from bisect import bisect
+from bisect import bisect, bisect_left
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -162,6 +162,20 @@ class SampleReader:
         if self._is_remote:
             self._prefetched_ranges = [*soon, *later]
             self._prefetch_executor.submit(self._prefetch, self._prefetched_ranges)
+
+    def request(self, numbers: Sequence[int]) -> None:
+        """Have Linux begin to fetch these samples, as far as their parts are loaded."""
+        ordered = sorted(numbers)
+        begin = 0
+        while begin < len(ordered):
+            place = bisect(self._first_sample_numbers, ordered[begin]) - 1
+            if place < 0 or ordered[begin] >= self._ready_parts[place].stop:
+                begin += 1
+                continue
+            ready = self._ready_parts[place]
+            end = bisect_left(ordered, ready.stop)
+            ready.loaded.request_samples([number - ready.first for number in ordered[begin:end]])
+            begin = end
 
     def read(self, numbers: Sequence[int]) -> list[Any]:
         """Return new samples with these numbers. Raises `DatasetError`."""

@@ -79,6 +79,13 @@ class CacheEntry:
         return data
 
 
+def locate_sample(number: int, page: bytes) -> tuple[int, int]:
+    """Return where a sample starts and ends. This is not checked, so it serves only as a hint."""
+    row_offset = number % ROWS_PER_PAGE * _TABLE_ROW_STRUCT.size
+    start, size, _ = _TABLE_ROW_STRUCT.unpack_from(page, row_offset)
+    return start, start + size
+
+
 def read_entry(read: ReadAt, size: int) -> CacheEntry:
     """Read the summary of an entry of `size` bytes. Raises `DamagedEntry`."""
     trailer_start = size - _TRAILER_STRUCT.size

@@ -12,7 +12,13 @@ from functools import lru_cache, partial
 from runtime.base.serial import map_on_threads
 from runtime.datasets import storage
 from runtime.datasets.cache import folders
-from runtime.datasets.cache.entries import ROWS_PER_PAGE, CacheEntry, DamagedEntry, read_entry
+from runtime.datasets.cache.entries import (
+    ROWS_PER_PAGE,
+    CacheEntry,
+    DamagedEntry,
+    locate_sample,
+    read_entry,
+)
 from runtime.datasets.cache.folders import BuildEntry, Cache, CacheUnwritable, EntryBusy
 from runtime.datasets.cache.parts import FilePart
 from runtime.datasets.cache.progress_bar import ProgressBar
@@ -21,6 +27,10 @@ from runtime.errors import DatasetError
 S3_THREADS = 8
 
 _MAX_OPEN_FILES = min(128, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 8)
+_MAX_GAP_BYTES = 8 << 10
+"""Samples that lie this close share a request, which then fetches at most two pages in vain."""
+_MAX_REQUEST_BYTES = 128 << 10
+"""Linux cuts a request down to what the device reads ahead, which is this much by default."""
 
 
 class _OpenFile:
@@ -70,6 +80,17 @@ class LoadedEntry:
         page = self._pages.get(page_number) or self._load_page(page_number)
         return self.entry.read_sample(number, page, self._read_entry, self._read_dataset_file)
 
+    def request_samples(self, numbers: Sequence[int]) -> None:
+        """Have Linux begin to fetch these samples into the page cache. The numbers are sorted."""
+        path = self._path_or_bytes if self.entry.has_copy else self.path
+        if isinstance(path, bytes):
+            return
+        # The read of a sample meets the same error again, and handles it.
+        with suppress(DamagedEntry, DatasetError, OSError, OverflowError):
+            file = _open_cached(path, self._open_file_key)
+            for start, end in self._list_byte_ranges(numbers):
+                os.posix_fadvise(file.descriptor, start, end - start, os.POSIX_FADV_WILLNEED)
+
     def forget_pages(self) -> None:
         """Free the pages of the table that were read so far."""
         self._pages.clear()
@@ -81,6 +102,21 @@ class LoadedEntry:
     def discard(self) -> None:
         if isinstance(self._path_or_bytes, str):
             folders.remove(self._path_or_bytes)
+
+    def _list_byte_ranges(self, numbers: Sequence[int]) -> list[tuple[int, int]]:
+        """Return the starts and ends of the bytes of sorted samples, with close ones merged."""
+        ranges: list[tuple[int, int]] = []
+        for number in numbers:
+            page_number = number // ROWS_PER_PAGE
+            page = self._pages.get(page_number) or self._load_page(page_number)
+            start, end = locate_sample(number, page)
+            if ranges:
+                last_start, last_end = ranges[-1]
+                if start - last_end <= _MAX_GAP_BYTES and end - last_start <= _MAX_REQUEST_BYTES:
+                    ranges[-1] = last_start, end
+                    continue
+            ranges.append((start, end))
+        return ranges
 
     def _load_page(self, page_number: int) -> bytes:
         page = self.entry.read_page(page_number, self._read_entry)

@@ -1,6 +1,7 @@
 """Samples are read by number, through a cache that may be stale, damaged, full or missing."""
 
 import gzip
+import itertools
 import json
 import os
 import random
@@ -15,8 +16,8 @@ import pytest
 
 from runtime import DatasetError, DatasetRegistry, ShardedDataset, ShardIterator
 from runtime.calls import identity
-from runtime.datasets import index
-from runtime.datasets.cache import parts
+from runtime.datasets import index, read_ahead
+from runtime.datasets.cache import fetching, parts
 
 ROWS = [{"id": str(n), "text": random.Random(n).randbytes(500).hex()} for n in range(400)]
 FORMATS = {
@@ -82,6 +83,100 @@ def test_a_rank_reads_little_more_than_its_share(tmp_path, ending):
     before = count_bytes_read()
     assert len(list(dataset)) == len(ROWS) / 8
     assert count_bytes_read() - before < 1.3 * share
+
+
+def record_calls(monkeypatch, name):
+    """Return a list that gets the arguments of each call of a function of `os`."""
+    calls = []
+    function = getattr(os, name)
+
+    def call(*arguments):
+        calls.append(arguments)
+        return function(*arguments)
+
+    monkeypatch.setattr(os, name, call)
+    return calls
+
+
+@pytest.fixture
+def cold(monkeypatch):
+    """Make each read look as if it had gone to the disk, which a folder in memory never does."""
+    monkeypatch.setattr(read_ahead, "_count_fetched_blocks", itertools.count().__next__)
+    monkeypatch.setattr(read_ahead, "_SAMPLES_BEFORE_PREDICTING", 0)
+
+
+def test_a_sample_in_the_page_cache_takes_one_system_call(tmp_path, monkeypatch):
+    monkeypatch.setattr(read_ahead, "_count_fetched_blocks", lambda: 0)
+    register(tmp_path, "jsonl", shuffle=True)
+    dataset = ShardedDataset("d", batch_size=16)
+    reads = record_calls(monkeypatch, "pread")
+    requests = record_calls(monkeypatch, "posix_fadvise")
+    assert len(list(dataset)) == len(ROWS)
+    assert len(reads) < len(ROWS) + 10
+    assert not requests
+
+
+@pytest.mark.parametrize("ending", ["jsonl", "jsonl.gz"])
+def test_a_cold_rank_requests_its_own_samples_before_it_reads_them(
+    tmp_path, monkeypatch, cold, ending
+):
+    monkeypatch.setattr(fetching, "_MAX_GAP_BYTES", -1)
+    register(tmp_path, ending, shuffle=True)
+    samples = iter(ShardedDataset("d", batch_size=48, rank=7, world_size=8))
+    per_step = 6
+    list(itertools.islice(samples, per_step))
+    requests = record_calls(monkeypatch, "posix_fadvise")
+    reads = record_calls(monkeypatch, "pread")
+    list(itertools.islice(samples, per_step))
+    requested = {(start, size) for _, start, size, _ in requests}
+
+    # The last step is short, so that the rank's slice of it lies elsewhere.
+    list(itertools.islice(samples, 6 * per_step))
+    assert len(requested) == 7 * per_step
+    assert requested <= {(start, size) for _, size, start in reads}
+
+
+def test_requests_are_merged_and_reach_only_so_far(tmp_path, monkeypatch, cold):
+    monkeypatch.setattr(read_ahead, "_AHEAD_BYTES", 50_000)
+    monkeypatch.setattr(fetching, "_MAX_GAP_BYTES", 2000)
+    size = register(tmp_path, "jsonl", shuffle=True).stat().st_size
+    samples = iter(ShardedDataset("d", batch_size=8))
+    requests = record_calls(monkeypatch, "posix_fadvise")
+    list(itertools.islice(samples, 16))
+    sizes = [size for _, _, size, _ in requests]
+    assert 50_000 < sum(sizes) < size / 4
+    assert max(sizes) > 2000
+
+
+def test_samples_in_the_order_of_the_files_are_left_to_linux(tmp_path, monkeypatch, cold):
+    register(tmp_path, "jsonl")
+    requests = record_calls(monkeypatch, "posix_fadvise")
+    assert list(ShardedDataset("d", batch_size=16)) == ROWS
+    assert not requests
+
+
+def test_a_cold_reader_mends_a_damaged_table_and_refuses_a_file_that_shrinks(tmp_path, cache, cold):
+    path = register(tmp_path, "jsonl", shuffle=True)
+    expected = list(ShardedDataset("d", batch_size=2))
+    samples = iter(ShardedDataset("d", batch_size=2))
+    (entry,) = cache.glob("*.entry")
+    with entry.open("r+b") as file:
+        file.write(b"\xff" * 1000)
+    assert list(itertools.islice(samples, 200)) == expected[:200]
+
+    os.truncate(path, 1000)
+    with pytest.raises(DatasetError, match="has changed"):
+        next(samples)
+
+
+def test_only_the_table_of_the_current_shards_is_held(tmp_path):
+    path = tmp_path / "lines.txt"
+    path.write_text("a\n" * 2048)
+    DatasetRegistry().register("d", path, "text", shard_size=512)
+    dataset = ShardedDataset("d", batch_size=512)
+    list(dataset)
+    (ready,) = dataset._progress.cursor.source._reader._ready_parts
+    assert list(ready.loaded._pages) == [6, 7]
 
 
 def test_odd_json_values_are_those_of_the_standard_library(tmp_path):

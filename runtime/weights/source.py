@@ -147,6 +147,8 @@ class SourceServer:
         self._is_closed = False
         self._last_offer: Offer | None = None
         """It saves encoding an unchanged layout again."""
+        self._short_layout = b""
+        """The layout of that offer, without its inventory."""
 
         self._served: _ServedWeights | None = None
         self._pinned_tensors: LocalTensors | None = None
@@ -183,6 +185,7 @@ class SourceServer:
             buffers = {} if model is None else model.unsent_buffers
             values = {name: read_buffer(buffer) for name, buffer in buffers.items()}
             offer = Offer(encode_layout(tensors.layout), tensors.digest, unsent_buffers=values)
+            self._short_layout = drop_inventory(offer.layout)
         self._last_offer = msgspec.structs.replace(offer, mapping=mapping)
 
         device = (model or tensors).device
@@ -191,7 +194,7 @@ class SourceServer:
             find_tensors=lambda: tensors,
             copy=copy,
             offer=self._last_offer,
-            short_layout=drop_inventory(offer.layout),
+            short_layout=self._short_layout,
             device=device,
             samples=samples,
             sample_digests=checksums.digest_samples(samples),

@@ -6,16 +6,23 @@ current stream.
 
 from __future__ import annotations
 
-from collections.abc import Hashable
+import os
+from collections.abc import Hashable, Iterable
 
 import torch
 
+from runtime.base.futures import wait_for_all
 from runtime.base.geometry import Box
+from runtime.base.serial import SerialExecutor
 from runtime.base.tensor_names import get_dtype
 from runtime.weights.lanes import Bucket
 from runtime.weights.shards import LocalTensors
 
 _COPY_STEP_ELEMENTS = 8 * 2**20
+_MIN_SHARED_COPY_BYTES = 4 * 2**20
+"""For a smaller copy, a second thread takes about as long to start as it saves."""
+
+_copy_executor = SerialExecutor("weights-copy")
 
 
 class BucketBuffers:
@@ -74,6 +81,45 @@ class BucketBuffers:
                 except RuntimeError:
                     pass  # No more memory can be pinned. Pageable memory is only slower.
             return torch.empty(size_bytes, dtype=torch.uint8, device=self._device)
+
+
+def copy_all(pairs: Iterable[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    """Copy each pair's source to its target. Two threads share the large copies on the CPU.
+
+    Workers run torch on one thread by default, and one core cannot keep the memory busy.
+    """
+    first_halves = []
+    second_halves = []
+    for target, source in pairs:
+        if _is_worth_sharing(target, source):
+            middle = len(target) // 2
+            first_halves.append((target[:middle], source[:middle]))
+            second_halves.append((target[middle:], source[middle:]))
+        else:
+            copy_values(target, source)
+    if not first_halves:
+        return
+
+    other_thread = _copy_executor.submit(_copy_halves, second_halves)
+    try:
+        _copy_halves(first_halves)
+    finally:
+        # Also after an error: nothing may be written once this has returned.
+        wait_for_all([other_thread])
+    other_thread.result()
+
+
+def _is_worth_sharing(target: torch.Tensor, source: torch.Tensor) -> bool:
+    if target.nbytes < _MIN_SHARED_COPY_BYTES or not (target.is_cpu and source.is_cpu):
+        return False
+    return torch.get_num_threads() == 1 and len(os.sched_getaffinity(0)) > 1
+
+
+def _copy_halves(pairs: list[tuple[torch.Tensor, torch.Tensor]]) -> None:
+    # Each thread has its own mode. This one can write any tensor, and records no gradients.
+    with torch.inference_mode():
+        for target, source in pairs:
+            target.copy_(source)
 
 
 def copy_values(target: torch.Tensor, source: torch.Tensor) -> None:

@@ -26,6 +26,7 @@ from runtime.transport import staging
 from runtime.transport.segments import SharedSegment, align_size
 from runtime.weights.layouts import RankLayout, StackedLayout, stack_layout
 from runtime.weights.messages import MappingAddress
+from runtime.weights.packing import copy_all
 from runtime.weights.shards import LocalTensors
 from runtime.weights.stacks import TensorStacks
 
@@ -93,12 +94,14 @@ class PublishedCopy:
         if gpus:
             self._pin.try_once(self._memory, next(iter(gpus)))
         gpu.wait_for_offloading(sources)
+        from_host = []
         try:
             for source, target in zip(sources, targets, strict=True):
                 if source.is_cuda:
                     _queue_copy_from_gpu(source, target)
                 else:
-                    target.copy_(source)
+                    from_host.append((target, source))
+            copy_all(from_host)
         finally:
             # Also after an error: the memory must not be freed while a GPU writes to it.
             for device in gpus:

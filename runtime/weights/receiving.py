@@ -17,7 +17,7 @@ from runtime.weights.checksums import checksum_piece, checksum_values
 from runtime.weights.destinations import TransferDestination
 from runtime.weights.lanes import ROUNDS_UNDER_WAY, follows_pause
 from runtime.weights.layouts import TensorPiece
-from runtime.weights.packing import BucketBuffers, copy_values, view_bytes, view_pieces
+from runtime.weights.packing import BucketBuffers, copy_all, copy_values, view_bytes, view_pieces
 from runtime.weights.plan import TensorRun, TransferPlan
 from runtime.weights.shards import LocalTensors
 from runtime.weights.side_group import SideGroup
@@ -192,8 +192,8 @@ class IncomingTransfer:
         for source, kind, rows in self._locate_mapped_pieces(run):
             box = run.cut.pieces[source].box
             views = self._mapped[source].list_views(kind, box, rows)
-            for name, view in zip(run.names, views, strict=True):
-                copy_values(tensors.find_view(TensorPiece(name, box)), view)
+            targets = [tensors.find_view(TensorPiece(name, box)) for name in run.names]
+            copy_all(zip(targets, views, strict=True))
             self._note_progress()
 
     def _join_and_write(

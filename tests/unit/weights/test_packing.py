@@ -1,8 +1,12 @@
 """Buckets are copied only where they must be. `test_plan.py` checks the values that arrive."""
 
+import os
+
+import pytest
 import torch
 
 from runtime.base.geometry import Box
+from runtime.weights import packing
 from runtime.weights.destinations import ModelDestination
 from runtime.weights.lanes import PieceRun, PieceSeries
 from runtime.weights.packing import BucketBuffers
@@ -30,3 +34,20 @@ def test_each_slot_keeps_one_buffer_also_past_inference_mode():
         first = buffers.pack(tensors, COLUMNS, 0)
     assert buffers.pack(tensors, COLUMNS, 1).data_ptr() != first.data_ptr()
     assert buffers.pack(tensors, COLUMNS, 0).data_ptr() == first.data_ptr()
+
+
+@pytest.mark.parametrize("in_inference_mode", [False, True])
+def test_two_threads_copy_all_values_and_pass_errors_on(monkeypatch, in_inference_mode):
+    monkeypatch.setattr(packing, "_MIN_SHARED_COPY_BYTES", 16)
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 1)
+    monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0, 1})
+    shapes = [(), (3,), (1, 9), (7, 5)]
+    sources = [torch.rand(shape, requires_grad=True) for shape in shapes]
+    with torch.inference_mode(in_inference_mode), torch.no_grad():
+        targets = [torch.zeros(shape, dtype=torch.float64) for shape in shapes]
+        packing.copy_all(zip(targets, sources, strict=True))
+        with pytest.raises(RuntimeError, match="must match"):
+            packing.copy_all([(torch.zeros(8), torch.zeros(9))])
+    for target, source in zip(targets, sources, strict=True):
+        assert torch.equal(target, source.double())
+        assert not target.requires_grad

@@ -260,7 +260,11 @@ class Caller:
             )
             # The test is in line, so that a call without futures costs no function call.
             if buffers and CarriedFutures in map(type, buffers):
-                self._hand_over(link, record, True)
+                # Calls that queue up at the callee bring no values, which would pile up there.
+                # Nor do the runtime's own, since a relay passes its futures on.
+                is_alone = call.route.bytes_in_flight <= call.size
+                may_enclose = is_alone and not is_internal(call.method)
+                self._hand_over(link, record, True, may_enclose=may_enclose)
             else:
                 link.send(record)
         except MisuseError as error:

@@ -365,9 +365,11 @@ class Endpoint(Service):
             return self._loopback
         return self._transport.connect(address.peer, address.address, traffic_class)
 
-    def _hand_over(self, link: Link, record: Record, ordered: bool) -> None:
+    def _hand_over(
+        self, link: Link, record: Record, ordered: bool, *, may_enclose: bool = False
+    ) -> None:
         """Send a record that carries futures. The exchange needs the caller, so it is made last."""
-        self.futures.send(link, record, ordered)
+        self.futures.send(link, record, ordered, may_enclose=may_enclose)
 
     # -- exporting ------------------------------------------------------------------------------
 

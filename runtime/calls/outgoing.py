@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from runtime.calls.gpu_staging import Staging, find_staging
 from runtime.transport.base import Link, Record
@@ -65,8 +65,12 @@ AnswerCallback = Callable[["OutgoingCall", Any, Exception | None], object]
 """Receives a call with its result or its error. It is called once, on the peer loop."""
 
 
-HandOverFunction = Callable[[Link, Record, bool], None]
-"""Sends a record that carries futures. Its last argument is the `ordered` of `Link.send`."""
+class HandOverFunction(Protocol):
+    """Sends a record that carries futures. See `FutureExchange.send`."""
+
+    def __call__(
+        self, link: Link, record: Record, ordered: bool, *, may_enclose: bool = False
+    ) -> None: ...
 
 
 class OutgoingCall:

@@ -24,6 +24,7 @@ from runtime.calls.gpu_staging import is_in_event_loop
 from runtime.calls.handler_context import current_handler
 from runtime.calls.method import StubBase, get_rpc_name
 from runtime.calls.outgoing import AnswerCallback, CallOptions, OutgoingCall, measure_size
+from runtime.calls.references import enclosed
 from runtime.calls.references.arguments import list_direct_futures, when_ready
 from runtime.calls.references.encoded_future import EncodedFuture
 from runtime.errors import RuntimeFault
@@ -68,9 +69,17 @@ def prepare_call(
     Raise `MisuseError` for arguments that cannot be sent.
     """
     name = get_rpc_name(method)
-    payload = encode_arguments(
-        args, kwargs, wait_for_gpu=not is_in_event_loop(), for_staging=True, carries_futures=True
-    )
+    # The test is in line, so that a call without futures costs no function call.
+    if EncodedFuture in map(type, (*args, *kwargs.values())):
+        payload = _encode_with_direct_futures(args, kwargs)
+    else:
+        payload = encode_arguments(
+            args,
+            kwargs,
+            wait_for_gpu=not is_in_event_loop(),
+            for_staging=True,
+            carries_futures=True,
+        )
     if options.blocks:
         endpoint.wait_for_window(targets, measure_size(*payload), options.timeout)
     if payload.buffers:
@@ -84,6 +93,20 @@ def prepare_call(
     return PreparedCall(name, payload, options)
 
 
+def _encode_with_direct_futures(args: Sequence[Any], kwargs: Mapping[str, Any]) -> Encoded:
+    """Encode arguments so that the values of the futures among them may be enclosed."""
+    other_args, other_kwargs, futures = enclosed.set_aside(args, kwargs)
+    payload = encode_arguments(
+        other_args,
+        other_kwargs,
+        wait_for_gpu=not is_in_event_loop(),
+        for_staging=True,
+        carries_futures=True,
+    )
+    enclosed.carry(payload, futures)
+    return payload
+
+
 def _note_future_arguments(
     endpoint: Endpoint, payload: Encoded, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> None:
@@ -91,7 +114,8 @@ def _note_future_arguments(
     carried = find_carried(payload.buffers)
     if carried is None:
         return
-    awaited = list_direct_futures(args, kwargs)
+    direct_futures = list_direct_futures(args, kwargs)
+    awaited = [future for future in direct_futures if not enclosed.has_value(future)]
     if awaited:
         carried.ready = when_ready(endpoint.mailbox, awaited)
 

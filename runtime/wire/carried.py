@@ -22,6 +22,8 @@ class CarriedFutures(bytes):
     """The `calls.future.Future`s, by id."""
     ready: Any = None
     """If some are direct arguments of a call, a future that is done when all of those are."""
+    only_direct: Sequence[str] = ()
+    """The ids of those that the receiver needs for nothing but their values."""
 
     def __new__(cls, futures: dict[str, Any]) -> CarriedFutures:
         carried = super().__new__(cls)

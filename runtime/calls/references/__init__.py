@@ -18,5 +18,6 @@ holds them. Within a process, Python's own counting of references decides how lo
     borrowed        a future of another process, and the requests to its owner
     owner           answers those requests
     arguments       replaces the futures among a call's arguments by their values
+    enclosed        sends such a value with its call, which spares all of the above
     messages        what travels
 """

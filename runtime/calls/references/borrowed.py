@@ -107,6 +107,11 @@ class BorrowedFuture(EncodedFuture[T]):
             self._start_on_peer_loop(self._fetch, self)
         return super().done()
 
+    def settle_without_fetch(self, payload: Encoded) -> None:
+        """Set the value, which has come together with the future."""
+        self._has_begun_fetch = True
+        self.settle(payload)
+
     def cancel(self) -> bool:
         """Return False, unless the owner has cancelled the future."""
         return self.cancelled()

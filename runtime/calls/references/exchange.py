@@ -9,6 +9,7 @@ future that fails with `ValueLostError`.
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, Protocol, cast
@@ -19,20 +20,25 @@ from runtime.base.threads import ThreadRunner
 from runtime.calls.caller import Caller
 from runtime.calls.directory import PeerAddress
 from runtime.calls.future import Future
-from runtime.calls.references import ledger
+from runtime.calls.references import enclosed, ledger
 from runtime.calls.references.borrowed import BorrowedFuture, OwnerClient
 from runtime.calls.references.encoded_future import EncodedCopy, EncodedFuture, Sender
 from runtime.calls.references.ledger import Effect, Holder, Ledger, Reference
-from runtime.calls.references.messages import AddHolder, HandOver, RemoveHolder
+from runtime.calls.references.messages import AddHolder, EnclosedValue, HandOver, RemoveHolder
 from runtime.calls.references.table import FutureTable
 from runtime.calls.routes import SpawnFunction
 from runtime.errors import MisuseError, ValueLostError, WireError
 from runtime.transport.base import Link, Record
 from runtime.wire import messages
 from runtime.wire.carried import CarriedFutures
+from runtime.wire.codec import Encoded
+from runtime.wire.frames import Buffer
 
 RELEASE_DELAY_S = 3.0
 """How long futures are still kept for a process that has died, or for a link that has ended."""
+
+_NO_RECEIPT = 0
+"""The number of a hand-over in which no future is borrowed. The ledger counts from 1."""
 
 _ENCODING_THREADS = 4
 """The threads that encode the results which have been passed on before they came."""
@@ -97,23 +103,41 @@ class FutureExchange:
                 future.add_done_callback(partial(copy.follow, threads=self._encoding_threads))
         return self._make_reference(future)
 
-    def send(self, link: Link, record: Record, ordered: bool) -> None:
-        """Send a record whose buffers hold futures, and keep those until the receipt comes."""
-        buffers = []
-        references = {}
+    def send(self, link: Link, record: Record, ordered: bool, *, may_enclose: bool = False) -> None:
+        """Send a record whose buffers hold futures, and keep those until the receipt comes.
+
+        With `may_enclose`, some may travel as their values instead (see `enclosed`). `ordered` is
+        that of `Link.send`.
+        """
+        buffers: list[Buffer] = []
+        value_buffers: list[Buffer] = []
+        hand_over = HandOver(record.header, {}, [])
         future_ids: list[str] = []
         for place, buffer in enumerate(record.buffers):
-            if type(buffer) is CarriedFutures:
-                references[place] = list(map(self._make_reference, buffer.futures.values()))
-                future_ids += buffer.futures
-            else:
+            if type(buffer) is not CarriedFutures:
                 buffers.append(buffer)
+                continue
+            values = enclosed.choose_values(buffer, link) if may_enclose else {}
+            hand_over.references[place] = []
+            for future_id, future in buffer.futures.items():
+                reference = self._make_reference(future)
+                if future_id in values:
+                    value = values[future_id]
+                    entry = EnclosedValue(reference, place, bytes(value.body), len(value.buffers))
+                    hand_over.values.append(entry)
+                    value_buffers += value.buffers
+                else:
+                    hand_over.references[place].append(reference)
+                    future_ids.append(future_id)
 
-        number, effects = self._ledger.begin_hand_over(link, future_ids)
-        self._apply(effects)
-        body = msgspec.msgpack.encode(HandOver(record.header, references))
+        number = _NO_RECEIPT
+        if future_ids:
+            number, effects = self._ledger.begin_hand_over(link, future_ids)
+            self._apply(effects)
+        body = msgspec.msgpack.encode(hand_over)
         try:
-            link.send(messages.encode(messages.HandOverRecord(number, body, buffers)), ordered)
+            message = messages.HandOverRecord(number, body, value_buffers + buffers)
+            link.send(messages.encode(message), ordered)
         except MisuseError:
             self.on_receipt(link, number)
             raise
@@ -138,13 +162,24 @@ class FutureExchange:
         except msgspec.DecodeError as error:
             raise WireError("malformed message", str(error)[:200]) from None
 
+        # The table need not know a future whose value has come, since no program ever gets it.
         buffers = list(record.buffers)
+        futures_by_place: defaultdict[int, dict[str, Future[Any]]] = defaultdict(dict)
+        for value in hand_over.values:
+            future = BorrowedFuture[Any](self._endpoint, value.reference, self._client)
+            future.settle_without_fetch(Encoded(value.body, buffers[: value.buffer_count]))
+            del buffers[: value.buffer_count]
+            futures_by_place[value.place][future.id] = future
+
         all_references = []
         for place, references in sorted(hand_over.references.items()):
-            futures = {reference.id: self._find_or_create(reference) for reference in references}
+            futures = futures_by_place[place]
+            for reference in references:
+                futures[reference.id] = self._find_or_create(reference)
             buffers.insert(place, CarriedFutures(futures))
             all_references += references
-        self._apply(self._ledger.receive(link, record.id, all_references))
+        if all_references:
+            self._apply(self._ledger.receive(link, record.id, all_references))
         return Record(hand_over.header, buffers)
 
     def borrow(self, reference: Reference) -> Future[Any]:

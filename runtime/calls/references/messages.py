@@ -13,6 +13,16 @@ OWNER_METHOD = RESERVED_PREFIX + "futures"
 """The method by which an owner answers each `OwnerRequest`."""
 
 
+class EnclosedValue(Payload):
+    """The value of a future that travels with a call. See `enclosed`."""
+
+    reference: Reference
+    place: int
+    """The place that the future's `CarriedFutures` has among the record's buffers."""
+    body: bytes
+    buffer_count: int
+
+
 class HandOver(Payload):
     """The body of a `HandOverRecord`: a call or a result, and the futures that it carries."""
 
@@ -20,6 +30,8 @@ class HandOver(Payload):
     """The header of the call or the result."""
     references: dict[int, list[Reference]]
     """The futures, by the place that their `CarriedFutures` has among the record's buffers."""
+    values: list[EnclosedValue]
+    """The futures that are not borrowed. Their buffers precede those of the record, in order."""
 
 
 class AddHolder(Request[dict[str, list[OpenWait]]], tag="add holder"):

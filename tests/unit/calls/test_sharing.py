@@ -63,6 +63,44 @@ async def test_every_way_to_call_gives_the_values_of_direct_arguments(job: World
     assert await group[0].call("echo", sharing.put(five)) == 5, "a future of a future"
 
 
+async def test_a_small_value_comes_with_its_call(job: World) -> None:
+    owner = job._open[0]
+    actor = RoleGroup("w")[0]
+    two = sharing.put(2)
+    assert await actor.call("plain", two, y=two) == 4
+    assert await actor.call("echo", sharing.put(bytes(10_000))) == bytes(10_000)
+    assert owner.statistics().calls_in == 0, "the owner was asked nothing"
+    assert not owner.futures.is_needed
+
+    assert await actor.call("echo", sharing.put(bytes(100_000))) == bytes(100_000)
+    assert owner.statistics().calls_in > 0, "a value that the link has to copy is fetched"
+
+
+async def test_only_the_first_of_several_calls_brings_its_value(job: World) -> None:
+    actor = RoleGroup("w")[0]
+    hanging = actor.call("hang")
+    assert await actor.call("echo", sharing.put(1)) == 1
+    assert job._open[0].statistics().calls_in > 0
+    hanging.cancel()
+
+
+async def test_a_direct_argument_that_also_lies_in_another_is_borrowed(job: World) -> None:
+    kept: list[Any] = []
+
+    async def keep_second(value: Any, futures: list[Any]) -> Any:
+        kept.extend(futures)
+        return value
+
+    worker(job, 0).export("keep_second", keep_second)
+    future = sharing.put("value")
+    assert await RoleGroup("w")[0].call("keep_second", future, [future]) == "value"
+    del future
+    await settle()
+    assert job._open[0].futures.is_needed
+    kept.clear()
+    await until(lambda: not job._open[0].futures.is_needed)
+
+
 @pytest.mark.parametrize(("keeps_order", "expected"), [(True, [1, 2, 3]), (False, [2, 3, 1])])
 async def test_later_calls_wait_behind_one_whose_argument_is_pending(
     job: World, keeps_order: bool, expected: list[int]

@@ -231,8 +231,10 @@ def launch_first_save(side: str, options: argparse.Namespace) -> float:
         return float(common.read_figures(cwd))
 
 
-def compare(name: str, ours: Callable[[], float], theirs: Callable[[], float], turns: int) -> None:
-    """Print both medians, and the median, least and most of the turns' ratios."""
+def compare(
+    name: str, ours: Callable[[], float], theirs: Callable[[], float], turns: int
+) -> tuple[list[float], list[float]]:
+    """Print both medians and the turns' ratios, and return the figures of both sides."""
     figures: dict[Callable[[], float], list[float]] = {ours: [], theirs: []}
     for turn in range(turns + 1):
         order = (ours, theirs) if turn % 2 else (theirs, ours)
@@ -244,6 +246,7 @@ def compare(name: str, ours: Callable[[], float], theirs: Callable[[], float], t
     medians = [statistics.median(column) for column in (figures[ours], figures[theirs], ratios)]
     columns = "".join(f"{median:8.3f}" for median in medians)
     print(f"{MEASUREMENTS[name]:<44}{columns}  {min(ratios):.2f} to {max(ratios):.2f}", flush=True)
+    return figures[ours], figures[theirs]
 
 
 def measure(options: argparse.Namespace, folder: Path) -> None:
@@ -269,9 +272,13 @@ def measure(options: argparse.Namespace, folder: Path) -> None:
     ours = Ours(state, folder / "ours")
     theirs = Torch(state, folder / "torch")
     print_heading(f"on {device}")
+    figures: dict[str, dict[str, list[float]]] = {"ours": {}, "torch": {}}
     for name in options.only:
         if name != "first_wait":
-            compare(name, getattr(ours, name), getattr(theirs, name), options.turns)
+            both = compare(name, getattr(ours, name), getattr(theirs, name), options.turns)
+            figures["ours"][name], figures["torch"][name] = both
+    if options.figures:
+        options.figures.write_text(json.dumps(figures))
 
 
 def print_heading(heading: str) -> None:
@@ -288,6 +295,7 @@ def main() -> None:
     parser.add_argument("--dir")
     parser.add_argument("--only", nargs="+", choices=MEASUREMENTS, default=list(MEASUREMENTS))
     parser.add_argument("--first-save-of", choices=["ours", "torch"], help=argparse.SUPPRESS)
+    parser.add_argument("--figures", type=Path, help=argparse.SUPPRESS)
     options = parser.parse_args()
     if options.first_save_of or "RUNTIME_ROLE" in os.environ:
         with tempfile.TemporaryDirectory(dir=options.dir) as folder:

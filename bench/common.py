@@ -4,7 +4,7 @@ Two sides are never measured one after the other in blocks: they take turns, eac
 processes, and the side that begins changes from turn to turn, so that a machine that gets busier
 (or warmer) treats both alike. Before a turn the machine is given a moment to become quiet; if it
 does not, the turn runs anyway and is counted as disturbed. What is reported is the median with the
-least and the most beside it, and the ratio of medians.
+least and the most beside it.
 """
 
 from __future__ import annotations
@@ -39,121 +39,35 @@ class Side:
     run: Callable[[], Metrics]
 
 
-@dataclass(frozen=True)
-class Goal:
-    """A bound on the median of `metric` for the side `ours`.
-
-    `ratio` bounds it by a multiple of the median of the side `theirs`, to which `plus` is added.
-    `absolute` bounds it by a number. If both are given, both must hold; if neither is, the ratio is
-    only shown. The bounds are upper bounds, or lower bounds with `at_least`.
-    """
-
-    metric: str
-    ours: str
-    theirs: str = ""
-    ratio: float | None = None
-    at_least: bool = False
-    absolute: float | None = None
-    plus: float = 0.0
-
-    def describe(self) -> str:
-        """Return the goal as the table shows it, such as "≤ 1.5 × torchrun"."""
-        bounds = []
-        if self.ratio is not None:
-            allowance = f" + {self.plus:g}" if self.plus else ""
-            bounds.append(f"{self.ratio:.3g} × {self.theirs}{allowance}")
-        if self.absolute is not None:
-            bounds.append(f"{self.absolute:g}")
-        sign = "≥" if self.at_least else "≤"
-        return ", ".join(f"{sign} {bound}" for bound in bounds)
-
-    def is_reached(self, ours: float, theirs: float | None) -> bool | None:
-        """Return whether the goal is reached, or None if it has no bound or lacks their figure."""
-        bounds = []
-        if self.ratio is not None:
-            if not theirs:
-                return None
-            bounds.append(self.ratio * theirs + self.plus)
-        if self.absolute is not None:
-            bounds.append(self.absolute)
-        if not bounds:
-            return None
-        if self.at_least:
-            return ours >= max(bounds)
-        return ours <= min(bounds)
-
-
 @dataclass
 class Figures:
     """The values of all turns of one comparison, by side and by metric."""
 
     title: str
-    goals: Sequence[Goal] = ()
     turns: dict[str, dict[str, list[float]]] = field(default_factory=dict)
     errors: dict[str, list[str]] = field(default_factory=dict)
     disturbed: int = 0
-    load: list[float] = field(default_factory=list)
 
     def median(self, side: str, metric: str) -> float | None:
         values = self.turns.get(side, {}).get(metric)
         return statistics.median(values) if values else None
 
-    def iter_rows(self) -> Iterator[dict[str, Any]]:
-        """Yield a row for each side and metric, with the ratio and the goal if there is one."""
-        for side, metrics in self.turns.items():
-            for metric, values in metrics.items():
-                row: dict[str, Any] = {
-                    "side": side,
-                    "metric": metric,
-                    "median": statistics.median(values),
-                    "min": min(values),
-                    "max": max(values),
-                    "turns": len(values),
-                }
-                goals = [g for g in self.goals if (g.ours, g.metric) == (side, metric)]
-                yield from (row | self._judge(goal, row["median"]) for goal in goals)
-                if not goals:
-                    yield row
-
-    def _judge(self, goal: Goal, ours: float) -> dict[str, Any]:
-        theirs = self.median(goal.theirs, goal.metric)
-        verdict = {"goal": goal.describe(), "reached": goal.is_reached(ours, theirs)}
-        if theirs:
-            verdict["ratio"] = ours / theirs
-        return verdict
-
-    def as_json(self) -> dict[str, Any]:
-        """Return the figures as a dict that JSON can hold."""
-        return {
-            "title": self.title,
-            "rows": list(self.iter_rows()),
-            "values": self.turns,
-            "errors": self.errors,
-            "disturbed_turns": self.disturbed,
-            "load": self.load,
-        }
-
     def format_table(self) -> str:
-        """Return the figures as a Markdown table."""
+        """Return all figures as a Markdown table."""
         lines = [
             f"### {self.title}",
             "",
-            "| side | what | median | min | max | ratio | goal | |",
-            "| --- | --- | ---: | ---: | ---: | ---: | --- | --- |",
+            "| side | what | median | min | max |",
+            "| --- | --- | ---: | ---: | ---: |",
         ]
-        for row in self.iter_rows():
-            ratio = f"{row['ratio']:.2f}" if "ratio" in row else ""
-            reached = {True: "reached", False: "**missed**", None: ""}[row.get("reached")]
-            numbers = " | ".join(format_number(row[key]) for key in ("median", "min", "max"))
-            line = f"| {row['side']} | {row['metric']} | {numbers} | {ratio} "
-            lines.append(line + f"| {row.get('goal', '')} | {reached} |")
+        for side, metrics in self.turns.items():
+            for metric, values in metrics.items():
+                numbers = map(format_number, (statistics.median(values), min(values), max(values)))
+                lines.append(f"| {side} | {metric} | {' | '.join(numbers)} |")
         for side, errors in self.errors.items():
             lines += [f"- {side} failed: {error}" for error in errors]
         if self.disturbed:
-            lines.append(
-                f"- {self.disturbed} turns began while the machine was busy; "
-                f"load before turns {min(self.load):.1f} to {max(self.load):.1f}"
-            )
+            lines.append(f"- {self.disturbed} turns began while the machine was busy")
         return "\n".join(lines)
 
 
@@ -165,26 +79,23 @@ def format_number(value: float) -> str:
     return f"{value:.0f}"
 
 
-def take_turns(
-    title: str, sides: Sequence[Side], turns: int, goals: Sequence[Goal] = ()
-) -> Figures:
+def take_turns(title: str, sides: Sequence[Side], turns: int) -> Figures:
     """Run every side `turns` times, alternately.
 
     A turn that fails is noted and does not end the others.
     """
-    figures = Figures(title, goals)
-    if not sides:
-        return figures
+    figures = Figures(title)
     for turn in range(turns):
         shift = turn % len(sides)
         for side in [*sides[shift:], *sides[:shift]]:
             figures.disturbed += not wait_until_quiet()
-            figures.load.append(os.getloadavg()[0])
             print(f"  {title}: turn {turn + 1}/{turns}, {side.name}", file=sys.stderr)
             try:
                 metrics = side.run()
             except Exception as error:
-                figures.errors.setdefault(side.name, []).append(f"{type(error).__name__}: {error}")
+                problem = f"{type(error).__name__}: {error}"
+                print(f"  {side.name} failed: {problem}", file=sys.stderr)
+                figures.errors.setdefault(side.name, []).append(problem)
                 continue
             for metric, value in metrics.items():
                 figures.turns.setdefault(side.name, {}).setdefault(metric, []).append(value)
@@ -193,11 +104,11 @@ def take_turns(
     return figures
 
 
-def wait_until_quiet(limit_s: float = 10.0, busy: float = 0.15) -> bool:
-    """Wait up to `limit_s` for half a second in which processor use is below `busy`."""
+def wait_until_quiet(limit_s: float = 3.0, busy: float = 0.15) -> bool:
+    """Wait up to `limit_s` for a quarter of a second in which processor use is below `busy`."""
     until = time.monotonic() + limit_s
     while True:
-        if psutil.cpu_percent(interval=0.5) / 100 < busy:
+        if psutil.cpu_percent(interval=0.25) / 100 < busy:
             return True
         if time.monotonic() > until:
             return False
@@ -245,37 +156,6 @@ def format_role(name: str, entry: str, *, total: int = 1, driver: bool = False) 
         f"[roles.{name}]\nentry = {json.dumps(entry)}\nkind = 'simple'\ntotal = {total}\n"
         f"driver = {str(driver).lower()}\nrestart = {{ policy = 'never', max = 0 }}\n"
     )
-
-
-def run_programs(
-    module: str, servers: Sequence[str], caller: str, env: Mapping[str, str] | None = None
-) -> Any:
-    """Run bare processes, each as `python -m module ARGUMENTS DIRECTORY`, and return their figures.
-
-    The servers start first, and the caller once all of them are up. All end by themselves. `env`
-    adds to their environment.
-    """
-    with make_workdir() as cwd, contextlib.ExitStack() as stack:
-
-        def start(arguments: str) -> subprocess.Popen[bytes]:
-            argv = [sys.executable, "-m", module, *arguments.split(), str(cwd)]
-            return stack.enter_context(
-                start_process_tree(argv, cwd=cwd, env=make_environment(**env or {}))
-            )
-
-        running = [start(arguments) for arguments in servers]
-        for server in running:
-            wait_for((cwd / f"up-{server.pid}").exists, server, cwd)
-        wait_for_exit(start(caller), cwd, 90)
-        for server in running:
-            wait_for_exit(server, cwd, 10)
-        return read_figures(cwd)
-
-
-def run_tcp_peers(kind: str) -> Any:
-    """Run one turn of `bench.tcp_peers`, in the environment that the launcher gives workers."""
-    env = {"GLIBC_TUNABLES": "glibc.malloc.hugetlb=1"}
-    return run_programs("bench.tcp_peers", [f"serve {kind}"], f"call {kind}", env)
 
 
 def read_figures(cwd: Path) -> Any:
@@ -357,7 +237,7 @@ def make_workdir() -> Iterator[Path]:
 def parse_options(
     description: str, turns: int, quick: int, parts: Sequence[str] = ()
 ) -> argparse.Namespace:
-    """Parse the options that every measurement has.
+    """Parse the options of a measurement that also runs outside `python -m bench`.
 
     In the result, `turns` follows from `--turns` or `--quick`, and `parts` lists the parts to run,
     which are all of them if none was named.
@@ -366,8 +246,6 @@ def parse_options(
     parser.add_argument("--quick", action="store_true", help=f"{quick} turns instead of {turns}")
     parser.add_argument("--turns", type=int, default=None, help="turns of every side")
     parser.add_argument("--scale", type=float, default=1.0, help="repeat so many times as often")
-    parser.add_argument("--json", action="store_true", help="print JSON instead of tables")
-    parser.add_argument("--without-ours", action="store_true", help="only the sides compared with")
     if parts:
         parser.add_argument("parts", nargs="*", help=f"of {', '.join(parts)}; default: all")
     options = parser.parse_args()
@@ -375,22 +253,19 @@ def parse_options(
     if unknown:
         parser.error(f"no part {', '.join(unknown)}; there are {', '.join(parts)}")
     options.parts = getattr(options, "parts", None) or list(parts)
-    # A measurement that is asked to end leaves no processes: the turns clean up behind themselves.
-    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+    exit_on_sigterm()
     if not options.turns:
         options.turns = quick if options.quick else turns
     os.environ["BENCH_SCALE"] = str(options.scale)
     return options
 
 
-def report(figures: Sequence[Figures], *, as_json: bool) -> int:
-    """Print all figures. Return 1 if a turn failed or a goal was missed, else 0."""
-    if as_json:
-        print(json.dumps([comparison.as_json() for comparison in figures], indent=1))
-    else:
-        print("\n\n".join(comparison.format_table() for comparison in figures))
-    for comparison in figures:
-        missed = any(row.get("reached") is False for row in comparison.iter_rows())
-        if missed or comparison.errors:
-            return 1
-    return 0
+def exit_on_sigterm() -> None:
+    """Turn SIGTERM into an exit, so that the running turn ends its processes."""
+    signal.signal(signal.SIGTERM, lambda number, frame: sys.exit(128 + number))
+
+
+def report(figures: Sequence[Figures]) -> int:
+    """Print all figures. Return 1 if a turn failed, else 0."""
+    print("\n\n".join(comparison.format_table() for comparison in figures))
+    return int(any(comparison.errors for comparison in figures))

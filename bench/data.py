@@ -25,7 +25,9 @@ import pyarrow
 import pyarrow.parquet
 
 import runtime.data
-from bench.common import Goal, Metrics, Side, make_workdir, parse_options, report, take_turns
+from bench import timing
+from bench.common import Metrics, Side, make_workdir, parse_options, report, take_turns
+from bench.results import Row
 
 RANKS = 8
 BATCH_SIZE = 32
@@ -46,7 +48,7 @@ class Case:
 
     @property
     def rows(self) -> int:
-        return self.megabytes * MB // self.row_bytes
+        return timing.scale_count(self.megabytes * MB // self.row_bytes, least=1000)
 
 
 CASES = {
@@ -234,30 +236,54 @@ def run_turn(open_loader: Open, case: Case, paths: list[str], once: Metrics) -> 
     return {**run_forked(measure_epoch, open_loader, case, paths), **once}
 
 
-def compare(name: str, turns: int, folder: Path) -> Any:
-    """Write the dataset of the case `name`, and measure all sides on it in turns."""
+def prepare_case(case: Case, folder: Path) -> list[str]:
+    """Write the dataset of `case` into `folder`, put the caches there, and return its paths."""
     import datasets
 
-    case = CASES[name]
     os.environ["RUNTIME_DATASET_CACHE_DIR"] = str(folder / "ours")
     datasets.config.HF_DATASETS_CACHE = folder / "theirs"
-    paths = run_forked(write_files, case, folder)
+    return run_forked(write_files, case, folder)
 
+
+def compare(name: str, turns: int, folder: Path) -> Any:
+    """Write the dataset of the case `name`, and measure all sides on it in turns."""
+    case = CASES[name]
+    paths = prepare_case(case, folder)
     sides = []
     for side, open_loader in SIDES.items():
         once = measure_once(open_loader, case, paths)
         sides.append(Side(side, partial(run_turn, open_loader, case, paths, once)))
-    peers = ("map-style", "streaming")
-    goals = []
-    for metric in ("samples/s", "samples/CPU s"):
-        goals += [Goal(metric, "ours", peer, ratio=1, at_least=True) for peer in peers]
-    goals.append(Goal("MiB", "ours", absolute=512))
-    return take_turns(name, sides, turns, goals)
+    return take_turns(name, sides, turns)
 
 
-def main() -> None:
-    """Run the chosen cases and print their figures."""
-    options = parse_options(__doc__, turns=5, quick=3, parts=list(CASES))
+def compare_epochs(name: str, turns: int) -> Any:
+    """Measure only the epochs of the case `name`, and only beside the faster of the peers."""
+    case = CASES[name]
+    with make_workdir() as folder:
+        paths = prepare_case(case, folder)
+        sides = []
+        for side in ("ours", "map-style"):
+            run_forked(measure_first_use, SIDES[side], case, paths)  # This fills its cache.
+            sides.append(Side(side, partial(run_forked, measure_epoch, SIDES[side], case, paths)))
+        os.sync()  # Otherwise the first turns would compete with the writing of these files.
+        return take_turns(name, sides, turns)
+
+
+def measure_rows(turns: int = 5) -> list[Row]:
+    prepare_process()
+    titles = {
+        "jsonl-1GB": "rows of 1 KB, from the page cache",
+        "documents-1GB": "rows of 30 KB, from the page cache",
+        "cold-1GB": "rows of 1 KB, from a cold disk",
+    }
+    return [
+        Row(title, compare_epochs(name, turns), "samples/s", "samples/s", ["map-style"], "ours")
+        for name, title in titles.items()
+    ]
+
+
+def prepare_process() -> None:
+    """Import and set up what all forked turns share."""
     os.environ.update(HF_HUB_OFFLINE="1", HF_DATASETS_DISABLE_PROGRESS_BARS="1")
     warnings.filterwarnings("ignore", module="torchdata")
     # Import these before the forks, so that no side's figures include an import.
@@ -268,11 +294,16 @@ def main() -> None:
 
     gc.freeze()  # Otherwise each child's first collection copies all of their pages.
 
+
+def main() -> None:
+    """Run the chosen cases and print their figures."""
+    options = parse_options(__doc__, turns=5, quick=3, parts=list(CASES))
+    prepare_process()
     results = []
     for name in options.parts:
         with make_workdir() as folder:
             results.append(compare(name, options.turns, folder))
-    sys.exit(report(results, as_json=options.json))
+    sys.exit(report(results))
 
 
 if __name__ == "__main__":

@@ -5,8 +5,8 @@ every 20 steps, and ours also holds each step in memory. Each fault comes half w
 checkpoints. The time *lost* runs from the fault to the end of the first new step, less one usual
 step. Every run must end with the weights of an undisturbed one.
 
-    crashes  on one host, rank 1 is killed, then raises, and then hangs
-    power    on test hosts, the host of rank 1 loses its power, and a third one waits (needs root)
+On one host, rank 1 is killed, then raises, and then hangs. On test hosts, which need root, the host
+of rank 1 loses its power while a third one waits.
 
 Neither side ends a hang by default, so both get a limit of 10 s. torchrun gets
 TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1: without that, the new ranks of torch 2.13 wait in the old
@@ -27,8 +27,9 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from bench import common
-from bench.common import Goal, Side
+from bench import common, timing
+from bench.common import Side
+from bench.results import Row
 from tests.support.hosts import make_testbed
 
 STEPS_BETWEEN_CHECKPOINTS = 20
@@ -39,25 +40,10 @@ ENV = {"OMP_NUM_THREADS": "1", "HF_HUB_OFFLINE": "1", "TORCH_DISABLE_SHARE_RDZV_
 KILL = "kill: lost, s"
 KILL_RESTART = "kill: lost without redone steps, s"
 EXCEPTION = "exception: lost, s"
-CRASH = "mean of both: lost, s"
-CRASH_RESTART = "mean of both: lost without redone steps, s"
 HANG = "hang: lost beyond its limit, s"
 POWER = "power loss: lost, s"
-POWER_RESTART = "power loss: lost without redone steps, s"
 REDONE = "most steps redone"
-SAME_WEIGHTS = "final weights as without faults (1: yes)"
 SAVE_SHARE = "share of a step in `save`, %"
-
-CRASH_GOALS = [
-    Goal(KILL, "runtime", "torchrun"),
-    Goal(KILL_RESTART, "runtime", "torchrun"),
-    Goal(EXCEPTION, "runtime", "torchrun"),
-    Goal(CRASH, "runtime", "torchrun", 0.15),
-    Goal(CRASH_RESTART, "runtime", "torchrun", 0.2),
-    Goal(HANG, "runtime", "torchrun", 0.35),
-    Goal(REDONE, "runtime", absolute=1),
-]
-POWER_GOALS = [Goal(POWER, "runtime", "torchrun", 0.6), Goal(POWER_RESTART, "runtime", "torchrun")]
 
 
 class Stamp(NamedTuple):
@@ -100,8 +86,9 @@ class Training:
         }
         (cwd / "plan.json").write_text(json.dumps(plan))
 
-    def has_right_weights(self, stamps: Sequence[Stamp]) -> bool:
-        return select(stamps, "weights")[-1].value == self.undisturbed_weights
+    def check_weights(self, stamps: Sequence[Stamp]) -> None:
+        if select(stamps, "weights")[-1].value != self.undisturbed_weights:
+            raise RuntimeError("the final weights differ from those of the run without faults")
 
 
 # -- from stamps to figures ---------------------------------------------------------------------
@@ -170,27 +157,27 @@ def measure_undisturbed(training: Training, side: str) -> dict[str, float]:
     training.undisturbed_weights = select(stamps, "weights")[-1].value
     step_s = compute_usual_step_s(stamps)
     saving_s = statistics.mean(stamp.value for stamp in select(stamps, "saved"))
-    return {"a step, s": step_s, SAVE_SHARE: 100 * saving_s / step_s}
+    return {SAVE_SHARE: 100 * saving_s / step_s}
 
 
 def measure_crashes(training: Training, side: str) -> dict[str, float]:
     faults = dict(zip(training.fault_steps, ("kill", "exception", "hang"), strict=True))
     stamps = train_on_one_host(training, side, faults)
+    training.check_weights(stamps)
     kill, exception, hang = compute_costs(stamps)
     return {
         KILL: kill.lost_s,
         KILL_RESTART: kill.restart_s,
         EXCEPTION: exception.lost_s,
-        CRASH: (kill.lost_s + exception.lost_s) / 2,
-        CRASH_RESTART: (kill.restart_s + exception.restart_s) / 2,
         HANG: hang.lost_s - HANG_LIMIT_S,
         REDONE: max(cost.redone_steps for cost in (kill, exception, hang)),
-        SAME_WEIGHTS: float(training.has_right_weights(stamps)),
     }
 
 
 def measure_power_loss(training: Training, side: str) -> dict[str, float]:
     """Train on host1 and host2, take the power of host2, and let host3 take its place."""
+    if os.geteuid() != 0:
+        raise PermissionError("only root can build the test hosts")
     options = ["--nnodes=2", "--rdzv-backend=c10d", "--rdzv-endpoint=host1:29400", "--rdzv-id=job"]
     if side == "runtime":
         options = ["--hosts=host1,host2,host3", "--spares=1"]
@@ -224,48 +211,33 @@ def measure_power_loss(training: Training, side: str) -> dict[str, float]:
     for launcher in launchers:
         launcher.wait()  # They have ended with their hosts.
 
+    training.check_weights(stamps)
     (power_loss,) = compute_costs(stamps)
-    return {
-        POWER: power_loss.lost_s,
-        POWER_RESTART: power_loss.restart_s,
-        REDONE: power_loss.redone_steps,
-        SAME_WEIGHTS: float(training.has_right_weights(stamps)),
-    }
+    return {POWER: power_loss.lost_s}
 
 
-def main() -> int:
-    options = common.parse_options(__doc__ or "", turns=3, quick=1, parts=("crashes", "power"))
-    names = ["torchrun"] if options.without_ours else ["runtime", "torchrun"]
-    training = Training(interval=max(4, round(STEPS_BETWEEN_CHECKPOINTS * options.scale)))
+def measure_rows(turns: int = 1) -> list[Row]:
+    training = Training(interval=timing.scale_count(STEPS_BETWEEN_CHECKPOINTS, least=4))
 
-    def compare(
-        title: str, measure: Callable[[Training, str], common.Metrics], goals: Sequence[Goal]
-    ) -> common.Figures:
+    def compare(title: str, measure: Callable[[Training, str], common.Metrics]) -> common.Figures:
+        names = ("runtime", "torchrun")
         sides = [Side(name, functools.partial(measure, training, name)) for name in names]
-        goals = [*goals, Goal(SAME_WEIGHTS, "runtime", at_least=True, absolute=1)]
-        figures = common.take_turns(f"recovery: {title}", sides, options.turns, goals)
-        for name, metrics in figures.turns.items():
-            if not all(metrics[SAME_WEIGHTS]):  # The median would hide one wrong turn.
-                figures.errors.setdefault(name, []).append("a turn has ended with other weights")
-        return figures
+        return common.take_turns(title, sides, turns)
 
-    undisturbed = Side(names[0], functools.partial(measure_undisturbed, training, names[0]))
-    save_goal = Goal(SAVE_SHARE, "runtime", absolute=6)
-    figures = [common.take_turns("recovery: no faults", [undisturbed], 1, [save_goal])]
-    if not training.undisturbed_weights:
-        return common.report(figures, as_json=options.json)
+    undisturbed = Side("runtime", functools.partial(measure_undisturbed, training, "runtime"))
+    no_faults = common.take_turns("no faults", [undisturbed], 1)
+    if no_faults.errors:
+        raise RuntimeError("the run without faults has failed, so no other can be checked")
+    crashes = compare("crashes", measure_crashes)
+    power = compare("a power loss", measure_power_loss)
 
-    if "crashes" in options.parts:
-        figures.append(compare("a kill, an exception and a hang", measure_crashes, CRASH_GOALS))
-    if "power" in options.parts:
-        title = "a power loss, with a spare"
-        if os.geteuid() == 0:
-            figures.append(compare(title, measure_power_loss, POWER_GOALS))
-        else:
-            errors = {"power": ["only root can build the test hosts"]}
-            figures.append(common.Figures(f"recovery: {title}", errors=errors))
-    return common.report(figures, as_json=options.json)
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    peers = ["torchrun"]
+    return [
+        Row("time lost to a `kill -9`", crashes, KILL, "s", peers),
+        Row("the same without the redone steps", crashes, KILL_RESTART, "s", peers),
+        Row("time lost to an exception", crashes, EXCEPTION, "s", peers),
+        Row("time lost to a hang, beyond its limit", crashes, HANG, "s", peers),
+        Row("most steps redone after one of these", crashes, REDONE, "", peers, has_ratio=False),
+        Row("time lost to a host's power loss, with a spare", power, POWER, "s", peers),
+        Row("share of a step that goes to holding it", no_faults, SAVE_SHARE, "%"),
+    ]

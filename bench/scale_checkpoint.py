@@ -1,7 +1,7 @@
 """Measure one commit and one rank's restores, with whichever version of the package is on the path.
 
-`bench.scale` shows the figures. `python -m bench.scale_checkpoint RANKS TENSORS` prints them as
-JSON. The ranks are played: their parts are real, but no job writes them.
+`python -m bench.scale_checkpoint RANKS TENSORS` prints the figures as JSON.
+The ranks are played: their parts are real, but no job writes them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """Play a job of HOSTS × 8 ranks against the real master, and measure each phase of its life.
 
-`bench.scale` shows the figures. `python -m bench.scale_master HOSTS` prints them as JSON, for the
-version of the package that is on the path.
+`python -m bench.scale_master HOSTS` prints the figures as JSON.
 
 There are no sockets and no voters, so the times are lower bounds. Clients answer at once, and
 requests are served in order.

@@ -1,7 +1,6 @@
 """Measure the CPU time and the peak memory of one receiver's plan for many senders.
 
-`bench.scale` shows the figures. `python -m bench.scale_weights SENDERS TENSORS` prints them as
-JSON, for the version of the package that is on the path.
+`python -m bench.scale_weights SENDERS TENSORS` prints the figures as JSON.
 
 The senders are played: the receiver gets their real offers, and makes its real plan, but no bytes
 move. Each tensor has 16 MiB.

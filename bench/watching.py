@@ -1,4 +1,4 @@
-"""Measure what watching for hangs costs a training step. The goal is at most 1 %.
+"""Measure what watching for hangs costs a training step.
 
 Two ranks train a small model with DDP on gloo, and report each step. A step takes a few
 milliseconds and holds the GIL for much of that, which is the worst case for a watcher thread.
@@ -17,10 +17,9 @@ import functools
 import sys
 
 from bench import common
-from bench.common import Goal, Side
+from bench.common import Side
 
 RANKS = 2
-STEP = "step, ms"
 
 
 def measure(is_watched: bool) -> dict[str, float]:
@@ -39,12 +38,12 @@ def measure(is_watched: bool) -> dict[str, float]:
 
 def main() -> int:
     options = common.parse_options(__doc__ or "", turns=10, quick=2)
-    sides = [Side("unwatched", functools.partial(measure, is_watched=False))]
-    if not options.without_ours:
-        sides.append(Side("watched", functools.partial(measure, is_watched=True)))
-    goals = [Goal(STEP, "watched", "unwatched", ratio=1.01)]
-    figures = common.take_turns(f"watching: DDP with {RANKS} ranks", sides, options.turns, goals)
-    return common.report([figures], as_json=options.json)
+    sides = [
+        Side("unwatched", functools.partial(measure, is_watched=False)),
+        Side("watched", functools.partial(measure, is_watched=True)),
+    ]
+    figures = common.take_turns(f"watching: DDP with {RANKS} ranks", sides, options.turns)
+    return common.report([figures])
 
 
 if __name__ == "__main__":

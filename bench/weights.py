@@ -3,13 +3,12 @@
 `gloo` compares one sender and one receiver on two test hosts with bare gloo. `reshard` moves the
 weights from two FSDP2 ranks to two tensor-parallel ranks of another test host, and compares that
 with `full_tensor()` and `broadcast`. Both need root. `same` does both kinds of transfer within one
-host, beside `broadcast`. `ray` runs only if it is named, and needs a Python that has Ray:
-`python -m bench.offline python -m bench.weights ray`. Both of its sides use loopback.
+host, beside `broadcast`.
 
-Where there are GPUs, all parts but `ray` put the weights on them, and each title names them. Then
-`gloo` compares with bare NCCL, two agents of this machine pose as the hosts, so no root is needed,
-and no goal is judged. A comparison stays on the CPU if it has too few GPUs: `gloo` needs two, and
-the others one for each trainer. With fewer GPUs than workers, the replica shares the trainers'.
+Where there are GPUs, all parts put the weights on them, and each title names them. Then `gloo`
+compares with bare NCCL, two agents of this machine pose as the hosts, so no root is needed. A
+comparison stays on the CPU if it has too few GPUs: `gloo` needs two, and the others one for each
+trainer. With fewer GPUs than workers, the replica shares the trainers'.
 """
 
 from __future__ import annotations
@@ -19,17 +18,17 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from bench import common, offline
-from bench.common import Figures, Goal, Side
+from bench import common
+from bench.common import Figures, Side
 from bench.gpus import list_gpus
-from bench.timing import TRANSFER, WHOLE_STEP
+from bench.results import Row
+from bench.timing import WHOLE_STEP
 from tests.support.hosts import Hosts, make_testbed
 
 OURS = "WeightSender"
 GLOO = "bare gloo"
 NCCL = "bare NCCL"
 BROADCAST = "broadcast"
-RAY = "Ray's collectives"
 _LIMIT_S = 300
 
 _JOB_FILE = """
@@ -77,15 +76,10 @@ def choose_gpus(ranks: int, least: int) -> list[str]:
     return gpus[: 2 * ranks] if len(gpus) >= least else []
 
 
-def take_turns_on(
-    gpus: Sequence[str], title: str, sides: list[Side], turns: int, goals: list[Goal]
-) -> Figures:
+def take_turns_on(gpus: Sequence[str], title: str, sides: list[Side], turns: int) -> Figures:
     """Run a comparison under a title that names its devices."""
-    if not gpus:
-        return common.take_turns(f"{title}, on the CPU", sides, turns, goals)
-    # The goals were set for the CPU, so only the ratios are shown.
-    ratios = [Goal(goal.metric, goal.ours, goal.theirs) for goal in goals]
-    return common.take_turns(f"{title}, on GPU {' and '.join(gpus)}", sides, turns, ratios)
+    devices = f"GPU {' and '.join(gpus)}" if gpus else "the CPU"
+    return common.take_turns(f"{title}, on {devices}", sides, turns)
 
 
 def run_on_test_hosts(hosts: Hosts, folder: Path, way: str, ranks: int) -> dict[str, float]:
@@ -104,12 +98,6 @@ def run_within_host(way: str, ranks: int, gpus: Sequence[str]) -> dict[str, floa
     return common.run_job(job_file, limit_s=_LIMIT_S)
 
 
-def run_over_loopback(receivers: int) -> dict[str, float]:
-    """Run one turn with two agents that pose as hosts, so that the bytes go by gloo."""
-    job_file = format_job("sender", 1, receivers)
-    return common.run_job(job_file, limit_s=_LIMIT_S, hosts=f"a:1:trainer,b:{receivers}:replica")
-
-
 def run_between_gpus(way: str, ranks: int, gpus: Sequence[str]) -> dict[str, float]:
     """Run one turn on GPUs, with two agents that pose as hosts, so that no memory is shared."""
     if way == "nccl":
@@ -118,13 +106,8 @@ def run_between_gpus(way: str, ranks: int, gpus: Sequence[str]) -> dict[str, flo
     return common.run_job(job_file, limit_s=_LIMIT_S, hosts=f"a:{ranks}:trainer,b:{ranks}:replica")
 
 
-def run_ray(receivers: int) -> dict[str, float]:
-    """Run one turn of Ray's side."""
-    return common.run_programs("bench.weights_ray", [], str(receivers))
-
-
 def compare_between_hosts(
-    title: str, peer: str, ranks: int, goals: list[Goal], turns: int, gpus: Sequence[str]
+    title: str, peer: str, ranks: int, turns: int, gpus: Sequence[str]
 ) -> list[Figures]:
     """Compare our way with `peer` on two test hosts, or on `gpus` if there are any."""
     peer_ways = {GLOO: "gloo", NCCL: "nccl", BROADCAST: "broadcast"}
@@ -132,61 +115,57 @@ def compare_between_hosts(
     if gpus:
         run = functools.partial(run_between_gpus, ranks=ranks, gpus=gpus)
         sides = [Side(name, functools.partial(run, way)) for name, way in ways.items()]
-        return [take_turns_on(gpus, title, sides, turns, goals)]
+        return [take_turns_on(gpus, title, sides, turns)]
     with common.make_workdir() as folder, make_testbed(folder, count=2) as hosts:
         run = functools.partial(run_on_test_hosts, hosts, folder, ranks=ranks)
         sides = [Side(name, functools.partial(run, way)) for name, way in ways.items()]
-        return [take_turns_on([], title, sides, turns, goals)]
+        return [take_turns_on([], title, sides, turns)]
 
 
 def compare_with_gloo(turns: int) -> list[Figures]:
     """Compare a transfer between equal layouts with bare gloo, or on GPUs with bare NCCL."""
     gpus = choose_gpus(ranks=1, least=2)
     peer = NCCL if gpus else GLOO
-    goals = [Goal(TRANSFER, OURS, peer, 0.8, at_least=True), Goal(WHOLE_STEP, OURS, peer)]
-    return compare_between_hosts("one to one, two hosts", peer, 1, goals, turns, gpus)
+    return compare_between_hosts("one to one, two hosts", peer, 1, turns, gpus)
 
 
 def compare_resharding(turns: int) -> list[Figures]:
     """Compare FSDP2 to tensor parallelism with gathering and broadcasting."""
-    goals = [Goal(WHOLE_STEP, OURS, BROADCAST, 2.5, at_least=True)]
     gpus = choose_gpus(ranks=2, least=2)
-    return compare_between_hosts("FSDP2 to TP, two hosts", BROADCAST, 2, goals, turns, gpus)
+    return compare_between_hosts("FSDP2 to TP, two hosts", BROADCAST, 2, turns, gpus)
 
 
-def compare_within_host(turns: int) -> list[Figures]:
-    """Compare the transfers within one host with broadcasting and loading."""
-    goals = [Goal(WHOLE_STEP, OURS, BROADCAST, 1.0, at_least=True)]
-    figures = []
-    for title, ranks in (("one to one, one host", 1), ("FSDP2 to TP, one host", 2)):
-        gpus = choose_gpus(ranks, least=ranks)
-        sides = [
-            Side(OURS, functools.partial(run_within_host, "sender", ranks, gpus)),
-            Side(BROADCAST, functools.partial(run_within_host, "broadcast", ranks, gpus)),
-        ]
-        figures.append(take_turns_on(gpus, title, sides, turns, goals))
-    return figures
+def compare_within_host(title: str, ranks: int, turns: int) -> Figures:
+    """Compare a transfer within one host with broadcasting and loading."""
+    gpus = choose_gpus(ranks, least=ranks)
+    sides = [
+        Side(OURS, functools.partial(run_within_host, "sender", ranks, gpus)),
+        Side(BROADCAST, functools.partial(run_within_host, "broadcast", ranks, gpus)),
+    ]
+    return take_turns_on(gpus, title, sides, turns)
 
 
-def compare_with_ray(turns: int) -> list[Figures]:
-    """Compare transfers from one trainer with Ray's broadcast."""
-    offline.require_isolation()
-    goals = [Goal(TRANSFER, OURS, RAY, 1.0, at_least=True), Goal(WHOLE_STEP, OURS, RAY)]
-    figures = []
-    for title, receivers in (("one to one, loopback", 1), ("one to TP, loopback", 2)):
-        sides = [
-            Side(OURS, functools.partial(run_over_loopback, receivers)),
-            Side(RAY, functools.partial(run_ray, receivers)),
-        ]
-        figures.append(take_turns_on([], title, sides, turns, goals))
-    return figures
+def compare_layouts_within_host(turns: int) -> list[Figures]:
+    return [
+        compare_within_host("one to one, one host", 1, turns),
+        compare_within_host("FSDP2 to TP, one host", 2, turns),
+    ]
+
+
+def measure_rows(turns: int = 5) -> list[Row]:
+    # The turns on test hosts take several times as long.
+    comparisons = compare_resharding(min(turns, 3))
+    comparisons.append(compare_within_host("one to one, one host", 1, turns))
+    return [
+        Row(figures.title, figures, WHOLE_STEP, "GB/s", [BROADCAST], ours=OURS)
+        for figures in comparisons
+    ]
 
 
 PARTS = {
     "gloo": compare_with_gloo,
     "reshard": compare_resharding,
-    "same": compare_within_host,
-    "ray": compare_with_ray,
+    "same": compare_layouts_within_host,
 }
 
 
@@ -195,9 +174,8 @@ def main() -> int:
     options = common.parse_options(__doc__ or "", turns=5, quick=2, parts=list(PARTS))
     figures = []
     for part in options.parts:
-        if part != "ray" or "ray" in sys.argv:
-            figures += PARTS[part](options.turns)
-    return common.report(figures, as_json=options.json)
+        figures += PARTS[part](options.turns)
+    return common.report(figures)
 
 
 if __name__ == "__main__":

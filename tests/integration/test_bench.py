@@ -4,25 +4,9 @@ they find.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-
 import pytest
 
-from bench import common, group, overload, queue, recovery, rpc, tensor, watching
-
-Turn = Callable[[], Mapping[str, float]]
-
-_PROGRAMS = "tests.support.bench_programs"
-
-
-def test_the_processes_of_a_turn_hand_over_figures_when_all_have_ended() -> None:
-    found = common.run_programs(_PROGRAMS, ["serve 1", "serve 2"], "call")
-    assert found == {"servers": 2}
-
-
-def test_a_server_that_does_not_come_up_ends_the_turn_with_its_words() -> None:
-    with pytest.raises(RuntimeError, match=r"not there \(exit 3\): no such side: brak"):
-        common.run_programs(_PROGRAMS, ["brak"], "call")
+from bench import calls, common, recovery, watching
 
 
 def test_a_job_that_fails_ends_the_turn_with_its_last_lines() -> None:
@@ -39,59 +23,13 @@ def test_the_time_lost_to_a_fault_includes_the_redone_steps() -> None:
     assert recovery.compute_costs(stamps) == [recovery.Cost(lost_s=9, restart_s=7, redone_steps=2)]
 
 
-@pytest.mark.parametrize(
-    "turn",
-    [
-        pytest.param(lambda: rpc.run_raw("unix"), id="rpc-unix"),
-        pytest.param(lambda: rpc.run_raw("busy"), id="rpc-busy"),
-        pytest.param(lambda: rpc.run_raw("zmq"), id="rpc-zmq"),
-        pytest.param(lambda: rpc.run_raw("zmq-loop"), id="rpc-zmq-loop"),
-        pytest.param(lambda: group.run_raw(3), id="group"),
-        pytest.param(lambda: tensor.run_raw("memcpy-1"), id="memcpy"),
-        pytest.param(lambda: tensor.run_raw("tcp-1"), id="sendall"),
-        pytest.param(lambda: tensor.run_raw("fresh-1"), id="sendall-fresh"),
-        pytest.param(lambda: watching.measure(is_watched=False), id="unwatched"),
-        pytest.param(lambda: queue.run_raw("stream"), id="queue-stream"),
-        pytest.param(lambda: queue.run_raw("mp"), id="queue-mp"),
-    ],
-)
-def test_the_sides_that_we_are_compared_with_work(
-    turn: Turn, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    works(turn, monkeypatch)
-
-
-@pytest.mark.parametrize(
-    "turn",
-    [
-        pytest.param(lambda: rpc.run_job("-m bench.rpc_job echo"), id="rpc"),
-        pytest.param(lambda: rpc.run_job("-m bench.rpc_job echo", "BusyServer"), id="rpc-busy"),
-        pytest.param(lambda: rpc.run_blocking("plain_echo"), id="rpc-blocking"),
-        pytest.param(lambda: rpc.run_tcp("small-curve"), id="rpc-tcp"),
-        pytest.param(lambda: group.run_job("-m bench.rpc_job echo all", 3), id="group"),
-        pytest.param(lambda: group.run_job("bench.rpc_job:block_all", 3), id="group-blocking"),
-        pytest.param(
-            lambda: group.run_job("-m bench.group_job", 2, "group_job:Learner"), id="broadcast"
-        ),
-        pytest.param(lambda: group.run_on_two_hosts("held"), id="broadcast-hosts"),
-        pytest.param(lambda: tensor.run_job(1), id="tensor"),
-        pytest.param(lambda: tensor.run_tcp("1"), id="tensor-tcp"),
-        pytest.param(lambda: queue.run_job("blocking"), id="queue-blocking"),
-        pytest.param(lambda: queue.run_job("async"), id="queue-async"),
-        pytest.param(lambda: queue.run_job("ahead"), id="queue-ahead"),
-        pytest.param(lambda: queue.run_job("async", "apart"), id="queue-apart"),
-        pytest.param(lambda: overload.run_job("cast", 32, 1.0), id="overload-casts"),
-        pytest.param(lambda: overload.run_job("call", 1024, 1.0), id="overload-calls"),
-        pytest.param(lambda: overload.run_job("queue", 32, 1.0), id="overload-queue"),
-        pytest.param(lambda: watching.measure(is_watched=True), id="watched"),
-    ],
-)
-def test_our_own_sides_work(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None:
-    works(turn, monkeypatch)
-
-
-def works(turn: Turn, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_our_side_of_the_calls_gives_a_figure_for_each_row(monkeypatch):
     monkeypatch.setenv("BENCH_SCALE", "0.01")
-    found = turn()
-    assert found
-    assert all(isinstance(value, float | int) for value in found.values()), found
+    figures = calls.measure_ours()
+    assert len(figures) == 5
+    assert all(value > 0 for value in figures.values())
+
+
+def test_a_watched_step_is_measured(monkeypatch):
+    monkeypatch.setenv("BENCH_SCALE", "0.01")
+    assert watching.measure(is_watched=True)["step, ms"] > 0

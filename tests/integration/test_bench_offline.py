@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from bench import as_ray, offline
+from bench import offline, workers, workers_ray
 from tests.support.job import ROOT
 from tests.support.needs import need_root
 
@@ -33,7 +33,7 @@ def test_ray_is_not_started_where_there_is_a_network():
     script = f"""
         ip link add left up type veth peer name right
         ip address add 10.88.0.1/24 dev left
-        {sys.executable} -m bench.worker_groups theirs
+        {sys.executable} -m bench.workers_ray
     """
     done = run_offline("sh", "-ec", script)
     assert done.returncode == 1
@@ -43,5 +43,5 @@ def test_ray_is_not_started_where_there_is_a_network():
 def test_the_program_for_ray_is_measured_on_our_side(monkeypatch):
     need_root()
     monkeypatch.setenv("BENCH_SCALE", "0.01")
-    figures = as_ray.measure_ours()
-    assert set(figures) == {goal.metric for goal in as_ray.GOALS}
+    figures = workers.measure_our_ray()
+    assert set(figures) == {workers_ray.CREATE, workers_ray.PUT}

@@ -1,0 +1,81 @@
+"""Measure the figures of `RESULTS.md`, and write them into it.
+
+Each part runs in a process of its own. Its table is printed and saved when it ends, and a part that
+fails does not end the others. With `--turns` or `--scale`, the tables are only printed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import compileall
+import importlib
+import os
+import subprocess
+import sys
+import time
+
+from bench import common, results
+
+PARTS = {
+    "start": "bench.launch",
+    "restart": "bench.recovery",
+    "calls": "bench.calls",
+    "workers": "bench.workers",
+    "saves": "bench.saves",
+    "weights": "bench.weights",
+    "data": "bench.data",
+    "size": "bench.scale",
+}
+"""The module of each part. Its `measure_rows(turns)` has the usual turns as its default."""
+
+
+def run_part(part: str, options: argparse.Namespace) -> int:
+    """Measure a part, and print and save its table. Return 1 if a turn failed."""
+    os.environ["BENCH_SCALE"] = str(options.scale)
+    if options.peers:
+        os.environ["BENCH_PEERS"] = os.path.abspath(options.peers)
+    common.exit_on_sigterm()
+    commit = results.describe_commit()
+
+    began = time.monotonic()
+    measure_rows = importlib.import_module(PARTS[part]).measure_rows
+    rows = measure_rows(options.turns) if options.turns else measure_rows()
+    print(f"  {part} took {time.monotonic() - began:.0f} s", file=sys.stderr)
+
+    table = results.format_table(rows, f"Commit {commit}, on {results.describe_processor()}.")
+    print(f"{table}\n", flush=True)
+    if not options.turns and options.scale == 1:
+        results.save_block("machine", results.describe_machine())
+        results.save_block(part, table)
+    return int(any(row.figures.errors for row in rows))
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
+    parser.add_argument("parts", nargs="*", metavar="PART", help=f"of {', '.join(PARTS)}")
+    parser.add_argument("--turns", type=int, default=0, help="the turns of every side")
+    parser.add_argument("--scale", type=float, default=1.0, help="a factor for sizes and counts")
+    parser.add_argument("--peers", default="", help="the folder of the peers' environments")
+    options = parser.parse_args()
+    for part in options.parts:
+        if part not in PARTS:
+            parser.error(f"there is no part {part!r}; the parts are {', '.join(PARTS)}")
+
+    # pip has compiled the peers. A checkout that is compiled at each start would be handicapped.
+    compileall.compile_dir(common.ROOT / "runtime", quiet=1)
+    if len(options.parts) == 1:
+        return run_part(options.parts[0], options)
+
+    print(f"{results.describe_machine()}\n", flush=True)
+    settings = [f"--turns={options.turns}", f"--scale={options.scale}", f"--peers={options.peers}"]
+    failed = []
+    for part in options.parts or PARTS:
+        if subprocess.call([sys.executable, "-m", "bench", part, *settings]) != 0:
+            failed.append(part)
+    if failed:
+        print(f"These parts failed: {' '.join(failed)}", file=sys.stderr)
+    return int(bool(failed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,40 @@
+"""Install the peers that need an environment of their own, and run programs without a network."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+
+from bench import common, offline
+
+RAY = "Ray 2.60"
+XOSCAR = "xoscar 0.12"
+_REQUIREMENTS = {"ray": "ray==2.60.0", "xoscar": "xoscar==0.12.2"}
+_TURN_LIMIT_S = 180
+
+
+def prepare_python(package: str) -> str:
+    """Return the Python of the environment for `package`, which is installed at first use."""
+    peers = os.environ.get("BENCH_PEERS") or common.ROOT / ".cache" / "bench-peers"
+    folder = Path(peers, f"v-{package}")
+    python = str(folder / "bin" / "python")
+    if not any(folder.glob(f"lib/*/site-packages/{package}-*.dist-info")):
+        print(f"  installing {_REQUIREMENTS[package]} into {folder}", file=sys.stderr)
+        subprocess.run([sys.executable, "-m", "venv", folder], check=True)
+        install = [python, "-m", "pip", "install", "--quiet", _REQUIREMENTS[package], "numpy"]
+        subprocess.run(install, check=True, stdout=sys.stderr)
+    return python
+
+
+def run_offline(python: str, module: str, first_on_path: Sequence[str] = ()) -> common.Metrics:
+    """Run `module` where there is only loopback, and return the figures that it wrote."""
+    command = offline.wrap([python, "-m", module])
+    import_path = os.pathsep.join([*first_on_path, str(common.ROOT)])
+    environment = common.make_environment(PYTHONPATH=import_path)
+    with common.make_workdir() as cwd:
+        with common.start_process_tree(command, cwd=cwd, env=environment) as program:
+            common.wait_for_exit(program, cwd, _TURN_LIMIT_S)
+        return common.read_figures(cwd)

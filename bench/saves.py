@@ -1,0 +1,50 @@
+"""Measure the rows about checkpoints, with the programs of `checkpoint.py`."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from functools import partial
+
+from bench import checkpoint, common, timing
+from bench.common import Figures, Side
+from bench.results import Row
+
+TENSORS = 128
+DCP = "DCP"
+FIRST_WAIT = "the trainer's wait at the first save"
+IN_ONE_JOB = {
+    "later_wait": "its wait at a later save",
+    "durable": "save until it is durable",
+    "restore": "restore from the page cache",
+}
+"""The title of each row, by its name in `checkpoint.MEASUREMENTS`."""
+_JOB_LIMIT_S = 600
+
+
+def measure_first_wait(side: str, mib: int) -> common.Metrics:
+    options = argparse.Namespace(mib=mib, tensors=TENSORS, device="cpu", dir=None)
+    return {FIRST_WAIT: checkpoint.launch_first_save(side, options)}
+
+
+def compare_in_one_job(mib: int, turns: int) -> Figures:
+    """Run a job whose worker takes the turns of both sides, and return their seconds."""
+    argv = [sys.executable, "-m", "bench.checkpoint", f"--mib={mib}", f"--tensors={TENSORS}"]
+    argv += [f"--turns={turns}", "--device=cpu", "--figures=figures.json", "--only", *IN_ONE_JOB]
+    with common.make_workdir() as cwd, common.start_process_tree(argv, cwd=cwd) as job:
+        common.wait_for_exit(job, cwd, _JOB_LIMIT_S)
+        seconds = common.read_figures(cwd)
+    return Figures("later saves", {"runtime": seconds["ours"], DCP: seconds["torch"]})
+
+
+def measure_rows(turns: int = 5) -> list[Row]:
+    mib = timing.scale_count(512)
+    sides = [
+        Side("runtime", partial(measure_first_wait, "ours", mib)),
+        Side(DCP, partial(measure_first_wait, "torch", mib)),
+    ]
+    first = common.take_turns("the first save", sides, turns)
+    later = compare_in_one_job(mib, turns)
+    rows = [Row(FIRST_WAIT, first, FIRST_WAIT, "s", [DCP])]
+    rows += [Row(title, later, name, "s", [DCP]) for name, title in IN_ONE_JOB.items()]
+    return rows

@@ -26,8 +26,13 @@ FORMAT = 4
 
 BLOCK_BYTES = 1 << 20
 """The size of a block, which is the smallest range that can be checked."""
-SPAN_BYTES = 16 * BLOCK_BYTES
-"""The approximate size of one read from the store."""
+SPAN_BYTES = 4 * BLOCK_BYTES
+"""The approximate size of one read from the store.
+
+This much stays in the processor's cache while it is read, checked and copied to its tensor.
+"""
+_THREAD_SPAN_FACTOR = 4
+"""How many times as much a thread reads, since each read costs a handover, or a request to S3."""
 _DIGEST_BYTES = 32
 _READER_THREADS = 8
 _MAX_CORES_FOR_SERIAL_READS = 2
@@ -101,6 +106,11 @@ class BlobReader:
         self._checksum = CHECKSUMS[manifest["format"]]
         self._extents: Mapping[str, list[list[int]]] = manifest["blobs"]
         self._digest_tables: dict[str, memoryview] = {}
+        # The kernel reads ahead in files by itself. Without spare cores, threads only push each
+        # other's buffers out of the processor's cache, which costs half as much time again.
+        has_spare_cores = len(os.sched_getaffinity(0)) > _MAX_CORES_FOR_SERIAL_READS
+        self._uses_threads = has_spare_cores or not store.is_file_system
+        self._span_bytes = SPAN_BYTES * _THREAD_SPAN_FACTOR if self._uses_threads else SPAN_BYTES
 
     def get_size(self, blob: str) -> int:
         """Return the size of a blob's data."""
@@ -127,11 +137,11 @@ class BlobReader:
 
         def read(span: _BlockSpan) -> tuple[_BlockSpan, memoryview]:
             size = min(span.end, self.get_size(span.blob)) - span.start
-            buffer = _take_spare_buffer(spare_buffers, size)
+            buffer = _take_spare_buffer(spare_buffers, size, self._span_bytes)
             self._read_blocks(span.blob, span.start, buffer[:size])
             return span, buffer
 
-        for span, buffer in self._read_spans(read, _join_to_spans(ranges)):
+        for span, buffer in self._read_spans(read, _join_to_spans(ranges, self._span_bytes)):
             for _, start, end, take in span.ranges:
                 take(buffer[start - span.start : end - span.start])
             spare_buffers.append(buffer)
@@ -147,14 +157,9 @@ class BlobReader:
         self, read: Callable[[_BlockSpan], T], spans: Iterable[_BlockSpan]
     ) -> Iterator[T]:
         """Call `read` for each span of blocks, on threads that read ahead where that is faster."""
-        # The kernel reads ahead in files by itself. Without spare cores, threads only push each
-        # other's buffers out of the processor's cache, which costs half as much time again.
-        if (
-            self._parts_folder.is_file_system
-            and len(os.sched_getaffinity(0)) <= _MAX_CORES_FOR_SERIAL_READS
-        ):
-            return map(read, spans)
-        return map_on_threads(read, spans, _READER_THREADS)
+        if self._uses_threads:
+            return map_on_threads(read, spans, _READER_THREADS)
+        return map(read, spans)
 
     def _read_blocks(self, blob: str, start: int, into: memoryview) -> None:
         """Fill `into` with whole blocks, from byte `start` on, and check them."""
@@ -239,18 +244,18 @@ class _BlockSpan(NamedTuple):
 def cut_into_ranges(
     blob: str, start: int, end: int, take: Callable[[memoryview], object]
 ) -> Iterator[BlobRange]:
-    """Cut a long range of a blob into ranges that each take one read."""
+    """Cut a long range of a blob into ranges that each take at most one read."""
     for offset in range(start, end, SPAN_BYTES):
         yield BlobRange(blob, offset, min(end, offset + SPAN_BYTES), take)
 
 
-def _join_to_spans(ranges: Iterable[BlobRange]) -> Iterator[_BlockSpan]:
+def _join_to_spans(ranges: Iterable[BlobRange], span_bytes: int) -> Iterator[_BlockSpan]:
     """Join ranges that lie close together, so that one read serves them all."""
     joined: list[BlobRange] = []
     for blob_range in sorted(ranges, key=attrgetter("blob", "start", "end")):
         if joined:
             is_near = blob_range.start <= joined[-1].end + BLOCK_BYTES
-            fits = blob_range.end <= joined[0].start + SPAN_BYTES
+            fits = blob_range.end <= joined[0].start + span_bytes
             if not (blob_range.blob == joined[0].blob and is_near and fits):
                 yield _BlockSpan.enclose(joined)
                 joined = []
@@ -259,7 +264,7 @@ def _join_to_spans(ranges: Iterable[BlobRange]) -> Iterator[_BlockSpan]:
         yield _BlockSpan.enclose(joined)
 
 
-def _take_spare_buffer(spare_buffers: deque[memoryview], size: int) -> memoryview:
+def _take_spare_buffer(spare_buffers: deque[memoryview], size: int, span_bytes: int) -> memoryview:
     """Take a spare buffer of at least `size` bytes, or make one. Any thread may call this."""
     try:
         buffer = spare_buffers.pop()
@@ -269,7 +274,7 @@ def _take_spare_buffer(spare_buffers: deque[memoryview], size: int) -> memoryvie
         if len(buffer) >= size:
             return buffer
     # A span is up to a block longer at each end. Pages that nobody touches cost nothing.
-    return allocate(max(size, SPAN_BYTES + 2 * BLOCK_BYTES))
+    return allocate(max(size, span_bytes + 2 * BLOCK_BYTES))
 
 
 def _divide_rounding_up(size: int, unit: int) -> int:

@@ -47,7 +47,9 @@ class CheckpointConfig:
     """The section `[checkpoint]`: the defaults of a `CheckpointManager`."""
 
     interval_steps: int = 1000
-    """If this is set, `save` writes a step at this interval, and holds the others in memory."""
+    """If this is set, `save(..., durable=False)` writes each step that reaches or passes a multiple
+    of it. Other saves are always written.
+    """
     keep_last_n: int = 5
     """How many checkpoints are kept. Older ones are deleted."""
     compression: str = "none"

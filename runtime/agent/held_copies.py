@@ -32,8 +32,9 @@ class HeldCopy:
         return start >= 0 and os.pread(fd, len(mark), start) == mark
 
     def describe(self) -> HeldStep:
-        begin = self.order.begin
-        return HeldStep(begin.generation, begin.step, "" if self.order.is_held else begin.token)
+        order = self.order
+        token = "" if order.is_held else order.begin.token
+        return HeldStep(order.generation, order.begin.step, token)
 
 
 @dataclass
@@ -42,8 +43,6 @@ class StepHolder:
 
     newest: BeginSave
     """Its last save, whether that was held or written."""
-    last_written: tuple[int, int] = (-1, -1)
-    """The generation and the step up to which no save of other ranks waits for this one."""
     copies: list[HeldCopy] = field(default_factory=list)
 
     def drop_overwritten_copies(self) -> None:
@@ -52,14 +51,6 @@ class StepHolder:
             if not copy.is_whole() or copy.order.begin.world != self.newest.world:
                 self.copies.remove(copy)
                 copy.memory.close()
-
-    def has_passed_over(self, save: BeginSave) -> bool:
-        """Return whether this rank has only held, or has skipped, a step that others write."""
-        own = self.newest
-        is_same_series = (own.path, own.role, own.world) == (save.path, save.role, save.world)
-        if not is_same_series or own.generation != save.generation:
-            return False
-        return self.last_written < (save.generation, save.step) <= (own.generation, own.step)
 
     def close(self) -> None:
         while self.copies:
@@ -79,22 +70,18 @@ class HeldCopies:
         """Return whether a process holds anything."""
         return peer in self._holders
 
-    def list_holders(self) -> list[StepHolder]:
-        return [holder for by_path in self._holders.values() for holder in by_path.values()]
-
-    def keep(self, order: SaveOrder, memory_fd: int) -> StepHolder | None:
-        """Keep the memory of a save. Return None if that is of no use. Raise `OSError`."""
+    def keep(self, order: SaveOrder, memory_fd: int) -> bool:
+        """Keep the memory of a save. Return False if that is of no use. Raise `OSError`."""
         peer = order.trainer_peer
         begin = order.begin
         if peer in self._ended_peers or begin.role in self._roles_without_room.values():
-            return None
+            return False
         copy = HeldCopy(order, memory_fd)
         holder = self._holders.setdefault(peer, {}).setdefault(begin.path, StepHolder(begin))
         holder.newest = begin
-        holder.last_written = max(holder.last_written, order.last_written)
         holder.drop_overwritten_copies()
         holder.copies.append(copy)
-        return holder
+        return True
 
     def stop_holding(self, peer: str, role: str) -> None:
         """Drop what a process holds, and keep no more of its role for as long as it runs.
@@ -116,6 +103,7 @@ class HeldCopies:
         return holders
 
     def close(self) -> None:
-        for holder in self.list_holders():
-            holder.close()
+        for by_path in self._holders.values():
+            for holder in by_path.values():
+                holder.close()
         self._holders.clear()

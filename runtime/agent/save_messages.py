@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from runtime.base.messages import Message, decode, encode
-from runtime.control.commits.messages import BeginSave, StepRequest, WaitForSaves
+from runtime.control.commits.messages import BeginSave, GetLastBegunStep, StepRequest, WaitForSaves
 from runtime.errors import WireError
 from runtime.storage.store import StoreAddress
 
@@ -52,8 +52,8 @@ class SaveOrder(Message, tag="save"):
     """True if the step is to be written only when all ranks have ended, and hold no newer one."""
     mark: str = ""
     """The last bytes of the memory while it has this state. If set, the agent keeps the memory."""
-    last_written: tuple[int, int] = (-1, -1)
-    """The generation and the step of the trainer's last durable save, which may be this one."""
+    generation: int = 0
+    """How often the trainer has saved a step that was not above its last one on this path."""
 
 
 class StopHolding(Message, tag="stop holding"):
@@ -92,7 +92,7 @@ class SaveEnded(Message, tag="ended"):
     """True if the writer waits for the memory and the order of another save."""
 
 
-TrainerRequest = SaveOrder | StopHolding | WaitForSaves
+TrainerRequest = SaveOrder | StopHolding | GetLastBegunStep | WaitForSaves
 """What a trainer sends to its agent. The agent answers `WaitForSaves` by closing the connection."""
 
 SaveReport = SaveAccepted | WriterWarning | PartDurable | SaveEnded

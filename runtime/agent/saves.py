@@ -40,15 +40,14 @@ from runtime.agent.save_messages import (
 from runtime.base import aio, limits
 from runtime.control.client import Ask
 from runtime.control.commits.messages import (
-    BeginSave,
     GetHeldChoice,
     GetHeldProgress,
+    GetLastBegunStep,
     GetSaveOutcome,
     OfferHeldSteps,
     ReportHolding,
     ReportSaveFailed,
     WaitForSaves,
-    WatchIncompleteSaves,
 )
 from runtime.control.state_machine import ControlRequest
 from runtime.errors import RuntimeFault, WireError
@@ -78,10 +77,6 @@ class Saves(aio.Service):
         self._idle_writers = IdleWriters()
         self._drain_abandoned = asyncio.Event()
         self._held_copies = HeldCopies()
-        self._incomplete_saves: list[BeginSave] = []
-        """The saves that some rank had not begun when the master last told of them."""
-        self._watch: asyncio.Task[None] | None = None
-        """The task that learns of those saves, from the first held step on."""
 
     async def offer_held_steps(self, peer: str) -> None:
         """Tell the master which steps a process has left in memory, now that it has ended."""
@@ -108,7 +103,7 @@ class Saves(aio.Service):
         """Wait up to `limit_s` seconds until this host's checkpoints are written. With `of_all`,
         wait for those of all hosts. With `may_extend`, wait on while a held step makes progress.
         """
-        own_saves = {task for task in self._tasks if task is not self._watch}
+        own_saves = set(self._tasks)
 
         async def wait_for_saves() -> None:
             if own_saves:
@@ -210,6 +205,10 @@ class Saves(aio.Service):
             await self._ask_control_plane(request, quiet=True)
             return
 
+        if isinstance(request, GetLastBegunStep):
+            _send_line(to_trainer, await self._ask_control_plane(request, quiet=True))
+            return
+
         if isinstance(request, StopHolding):
             self._held_copies.stop_holding(request.peer, request.role)
             report = ReportHolding(request.role, request.peer, is_holding=False)
@@ -239,37 +238,11 @@ class Saves(aio.Service):
     def _keep_copy(self, order: SaveOrder, memory_fd: int) -> bool:
         """Keep the memory of a save beyond its trainer's end. Return False if that is of no use."""
         is_first = not self._held_copies.has(order.trainer_peer)
-        holder = self._held_copies.keep(order, memory_fd)
-        if holder is None:
-            return False
-        if is_first:
+        is_kept = self._held_copies.keep(order, memory_fd)
+        if is_kept and is_first:
             report = ReportHolding(order.begin.role, order.trainer_peer, is_holding=True)
             self.spawn(self._tell_master(report), "holding")
-        if self._watch is None:
-            self._watch = self.spawn(self._watch_incomplete_saves(), "incomplete saves")
-        self._fail_saves_passed_over([holder])
-        return True
-
-    async def _watch_incomplete_saves(self) -> None:
-        with suppress(RuntimeFault):  # This host is out of the job then.
-            while True:
-                watch = WatchIncompleteSaves([save.token for save in self._incomplete_saves])
-                self._incomplete_saves = await self._ask_control_plane(watch, quiet=True)
-                self._fail_saves_passed_over(self._held_copies.list_holders())
-
-    def _fail_saves_passed_over(self, holders: list[StepHolder]) -> None:
-        """Fail the saves that wait for a rank which has only held their step."""
-        for save in self._incomplete_saves:
-            for holder in holders:
-                if not holder.has_passed_over(save):
-                    continue
-                holder.last_written = (save.generation, save.step)  # One report is enough.
-                rank = holder.newest.rank
-                error = (
-                    f"rank {save.rank} saves it with durable=True, and rank {rank} does not; "
-                    "all ranks must pass the same `durable`"
-                )
-                self.spawn(self._tell_master(ReportSaveFailed(save.token, rank, error)), "durable")
+        return is_kept
 
     async def _tell_master(self, report: ControlRequest[Any]) -> None:
         with suppress(RuntimeFault):  # This host is out of the job then.

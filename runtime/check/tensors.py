@@ -151,7 +151,7 @@ def _save_twice_and_compare(device: torch.device) -> None:
     for step in steps:
         for name, tensor in _copy_to_device(_make_random_tensors(seed=step), device).items():
             holder.tensors[name].copy_(tensor)
-        checkpoints.save({"holder": holder}, step, durable=True)
+        checkpoints.save({"holder": holder}, step)
 
         # A trainer goes on at once. A copy that is still under way would save these zeros.
         for tensor in holder.tensors.values():

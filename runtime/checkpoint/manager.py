@@ -34,7 +34,6 @@ from runtime.checkpoint import agreement, background_saves, compress, lone_shard
 from runtime.checkpoint.catalog import Catalog
 from runtime.checkpoint.earlier_saves import wait_for_earlier_saves
 from runtime.checkpoint.identity import (
-    SaverIdentity,
     find_folder_roles,
     find_other_saving_actor,
     find_shared_folder_roles,
@@ -46,6 +45,7 @@ from runtime.checkpoint.staging import (
     SaveHandle,
     SaveOptions,
     SaveResult,
+    fetch_last_begun_step,
     get_stager,
     make_held_handle,
 )
@@ -69,6 +69,11 @@ _MAX_FIRST_FAILURES = 2
 """When so many saves have failed and none has succeeded, the next one raises."""
 _MAX_LATER_FAILURES = 5
 """The same for failures in a row after a success. Storage that has worked may come back."""
+
+_CANNOT_HOLD_WARNING = (
+    "only workers of peer-runtime launch can hold steps, so saves with durable=False are skipped, "
+    "except for those that [checkpoint] interval_steps makes durable"
+)
 
 
 @dataclass(frozen=True)
@@ -174,7 +179,7 @@ class CheckpointManager:
         *,
         metadata: Mapping[str, Any] | None = None,
         alone: bool = False,
-        durable: bool | None = None,
+        durable: bool = True,
     ) -> SaveHandle:
         """Save nested dicts and lists of tensors, DTensors, arrays, plain data, and objects that
         have `state_dict()`.
@@ -184,8 +189,9 @@ class CheckpointManager:
         logged, and raised once, by the handle or by `wait`. `metadata` is JSON; rank 0's is kept.
 
         With `durable=False` the copy is only held in memory, and this waits for no other save. When
-        the ranks have ended, for any reason, the newest step that all of them hold is written. By
-        default a save is durable, unless the setting `[checkpoint] interval_steps` chooses.
+        the ranks have ended, for any reason, the newest step that all of them hold is written. If
+        `[checkpoint] interval_steps` is set, a save whose step reaches or passes a multiple of it
+        is durable all the same. All ranks must pass the same `durable`.
         """
         from runtime.checkpoint.snapshot import Snapshot  # This imports numpy.
 
@@ -193,10 +199,9 @@ class CheckpointManager:
         saver = identify_saver()
         # After a fork, this is another stager than the one that `__init__` got.
         self._stager = get_stager(self._path)
-        if durable is None:
-            durable = self._is_step_due(step, saver)
-        if not durable and not saver.can_hold:
-            _warn_of_missing_agent(saver, "saves with durable=False are skipped")
+        durable = durable or self._is_step_due(step)
+        if not durable and not saver.can_hold and saver.rank == 0:
+            warn_once(log, _CANNOT_HOLD_WARNING)
         if not durable and (not saver.can_hold or self._stager.has_stopped_holding):
             self._stager.note_step(step)
             return make_held_handle(step)
@@ -213,7 +218,8 @@ class CheckpointManager:
             self._address, self._find_roles(), self._keep_last_n, encode_metadata(metadata)
         )
         if not durable:
-            self._stager.hold(snapshot, step, options, alone)
+            with waits.Wait(_describe_copying):
+                self._stager.hold(snapshot, step, options, alone)
             return make_held_handle(step)
 
         self._stager.wait()
@@ -221,21 +227,28 @@ class CheckpointManager:
         self._warn_if_another_actor_saves_here()
         agreement.note_save(self._path, step)
         run_in_background = partial(self._submit_save_and_log_failure, step, snapshot.size)
-        with waits.Wait(lambda: [OpenWait("checkpoint", "the copy of its state")]):
+        with waits.Wait(_describe_copying):
             return self._stager.save(snapshot, step, options, alone, run_in_background)
 
-    def _is_step_due(self, step: int, saver: SaverIdentity) -> bool:
-        """Return whether a save that does not say so itself is to be durable."""
+    def _is_step_due(self, step: int) -> bool:
+        """Return whether `step` reaches or passes a multiple of the setting `interval_steps`."""
         interval = self._interval_steps
         if interval is None:
+            return False
+        if step % interval == 0:
             return True
-        if not saver.can_hold:
-            _warn_of_missing_agent(saver, "every save is written, whatever interval_steps says")
-            return True
-        # A program that saves steps 99 and 199 has to get its checkpoints too.
+
         last_step = self._stager.last_step
-        has_passed_multiple = last_step is not None and step // interval > last_step // interval
-        return step % interval == 0 or has_passed_multiple
+        if last_step is None:
+            # This process is new, and has to decide as the ranks do that have gone on without it.
+            # They have passed no multiple since the last durable save.
+            last_step = fetch_last_begun_step(self._path)
+            if last_step == step:
+                return True
+        if last_step is None:
+            self._wait_for_state_saves()
+            last_step = max(self._catalog.list_state_steps(), default=0)
+        return step // interval > last_step // interval
 
     def restore(self, state: Any = None, step: int | None = None) -> Any:
         """Read a step that any number of ranks saved, by default the highest.
@@ -560,9 +573,8 @@ def _refuse_on_peer_loop(sync_name: str, async_name: str) -> None:
         peer_loop.refuse_blocking(node.loop, f"{sync_name}()", f"`await manager.{async_name}(...)`")
 
 
-def _warn_of_missing_agent(saver: SaverIdentity, consequence: str) -> None:
-    if saver.rank == 0:
-        warn_once(log, f"only workers of peer-runtime launch can hold steps, so {consequence}")
+def _describe_copying() -> list[OpenWait]:
+    return [OpenWait("checkpoint", "the copy of its state")]
 
 
 def _log_save_failure(step: int, written: Future[None]) -> None:

@@ -101,7 +101,12 @@ def commit(
     held_steps = [other for other, head in heads.items() if head.is_held and other != step]
     generations = {other: head.generation for other, head in heads.items() if not head.is_held}
     if is_held and step in generations:
-        raise CheckpointError(f"a written step {step} exists already, and stays", step)
+        written = read(store, step)
+        if written["ranks"] != manifest["ranks"]:
+            raise CheckpointError(f"another written step {step} exists already, and stays", step)
+        # The ranks have held what they had just written or restored, so nothing is lost.
+        remove_orphaned_parts(store, lambda other: other == step)
+        return CommittedStep(compute_part_sizes(written).total(), expired_count=0)
     generation = retention.choose_generation(step, generations)
     held_field = {"held": True} if is_held else {}
     manifest = {"format": FORMAT, "generation": generation, **held_field, **manifest}

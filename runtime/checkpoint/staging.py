@@ -28,6 +28,7 @@ from runtime.agent.save_messages import (
     SaveOrder,
     SaveReport,
     StopHolding,
+    TrainerRequest,
     WriterWarning,
     pack_line,
     unpack_line,
@@ -42,7 +43,7 @@ from runtime.checkpoint.earlier_saves import AGENT_DID_NOT_ACCEPT, wait_for_earl
 from runtime.checkpoint.identity import SaverIdentity, identify_saver
 from runtime.checkpoint.memory import StagingMemory
 from runtime.checkpoint.role_folders import Roles
-from runtime.control.commits.messages import BeginSave, describe_save_wait
+from runtime.control.commits.messages import BeginSave, GetLastBegunStep, describe_save_wait
 from runtime.control.commits.state_machine import EVERY_RANK_ADVICE
 from runtime.errors import CheckpointError, MisuseError, Timeout, WireError
 from runtime.processes import descriptors
@@ -107,8 +108,7 @@ class _HeldStage(Stage):
     def done(self) -> bool:
         raise MisuseError(
             f"step {self._step} is only held in memory, and is not written while the ranks run: "
-            "save it with durable=True to wait for it. Without that argument, the setting "
-            "[checkpoint] interval_steps chooses, if it is set"
+            "save it with durable=True to wait for it"
         )
 
     def result(self, timeout: float | None = None) -> None:
@@ -174,7 +174,6 @@ class Stager:
         self.has_stopped_holding = False
         self._is_holding = False
         self._generation = 0
-        self._last_written = (-1, -1)
         self._memories: list[StagingMemory] = []
         """The copies of the state, oldest first."""
         self._memory_being_written: StagingMemory | None = None
@@ -286,8 +285,6 @@ class Stager:
     ) -> SaveOrder:
         """Describe the next save for its writer."""
         self.note_step(step)
-        if not is_held:
-            self._last_written = (self._generation, step)
         has_agent = bool(saver.agent_socket)
         begin = BeginSave(
             token=secrets.token_hex(6),
@@ -296,7 +293,6 @@ class Stager:
             step=step,
             world=saver.world,
             rank=saver.rank if has_agent else 0,
-            generation=self._generation,
         )
         return SaveOrder(
             begin=begin,
@@ -312,7 +308,7 @@ class Stager:
             trainer_pid=os.getpid(),
             trainer_peer=saver.peer,
             is_held=is_held,
-            last_written=self._last_written,
+            generation=self._generation,
             mark=secrets.token_hex(_MARK_BYTES // 2) if self._is_holding else "",
         )
 
@@ -364,7 +360,10 @@ class Stager:
             memory.remove_mark()
         self._is_holding = False
         self.has_stopped_holding = True
-        if _report_end_of_holding(saver):
+        is_first_to_stop = True
+        with suppress(OSError, WireError):
+            is_first_to_stop = _ask_agent(saver, StopHolding(saver.role, saver.peer), bool)
+        if is_first_to_stop:
             log.warning(
                 "held steps need two copies of the state, and are skipped from now on, so a "
                 "failure goes back to the last written step in %s: %s",
@@ -429,6 +428,18 @@ def list_steps_in_progress(path: str) -> list[int]:
     return steps
 
 
+def fetch_last_begun_step(path: str) -> int | None:
+    """Return the step of the last durable save that a rank of this role has begun, if any has."""
+    saver = identify_saver()
+    if not saver.agent_socket:
+        return None
+    try:
+        step: int | None = _ask_agent(saver, GetLastBegunStep(path, saver.role), int | None)
+    except (OSError, WireError) as error:
+        raise CheckpointError(f"{path}: cannot ask its agent for the last save: {error}") from error
+    return step
+
+
 def _identify_joint_saver(alone: bool) -> SaverIdentity:
     """Return this process as one of the ranks of a save. Refuse ranks that cannot save together."""
     saver = identify_saver()
@@ -451,16 +462,14 @@ def _identify_joint_saver(alone: bool) -> SaverIdentity:
     return saver
 
 
-def _report_end_of_holding(saver: SaverIdentity) -> bool:
-    """Tell the agent that this process holds no more steps. Return whether to warn the user."""
-    with suppress(OSError, WireError), socket.socket(socket.AF_UNIX) as connection:
+def _ask_agent(saver: SaverIdentity, request: TrainerRequest, answer_type: object) -> Any:
+    """Send a request to this host's agent, and return the answer. Raise `OSError`, `WireError`."""
+    with socket.socket(socket.AF_UNIX) as connection:
         connection.settimeout(None)
         connection.connect(saver.agent_socket)
-        request = StopHolding(saver.role, saver.peer)
         connection.sendall(descriptors.NO_DESCRIPTOR + pack_line(request))
         with connection.makefile("rb") as lines:
-            return bool(unpack_line(lines.readline(), bool))
-    return True
+            return unpack_line(lines.readline(), answer_type)
 
 
 def _hand_over_to_writer(

@@ -64,7 +64,7 @@ class RuntimeCheckpointIO(TorchCheckpointIO):  # type: ignore[misc]
 
         step = checkpoint["global_step"]
         manager = CheckpointManager(path, keep_last_n=None)
-        manager.save(checkpoint, step, alone=True, durable=True)
+        manager.save(checkpoint, step, alone=True)
         # The path must exist at once, or ModelCheckpoint could give its name to another save.
         os.makedirs(path, exist_ok=True)
         self._executor = ThreadPoolExecutor(1, "runtime-lightning-checkpoints")

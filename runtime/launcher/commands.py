@@ -26,6 +26,10 @@ from runtime.status.logprint import LogPrinter
 from runtime.status.records import EndedJob, JobRecord, JobStatus, MissingJob
 
 _STOP_REASON = "stopped by `python -m runtime stop`"
+_LONG_WRITE_NOTICE = (
+    "a held step is still being written: waiting while that makes progress; "
+    "`stop --force` gives it up"
+)
 _REMAINING_WORKERS_INTERVAL_S = 2.0
 """While a job stops, the workers that still run are listed at most this often."""
 _ENDED_JOB_RETENTION_S = 14 * 86400.0
@@ -133,7 +137,11 @@ async def stop_job(arguments: Namespace) -> int:
     print_notice(_describe_stop_timeouts(job, force))
     async with aio.background(_report_remaining_workers(job), "remaining workers"):
         leftovers = await job_client.stop(
-            job, _STOP_REASON, force=force, is_unresponsive=is_unresponsive
+            job,
+            _STOP_REASON,
+            force=force,
+            is_unresponsive=is_unresponsive,
+            on_long_write=partial(print_notice, _LONG_WRITE_NOTICE),
         )
     if arguments.json:
         print_line(json.dumps({"job_id": job.job_id, "left": leftovers}))

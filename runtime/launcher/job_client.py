@@ -410,12 +410,18 @@ def compute_stop_timeout(job: JobRecord, force: bool) -> float:
 
 
 async def stop(
-    job: JobRecord, reason: str, *, force: bool, is_unresponsive: bool = False
+    job: JobRecord,
+    reason: str,
+    *,
+    force: bool,
+    is_unresponsive: bool = False,
+    on_long_write: Callable[[], None] = lambda: None,
 ) -> dict[str, list[str]]:
     """End the job. Return for each host what is left of the job there, or why that is not known.
 
     `force` kills the workers, and then any agent that does not exit. Without it, an agent that does
     not answer raises `RuntimeFault`. A job that `is_unresponsive` is not asked at all.
+    `on_long_write` is called if the wait goes beyond the time limit, since a held step is written.
     """
     was_request_delivered = False
     answer = None
@@ -434,7 +440,8 @@ async def stop(
         host for index, host in enumerate(job.hosts) if not host.lost and index not in lost_indices
     ]
     login_limit = asyncio.Semaphore(_MAX_CONCURRENT_LOGINS)
-    deadline = asyncio.get_running_loop().time() + compute_stop_timeout(job, force)
+    clock = asyncio.get_running_loop().time
+    deadline = clock() + compute_stop_timeout(job, force)
 
     async def describe_leftovers(host: JobHost) -> list[str]:
         """Wait for the job's processes on one host, and describe each that stays."""
@@ -449,6 +456,12 @@ async def stop(
         return [f"process {pid} ({name}) is still there" for pid, name in processes]
 
     leftovers = await asyncio.gather(*map(describe_leftovers, hosts))
+    if any(leftovers) and not force and _is_draining(await query_state(job)):
+        # The agents give up by themselves when the write makes no more progress.
+        on_long_write()
+        await query_state(job, _is_draining)
+        deadline = clock() + _STOP_MARGIN_S
+        leftovers = await asyncio.gather(*map(describe_leftovers, hosts))
 
     was_already_gone = was_request_delivered and answer is None
     is_first_host_clean = not any(leftovers[:1])
@@ -459,6 +472,11 @@ async def stop(
             outcome = Outcome(STOPPED, reason, job.job_id, job.name)
             await _try_optional_file_access(jobs.remember_outcome, job, outcome)
     return {host.name: lines for host, lines in zip(hosts, leftovers, strict=True)}
+
+
+def _is_draining(state: JobState) -> bool:
+    """Return whether a job's workers have all ended, and its agents still wait for checkpoints."""
+    return isinstance(state, JobStatus) and state.stage in ("finished", "failed")
 
 
 async def _wait_for_processes(

@@ -62,7 +62,7 @@ def train():
         runtime.barrier("step")
         parts = make_parts(life, step, me.rank)
         state = {"step": step, "life": life, "world": me.world_size, "parts": parts}
-        record("step", life=life, step=step)
+        record("step", life=life, step=step, is_writing=checkpoints.statistics().in_flight > 0)
 
         with suppress(FileNotFoundError):
             share_of_save, share_of_step = json.loads(kill_order.read_text())

@@ -7,7 +7,7 @@ import sys
 import time
 from typing import NamedTuple
 
-from tests.held.job import KEPT_STEPS, WRITE_INTERVAL
+from tests.held.job import KEPT_STEPS
 from tests.weights.faults import Journals
 
 KILLS_PER_JOB = 10
@@ -69,8 +69,11 @@ def draw_kinds(chance, count):
             return kinds
 
 
-def list_mistakes(kind, reached, restores, written_steps):
-    """Judge the records of the ranks that have restored after a kill."""
+def list_mistakes(kind, reached, restores, written_steps, was_writing):
+    """Judge the records of the ranks that have restored after a kill.
+
+    `was_writing` says that a writer had a copy of some rank when that began its last save.
+    """
     mistakes = [f"rank {one['rank']} has wrong bytes" for one in restores if not one["is_right"]]
     origins = {(one["step"], one["saved_by"]) for one in restores}
     if len(origins) > 1:
@@ -80,7 +83,7 @@ def list_mistakes(kind, reached, restores, written_steps):
     if restored < max(written_steps, default=0):
         mistakes.append(f"step {max(written_steps)} was written")
     # While a step is being written, only one copy is free, and the kill may tear that one.
-    is_fallback = restored in written_steps and reached - restored <= WRITE_INTERVAL
+    is_fallback = was_writing and restored in written_steps
     if kind != "agent" and reached - restored > 1 and not is_fallback:
         mistakes.append("held steps are lost")
     return mistakes
@@ -126,13 +129,15 @@ class StruckJobs:
         self._wait_until(lambda: (ranks := list_restores()) and len(ranks) == ranks[0]["world"])
         self._ranks = list_restores()
 
-        reached = min(map(self._find_last_step, earlier_ranks), default=0)
+        last_records = list(map(self._find_last_record, earlier_ranks))
+        reached = min((one["step"] for one in last_records), default=0)
+        was_writing = any(one.get("is_writing") for one in last_records)
         earlier_count = len(self._written_steps)
         self._written_steps, held_steps = self._list_steps_on_disk()
         restored = self._ranks[0]["step"]
         # The new ranks may have gone on to write a step already.
         written_before = [step for step in self._written_steps if step <= reached + 1]
-        mistakes = list_mistakes(kind, reached, self._ranks, written_before)
+        mistakes = list_mistakes(kind, reached, self._ranks, written_before, was_writing)
         if len(self._written_steps) < min(earlier_count, KEPT_STEPS):
             mistakes.append(f"only the written steps {self._written_steps} are left")
         if len(held_steps) > 1:
@@ -143,7 +148,7 @@ class StruckJobs:
         """Strike at a random moment, and return the outcome."""
         victim = self._chance.choice(self._ranks)
         step = victim["step"] + self._chance.randint(3, 6)
-        self._wait_until(lambda: self._find_last_step(victim) >= step)
+        self._wait_until(lambda: self._find_last_record(victim)["step"] >= step)
 
         if kind == "agent":
             self._kill_agent(victim)
@@ -167,11 +172,11 @@ class StruckJobs:
     def _kill_agent(self, record):
         self._hosts.exec(record["host"], "sh", "-c", f"kill -s KILL {record['agent_pid']}")
 
-    def _find_last_step(self, rank):
-        """Return the last step of the process that has made the record `rank`."""
+    def _find_last_record(self, rank):
+        """Return the record of the last step of the process that has made the record `rank`."""
         steps = self._journals.select("step", rank["worker"], since=rank["at"])
-        own_steps = [one["step"] for one in steps if one["life"] == rank["life"]]
-        return max(own_steps, default=rank["step"])
+        own_steps = [one for one in steps if one["life"] == rank["life"]]
+        return max(own_steps, key=lambda one: one["step"], default=rank)
 
     def _list_steps_on_disk(self):
         """Return the written steps, and those that were written from memory."""

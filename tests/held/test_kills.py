@@ -20,9 +20,11 @@ def test_no_kill_leaves_wrong_bytes_or_costs_more_than_the_manual_says(tmp_path,
         ({"saved_by": 2}, 7, [], "mixed"),
         ({}, 8, [8], "step 8 was written"),
         ({}, 9, [5], "held steps are lost"),
+        ({}, 9, [7], "held steps are lost"),
     ],
 )
 def test_the_judge_finds_a_mistake(change, reached, written_steps, mistake):
     restore = {"rank": 0, "step": 7, "saved_by": 1, "is_right": True}
-    (found,) = list_mistakes("rank", reached, [restore, restore | change], written_steps)
+    restores = [restore, restore | change]
+    (found,) = list_mistakes("rank", reached, restores, written_steps, was_writing=False)
     assert mistake in found

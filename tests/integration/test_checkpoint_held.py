@@ -3,11 +3,14 @@
 import fcntl
 import os
 import signal
+import subprocess
+import sys
 from textwrap import dedent
 
 import pytest
 
 from runtime import CheckpointManager
+from tests.integration.test_cli import Terminal
 
 HEAD = """
 import os, signal, time, pytest, runtime
@@ -30,7 +33,7 @@ def train(steps, **options):
 
 def test_no_step_is_redone_after_a_kill_a_stuck_rank_an_error_and_a_return(write, launch, tmp_path):
     program = """
-    train(3)
+    train(3, durable=False)
     runtime.current_worker().report(step=state["step"])
     if me.rank == 1 and state["step"] == 3:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -59,38 +62,23 @@ def test_no_step_is_redone_after_a_kill_a_stuck_rank_an_error_and_a_return(write
     assert manager.list_checkpoints_sync() == [7, 12]
 
 
-def test_ranks_that_agree_may_hold_steps_while_another_has_not_begun_their_save(write, launch):
+def test_disagreement_is_an_error_and_a_write_that_fails_fails_the_job(write, launch):
     program = """
-    if me.rank == 1:
-        runtime.barrier("ahead")
-    handle = manager.save(state, 1)
-    for step in range(2, 200):
-        manager.save(state, step, durable=False)
-    if me.rank == 0:
-        runtime.barrier("ahead")
-    handle.committed.result()
-    """
-    write("t.py", HEAD + dedent(program))
-    job = launch("-n", "2", "t.py")
-    assert job.wait(120) == 0, job.describe()
-
-
-def test_disagreement_is_an_error_and_the_box_reports_a_write_that_fails(write, launch):
-    program = """
-    handle = manager.save(state, 1, durable=me.rank == 0)
+    disputed = manager.save(state, 0, durable=me.rank == 0)
+    manager.save(state, 1).committed.result()
     if me.rank == 0:
         with pytest.raises(runtime.CheckpointError, match="the same `durable`"):
-            handle.committed.result()
+            disputed.committed.result()
+    runtime.barrier("refused")
+    if me.rank == 0:
         os.rename("c", "moved")
         open("c", "w").close()
-    runtime.barrier("refused")
     manager.save(state, 2, durable=False)
-    runtime.barrier("held")
-    raise SystemExit(3)
     """
     write("t.py", HEAD + dedent(program))
     job = launch("-n", "2", "t.py")
-    assert job.wait(120) == 3, job.describe()
+    assert job.wait(120) == 1, job.describe()
+    assert "could not write its last step" in job.err, job.describe()
     assert "checkpoint default loses its held steps" in job.err
     assert "step 2 could not be written" in job.err
 
@@ -144,8 +132,39 @@ def test_the_write_outlasts_the_drain_timeout_unless_a_scheduler_stops(write, la
         assert "the job has ended before step 2 was written" in job.err, job.describe()
 
 
-def test_under_torchrun_held_steps_are_skipped_with_one_warning(write, shell, tmp_path):
+def test_the_command_stop_waits_for_the_write_beyond_its_time_limit(write, launch):
+    script = write("t.py", HEAD + "train(2, durable=False)")
+    folder = script.with_name("c")
+    folder.mkdir()
+    lock = os.open(folder, os.O_RDONLY)
+    stop = """
+    from runtime import cli
+    from runtime.launcher import job_client
+    job_client.compute_stop_timeout = lambda job, force: 0
+    raise SystemExit(cli.main(["stop", "writing"]))
+    """
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        job = launch("--name=writing", "t.py")
+        job.wait_for_text("still being written")
+        # It would not wait for the lock for long.
+        (writer,) = [each for each in job.processes() if "writer" in each.command]
+        os.kill(writer.pid, signal.SIGSTOP)
+    finally:
+        os.close(lock)
+
+    command = [sys.executable, "-c", dedent(stop)]
+    stopping = subprocess.Popen(command, env=Terminal(job).env, stderr=subprocess.PIPE, text=True)
+    has_waited = any("while that makes progress" in line for line in stopping.stderr)
+    os.kill(writer.pid, signal.SIGCONT)
+    _, errors = stopping.communicate(timeout=120)
+    assert (has_waited, stopping.returncode) == (True, 0), errors
+    assert job.wait(120) == 0, job.describe()
+
+
+def test_under_torchrun_only_the_steps_at_the_interval_are_written(write, shell, tmp_path):
     write("t.py", "import runtime\nruntime.init()\n" + HEAD + "train(3, durable=False)")
-    output = shell("torchrun --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py")
+    torchrun = "torchrun --standalone --local-addr=127.0.0.1 --nproc-per-node=1 t.py"
+    output = shell(f"RUNTIME_CHECKPOINT_INTERVAL_STEPS=2 {torchrun}")
     assert output.count("saves with durable=False are skipped") == 1
-    assert not list(tmp_path.glob("c/*"))
+    assert CheckpointManager(tmp_path / "c").list_checkpoints_sync() == [2]

@@ -21,6 +21,8 @@ class SaveCommitted(Event, tag="save"):
     role: str
     step: int
     path: str
+    given_path: str = ""
+    """The path that `save` was called for. `path` may be the role's own folder within it."""
 
 
 class SaveFailed(Event, tag="save failed"):
@@ -35,19 +37,22 @@ class HeldStepChosen(Event, tag="held step chosen"):
     """The ranks of a role have ended, and this step is now being written from memory."""
 
     role: str
+    path: str
     step: int
 
 
-class HeldStepWritten(Event, tag="held step written"):
-    """A step that was held in memory is committed. This follows its `SaveCommitted`."""
+class HeldStepEnded(Event, tag="held step ended"):
+    """The write of a chosen step has failed with `error`, or else has been committed just now."""
 
     role: str
-    step: int
     path: str
+    step: int
+    error: str
 
 
 class HeldStepsLost(Event, tag="held steps lost"):
-    """Nothing of what a role held in memory is going to be written."""
+    """No step can be chosen of those that a role held for `path`, or with "" for any path."""
 
     role: str
+    path: str
     reason: str

@@ -16,6 +16,7 @@ from typing import NamedTuple
 from msgspec import field
 
 from runtime.base.messages import Payload
+from runtime.control.commits.events import HeldStepsLost
 from runtime.control.commits.messages import HeldStep, OfferHeldSteps, ReportHolding
 from runtime.errors import join_names
 
@@ -114,20 +115,22 @@ class HeldSteps(Payload):
                 self.losses[gathering.role] = reason
         return broken
 
-    def give_up(self, role: str) -> tuple[list[str], str]:
-        """Drop a role's gatherings that lack an offer. Return their tokens, and why held steps of
-        the role are lost, which is "" if none are.
-        """
+    def give_up(self, role: str) -> tuple[list[str], list[HeldStepsLost]]:
+        """Drop a role's gatherings that lack an offer. Return their tokens, and what is lost."""
         tokens = []
-        reason = self.losses.pop(role, "")
+        losses = []
         for token, gathering in list(self.gatherings.items()):
             if gathering.role != role or gathering.is_complete:
                 continue
             del self.gatherings[token]
             tokens.append(token)
             missing = [str(rank) for rank in range(gathering.world) if rank not in gathering.offers]
-            reason = reason or f"rank {join_names(missing, 8)} has not ended, or held none"
-        return tokens, reason
+            reason = f"rank {join_names(missing, 8)} has not ended, or held none"
+            losses.append(HeldStepsLost(role, gathering.path, reason))
+        if role in self.losses:
+            # The lost host is why the offers are missing.
+            losses = [HeldStepsLost(role, "", self.losses.pop(role))]
+        return tokens, losses
 
     def list_roles(self) -> list[str]:
         """Return the roles for which `give_up` may have something to do."""

@@ -25,7 +25,7 @@ class BlobSlice(NamedTuple):
 
 
 class HeldStep(NamedTuple):
-    """A step of which an agent has a whole copy. `BeginSave` describes the generation."""
+    """A step of which an agent has a whole copy. `SaveOrder` describes the generation."""
 
     generation: int
     step: int
@@ -118,8 +118,14 @@ class BeginSave(_CommitsRequest[str], tag="begin"):
     step: int
     world: int
     rank: int
-    generation: int = 0
-    """How often this process has saved a step that was not above its last one on this path."""
+
+
+class GetLastBegunStep(_CommitsRequest[int | None], tag="last begun"):
+    """Ask for the step of a role's last `BeginSave` on a path, whatever has become of that save."""
+
+    read_only = True
+    path: str
+    role: str
 
 
 class ReportHolding(_CommitsRequest[bool], tag="holding"):
@@ -159,16 +165,6 @@ class GetHeldProgress(_CommitsRequest[int | None], tag="held progress"):
     """Ask for a number that grows while held steps are written. It is None if none is to be."""
 
     read_only = True
-
-
-class WatchIncompleteSaves(_CommitsRequest[list[BeginSave]], tag="incomplete"):
-    """Ask for the saves that some rank has not begun, as soon as one is not among `known` tokens.
-
-    The master does not hear of held steps, so only an agent can see that a rank has passed one by.
-    """
-
-    read_only = True
-    known: list[str]
 
 
 class SaveRequest(_CommitsRequest[AnswerT]):
@@ -275,6 +271,7 @@ StepRequest = (
 CommitsRequest = (
     BeginSave
     | StepRequest
+    | GetLastBegunStep
     | WaitForSaves
     | NotifyCheckpoint
     | GetLatestCheckpoint
@@ -282,7 +279,6 @@ CommitsRequest = (
     | OfferHeldSteps
     | GetHeldChoice
     | GetHeldProgress
-    | WatchIncompleteSaves
 )
 
 

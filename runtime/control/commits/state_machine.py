@@ -26,8 +26,8 @@ from msgspec import field
 from runtime.base.messages import Payload, decode, encode
 from runtime.control.commits.events import (
     HeldStepChosen,
+    HeldStepEnded,
     HeldStepsLost,
-    HeldStepWritten,
     RankExited,
     SaveCommitted,
     SaveFailed,
@@ -39,6 +39,7 @@ from runtime.control.commits.messages import (
     CommitsRequest,
     GetHeldChoice,
     GetHeldProgress,
+    GetLastBegunStep,
     GetLatestCheckpoint,
     GetSaveOutcome,
     GetShare,
@@ -60,7 +61,6 @@ from runtime.control.commits.messages import (
     SaveOutcome,
     StepRequest,
     WaitForSaves,
-    WatchIncompleteSaves,
     WriteManifest,
     WriteShare,
     describe_save_wait,
@@ -83,13 +83,12 @@ BEGIN_TIMEOUT_S = 300.0
 """A save fails if some rank has not begun it this long after the first rank."""
 EVERY_RANK_ADVICE = (
     "every rank of the role must call save() with the same step on the same path, "
-    "or one with alone=True"
+    "and the same `durable`, or one with alone=True"
 )
 _MIN_EXTENT_BYTES = 4 << 20
 """A blob that several ranks have is divided among them only into pieces of at least this size."""
 _MAX_SAVE_OUTCOMES_KEPT = 4096
 """How many ended saves are remembered."""
-_NEW_SAVE_TOPIC = "new save"
 
 _Extents = dict[str, list[list[int]]]
 """By id, where the pieces of each blob are: the rank, the offset in its part file, the length."""
@@ -114,9 +113,8 @@ class _StepSave(Payload):
     metadata: str = ""
     committer: int | None = None
     """The rank that was told to write the checkpoint's manifest."""
-    generation: int = 0
-    is_held: bool = False
-    """Whether the ranks have ended, and the step is written from the memory that they have left."""
+    held: HeldStep | None = None
+    """The chosen step, if the ranks have ended and it is written from their memory."""
 
     @property
     def has_all_ranks(self) -> bool:
@@ -154,6 +152,8 @@ class _CommitsState(Payload, omit_defaults=False):
     outcomes: dict[str, SaveOutcome] = field(default_factory=dict)
     exits: dict[str, dict[int, RankExited]] = field(default_factory=dict)
     """How each rank that has no process now has ended, by role and rank."""
+    last_begun_steps: dict[str, dict[str, int]] = field(default_factory=dict)
+    """The step of the last save that ranks have begun, by role and path."""
     latest: LatestCheckpoint | None = None
     held: HeldSteps = field(default_factory=HeldSteps)
 
@@ -205,6 +205,8 @@ class Commits(StateMachine):
         match request:
             case BeginSave():
                 answer = self._begin_save(request, call.client, now)
+            case GetLastBegunStep():
+                answer = self._state.last_begun_steps.get(request.role, {}).get(request.path)
             case WaitForSaves():
                 answer = self._wait_for_saves(request)
             case GetLatestCheckpoint():
@@ -216,7 +218,8 @@ class Commits(StateMachine):
                 self._set_latest_checkpoint(
                     LatestCheckpoint(
                         request.step, request.path, worker, request.size, request.metadata
-                    )
+                    ),
+                    request.path,
                 )
             case ReportHolding():
                 answer = self._state.held.record_holding(request, call.client)
@@ -226,8 +229,6 @@ class Commits(StateMachine):
                 answer = self._get_held_choice(request.token)
             case GetHeldProgress():
                 answer = self._get_held_progress()
-            case WatchIncompleteSaves():
-                answer = self._list_incomplete_saves(request.known)
             case _:
                 answer = self._answer_save_request(request)
         reply = answer if isinstance(answer, Later) else Reply(call, answer)
@@ -316,9 +317,8 @@ class Commits(StateMachine):
         deadline = now + BEGIN_TIMEOUT_S
         new_save = _StepSave(request.path, request.role, request.step, request.world, deadline)
         new_save.agents[request.rank] = agent
-        new_save.generation = request.generation
         state.open_saves[request.token] = new_save
-        self._pending_effects.append(Changed(_NEW_SAVE_TOPIC))
+        state.last_begun_steps.setdefault(request.role, {})[request.path] = request.step
 
         # A rank has one save at a time, so of two different steps the earlier cannot be completed.
         for token, save in awaiting_this_rank.items():
@@ -363,11 +363,9 @@ class Commits(StateMachine):
                 self._set_latest_checkpoint(
                     LatestCheckpoint(
                         save.step, request.path, request.name, request.size, save.metadata
-                    )
+                    ),
+                    save.path,
                 )
-                if save.is_held:
-                    written = HeldStepWritten(save.role, save.step, request.path)
-                    self._pending_effects.append(Emit(written))
                 return self._end_save(token, error="")
             case ReportSaveFailed():
                 if not save.needs_writer_of(request.rank):
@@ -407,10 +405,11 @@ class Commits(StateMachine):
                 return Later(_make_save_topic(token), why)
         return None
 
-    def _set_latest_checkpoint(self, checkpoint: LatestCheckpoint) -> None:
+    def _set_latest_checkpoint(self, checkpoint: LatestCheckpoint, given_path: str) -> None:
         self._state.latest = checkpoint
         role, _, _ = checkpoint.worker_id.rpartition("-")
-        self._pending_effects.append(Emit(SaveCommitted(role, checkpoint.step, checkpoint.path)))
+        committed = SaveCommitted(role, checkpoint.step, checkpoint.path, given_path)
+        self._pending_effects.append(Emit(committed))
 
     # -- held steps ---------------------------------------------------------------------------
 
@@ -438,7 +437,9 @@ class Commits(StateMachine):
 
             choice = gathering.choose()
             if choice is None:
-                lost = HeldStepsLost(gathering.role, "there is none that all ranks hold")
+                lost = HeldStepsLost(
+                    gathering.role, gathering.path, "there is none that all ranks hold"
+                )
                 self._pending_effects.append(Emit(lost))
                 continue
             # If the ranks had this step written and that has failed, it gets a second try.
@@ -453,42 +454,27 @@ class Commits(StateMachine):
                 gathering.world,
                 deadline=0.0,
                 agents=gathering.agents,
-                generation=choice.generation,
-                is_held=True,
+                held=HeldStep(choice.generation, choice.step),
             )
-            self._pending_effects.append(Emit(HeldStepChosen(gathering.role, choice.step)))
+            chosen = HeldStepChosen(gathering.role, gathering.path, choice.step)
+            self._pending_effects.append(Emit(chosen))
 
     def _give_up_held_steps(self, role: str) -> None:
         """Stop waiting for the offers that a role's gatherings lack."""
-        tokens, reason = self._state.held.give_up(role)
+        tokens, losses = self._state.held.give_up(role)
         self._pending_effects += [Changed(_make_save_topic(token)) for token in tokens]
-        if reason:
-            self._pending_effects.append(Emit(HeldStepsLost(role, reason)))
+        self._pending_effects += map(Emit, losses)
 
     def _get_held_choice(self, token: str) -> HeldStep | Later | None:
         if token in self._state.held.gatherings:
             return Later(_make_save_topic(token), "waiting for the other ranks to end")
         save = self._state.open_saves.get(token)
-        return None if save is None else HeldStep(save.generation, save.step)
+        return None if save is None else save.held
 
     def _get_held_progress(self) -> int | None:
         state = self._state
-        is_writing = any(save.is_held for save in state.open_saves.values())
+        is_writing = any(save.held for save in state.open_saves.values())
         return state.held.progress if is_writing or state.held.gatherings else None
-
-    def _list_incomplete_saves(self, known: list[str]) -> list[BeginSave] | Later:
-        """Describe each save that lacks a rank by the request of one that has begun it."""
-        incomplete = []
-        for token, save in self._state.open_saves.items():
-            if not save.has_all_ranks:
-                rank = min(save.agents)
-                begin = BeginSave(
-                    token, save.path, save.role, save.step, save.world, rank, save.generation
-                )
-                incomplete.append(begin)
-        if all(begin.token in known for begin in incomplete):
-            return Later(_NEW_SAVE_TOPIC, "waiting for a new save")
-        return incomplete
 
     # -- the end of a save --------------------------------------------------------------------
 
@@ -531,9 +517,9 @@ class Commits(StateMachine):
         outcome = SaveOutcome(error, discard=discard or save.committer is None)
         state.outcomes[token] = outcome
         self._pending_effects.append(Changed(_make_save_topic(token)))
-        if error and save.is_held:
-            lost = HeldStepsLost(save.role, f"step {save.step} could not be written: {error}")
-            self._pending_effects.append(Emit(lost))
+        if save.held:
+            ended = HeldStepEnded(save.role, save.path, save.step, error)
+            self._pending_effects.append(Emit(ended))
         elif error:
             self._pending_effects.append(Emit(SaveFailed(save.role, save.step, error)))
 

@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-from runtime.control.commits.events import HeldStepChosen, HeldStepsLost, HeldStepWritten
-from runtime.control.membership.state import JobState, LastSave
+from runtime.control.commits.events import (
+    HeldStepChosen,
+    HeldStepEnded,
+    HeldStepsLost,
+    SaveCommitted,
+)
+from runtime.control.membership.state import HeldNote, JobState, LastSave
 from runtime.control.summaries import CheckpointStatus
 
 
-def record_committed_save(job: JobState, role: str, step: int, path: str, now: float) -> bool:
+def record_committed_save(job: JobState, event: SaveCommitted, now: float) -> bool:
     """Remember that a role has committed a checkpoint. Return whether it is its highest step."""
-    save = job.last_saves.setdefault(role, LastSave())
-    save.step = step
-    save.path = path
+    save = job.last_saves.setdefault(event.role, LastSave())
+    save.step = event.step
+    save.path = event.path
     save.committed_at = now
     save.is_of_stop = job.stage != "running"
-    save.held_note = ""
-    is_progress = step > save.highest_step
-    save.highest_step = max(step, save.highest_step)
+    # What was lost on the role's other paths stays lost.
+    for path in (event.given_path, ""):
+        save.held_notes.pop(path, None)
+    is_progress = event.step > save.highest_step
+    save.highest_step = max(event.step, save.highest_step)
     return is_progress
 
 
@@ -36,35 +43,37 @@ def list_checkpoints(job: JobState) -> list[CheckpointStatus]:
     ]
 
 
-def record_held_steps(
-    job: JobState, event: HeldStepChosen | HeldStepWritten | HeldStepsLost
-) -> None:
+def record_held_steps(job: JobState, event: HeldStepChosen | HeldStepEnded | HeldStepsLost) -> None:
     """Remember what has become of a role's held steps, and say so unless the job's box will."""
     save = job.last_saves.setdefault(event.role, LastSave())
+    fallback = "the last written step"
+    if event.path:
+        fallback += f" in {event.path}"
+    if save.step is not None and event.path in ("", save.path):
+        fallback += f", {save.step}"
+    loss = f"{event.role} loses its held steps and falls back to {fallback}"
+
     match event:
         case HeldStepChosen():
             # This is shown only if the job ends before the save does.
-            reason = f"the job has ended before step {event.step} was written"
-            save.held_note = _describe_loss(event.role, save, reason)
+            text = f"{loss}: the job has ended before step {event.step} was written"
+            save.held_notes[event.path] = HeldNote(text, is_failed_save=True)
             return
-        case HeldStepWritten():
-            save.held_note = f"{event.role} wrote step {event.step} from memory to {event.path}"
+        case HeldStepEnded(error=""):
+            note = HeldNote(f"{event.role} wrote step {event.step} from memory to {save.path}")
+        case HeldStepEnded():
+            text = f"{loss}: step {event.step} could not be written: {event.error}"
+            note = HeldNote(text, is_failed_save=True)
         case HeldStepsLost():
-            save.held_note = _describe_loss(event.role, save, event.reason)
+            note = HeldNote(f"{loss}: {event.reason}")
+    save.held_notes[event.path] = note
     if job.stage == "running" or job.code == 0:
-        job.notify_user(save.held_note)
+        job.notify_user(note.text)
 
 
-def _describe_loss(role: str, save: LastSave, reason: str) -> str:
-    fallback = "the last written step"
-    if save.step is not None:
-        fallback += f", {save.step}"
-    return f"{role} loses its held steps and falls back to {fallback}: {reason}"
-
-
-def describe_held_steps(job: JobState) -> list[str]:
-    """Describe what has become of each role's held steps, for the report of a job."""
-    return [save.held_note for save in job.last_saves.values() if save.held_note]
+def list_held_notes(job: JobState) -> list[HeldNote]:
+    """Return what has become of each role's held steps, for the report of a job."""
+    return [note for save in job.last_saves.values() for note in save.held_notes.values()]
 
 
 def describe_last_saves(job: JobState) -> list[str]:

@@ -12,6 +12,8 @@ from copy import deepcopy
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+import msgspec
+
 from runtime.base.messages import Payload
 from runtime.calls.directory import get_actor_name
 from runtime.control.commits.events import RankExited
@@ -80,6 +82,14 @@ class Draining(Payload):
     """Whether the program that holds the job has got the scheduler's signal, and may be saving."""
 
 
+class HeldNote(Payload):
+    """A sentence on what has become of the steps that a role has held for one path."""
+
+    text: str
+    is_failed_save: bool = False
+    """Whether all ranks have left a step, and that is not written."""
+
+
 class LastSave(Payload):
     """The last checkpoint that a role has committed (`last_saves.py`)."""
 
@@ -92,8 +102,8 @@ class LastSave(Payload):
     """Why a save has failed during the stop."""
     highest_step: int = -1
     """The highest step that the role has committed in this job. A restart may go back behind it."""
-    held_note: str = ""
-    """A sentence on what has become of the steps that the role has held since."""
+    held_notes: dict[str, HeldNote] = msgspec.field(default_factory=dict)
+    """By path, what has become of the steps that the role has held since."""
 
 
 class EndedProcess(NamedTuple):

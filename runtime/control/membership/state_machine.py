@@ -12,8 +12,8 @@ from runtime.base.messages import decode, encode
 from runtime.calls.directory import CAUSE_LEFT
 from runtime.control.commits.events import (
     HeldStepChosen,
+    HeldStepEnded,
     HeldStepsLost,
-    HeldStepWritten,
     SaveCommitted,
     SaveFailed,
 )
@@ -61,7 +61,7 @@ class Membership(StateMachine):
     """
 
     accepts = MembershipRequest
-    listens_to = (SaveCommitted, SaveFailed, HeldStepChosen, HeldStepWritten, HeldStepsLost)
+    listens_to = (SaveCommitted, SaveFailed, HeldStepChosen, HeldStepEnded, HeldStepsLost)
 
     def __init__(self, attached_role: str = "") -> None:
         self._job = JobState()
@@ -95,11 +95,11 @@ class Membership(StateMachine):
         job.now = now
         match event:
             case SaveCommitted():
-                if last_saves.record_committed_save(job, event.role, event.step, event.path, now):
+                if last_saves.record_committed_save(job, event, now):
                     restart.give_restarts_back(job, event.role)
             case SaveFailed():
                 last_saves.record_failed_save(job, event.role, f"step {event.step}: {event.error}")
-            case HeldStepChosen() | HeldStepWritten() | HeldStepsLost():
+            case HeldStepChosen() | HeldStepEnded() | HeldStepsLost():
                 last_saves.record_held_steps(job, event)
         return job.take_effects()
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import os
+from contextlib import contextmanager
 from types import SimpleNamespace
 
 import numpy as np
@@ -16,9 +17,7 @@ from runtime.checkpoint.snapshot import Snapshot
 from runtime.control.commits.messages import (
     BeginSave,
     OfferHeldSteps,
-    ReportSaveFailed,
     ReportWriteProgress,
-    WatchIncompleteSaves,
 )
 from runtime.control.commits.state_machine import Commits
 from runtime.control.state_machine import CallId, Later
@@ -88,7 +87,7 @@ async def test_two_copies_take_turns_while_the_state_grows(agent, tmp_path, monk
     for step, size in enumerate([4, 4, 4, 6, 6, 6]):
         await hold(tmp_path, step, size * MIB)
     assert 1.9 < max(peaks) < 2.1
-    assert len(agent.requests) == 2, "the master hears of the first step only"
+    assert len(agent.requests) == 1, "the master hears of the first step only"
     assert await agent.end_rank() == [(0, 4), (0, 5)]
     assert not list(tmp_path.iterdir())
 
@@ -128,20 +127,6 @@ async def test_without_room_one_warning_is_given(agent, tmp_path, monkeypatch, c
     assert await agent.end_rank() == [], "step 1 must not be written after step 4"
 
 
-@pytest.mark.parametrize("held_first", [[7], [7, 8], [7, 8, 9]])
-async def test_a_save_fails_whose_step_another_rank_only_holds(agent, tmp_path, held_first):
-    for step in held_first:
-        await hold(tmp_path, step)
-    token = await agent.ask(BeginSave("written", str(tmp_path), "t", 8, world=2, rank=1))
-    while WatchIncompleteSaves([token]) not in agent.requests:  # noqa: ASYNC110
-        await asyncio.sleep(0.01)
-
-    await hold(tmp_path, 10)
-    (failure,) = [one for one in agent.requests if isinstance(one, ReportSaveFailed)]
-    assert failure.token == token
-    assert "all ranks must pass the same `durable`" in failure.error
-
-
 async def test_the_handle_of_a_held_step_cannot_be_waited_for(agent, tmp_path):
     handle = await hold(tmp_path, 1)
     await handle.staged
@@ -163,37 +148,85 @@ def test_without_a_job_held_steps_are_skipped_with_one_warning(tmp_path, caplog)
     assert checkpoints.list_checkpoints_sync() == []
 
 
+@pytest.fixture
+def list_written(tmp_path, monkeypatch):
+    """Provide a function that saves steps as a new process would, and returns the durable ones."""
+
+    def save_steps(interval, steps, **options):
+        written = []
+
+        def note_hold(stager, _, step, *__):
+            stager.note_step(step)
+
+        def note_save(stager, _, step, *__):
+            stager.note_step(step)
+            written.append(step)
+
+        monkeypatch.setenv("RUNTIME_CHECKPOINT_INTERVAL_STEPS", interval)
+        monkeypatch.setattr(staging, "_stagers", {})
+        monkeypatch.setattr(staging.Stager, "hold", note_hold)
+        monkeypatch.setattr(staging.Stager, "save", note_save)
+        checkpoints = CheckpointManager(tmp_path)
+        for step in steps:
+            checkpoints.save({}, step, **options)
+        return written
+
+    return save_steps
+
+
+@pytest.mark.parametrize("can_hold", [True, False])
 @pytest.mark.parametrize(
-    ("interval", "can_hold", "steps", "written"),
+    ("interval", "steps", "written"),
     [
-        ("", True, [1, 2, 1000], [1, 2, 1000]),
-        ("1000", True, [1, 2, 1000], [1000]),
-        ("10", True, [9, 10, 11, 20], [10, 20]),
-        ("10", True, [4, 9, 14, 19, 24], [14, 24]),
-        ("10", False, [9, 10, 11], [9, 10, 11]),
+        ("", [1, 2, 1000], []),
+        ("1000", [1, 2, 1000], [1000]),
+        ("10", [9, 10, 11, 20], [10, 20]),
+        ("10", [4, 9, 14, 19, 24], [14, 24]),
+        ("10", [14, 19], [14]),
     ],
 )
-def test_the_setting_chooses_the_durable_steps(
-    tmp_path, monkeypatch, interval, can_hold, steps, written
+def test_the_setting_only_adds_durable_steps(
+    list_written, monkeypatch, can_hold, interval, steps, written
 ):
-    found = []
-
-    def note_hold(stager, _, step, *__):
-        stager.note_step(step)
-
-    def note_save(stager, _, step, *__):
-        stager.note_step(step)
-        found.append(step)
-
-    monkeypatch.setenv("RUNTIME_CHECKPOINT_INTERVAL_STEPS", interval)
     monkeypatch.setattr(manager, "identify_saver", lambda: SaverIdentity(0, 1, can_hold=can_hold))
-    monkeypatch.setattr(staging.Stager, "hold", note_hold)
-    monkeypatch.setattr(staging.Stager, "save", note_save)
-    checkpoints = CheckpointManager(tmp_path)
-    for step in steps:
-        checkpoints.save({}, step)
-    checkpoints.save({}, 1001, durable=True)
-    assert found == [*written, 1001]
+    assert list_written(interval, steps) == steps
+    assert list_written(interval, steps, durable=False) == written
+
+
+def test_a_new_job_counts_from_the_highest_written_step(list_written, tmp_path):
+    write(tmp_path, "written", step=14)
+    assert list_written("10", [19, 24], durable=False) == [24]
+    assert list_written("10", [24, 29], durable=False) == [24]
+
+
+@pytest.mark.parametrize("has_other_rank_gone_ahead", [False, True])
+@pytest.mark.parametrize("first_step", [9, 14, 19, 24])
+async def test_a_rank_that_has_restarted_chooses_the_steps_that_the_others_do(
+    agent, list_written, tmp_path, first_step, has_other_rank_gone_ahead
+):
+    steps = [4, 9, 14, 19, 24, 29]
+    of_others = await asyncio.to_thread(list_written, "10", steps, durable=False)
+    # None of their saves has been completed, since this rank was missing.
+    for step in of_others:
+        if step < first_step + has_other_rank_gone_ahead:
+            await agent.ask(BeginSave(str(step), str(tmp_path), "t", step, world=2, rank=1))
+
+    own_steps = steps[steps.index(first_step) :]
+    own = await asyncio.to_thread(list_written, "10", own_steps, durable=False)
+    assert own == [step for step in of_others if step >= first_step]
+
+
+async def test_the_copy_of_a_held_step_counts_as_a_save(agent, tmp_path, monkeypatch):
+    kinds = []
+
+    @contextmanager
+    def note_wait(describe):
+        kinds.extend(wait.kind for wait in describe())
+        yield
+
+    monkeypatch.setattr(manager, "waits", SimpleNamespace(Wait=note_wait))
+    await hold(tmp_path, 1)
+    assert kinds == ["checkpoint"]
 
 
 # In the store
@@ -220,7 +253,9 @@ def test_held_steps_push_out_only_each_other(tmp_path):
 def test_a_held_step_does_not_replace_a_written_one(tmp_path):
     write(tmp_path, "written", step=5)
     assert "exists already" in write(tmp_path, "held", step=5, is_held=True)
+    assert not write(tmp_path, "written", step=5, is_held=True), "the same state is not lost"
     assert CheckpointManager(tmp_path).restore() == "written"
+    assert "held" not in manifests.read(FolderStore(tmp_path), 5)
     assert len(list(tmp_path.glob("*.parts"))) == 1
 
 

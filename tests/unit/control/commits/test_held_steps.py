@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.control.commits.events import HeldStepChosen, HeldStepsLost, RankExited
+from runtime.control.commits.events import HeldStepChosen, HeldStepEnded, HeldStepsLost, RankExited
 from runtime.control.commits.messages import (
     BeginSave,
     GetHeldChoice,
@@ -14,7 +14,6 @@ from runtime.control.commits.messages import (
     ReportSaveFailed,
     ReportWriteProgress,
     WaitForSaves,
-    WatchIncompleteSaves,
 )
 from runtime.control.commits.state_machine import Commits
 from runtime.control.events import JobEnded, MemberChanged
@@ -62,7 +61,9 @@ class HeldRig:
         return isinstance(self.ask(WaitForSaves("p", "t")), Later)
 
     def list_losses(self):
-        return [event.reason for event in self.events if isinstance(event, HeldStepsLost)]
+        losses = [event.reason for event in self.events if isinstance(event, HeldStepsLost)]
+        errors = [event.error for event in self.events if isinstance(event, HeldStepEnded)]
+        return losses + list(filter(None, errors))
 
 
 @pytest.mark.parametrize(
@@ -82,7 +83,7 @@ def test_the_last_save_that_all_ranks_hold_is_chosen(first, second, expected):
     assert isinstance(rig.get_choice(token), Later)
     assert rig.offer(1, *second) == token
     assert rig.get_choice(token).place == expected
-    assert rig.events == [HeldStepChosen("t", expected[1])]
+    assert rig.events == [HeldStepChosen("t", "p", expected[1])]
     assert rig.must_restore_wait()
 
 
@@ -148,7 +149,7 @@ def test_a_written_save_of_the_step_ends_first_and_is_repeated_if_it_fails(error
         rig.ask(ReportSaveFailed(written, 0, error))
         assert rig.get_choice(token).step == 8
         rig.ask(ReportSaveFailed(token, 0, error))
-        assert rig.list_losses() == [f"step 8 could not be written: {error}"]
+        assert rig.events[-1] == HeldStepEnded("t", "p", 8, error)
     else:
         rig.ask(ReportCommitted(written, 0, "p", "t-0"))
         assert rig.get_choice(token) is None
@@ -201,11 +202,3 @@ def test_progress_is_counted_while_a_held_step_is_written():
     assert rig.ask(GetHeldProgress()) > before
     rig.ask(ReportCommitted(token, 0, "p", "t-0"))
     assert rig.ask(GetHeldProgress()) is None
-
-
-def test_agents_learn_once_of_a_save_that_lacks_a_rank():
-    rig = HeldRig()
-    assert isinstance(rig.ask(WatchIncompleteSaves([])), Later)
-    token = rig.begin(1, 8)
-    assert rig.ask(WatchIncompleteSaves([])) == [BeginSave(token, "p", "t", 8, 2, 1)]
-    assert isinstance(rig.ask(WatchIncompleteSaves([token])), Later)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.control.commits.events import SaveCommitted, SaveFailed
+from runtime.control.commits.events import HeldStepChosen, HeldStepEnded, SaveCommitted, SaveFailed
 from runtime.control.membership.messages import WaitForDrivers
 from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
@@ -120,6 +120,34 @@ def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
     rig.exits("trainer-0", **WELL)
     saves(during)  # The writer outlives the worker.
     assert rig.ask("end")["checkpoints"] == lines
+
+
+CHOSEN = HeldStepChosen("trainer", "/policy", 7)
+UNWRITTEN = HeldStepEnded("trainer", "/policy", 7, "disk full")
+
+
+def make_held_commit(path):
+    return [SaveCommitted("trainer", 7, path, path), HeldStepEnded("trainer", path, 7, "")]
+
+
+@pytest.mark.parametrize(
+    ("events", "code", "first_line"),
+    [
+        ([CHOSEN, *make_held_commit("/policy")], 0, "wrote step 7 from memory to /policy"),
+        ([CHOSEN], 1, "the job has ended before step 7 was written"),
+        ([CHOSEN, UNWRITTEN], 1, "step 7 could not be written: disk full"),
+        ([CHOSEN, UNWRITTEN, *make_held_commit("/critic")], 1, "disk full"),
+        ([CHOSEN, UNWRITTEN, *make_held_commit("/policy")], 0, "to /policy"),
+    ],
+)
+def test_a_finished_job_fails_if_its_last_held_step_is_not_written(events, code, first_line):
+    rig = Rig(role("trainer", 1))
+    rig.exits("trainer-0", **WELL)
+    for event in events:
+        rig.machine.handle_event(event, rig.now)
+    end = rig.ask("end")
+    assert end["code"] == code
+    assert end["checkpoints"][0].endswith(first_line)
 
 
 def test_the_status_has_the_last_committed_checkpoint_and_its_age():

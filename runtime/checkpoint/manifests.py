@@ -98,7 +98,6 @@ def commit(
     """
     step = manifest["step"]
     heads = _read_heads(store)
-    held_steps = [other for other, head in heads.items() if head.is_held and other != step]
     generations = {other: head.generation for other, head in heads.items() if not head.is_held}
     if is_held and step in generations:
         written = read(store, step)
@@ -125,12 +124,11 @@ def commit(
     expired: list[int] = []
     if keep_last_n is not None:
         with warn_if_cleanup_fails(store):
-            if is_held:
-                expired = held_steps
-            else:
+            # A higher step stays, since these ranks may have begun anew by mistake.
+            expired = [other for other, head in heads.items() if head.is_held and other < step]
+            if not is_held:
                 is_good = cache(lambda other: other == step or _is_restorable(store, other))
-                expired = retention.choose_expired(step, generations, keep_last_n, is_good)
-                expired += [other for other in held_steps if other < step]
+                expired += retention.choose_expired(step, generations, keep_last_n, is_good)
             for expired_step in expired:
                 store.remove(name_manifest(expired_step))
     remove_orphaned_parts(store, lambda other: other in (step, *expired))

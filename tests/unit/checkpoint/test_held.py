@@ -242,8 +242,8 @@ def test_held_steps_push_out_only_each_other(tmp_path):
     assert save(23, is_held=True) == [10, 20, 23]
     assert save(27, is_held=True) == [10, 20, 27]
     assert save(27, is_held=True) == [10, 20, 27]
-    # The user has gone back to step 20.
-    assert save(21, is_held=True) == [10, 20, 21]
+    # The user has launched the job without resuming, and has stopped it.
+    assert save(3, is_held=True) == [3, 10, 20, 27]
     assert save(30) == [20, 30]
     assert save(31, is_held=True) == [20, 30, 31]
     assert save(31) == [30, 31]

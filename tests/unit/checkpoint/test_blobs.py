@@ -128,8 +128,8 @@ def test_ranges_of_any_length_get_their_bytes_though_buffers_are_reused(tmp_path
 
 def test_nothing_from_a_damaged_block_on_is_handed_out(tmp_path, data):
     reader, blob = store_blob(data, tmp_path)
-    (tmp_path / "rank0.bin").write_bytes(data[:640] + bytes(361))
+    (tmp_path / "rank0.bin").write_bytes(data[:768] + bytes(233))  # A span begins there.
     got = bytearray()
     with pytest.raises(CheckpointCorrupt, match=r"rank0\.bin is damaged"):
         reader.fetch(BlobRange(blob, start, start + 64, got.extend) for start in range(0, 4096, 64))
-    assert got == data[:640]
+    assert got == data[:768]

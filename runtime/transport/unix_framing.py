@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import mmap
 import struct
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 
 from runtime.errors import WireError
 from runtime.transport.memory import allocate
@@ -45,9 +45,12 @@ def make_scratch() -> memoryview:
 
 
 def encode(
-    parts: Sequence[Buffer], handle_indexes: frozenset[int], descriptor_count: int
+    parts: Sequence[Buffer], handle_indexes: Set[int], descriptor_count: int, before: bytes = b""
 ) -> list[Buffer]:
-    """Return the chunks to write for one message. Consecutive small parts are joined in a chunk."""
+    """Return the chunks to write for one message, behind the bytes `before`.
+
+    Consecutive small parts are joined in a chunk.
+    """
     sizes: list[int] = []
     other_count = len(parts) - 1
     first_chunk = bytearray(_PREFIX_BYTES + _SIZE_FIELD_BYTES * other_count)
@@ -66,6 +69,7 @@ def encode(
         sizes.append(size)
     layout = f"<III{other_count}Q"
     struct.pack_into(layout, first_chunk, 0, sizes[0], other_count, descriptor_count, *sizes[1:])
+    first_chunk[:0] = before
     return list(filter(len, chunks))
 
 

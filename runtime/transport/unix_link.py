@@ -29,7 +29,7 @@ from runtime.transport.base import CONNECTION_LOST, Buffer, Receiver, Record, Tr
 from runtime.transport.failures import describe_rejection, report_failure
 from runtime.transport.link_timer import LinkTimer
 from runtime.transport.outbox import Outbox
-from runtime.transport.segments import SegmentUse, SharedSegment, compute_offset, find_segment_use
+from runtime.transport.segments import SegmentUse, compute_offset, find_segment_use
 from runtime.transport.settings import SocketSettings
 from runtime.transport.unix_connection import MAX_DESCRIPTORS, UnixConnection
 from runtime.transport.unix_framing import HANDLE, PREFIX, StreamDecoder, encode, make_scratch
@@ -253,26 +253,30 @@ class UnixLink(LinkTimer):
         """Write one message. For a part in shared memory, only a reference to it is written."""
         piggyback = self._piggybacked_release
         self._piggybacked_release = b""
-        uses: dict[SharedSegment, SegmentUse] = {}
-        handles: dict[int, bytes] = {}
+        written_parts = parts.copy()
+        handle_indexes: set[int] = set()
+        descriptors: list[int] = []
         for index, part in enumerate(parts):
             use = find_segment_use(part)
             if use is None or use.segment.fd < 0:
                 continue
-            if use.segment in uses or len(uses) < MAX_DESCRIPTORS:
-                uses[use.segment] = use
-                descriptor_index = list(uses).index(use.segment)
-                handles[index] = HANDLE.pack(descriptor_index, compute_offset(part, use), len(part))
-        chunks = _encode_with_handles(piggyback, parts, handles, len(uses))
-        if not uses:
-            connection.write_chunks(chunks)
-            return
+            fd = use.segment.fd
+            if fd not in descriptors:
+                if len(descriptors) == MAX_DESCRIPTORS:
+                    continue
+                descriptors.append(fd)
+                self._lent_segments[self._sent_descriptor_count] = use
+                self._sent_descriptor_count += 1
+            offset = compute_offset(part, use)
+            written_parts[index] = HANDLE.pack(descriptors.index(fd), offset, len(part))
+            handle_indexes.add(index)
 
-        for use in uses.values():
-            self._lent_segments[self._sent_descriptor_count] = use
-            self._sent_descriptor_count += 1
-        fallback = partial(self._encode_without_descriptors, piggyback, parts, len(uses))
-        connection.write_with_descriptors(chunks, [segment.fd for segment in uses], fallback)
+        chunks = encode(written_parts, handle_indexes, len(descriptors), piggyback)
+        if descriptors:
+            fallback = partial(self._encode_without_descriptors, piggyback, parts, len(descriptors))
+            connection.write_with_descriptors(chunks, descriptors, fallback)
+        else:
+            connection.write_chunks(chunks)
 
     def _encode_without_descriptors(
         self, piggyback: bytes, parts: list[Buffer], count: int
@@ -284,7 +288,7 @@ class UnixLink(LinkTimer):
         for _ in range(count):
             self._sent_descriptor_count -= 1
             del self._lent_segments[self._sent_descriptor_count]
-        return _encode_with_handles(piggyback, parts, {}, 0)
+        return encode(parts, frozenset(), 0, piggyback)
 
     # -- receiving ----------------------------------------------------------------------------
 
@@ -481,15 +485,6 @@ class UnixLink(LinkTimer):
         self._lent_segments.clear()
         self._outbox.clear()
         self._hub.on_link_ended(self)
-
-
-def _encode_with_handles(
-    piggyback: bytes, parts: list[Buffer], handles: dict[int, bytes], descriptor_count: int
-) -> list[Buffer]:
-    """Encode a message in which `handles`, references to shared memory, replace some parts."""
-    written_parts = [handles.get(index, part) for index, part in enumerate(parts)]
-    first_chunk, *other_chunks = encode(written_parts, frozenset(handles), descriptor_count)
-    return [piggyback + first_chunk, *other_chunks]
 
 
 def _encode_single_part_message(part: Buffer) -> bytes:

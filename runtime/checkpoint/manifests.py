@@ -98,10 +98,14 @@ def commit(
     """
     step = manifest["step"]
     heads = _read_heads(store)
-    held_steps = [other for other, head in heads.items() if head.is_held and other != step]
     generations = {other: head.generation for other, head in heads.items() if not head.is_held}
     if is_held and step in generations:
-        raise CheckpointError(f"a written step {step} exists already, and stays", step)
+        written = read(store, step)
+        if written["ranks"] != manifest["ranks"]:
+            raise CheckpointError(f"another written step {step} exists already, and stays", step)
+        # The ranks have held what they had just written or restored, so nothing is lost.
+        remove_orphaned_parts(store, lambda other: other == step)
+        return CommittedStep(compute_part_sizes(written).total(), expired_count=0)
     generation = retention.choose_generation(step, generations)
     held_field = {"held": True} if is_held else {}
     manifest = {"format": FORMAT, "generation": generation, **held_field, **manifest}
@@ -120,12 +124,11 @@ def commit(
     expired: list[int] = []
     if keep_last_n is not None:
         with warn_if_cleanup_fails(store):
-            if is_held:
-                expired = held_steps
-            else:
+            # A higher step stays, since these ranks may have begun anew by mistake.
+            expired = [other for other, head in heads.items() if head.is_held and other < step]
+            if not is_held:
                 is_good = cache(lambda other: other == step or _is_restorable(store, other))
-                expired = retention.choose_expired(step, generations, keep_last_n, is_good)
-                expired += [other for other in held_steps if other < step]
+                expired += retention.choose_expired(step, generations, keep_last_n, is_good)
             for expired_step in expired:
                 store.remove(name_manifest(expired_step))
     remove_orphaned_parts(store, lambda other: other in (step, *expired))

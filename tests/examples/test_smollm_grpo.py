@@ -109,7 +109,7 @@ def test_a_run_with_kills_an_edit_and_a_stop_computes_grpo(start, model, shell, 
     assert "] resumed step 1" in job.out, job.describe()
     assert "edited, and resumed step 3" in job.out, job.describe()
     assert re.findall(r"step (\d)/5", job.out) == ["1", "2", "3", "4"]
-    assert "committed step 4" in job.err, job.describe()
+    assert "wrote step 4 from memory" in job.err, job.describe()
     assert max(list_gaps(job)) < 1e-4
     assert not (tmp_path / "out" / "model").exists()
 

@@ -48,11 +48,15 @@ def record_held_steps(
             save.held_note = _describe_loss(event.role, save, reason)
             return
         case HeldStepWritten():
-            save.held_note = f"{event.role} wrote step {event.step} from memory to {event.path}"
+            save.held_note = _describe_writing(event.role, save)
         case HeldStepsLost():
             save.held_note = _describe_loss(event.role, save, event.reason)
     if job.stage == "running" or job.code == 0:
         job.notify_user(save.held_note)
+
+
+def _describe_writing(role: str, save: LastSave) -> str:
+    return f"{role} wrote step {save.step} from memory to {save.path}"
 
 
 def _describe_loss(role: str, save: LastSave, reason: str) -> str:
@@ -78,6 +82,8 @@ def describe_last_saves(job: JobState) -> list[str]:
             checkpoint += f" in {save.path}"
         if save.error:
             lines.append(f"{role} could not save during the stop: {save.error}")
+        if save.held_note == _describe_writing(role, save):
+            continue  # `describe_held_steps` names this checkpoint.
         if save.is_of_stop:
             lines.append(f"{role} committed {checkpoint} during the stop")
         elif save.step is not None:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from runtime.control.commits.events import SaveCommitted, SaveFailed
+from runtime.control.commits.events import HeldStepWritten, SaveCommitted, SaveFailed
 from runtime.control.membership.messages import WaitForDrivers
 from runtime.control.messages import Envelope
 from runtime.control.plane import ControlPlane, build_state_machines
@@ -120,6 +120,15 @@ def test_the_end_says_whether_a_checkpoint_was_committed(before, during, lines):
     rig.exits("trainer-0", **WELL)
     saves(during)  # The writer outlives the worker.
     assert rig.ask("end")["checkpoints"] == lines
+
+
+def test_the_end_names_a_step_from_memory_once():
+    rig = Rig(role("trainer", 1))
+    rig.tell(**SIGTERM)
+    rig.exits("trainer-0", **WELL)
+    for event_class in (SaveCommitted, HeldStepWritten):
+        rig.machine.handle_event(event_class("trainer", **COMMIT), rig.now)
+    assert rig.ask("end")["checkpoints"] == ["trainer wrote step 5 from memory to /ckpt"]
 
 
 def test_the_status_has_the_last_committed_checkpoint_and_its_age():

@@ -107,8 +107,9 @@ class SenderChecks(_Checks):
             self._warn(
                 "equal",
                 f"the last {_EQUAL_VERSIONS_TO_WARN} versions, up to {version}, have the same "
-                "values in this rank. Unless its layers are frozen, the sender may have been given "
-                "copies, such as gathered tensors. Then write publish(version, tensors=...)",
+                "values in this rank. Unless its layers are frozen or its gradients are zero, as "
+                "when all rewards are equal, the sender may have been given copies, such as "
+                "gathered tensors. Then write publish(version, tensors=...)",
             )
 
 
